@@ -13,6 +13,10 @@
 //! checkpoints of that time. After a setback (a rollback of the stream's files), all points of the
 //! stream are kept.
 //!
+//! The single server or the meta leader runs a collection two hours after startup, and then daily.
+//! It keeps a stream that has disappeared without a recorded deletion, and logs its folder. It
+//! detects missing objects, but only `verify` reads them all.
+//!
 //! Invariants:
 //!
 //! - An object is old only if both the server's clock and the bucket's clock agree.

@@ -7,6 +7,8 @@
 //! The sealing key is derived from the configured key and the salt with PBKDF2-SHA256, so rotating
 //! the configured key rewrites only these files. There are two copies, because losing the key would
 //! lose all streams.
+//!
+//! Either copy is sufficient, and startup repairs the other.
 
 use super::encrypted::{StoreKey, random};
 use super::sweep;

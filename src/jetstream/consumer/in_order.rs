@@ -2,6 +2,19 @@
 //! derived from its subject. A message is *deferred* while it waits behind an earlier message with
 //! the same key. *Hot path* of such consumers.
 //!
+//! Edge cases
+//!
+//! - Once a message is redelivered to a second worker after the ack wait, the first worker cannot
+//!   unblock its key. Its ack settles the message, but the key waits for the second worker. Its
+//!   other responses are ignored.
+//! - If a crash loses a delivery that was already recorded, the message is redelivered after its
+//!   ack wait.
+//! - After a filter change, a blocked key gets all matching messages that follow its in-flight
+//!   message. Other keys continue from the cursor.
+//! - Resetting the consumer clears its blocked keys.
+//! - A pull's `min_pending` is compared with `num_pending` minus `num_deferred`, because a pull
+//!   cannot receive a deferred message.
+//!
 //! Invariants
 //! - A message is first delivered only when its key has no other message in flight, and no earlier
 //!   one deferred.

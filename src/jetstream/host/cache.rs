@@ -7,6 +7,10 @@
 //! - The host holds too much ([`Share::excess`]). Laps continue until it no longer does.
 //! - [`ROUND_INTERVAL`] has passed. In a *round*, every stream does one lap. Unused data is
 //!   therefore evicted within a few rounds, after which the host needs no timer.
+//!
+//! In practice, a message is evicted after 20 s without use. If other accounts need space, an
+//! account with more than an equal share releases memory within 10 s. Any `max_cache` works, but
+//! values below a few megabytes are slow.
 
 use super::ready_queue::ReadyQueue;
 use super::table::StreamTable;

@@ -1,6 +1,9 @@
 //! Deletes streams. The client gets its response once no restart can bring the stream back, or an
 //! error if the removal keeps failing. A large stream's memory is freed a little at a time, so that
 //! the shard is not blocked. *Control path.*
+//!
+//! If the files cannot be removed, the stream still disappears immediately, and the removal is
+//! retried. A restart before it succeeds can bring the stream back.
 
 use super::PurgeProgress;
 use super::context::HostContext;

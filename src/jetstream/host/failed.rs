@@ -4,6 +4,9 @@
 //! keeps its subjects, if a checkpoint records them. Publishes and all requests except a delete get
 //! an error. Opening the files is retried with backoff.
 //!
+//! Publishes and API requests get error 10194, and pull requests get status 503. `STREAM.LIST`
+//! shows the stream under `offline`.
+//!
 //! Invariant: an offline stream is never mistaken for a missing or an empty one.
 
 use super::interests::SubscriptionRole;

@@ -5,6 +5,9 @@
 //! compressed. After it is opened, the log therefore requests compression once for every segment.
 //! It does so again after a segment has been rewritten or overwritten.
 //!
+//! Enabling compression includes the existing segments, and disabling it decompresses none. An
+//! erasure decompresses the whole segment, which is compressed again later.
+//!
 //! Invariant: only reads may access a file while it is being compressed.
 
 use super::compaction::Compactor;

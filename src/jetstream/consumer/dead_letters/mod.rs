@@ -1,6 +1,12 @@
 //! Dead letters: when a message reaches `max_deliver` or is terminated, a copy of it is forwarded
 //! to another stream. *Off the hot path.*
 //!
+//! The target stream deduplicates a resent dead letter only within its `duplicate_window`.
+//!
+//! Enabling dead letters does not affect messages that the consumer has already given up on. If
+//! they are disabled, messages whose dead letters are still pending are treated as on any other
+//! consumer: the terminated ones are complete, and leave their work queue.
+//!
 //! Invariants
 //! - Such a message stays pending until a stream has acknowledged its dead letter. The log
 //!   therefore needs no record of dead letters: after a crash, the message reaches its limit or is

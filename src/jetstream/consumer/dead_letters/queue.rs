@@ -1,5 +1,11 @@
 //! The queue of a consumer's dead letters that are not stored yet, and their retry timers. A dead
 //! letter is a copy of a failed message, which is published to a target stream.
+//!
+//! If no stream accepts a dead letter, it is resent every 2 s. For large dead letters, which may
+//! still be in transit on a slow link, the interval doubles up to 64 s.
+//!
+//! After a crash or a failover, the dead letter is resent or the original message is redelivered.
+//! That happens within 5 s, or within a minute if more than 256 dead letters were pending.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

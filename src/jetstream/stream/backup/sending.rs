@@ -1,6 +1,9 @@
 //! Sends a stream's backup in chunks. It reads only as far ahead as the client's acks allow. It
 //! reads from a *view* of the log, which retains messages that are removed later, so the backup is
 //! a point-in-time copy.
+//!
+//! Removed messages keep their disk space until the backup has read them, and deleted messages in
+//! the same files are not overwritten until then.
 
 use super::timeout::TransferTimeout;
 use super::{

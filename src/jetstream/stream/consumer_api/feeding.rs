@@ -1,5 +1,7 @@
 //! Consumers that serve a *feed*: another stream's mirror or source, which may run on Trunkline or
 //! on nats-server. *Control path.*
+//!
+//! Such a consumer is exempt from the stream's `max_consumers` and `consumer_limits`.
 
 use super::ConsumerRequests;
 use crate::config::Retention;

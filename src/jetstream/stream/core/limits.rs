@@ -2,6 +2,10 @@
 //!
 //! The limits reject messages but remove none in two cases: while the stored configuration may be
 //! wrong because of corruption, and while a migration fills the stream.
+//!
+//! With `discard: new`, lowering `max_msgs` or `max_bytes` removes no messages either: the stream
+//! rejects new ones until it is below the limit. Lowering `max_msgs_per_subject` or `max_age` does
+//! remove messages.
 
 use crate::config::{Discard, StreamConfig};
 use crate::stream::saved::Damage;

@@ -4,6 +4,9 @@
 //! Subjects, names and settings match nats-server's, because permissions and exports refer to them.
 //! An older origin rejects the required API level, and the request is then retried with a lower
 //! level.
+//!
+//! A failed request is retried after 125 ms, doubling up to 8 s. A late response to an earlier
+//! attempt is still accepted.
 
 use super::Sourcing;
 use super::consistent_origin::{SERVES_GETS_HEADER, is_mirror_rejection};

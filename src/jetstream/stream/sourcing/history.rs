@@ -7,6 +7,16 @@
 //! request, and Trunkline rejects a mark from an earlier history. If the origin is not on
 //! Trunkline, only the deliveries can reveal the restart.
 //!
+//! After a restart of the origin:
+//!
+//! - A source copies from the beginning. Its durable consumer on a work queue or interest stream
+//!   continues at the first new message, regardless of `opt_start_seq`. A source that needs a new
+//!   consumer applies `opt_start_seq` to the new sequences too.
+//! - A mirror copies and acknowledges nothing while the origin is empty with a lower last sequence,
+//!   or has a message that the mirror would skip.
+//! - An origin that is itself a mirror receives the same messages again, so its copies continue. An
+//!   origin with sources assigns new timestamps, so its sources receive the messages twice.
+//!
 //! Invariant: a source only rewinds to messages that are newer than everything it has copied.
 
 use super::Sourcing;

@@ -14,6 +14,10 @@
 //!   and the feed then requests a replacement. Exports and permissions may block probes, so it also
 //!   does that after a long timeout.
 //! - Each silence that a slow link can explain doubles the timeout, until the feed has caught up.
+//!
+//! A consumer is durable if the origin has work queue or interest retention, or if the
+//! configuration names a `consumer`. A message that takes longer than the first silence and probe
+//! timeouts together (70 s) is then sent more than once.
 
 use super::Sourcing;
 use super::consumer_request::{is_token, random_token};

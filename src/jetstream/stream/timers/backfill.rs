@@ -5,6 +5,9 @@
 //! configuration does not allow those features. When an update enables those features, the leader
 //! scans the headers of all messages while the stream is serving. A follower does so when it
 //! becomes leader, and a checkpoint records whether the scan is still outstanding.
+//!
+//! A promoted mirror thus runs the schedules that it has copied, except those that have already
+//! published their last message.
 
 use super::{Lifetime, Timers};
 use crate::config::StreamConfig;
