@@ -4,6 +4,11 @@
 //! is treated as a message from another JetStream: clean sessions receive it only from the router,
 //! and persistent ones only from their queues, once the session store is reachable again.
 //!
+//! If the store is full, a will reaches the connected subscribers, but is not queued. A retained
+//! will still replaces its topic's retained message, if there is one. A will of more than 4 KiB
+//! only deletes that message, as do all wills after the first 256 KiB of them, until the store has
+//! space again. Other JetStreams apply the same change, but retain such a will with QoS 0.
+//!
 //! Invariant: a will is published exactly once, unless its client sent `DISCONNECT` or reconnected
 //! within the delay. The exception is that a new leader does not know which clean sessions have
 //! just left.

@@ -6,6 +6,18 @@
 //! has left permanently, the queue is kept for a while, and goes to any session store that has a
 //! member.
 //!
+//! A persistent member keeps the messages that it has received but not acknowledged, unless another
+//! member is connected here. Once the last member has left, its unacknowledged QoS 1 messages move
+//! too. If no peer accepts them within about a minute, they are dropped with a warning.
+//!
+//! While an offer has no receipt, its messages can be delivered twice, even with QoS 2, if:
+//!
+//! - either side restarts, or its stream changes leader;
+//! - a member connects here after the receipt has timed out;
+//! - a third store takes the batch, because the recipient has been silent for about 20 s, or
+//!   because a queue without members is about to be dropped;
+//! - the recipient gets offers from 1,024 other queues before the offer is repeated.
+//!
 //! Invariants
 //! - A message leaves its queue only when the other session store has it on disk.
 //! - An offer is accepted or rejected as a whole. While its receipt is outstanding, no member gets

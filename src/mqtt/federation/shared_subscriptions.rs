@@ -8,6 +8,20 @@
 //! [`PeerMessage`]s, so that members that receive their messages without a queue start using one
 //! too.
 //!
+//! A connected local member is always preferred, even if the members elsewhere are idle. Peer
+//! messages travel in 4 KiB fragments, so every server on the path needs a `max_payload` of at
+//! least that.
+//!
+//! A message can reach one member on each of several sides if:
+//!
+//! - the publisher's side has no member or runs nats-server, and two other sides have members;
+//! - the link denies `$MQTT.>`, and all members on the publisher's side are offline. The message
+//!   then goes to a member on the other side, and is also queued for the offline members;
+//! - a side with only clean members has not yet learned of another side's queue. This lasts for a
+//!   moment after they subscribe, and for up to 10 s after the link is restored;
+//! - the message is within about 40 bytes of `max_payload`, or matches more than 256 shared
+//!   subscriptions.
+//!
 //! Invariant: a copy names only shared subscriptions whose queues hold the message. A peer message
 //! that is lost, or that an older session store does not receive, can therefore duplicate a message
 //! but never lose it.

@@ -4,6 +4,8 @@
 //! The log's index does not record expiry times, so after a start the session store reads the
 //! existing messages in the background. In a large stream, it does so only when space runs short.
 //!
+//! Space counts as short when the stream's remaining capacity is less than its size.
+//!
 //! Invariant: an unacknowledged message stays until it is acknowledged.
 
 use super::{Messages, Removal};

@@ -10,6 +10,10 @@
 //! 3. Once every new store has reported a transfer from every sender, the first store persists the
 //!    count.
 //!
+//! The new streams get the first stream's current replica count and placement. Spreading is
+//! postponed, and the reason logged, while a server of the cluster is down, the account's stream
+//! limit is too low, or the first stream's remaining capacity is less than its size.
+//!
 //! Invariant: only the target and the count are in the log. Everything else is rebuilt from the
 //! reports.
 

@@ -17,6 +17,9 @@
 //! Headers outlive the original publish: services forward them, and streams store them.
 //! `Nmqtt-Stored` is therefore only valid under the subject that `Nmqtt-For` identifies, and never
 //! when it comes from a NATS client ([`clear_ids`]).
+//!
+//! A message that a NATS client republishes with `Nmqtt-Stored` is neither queued nor retained. To
+//! have it queued or retained, the client must remove that header.
 
 use super::properties::{self, FORWARDED, Properties, Value, as_text};
 use crate::protocol::headers;

@@ -4,6 +4,10 @@
 //! as `//`. Characters that nats-server rejects are escaped as a slash and a letter, such as `/_`
 //! for a space.
 //!
+//! Tabs, line breaks, form feeds and the delete character are rejected. A level `*` or `>` becomes
+//! `/*` or `/>` in a topic, and is a wildcard in a filter. A NATS message whose subject contains
+//! `+` or `#` has no valid topic, and reaches no device.
+//!
 //! Invariant: every topic round-trips through its subject, and no subject contains whitespace.
 
 use super::properties::as_text;

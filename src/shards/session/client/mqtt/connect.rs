@@ -3,6 +3,10 @@
 //!
 //! The password doubles as the server's auth token, or as the user JWT in operator mode. With the
 //! authentication method [`NKEY_METHOD`], a client signs a nonce, as NATS clients do.
+//!
+//! The server sends the nonce in an `AUTH` packet, and the client responds with its signature in
+//! base64url, so its JWT need not be a bearer token. Without an operator, the client sends its
+//! public nkey as the user name.
 
 use super::cut_off::{can_be_cut_off, id_entry};
 use super::output::send_packet;

@@ -7,6 +7,16 @@
 //! topic filters of the persistent sessions. When the session store returns, each device claims its
 //! ID there, with the time at which it connected.
 //!
+//! The silence must last at least two seconds, and any data from the store resets the timer, so a
+//! slow link does not count. Until the timeout, the server waits for the store, and disconnects
+//! devices whose acknowledgements do not arrive.
+//!
+//! An agent loads the filters when a device of its account connects, and keeps them for an hour
+//! after the last one disconnects. If neither it nor a reachable agent has them, it acknowledges no
+//! messages. A persistent session that subscribes elsewhere during the outage misses this server's
+//! messages until the store is back. Unreachable clean sessions miss them too, and reachable ones
+//! may receive them ahead of older queued messages.
+//!
 //! Invariants
 //! - If two connections with the same client ID learn of each other, exactly one is closed.
 //! - If the agent has published a will, the session store only stores it.

@@ -3,6 +3,9 @@
 //!
 //! The stored message names the user, and the cluster whose configuration defines that user.
 //! Servers of other clusters cannot check that user, so they deliver the message.
+//!
+//! The header is `Nmqtt-By`. If the user is removed or loses the permission, nats-server deletes
+//! its retained messages, whereas Trunkline keeps them but no longer sends them.
 
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
