@@ -11,6 +11,15 @@
 //! its disk is low on space, the file is therefore given a name (linked) next to the write-ahead
 //! logs, where the next start finds it.
 //!
+//! The reserve is 1/64 of the volume, between 2 and 16 MiB. The disk counts as full when the
+//! remaining space is less than 1/256 of the volume, between 1 and 48 MiB, or when a quota is
+//! exhausted. Where `fallocate` allocates no blocks, as on ZFS, the file is filled with
+//! incompressible data.
+//!
+//! A write that runs out of space releases 64 KiB, and the amount doubles with each further
+//! failure. An fsync that runs out of space releases everything. A WAL uses the reserve only for a
+//! file that it cannot continue without, and requests a short file when a long one does not fit.
+//!
 //! Invariant: the disk counts as full until the reserve is restored and some more space is free.
 #![allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
 

@@ -3,6 +3,10 @@
 //! A new segment gets its final name only when its first commit batch is durable. A crash therefore
 //! leaves no empty or torn segment, which startup could not distinguish from damage. This needs no
 //! extra fsync, because the directory is synced after the commit batch instead of before it.
+//!
+//! Until then, the segment is named `NAME.rewritten`, and startup removes such a file. A stream
+//! whose creation was not acknowledged thus disappears without a warning. With `sync_interval`,
+//! this applies only to a stream's first segment.
 
 use super::directory::{StoreDirectory, list_log_files};
 use super::index_files;

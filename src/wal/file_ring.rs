@@ -8,6 +8,10 @@
 //!           └──► removing ──► removed
 //! ```
 //!
+//! All WALs together normally stay within a sixteenth of the volume and of `max_file_store`, and
+//! within a quarter of `memory_limit`, because startup reads them into memory. In a cluster, they
+//! exceed a quarter of the free space only for entries that are not in any segment.
+//!
 //! Invariants
 //! - A spare is listed in a durable batch before it is written, so a replay notices if it is
 //!   missing. The last block of the head is reserved for such a batch.

@@ -3,6 +3,10 @@
 //!
 //! Such a stream keeps its mark in the early log (which makes startup treat it as suspect if the
 //! page cache was lost), and stays on its shard, until an fsync has covered all of those batches.
+//!
+//! If that fsync fails, the kernel may drop the batch. The early log is then truncated by one
+//! block, which needs no disk space, and both of its files are kept until the batch is durable in a
+//! new segment.
 
 use crate::early_log::UNFLUSHED_AGE_MAX;
 use std::collections::BTreeMap;

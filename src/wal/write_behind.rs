@@ -10,6 +10,10 @@
 //! may have been lost.
 //!
 //! Gain: without this, `streams-500` reaches a quarter of its rate.
+//!
+//! Deferred batches reach their segments within about 5 s. A batch is fsynced in its segment
+//! instead if `sync_interval` is set, if less than 128 MiB is free, or if the stream is on another
+//! volume.
 
 use crate::deferred_stream::{DeferredStream, Effects, WalView, WatchedOp};
 use crate::early_log::EarlyLog;

@@ -6,6 +6,8 @@
 //! log ends) that many sequences beyond its last message. Its log then reports the sequences in
 //! between as lost, and never reuses them. After a power cut, the stream reports and skips those
 //! sequences itself.
+//!
+//! Mirrors are exempt, and so are streams that have not been written to since a clean shutdown.
 
 use super::{PathError, Replay};
 use crate::directory::{CHECKPOINT, StoreDirectory, StreamListing};

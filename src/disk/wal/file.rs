@@ -1,5 +1,9 @@
 //! A WAL file. It is prewritten, so a later write changes no metadata and is durable after a single
 //! disk request. *On threads that may block.*
+//!
+//! Writes use `O_DIRECT` and `O_DSYNC` on ext4 and XFS. On other file systems, and where direct I/O
+//! is rejected, they go through the page cache and are fsynced. On btrfs, copy-on-write is disabled
+//! for the files.
 
 use super::directory::TEMP_SUFFIX;
 use crate::removal::remove_file;

@@ -1,6 +1,8 @@
 //! Removes files without live messages once nothing depends on them. A file is still needed if it
 //! records the removal of a message in an older file, or holds a state (a named value). *Control
 //! path.*
+//!
+//! An open segment of more than 256 KiB that has no messages is removed after about 2 s.
 
 use super::Files;
 use super::requests::{FileOpQueue, Purpose};

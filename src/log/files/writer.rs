@@ -18,6 +18,9 @@
 //! commit record names:      a          a          a                   b
 //! ```
 //!
+//! Only the open segment has a preallocated tail, which is a sixteenth of its length. After 32
+//! batches, the tail may grow to half of that length, or to all of it with `written`, up to 1 MiB.
+//!
 //! Invariants:
 //!
 //! - Everything before the offset in a commit record was durable when the record was written, so

@@ -4,6 +4,11 @@
 //! A WAL's newest valid batch says which earlier batches are needed. If one of those is missing,
 //! that is damage, and the following batch lists the affected streams. The module `ending` decides
 //! what may have come after the newest batch.
+//!
+//! All streams without a later record are affected if several consecutive batches are damaged, if a
+//! file is missing or too short, or if a WAL has a sentinel but no batch. An affected member does
+//! not vote, and receives a snapshot, unless later records contain everything that it needs. An
+//! affected unreplicated stream reports the messages as lost.
 
 mod early_log;
 mod ending;

@@ -14,6 +14,9 @@
 //!                                                           MoreRecords
 //! ```
 //!
+//! A missing segment that the manifest lists as needed is reported. If the stream has already
+//! continued without a segment, that file is renamed to `*.damaged-1`.
+//!
 //! Invariants:
 //!
 //! - The log ends up as it was after one of its commit batches: the last durable one, or one that
