@@ -12,9 +12,8 @@
 //! logs, where the next start finds it.
 //!
 //! The reserve is 1/64 of the volume, between 2 and 16 MiB. The disk counts as full when the
-//! remaining space is less than 1/256 of the volume, between 1 and 48 MiB, or when a quota is
-//! exhausted. Where `fallocate` allocates no blocks, as on ZFS, the file is filled with
-//! incompressible data.
+//! remaining space is less than 1/256 of the volume, between about 1 and 48 MiB, or when a quota is
+//! exhausted. Both minimums are lower on a volume of less than 20 MiB.
 //!
 //! A write that runs out of space releases 64 KiB, and the amount doubles with each further
 //! failure. An fsync that runs out of space releases everything. A WAL uses the reserve only for a

@@ -11,6 +11,8 @@
 //! In practice, a message is evicted after 20 s without use. If other accounts need space, an
 //! account with more than an equal share releases memory within 10 s. Any `max_cache` works, but
 //! values below a few megabytes are slow.
+//!
+//! Freed memory is returned to the operating system within 10 s.
 
 use super::ready_queue::ReadyQueue;
 use super::table::StreamTable;

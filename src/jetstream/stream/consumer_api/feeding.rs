@@ -1,7 +1,8 @@
 //! Consumers that serve a *feed*: another stream's mirror or source, which may run on Trunkline or
 //! on nats-server. *Control path.*
 //!
-//! Such a consumer is exempt from the stream's `max_consumers` and `consumer_limits`.
+//! The stream's limits do not reject such a consumer: it is exempt from `max_consumers`, and its
+//! inactive threshold is clamped to the one in `consumer_limits`.
 
 use super::ConsumerRequests;
 use crate::config::Retention;

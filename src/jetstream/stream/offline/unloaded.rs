@@ -1,8 +1,5 @@
 //! Decides which streams start unloaded, and when their hosts (which run the streams on a shard)
 //! load them. *At startup.*
-//!
-//! A stream of up to 4 MiB loads only on first use, unless its messages expire, or it has a
-//! consumer that pushes, has pending acks, or is behind with a filter or gaps.
 
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;

@@ -24,8 +24,6 @@
 //! Schedules fire in order of time and then sequence. Recovery assumes that every schedule that was
 //! due before the stream's last message has fired, unless the state [`work::SCHEDULES`] records an
 //! earlier position.
-//!
-//! After downtime, a schedule publishes one message for all missed occurrences.
 
 use super::lifetimes::Lifetime;
 use super::timetable::Timetable;
