@@ -4,6 +4,10 @@
 //! |---|---|---|
 //! | for [`STALL_THRESHOLD`] | stalled | new streams avoid the server |
 //! | for twice `peer_timeout` | stuck | the server is unhealthy, and logs that |
+//!
+//! A stuck disk raises the alert `disk`, and `/healthz` returns 503 until a write completes, which
+//! halts a rolling upgrade. With `js-enabled-only` or `js-server-only` it still returns 200, so
+//! that a liveness probe does not kill the server. An idle disk is not checked.
 
 use std::time::Duration;
 use trunkline_base::clock::Now;

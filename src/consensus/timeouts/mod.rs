@@ -7,6 +7,9 @@
 //! would not help. A leader is equally tolerant while the links to a majority are working through a
 //! backlog.
 //!
+//! A leader with a slow disk keeps committing through its followers' disks. It transfers leadership
+//! once its disk lags behind another voter's by `peer_timeout`, so it stays if all disks are slow.
+//!
 //! Invariant: silence is measured in ticks that actually ran, so a pause of this server adds none.
 
 use super::raft_node::ELECTION_TICKS;

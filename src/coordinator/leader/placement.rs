@@ -5,6 +5,11 @@
 //! their capacity. Rebalancing balances the same [levels](super::scale), which are loads scaled by
 //! capacity.
 //!
+//! In a super-cluster, a stream whose placement names a cluster goes there, or fails with error
+//! 10005. Otherwise the caller lists the clusters to try:
+//! - For a new stream or a changed placement, the client's cluster, and then the others by name.
+//! - For a scale-up or a replaced replica, only the stream's present cluster.
+//!
 //! Invariant: the chosen servers are all in one cluster.
 
 use super::scale::Scale;

@@ -1,6 +1,10 @@
 //! Schedules this server's outbound leaf node connections: which URL to dial next, and when.
 //! *Control path.*
 //!
+//! After a failure, a dial tries several of the hub's URLs, and logs in at the first that accepts a
+//! connection. A hub counts as unreachable also if a proxy responds with status 502, 503 or 504, or
+//! if the connection closes before TLS and before the hub's `INFO`.
+//!
 //! Invariants
 //! - A remote (an entry of `leafnodes.remotes`) has at most one dial in flight or one link
 //!   (established connection).

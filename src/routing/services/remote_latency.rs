@@ -10,6 +10,9 @@
 //! The two halves of a measurement arrive on different links, in either order. The requester's
 //! shard publishes the measurement once it has both. The subjects and JSON are nats-server's
 //! (`remoteLatency`).
+//!
+//! In a measurement, `system` is the time spent between the servers. Incomplete measurements are
+//! limited by size (`recent`), and the oldest are dropped unpublished.
 
 use super::latency::{Measurement, Outcome, nanos};
 use super::recent::Recent;

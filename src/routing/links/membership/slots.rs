@@ -7,6 +7,9 @@
 //! that remote agrees, and then reopens the pooled link that carried the account. A new pool size
 //! replaces all pooled links.
 //!
+//! Messages sent while a link is replaced are lost. An account that is removed from `accounts` has
+//! no link until all servers have reloaded.
+//!
 //! Invariant: a remote's links are consistent with each other, so no account is carried on two of
 //! them.
 

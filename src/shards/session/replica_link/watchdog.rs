@@ -4,6 +4,10 @@
 //! Silence is measured in checks that actually ran, so a pause of this server adds nothing. The
 //! count restarts while the remote server's heartbeats are late, and when a backlog makes progress.
 //!
+//! A firewall or NAT may drop its state for the link while the route stays up. The link is then
+//! closed after `unreachable_timeout`, or after `peer_timeout` behind a proxy, and a new one is
+//! opened.
+//!
 //! Invariant: a link's timer only runs from sending a frame until something is received again.
 
 use crate::session::route::SendQueue;

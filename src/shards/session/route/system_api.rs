@@ -1,5 +1,10 @@
 //! JetStream requests on a leaf node link of the system account. *Control path.*
 //!
+//! A leaf node without JetStream can send its clients' API requests over this link. Each request
+//! names its account in `Nats-Request-Info`, and the account needs `jetstream: enabled` on both
+//! servers. If the account has its own remote, the request applies to the hub account that the
+//! remote logs in to. Otherwise it applies to the account with the same name.
+//!
 //! Invariant: a request may name its account only on such a link, and only if it has passed the
 //! permissions of the link's user.
 
