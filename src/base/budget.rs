@@ -5,6 +5,9 @@
 //! delivering a small message to one more subscriber, roughly 7 ns. Everything that a client can
 //! make a shard do has a cost in steps. Only the order of magnitude matters.
 //!
+//! Rules that a tenant chooses, such as permissions and mappings, are charged by their size. A
+//! budget may split a batch of messages, but never a single message.
+//!
 //! Invariant: a budget only limits starting work. Work that has started runs to completion, so a
 //! budget can be overdrawn by one operation. Other limits bound each operation.
 

@@ -3,6 +3,11 @@
 //!
 //! nats-server calls them shadow subscriptions.
 //!
+//! An import subscription is announced before the `PONG` that follows its `SUB`. The cached lookup
+//! result has the imported name, so messages need no transform. As in nats-server, an import
+//! subscription joins the exporter's queue group of the same name, its deliveries do not count
+//! towards `UNSUB`, and messages do not pass through a second import.
+//!
 //! This table also holds *aliases*. The server rewrites the inboxes of a user with grants to
 //! include the user's name. A literal inbox then gets an alias: an extra subscription to the
 //! subject as the client wrote it, with no import behind it. A push consumer created by another

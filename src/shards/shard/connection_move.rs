@@ -34,6 +34,10 @@
 //! If a gate blocks a message for which the connection was the chosen member of a queue group, the
 //! message is rerouted, as if the member had left.
 //!
+//! `MoveError` lists the connections that cannot move. A paused publisher, a client that does not
+//! read, and a client with an auto-unsubscribe limit are busy: the driver retries briefly, and then
+//! keeps the connection.
+//!
 //! A link moves in the same steps. `router::link_move` has its specifics.
 
 use super::sessions::Sessions;

@@ -7,6 +7,11 @@
 //! for another shard, or a route. For any other kind of recipient, and whenever a limit is near,
 //! the fast path does nothing, and the caller takes the general path.
 //!
+//! The destination is also cached for all subjects that differ only in their last token. For these,
+//! the batch checks only that no literal subscription or import names the subject. The receiving
+//! shard or server repeats the lookup, because its subscriptions may have changed. Auto-unsubscribe
+//! limits, imports, MQTT clients, routes with permissions and full outboxes take the general path.
+//!
 //! Gain: without it, the benchmark `stream-publish-window` takes 16 % more CPU time.
 //!
 //! Invariants
