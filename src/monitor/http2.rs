@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use trunkline_net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, WRITE_STALL_TIMEOUT};
 use trunkline_net::tasks::LocalExecutor;
 
+/// Maximum number of concurrent requests on one connection. Further requests wait.
 const MAX_CONCURRENT_REQUESTS: u32 = 8;
 /// Maximum bytes that hyper buffers per response, in addition to the page itself.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;

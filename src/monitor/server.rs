@@ -42,6 +42,8 @@ use trunkline_os::logger::Logger;
 use trunkline_protocols::wire::handshake::{PLAIN_HTTP_REJECTION, PLAIN_REQUESTS};
 use trunkline_protocols::wire::websocket::upgrade::HEADERS_MAX;
 
+/// Maximum number of HTTP connections. At the limit, the longest-idle connection is closed. If none
+/// is idle, the new one waits.
 const CONNECTIONS_MAX: usize = 256;
 /// The timeout for a request's headers, including the wait for the next request on a connection.
 /// nats-server allows 5 s, and waits indefinitely for the next request.

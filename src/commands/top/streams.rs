@@ -1,4 +1,7 @@
 //! The table of streams and consumers, and the fields of `/jsz` that it shows. No I/O.
+//!
+//! In a cluster, it lists only the streams that have a replica on the monitored server. Each row
+//! shows at most one alert.
 
 use super::number_format;
 use super::replicas::Group;

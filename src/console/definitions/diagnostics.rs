@@ -4,6 +4,10 @@
 //! some do not name the offending key. This module needs no list of keys or types to do better. It
 //! feeds each part of the configuration to the parser in isolation, and probes which other values
 //! the parser accepts there.
+//!
+//! Keys are case-insensitive, but values are not. Of duplicate keys, only one is used, and a hint
+//! says which. An unknown key is an error, or only a hint with `strict: false` in the `jetstream`
+//! block.
 
 use serde::Serialize;
 use serde_json::{Value, json};

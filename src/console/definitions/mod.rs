@@ -10,6 +10,11 @@
 //! Invariant: the endpoint needs no login, so it must not consult any account, stream or limit. A
 //! response depends only on the request, and on whether the server rejects unknown keys.
 //!
+//! Definitions travel in the URL, so they may appear in a proxy's access log. A definition and the
+//! configuration that it replaces may together take about 44 KiB when compressed. A proxy that
+//! limits URLs to 8 KiB, as nginx does by default, lowers that to about 6 KiB. A larger definition
+//! needs a NATS client.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `outcome` | the configuration that the server would store |

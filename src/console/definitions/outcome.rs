@@ -5,6 +5,10 @@
 //! definition omits such a setting, an update keeps the existing value, and a new stream or
 //! consumer leaves it unset. The console saves the result, so the server stores exactly what the
 //! preview shows.
+//!
+//! Such settings are `duplicate_window`, `max_ack_pending` and `max_batch`. Other omitted settings
+//! get their defaults, even in an update. Limits, and conflicts with other streams, are checked
+//! only when the definition is saved.
 
 use serde::Serialize;
 use serde_json::Value;

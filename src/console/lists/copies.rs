@@ -1,5 +1,8 @@
 //! The streams that mirror or source a given stream in the same account. The cached JetStream
 //! snapshot identifies them, and the state of their links is fetched live.
+//!
+//! Only copies in the same cluster are found. A copy elsewhere shows this stream as its origin on
+//! its own page.
 
 use super::listing::{ListQuery, Part, largest_first};
 use super::parts::severity_key;

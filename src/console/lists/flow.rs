@@ -1,4 +1,7 @@
 //! Summarizes the consumers of one stream in a single row of bounded size, for the flow diagram.
+//!
+//! The row names the consumers with alerts first, then those with the largest backlog (unprocessed
+//! messages plus pending acks), and sums up the rest.
 
 use super::listing::{ListQuery, Part};
 use super::parts::severity_key;

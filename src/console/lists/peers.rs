@@ -1,5 +1,9 @@
 //! Requests the other servers' parts (their first rows) of a cluster-wide list through the system
 //! account.
+//!
+//! If a server does not respond within `PEER_TIMEOUT`, the page names it. Its streams, consumers
+//! and connections are then missing from the list even if they are working, and only its own
+//! console shows them.
 
 use super::listing::Part;
 use serde::Deserialize;

@@ -2,6 +2,9 @@
 //!
 //! A dead letter is any message on a subject that some consumer uses as its dead letter subject.
 //! Consumers that share a subject are not distinguished.
+//!
+//! Dead letters whose subject the stream transforms are not counted. After a restart, the count is
+//! an upper bound until the stream is first used.
 
 use crate::reply::Rejection;
 use crate::surveyor::{AccountStreams, Scan};

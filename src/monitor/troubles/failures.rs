@@ -3,6 +3,16 @@
 //! `alerts` classifies a failure by its outcome and count, so a new reason needs no new rule. Some
 //! reasons are marked as *expected*, because they also occur in normal operation. They need
 //! stronger evidence to raise an alert.
+//!
+//! An expected failure raises a warning if it is persistent and makes up at least 95 % of:
+//!
+//! - a stream's publishes, for rejected publishes (see `ratios`);
+//! - the info, create and update requests for a stream's consumers, for a consumer that is missing
+//!   or already exists;
+//! - the new connections since the first such failure, for rejected or stale connections.
+//!
+//! Requests for a stream that is missing, or has different settings, fail the same way every time.
+//! Ten of them for one name, in three different 30-second buckets, also raise a warning.
 
 use super::history::RECENT_MINUTES;
 use super::ratios::{is_most, is_nearly_all};

@@ -1,5 +1,7 @@
 //! The last hour of counter samples, the values derived from their changes, and the servers that
 //! have recently left the cluster.
+//!
+//! The samples are taken every 5 s, and are kept only in memory.
 
 use super::flushes::WriteLatency;
 use crate::context::MonitorContext;

@@ -3,6 +3,12 @@
 //!
 //! Only the server that runs the adapter knows which durables are in use, so the other servers in a
 //! cluster show no subscriptions at all.
+//!
+//! - A durable is offline unless a NATS Streaming client has it open, even if a JetStream client
+//!   reads from its consumer. An offline subscription has no inboxes, and an offline queue group
+//!   also has no `client_id` or `max_inflight`.
+//! - In a cluster, each server shows the channels of which it holds a replica. The server that runs
+//!   the adapter has the `role` `Leader`.
 
 use crate::context::MonitorContext;
 use crate::query::Page;

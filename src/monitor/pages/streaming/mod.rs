@@ -2,6 +2,9 @@
 //! nats-streaming-server's.
 //!
 //! If streaming is disabled they return 404, as in nats-server.
+//!
+//! Stored bytes are counted as in JetStream. The `in_*` and `out_*` fields count only the traffic
+//! of NATS Streaming clients.
 
 pub(super) mod census;
 
