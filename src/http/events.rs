@@ -2,6 +2,10 @@
 //!
 //! Very little is buffered here. A slow client's messages queue up in its session's outbox, so the
 //! usual slow consumer handling applies.
+//!
+//! Event IDs start at 1 in each response, and a client misses the messages published while it is
+//! disconnected. If the server ends the subscription, the last event is `closed`, with the reason.
+//! An exiting server does not wait for that event to be sent.
 
 use super::message::ProtocolWord;
 use super::response::{self, Failure, Response};

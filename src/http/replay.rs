@@ -1,5 +1,9 @@
 //! Streams the messages of a JetStream stream as server-sent events. An event's ID is the message's
 //! sequence, so a browser that reconnects resumes where it left off.
+//!
+//! Events also have the fields `sequence` and `time`, and the keep-alive interval is 5 s. While the
+//! stream has no leader, a request gets 503 or 504. With `Last-Event-ID` it gets the `closed` event
+//! instead, so that a browser keeps retrying.
 
 use super::api::header_text;
 use super::events::{BATCH_BYTES, closed_event, send_batch, to_event};

@@ -200,6 +200,10 @@ pub(super) struct OptionConflict {
 impl TlsFlags {
     /// Applies the TLS flags on top of `file_tls`, the settings from the configuration file.
     ///
+    /// The flags replace the block's certificates, `ca_file`, `verify`, TLS versions and
+    /// algorithms. They keep its other settings, such as `timeout` and `handshake_first`.
+    /// `--tls=false` disables TLS.
+    ///
     /// # Errors
     /// If the certificate or key flag is missing. The message matches nats-server's.
     fn apply(self, file_tls: Option<Tls>) -> Result<Option<Tls>, OptionConflict> {

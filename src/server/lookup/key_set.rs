@@ -2,6 +2,9 @@
 //!
 //! Invariant: the configuration determines the algorithms and the keys. A token only selects among
 //! them, and each key is used with a single algorithm (RFC 8725 §3.1).
+//!
+//! Shared secrets (`HS256`) and unsigned tokens are never accepted. Neither are tokens with a
+//! `crit` header, or other kinds of token, such as logout tokens.
 
 use data_encoding::BASE64URL_NOPAD;
 use jsonwebtoken::errors::ErrorKind;

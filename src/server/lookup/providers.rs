@@ -6,6 +6,12 @@
 //!   Only a reload shortens the cooldown.
 //! - A fetch that hangs while reading a file counts as failed. Its task starts no other fetch until
 //!   the hanging one ends.
+//!
+//! Keys are fetched at startup, on reload, every `REFRESH_INTERVAL`, and when a token names an
+//! unknown key. Such a token is rejected during the cooldown, or if the fetch outlasts
+//! `authorization { timeout }`, and works on a later attempt. A failed fetch is logged, and retried
+//! after `RETRY_DELAY`, so the server also starts without the issuer. A withdrawn key admits no new
+//! clients, but connected clients stay until their tokens expire.
 
 use super::key_set::{InvalidToken, KeySet};
 use std::cell::RefCell;
@@ -31,6 +37,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Minimum interval between two fetches, however many tokens name unknown keys.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout of one request, from DNS resolution to the end of the response. A fetch also fails if
+/// `keys_file` blocks for this long, or if `ca_file` or `token_file` makes it take three times as
+/// long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_DOCUMENT_BYTES: u64 = 1 << 20;
 const NOT_FETCHED: &str = "the keys cannot be fetched";

@@ -1,4 +1,8 @@
 //! Reads and stores account tokens (JWTs) through the configured resolver. Any call may block.
+//!
+//! A URL resolver must respond within 1.9 s, with at most 1 MiB, and its base URL must respond at
+//! startup. Requests follow no redirects and use no proxy. A user name and password in the URL are
+//! percent-decoded.
 
 use crate::lookup::token_files;
 use std::sync::Arc;

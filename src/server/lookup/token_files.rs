@@ -5,6 +5,7 @@
 //! - Files are written atomically, even when several servers share the directory.
 //! - Only a valid public account nkey is ever used as a file name. Files with other names are left
 //!   alone.
+//! - A crash may leave a temporary `*.new` file, which is safe to delete.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

@@ -6,6 +6,9 @@
 //! Kubernetes.
 //!
 //! Invariant: a change is reported once, when two consecutive polls have seen the same files.
+//!
+//! A file whose writer pauses for more than a second between two certificates or CRLs looks
+//! complete, so files should be replaced with a rename.
 
 use std::fs::metadata;
 use std::os::unix::fs::MetadataExt;

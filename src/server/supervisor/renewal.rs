@@ -7,6 +7,9 @@
 //! - This module does no file I/O, which may hang. The threads of `watchers` do that.
 //! - New certificates are distributed to the shards like a reload, so they wait while one is in
 //!   progress.
+//!
+//! An invalid file is logged once, and the block is read again when one of its files changes. An
+//! expired certificate is accepted with a warning, as at startup.
 
 use super::watchers::FileEvent;
 use super::{Broker, listening};

@@ -7,6 +7,9 @@
 //!   no other block, and neither threads nor polls pile up.
 //! - A reload replaces all watchers, so files read before it never replace newer ones.
 //! - Without a watched block nothing is ever due, so the main thread does not wake up.
+//!
+//! A reload, in contrast, reads the files of all blocks on the main thread. While a file hangs, a
+//! reload therefore blocks too, and renewals and signals wait for it.
 
 use super::file_watch::WatchedBlock;
 use super::listening::TlsBlocks;

@@ -2,6 +2,11 @@
 //!
 //! Subjects, messages and errors are nats-server's (`accounts.go`, `events.go`). Unlike in
 //! nats-server, a token is stored only if a trusted operator has signed it.
+//!
+//! A full resolver serves `$SYS.REQ.CLAIMS.UPDATE`, `LIST`, `PACK` and `DELETE`. A push or a
+//! deletion reaches all running servers, and each one responds. With any resolver,
+//! `$SYS.REQ.ACCOUNT.<account>.CLAIMS.UPDATE` updates a loaded account. The `MEMORY` resolver loses
+//! such an update on restart or reload.
 
 use super::cluster::CLOSE_BATCH_SIZE;
 use super::envelope::{SystemRejection, json, json_object};

@@ -3,6 +3,11 @@
 //!
 //! A cache entry that is in use is refreshed in the background. Publishes, pulls and acks therefore
 //! only wait for JetStream after an idle period, and an election does not block them.
+//!
+//! An entry is used for at most `CACHE_TTL`, so a `write` grant follows a change of a stream's
+//! subjects within that time. Meanwhile, the former owner of a deleted consumer may still pull from
+//! a new consumer of the same name, although it receives only messages that its grants cover. A
+//! consumer name should therefore not be reused for another user.
 
 use serde_json::Value;
 use std::collections::BTreeMap;

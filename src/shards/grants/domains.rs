@@ -3,6 +3,9 @@
 //!
 //! Another domain or account may have streams and consumers with the same names, so a subject is
 //! authorized according to the JetStream that it reaches.
+//!
+//! If an account without JetStream imports `$JS.API.>` under the same name, grants apply to the
+//! imported streams as if they were its own.
 
 use super::{AuthResult, Authorizer, reject};
 use trunkline_base::subject::Mapped;

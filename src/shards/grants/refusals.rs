@@ -1,4 +1,8 @@
 //! The response to a rejected message, in a form that clients report as an error. *Control path.*
+//!
+//! A denied API request or publish gets error 19001, a direct get gets status 403, a pull gets 400,
+//! and an ack gets 503. A denied publish, pull or ack also gets an `-ERR`, so that a client that
+//! expects no reply is notified.
 
 use super::without_domain;
 use serde_json::json;
