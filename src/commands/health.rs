@@ -10,6 +10,10 @@
 //! In a JetStream cluster it checks only the local server. Docker Swarm publishes a task's name
 //! only once the task is healthy, so servers whose health depended on each other would never find
 //! each other.
+//!
+//! That check is `/healthz?js-server-only=true`. Without a monitoring port, a server is healthy if
+//! it sends `INFO`, on its Unix socket if it has one. With `handshake_first` or `proxy_protocol`,
+//! its TCP port only has to accept the connection.
 
 use super::output::{show_error, show_line};
 use crate::description::{Description, operand, switch};

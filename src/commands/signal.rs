@@ -1,9 +1,11 @@
-//! `--os_signal`: finds running servers and sends them a signal.
+//! `--signal`: finds running servers and sends them a signal.
 //!
 //! *Control path.* The error messages are nats-server's, but also include the OS error, and the
 //! reason why a target is not a pid. There are three more differences from nats-server. Pid 0 and
 //! negative pids are rejected, because the kernel treats them as process groups. A pid file may
 //! contain a newline. A pid pattern that matches no process is an error.
+//!
+//! A pattern such as `--signal 'ldm=12*'` selects servers by a pid prefix.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -98,7 +100,7 @@ fn resolve_pids(
     }
 }
 
-/// The target of `--os_signal`: either the argument itself, or the content of the file that it
+/// The target of `--signal`: either the argument itself, or the content of the file that it
 /// names.
 struct Target {
     text: String,

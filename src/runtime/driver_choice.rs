@@ -4,6 +4,10 @@
 //! auto`, the shards that start active each try, wait for each other, and all fall back to epoll if
 //! any failed. The other shards are on standby until their first session. They wait on epoll, which
 //! takes almost no memory, and stay on it if they cannot get a ring later.
+//!
+//! `/varz` therefore shows the driver of the shards that start active. With `io: io_uring`, all
+//! shards build their rings at startup, so 8 MiB of locked memory may be enough for only ten
+//! shards.
 #![allow(
     clippy::disallowed_methods,
     reason = "a shard that has not begun may wait, and looks at the clock for that"

@@ -4,6 +4,8 @@
 //! *Control path.* Used by the log thread, and once by the main thread at startup.
 //!
 //! Only files with names that a rotation would produce are ever removed.
+//!
+//! A rotated file is named `<name>.YYYY.MM.DD.hh.mm.ss.nnnnnnnnn`, in local time.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

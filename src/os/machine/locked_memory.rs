@@ -5,8 +5,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The lowest `RLIMIT_MEMLOCK` that glommio accepts, however little is actually locked.
 pub const BASE_BYTES: u64 = 512 * 1024;
-/// The additional locked memory that is sufficient for any one shard. Some shards need less
-/// (docs/internals/server-rules.md).
+/// The additional locked memory that is sufficient for any one shard. Some shards need less: on
+/// Linux 6.18, 1, 2, 4 and 8 shards start with a `ulimit -l` of 527, 962, 2,102 and 4,382 KiB.
 const BYTES_PER_SHARD: u64 = 768 * 1024;
 
 /// Raises the locked memory limit to the hard limit, and beyond it if the process is privileged.

@@ -15,6 +15,10 @@
 //! - Clients cannot cause a change. CPU time of this process's other threads, which write the log,
 //!   check passwords and render pages, does not count as crowding.
 //! - A check reads one small file per shard. If those files do not exist, nothing changes.
+//!
+//! This applies with `pin: auto`, unless the cores are reserved (`cores::are_reserved`). A
+//! container cannot detect that, and relies on the wait times. `unpinned` on `/varz` gives the
+//! reason, and `trunkline_shard_waited_for_core_seconds_total` shows the waits.
 
 use std::time::Duration;
 use trunkline_base::clock::Now;

@@ -3,6 +3,10 @@
 //!
 //! *Control path.* Does nothing if `NOTIFY_SOCKET` is empty or unset. A failed report is only
 //! logged.
+//!
+//! Progress during startup or the final sync extends the timeout by `STALL_TIMEOUT`, and at startup
+//! also counts as a keep-alive. A hung startup is thus still terminated. `TimeoutStartSec=` needs
+//! raising only if one step takes longer, such as the file system sync after the streams are read.
 
 use super::watchdog::Ticker;
 use sd_notify::NotifyState;

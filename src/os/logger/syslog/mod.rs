@@ -8,6 +8,10 @@
 //!   writer counts it.
 //! - While the server is down, lines are dropped immediately, and reconnection is attempted once
 //!   per second. No call blocks for longer than [`IO_TIMEOUT`].
+//!
+//! `remote_syslog` takes a `udp://`, `tcp://` or `unix://` URL. The server does not start if it
+//! cannot connect. The severities are crit for `[FTL]`, err for `[ERR]`, warning for `[WRN]`,
+//! notice for `[INF]` and `[TRC]`, and debug for `[DBG]`.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
