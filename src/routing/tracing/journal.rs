@@ -332,9 +332,11 @@ impl Journal {
 
     /// Records that a stream import of `account` matches the message, giving it the subject `to`.
     pub fn record_stream_import(&mut self, account: AccountId, to: &[u8]) {
-        let to = lossy_string(to);
-        self.entries
-            .push(JournalEntry::StreamExport { account, to });
+        if self.reserve(STEP_BYTES + to.len()) {
+            let to = lossy_string(to);
+            self.entries
+                .push(JournalEntry::StreamExport { account, to });
+        }
     }
 
     /// Records what a stream did with the message.
@@ -496,3 +498,26 @@ pub(super) const FULL_WEIGHT: u32 = 1 << 31;
 const SHARE_DIVISOR: u32 = 64;
 /// The minimum weight, which cannot be split for a copy.
 pub(super) const MIN_WEIGHT: u32 = 1;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stream_imports_count_towards_the_size_limit() {
+        let ticket = TraceTicket {
+            number: 1,
+            weight: 1,
+            account: AccountId::GLOBAL,
+            trace_only: false,
+        };
+        let mut journal = Journal::new(ShardId(0), ticket, Duration::ZERO);
+        let subject = [b'a'; 1000];
+        let capacity = TRACE_PART_BYTES_MAX / (STEP_BYTES + subject.len());
+        for _ in 0..capacity + 3 {
+            journal.record_stream_import(AccountId::GLOBAL, &subject);
+        }
+        assert_eq!(journal.step_count(), capacity);
+        assert_eq!(journal.omitted, 3);
+    }
+}
