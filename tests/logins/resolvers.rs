@@ -175,6 +175,27 @@ fn accounts_are_loaded_with_their_exporters(launch: Launch) {
     assert_eq!(detail()["complete"], true);
 }
 
+#[test]
+fn the_metrics_show_an_incomplete_account() {
+    let realm = Realm::new();
+    let folder = Folder::create().expect("a folder");
+    let shop = KeyPair::new_account();
+    let exporter = KeyPair::new_account().public_key();
+    let import = json!({"subject": "news", "type": "stream", "account": exporter});
+    let claims = json!({"imports": [import]});
+    store(&folder, &shop, &account_token(&realm, &shop, claims));
+    let server = start_on_directory(Launch::trunkline(1), &realm, &folder, "type: full");
+    let _client = member_of(&server, &shop);
+    let page = http::get(server.monitor(), "/metrics").expect("a page");
+    let page = page.text();
+    for name in ["gnatsd_accountz_complete", "gnatsd_accountz_expired"] {
+        let mut samples = page.lines().filter(|line| line.starts_with(name));
+        let sample = samples.find(|line| line.contains(&shop.public_key()));
+        let value = sample.and_then(|line| line.rsplit(' ').next()?.parse().ok());
+        assert_eq!(value, Some(0.0), "{name}");
+    }
+}
+
 fn a_url_has_the_tokens(launch: Launch) {
     let realm = Realm::new();
     let certificates = Certificates::create();

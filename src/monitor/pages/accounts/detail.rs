@@ -78,6 +78,27 @@ struct ImportInfo<'a> {
     tracking: bool,
 }
 
+/// The state of an account that both `/accountz` and `/metrics` report.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::pages) struct AccountFlags {
+    /// Whether all of the account's settings are in effect, including its imports.
+    pub is_complete: bool,
+    /// Whether the account's JWT has expired.
+    pub is_expired: bool,
+    pub has_jetstream: bool,
+}
+
+impl AccountFlags {
+    pub(in crate::pages) fn new(context: &MonitorContext, account: &Account) -> AccountFlags {
+        let token = account.token.as_deref();
+        AccountFlags {
+            is_complete: account.ignored_settings.is_empty(),
+            is_expired: token.is_some_and(|token| token.claims.base.has_expired(unix_seconds())),
+            has_jetstream: context.has_jetstream(account),
+        }
+    }
+}
+
 impl<'a> AccountDetail<'a> {
     pub(super) fn new(
         context: &'a MonitorContext,
@@ -89,6 +110,7 @@ impl<'a> AccountDetail<'a> {
             .mappings
             .iter()
             .map(|mapping| (mapping.source.as_str(), destinations(mapping)));
+        let flags = AccountFlags::new(context, account);
         let token = account.token.as_deref();
         let revocations = token
             .into_iter()
@@ -101,9 +123,9 @@ impl<'a> AccountDetail<'a> {
             account_name: &account.name,
             update_time: Time(context.time_of_day(context.server_state.accounts_updated_at)),
             is_system: id == context.server_state.options.system_account,
-            expired: token.is_some_and(|token| token.claims.base.has_expired(unix_seconds())),
-            complete: account.ignored_settings.is_empty(),
-            jetstream_enabled: context.has_jetstream(account),
+            expired: flags.is_expired,
+            complete: flags.is_complete,
+            jetstream_enabled: flags.has_jetstream,
             leafnode_connections: super::leaf_count(context, id),
             client_connections: totals.open.connections,
             subscriptions: totals.subscriptions as u64,

@@ -17,6 +17,8 @@ use trunkline_base::ids::AccountId;
 use trunkline_routing::links::LinkFamily;
 use trunkline_routing::router::Traffic;
 
+pub(super) use detail::AccountFlags;
+
 pub(super) async fn accountz(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     let mut page = Accountz {
         server_id: &context.server_state.info.server_id,

@@ -2,10 +2,11 @@
 //! meanings. As in the exporter, all are gauges.
 
 use super::family::{Families, Labels, Value, as_float};
+use crate::pages::accounts::AccountFlags;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::Value as Json;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use trunkline_shards::shard::survey::ConnectionTotals;
 
 const PREFIX: &str = "gnatsd";
@@ -101,7 +102,7 @@ impl<'a> Exporter<'a> {
         &mut self,
         page: &impl Serialize,
         system_account: &str,
-        with_jetstream: &BTreeSet<&str>,
+        flags_by_account: &BTreeMap<&str, AccountFlags>,
     ) {
         let json = serde_json::to_value(page).unwrap_or_default();
         for account in json["account_statz"].as_array().into_iter().flatten() {
@@ -124,6 +125,10 @@ impl<'a> Exporter<'a> {
                 let name = format!("{PREFIX}_accstatz_{key}");
                 self.gauge(&name, key, labels, value.as_f64().unwrap_or_default());
             }
+            let flags = flags_by_account
+                .get(&*text("acc"))
+                .copied()
+                .unwrap_or_default();
             let is_system = f64::from(text("acc") == system_account);
             let number = |key: &str| account[key].as_f64().unwrap_or_default();
             for (key, value) in [
@@ -131,12 +136,9 @@ impl<'a> Exporter<'a> {
                 ("leafnode_connections", number("leafnodes")),
                 ("subscriptions", number("num_subscriptions")),
                 ("is_system", is_system),
-                ("complete", 1.0),
-                ("expired", 0.0),
-                (
-                    "jetstream_enabled",
-                    f64::from(with_jetstream.contains(&*text("acc"))),
-                ),
+                ("complete", f64::from(flags.is_complete)),
+                ("expired", f64::from(flags.is_expired)),
+                ("jetstream_enabled", f64::from(flags.has_jetstream)),
             ] {
                 let mut labels = self.labels();
                 labels.push(("account_id", text("acc")));

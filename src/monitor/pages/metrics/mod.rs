@@ -25,7 +25,7 @@ mod replicas;
 mod streaming;
 mod troubles;
 
-use super::accounts::Accstatz;
+use super::accounts::{AccountFlags, Accstatz};
 use super::jsz::{JetstreamVarz, Jsz, JszQuery};
 use super::routez::Routez;
 use super::subsz::Subsz;
@@ -58,13 +58,14 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Rejection> {
     let links = context.links().await?;
     exporter.add_page("routez", &Routez::new(context, &links));
     exporter.add_connections(&connection_totals);
-    let with_jetstream = context.accounts().map(|(_, account)| account);
-    let with_jetstream = with_jetstream.filter(|account| context.has_jetstream(account));
+    let flags = context
+        .accounts()
+        .map(|(_, account)| (&*account.name, AccountFlags::new(context, account)));
     // `true` includes the accounts that have no connections.
     exporter.add_accounts(
         &Accstatz::new(context, &accounts, true),
         context.system_account(),
-        &with_jetstream.map(|account| &*account.name).collect(),
+        &flags.collect(),
     );
     let streams_are_healthy = super::healthz::streams_are_healthy(context).await?;
     exporter.add_health(!totals.in_lame_duck, streams_are_healthy);
