@@ -192,7 +192,6 @@ impl MonitorContext {
     pub async fn save_history(&self) -> u64 {
         let history = &self.history;
         let mut has_failed = history.write_lock.lock().await;
-        let events: Vec<Arc<Event>> = self.events().all().cloned().collect();
         let file = history
             .source
             .borrow()
@@ -201,6 +200,7 @@ impl MonitorContext {
         let Some(file) = file.filter(|_| history.is_dirty.take()) else {
             return 0;
         };
+        let events: Vec<Arc<Event>> = self.events().all().cloned().collect();
         let write_task = spawn_blocking(move || {
             let mut content = Vec::new();
             for event in events {
