@@ -21,6 +21,7 @@ mod table;
 mod text;
 
 pub use table::{Digest, EventTable, is_major};
+pub(crate) use text::pluralize;
 pub use text::{public_json, summary};
 
 use crate::context::MonitorContext;
@@ -108,7 +109,7 @@ fn load(context: &MonitorContext, file: &HistoryFile) {
     if damaged_lines > 0 {
         let text = format!(
             "Skipped {} in the history of streams",
-            text::plural(damaged_lines, "damaged line")
+            pluralize(damaged_lines, "damaged line")
         );
         context.log(Level::Warn, text);
     }

@@ -6,7 +6,7 @@ use trunkline_jetstream::ledger::Cause;
 
 /// What happened, as in "Stream deleted, discarding 500 unfinished messages".
 pub fn summary(event: &Event) -> String {
-    let messages = plural(event.messages, "message");
+    let messages = pluralize(event.messages, "message");
     let requests = match event.count {
         1 => String::new(),
         count => format!(" in {count} requests"),
@@ -67,10 +67,11 @@ fn describe_discard(event: &Event) -> String {
 }
 
 fn unfinished_messages(count: u64) -> String {
-    plural(count, "unfinished message")
+    pluralize(count, "unfinished message")
 }
 
-pub(super) fn plural(count: u64, noun: &str) -> String {
+/// Formats a count with its noun, pluralized as needed.
+pub(crate) fn pluralize(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 

@@ -4,8 +4,9 @@
 //! is reported by `ledger_rules` instead, from the stream's ledger: a record of lost work that is
 //! stored in the same commit batch as the loss.
 
-use super::rules::{Alert, pluralize};
+use super::rules::Alert;
 use crate::events::EventTable;
+use crate::events::pluralize;
 use crate::go_json::{Time, uptime};
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};

@@ -1,7 +1,8 @@
 //! Alerts for the work that a stream or consumer has lost, according to its ledger (its stored
 //! record of losses). Performs no I/O.
 
-use super::rules::{Alert, pluralize};
+use super::rules::Alert;
+use crate::events::pluralize;
 use crate::go_json::uptime;
 use std::time::Duration;
 use trunkline_configuration::config::duration::GoDuration;

@@ -5,9 +5,10 @@
 
 use super::census::Stream;
 use super::history::record_servers;
-use super::rules::{Alert, pluralize};
+use super::rules::Alert;
 use crate::context::MonitorContext;
 use crate::dials;
+use crate::events::pluralize;
 use crate::go_json::Time;
 use crate::reply::Rejection;
 use std::collections::{BTreeMap, BTreeSet};

@@ -15,7 +15,8 @@
 //! Invariant: suppression always expires on its own, and never covers lost work or another missing
 //! server.
 
-use super::rules::{Alert, Level, pluralize};
+use super::rules::{Alert, Level};
+use crate::events::pluralize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;

@@ -9,6 +9,7 @@ use super::link_rules::link_alerts;
 use super::restarts::RESTART;
 use super::{account_limits, failures};
 use crate::context::MonitorContext;
+use crate::events::pluralize;
 use crate::go_json::Time;
 use crate::reply::Rejection;
 use crate::slow_consumers::newest_slow_consumers;
@@ -193,11 +194,6 @@ pub(super) fn make_key(
 ) -> String {
     let key = format!("{account} {stream} {consumer} {about} {kind} {failure}");
     key.trim_end().to_owned()
-}
-
-/// Formats a count with its noun, pluralized as needed.
-pub(super) fn pluralize(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// The percentage of `limit` that is used. `None` without a limit.

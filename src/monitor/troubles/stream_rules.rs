@@ -1,7 +1,8 @@
 //! Alerts for streams and consumers. Performs no I/O.
 
 use super::dead_letters::DeadLetters;
-use super::rules::{Alert, Level, NEAR_PERCENT, percent, pluralize};
+use super::rules::{Alert, Level, NEAR_PERCENT, percent};
+use crate::events::pluralize;
 use crate::go_json::uptime;
 use std::time::Duration;
 use trunkline_base::cold::SortCold;
