@@ -210,3 +210,17 @@ fn one_line(text: &str) -> String {
         .replace('|', "\\|")
         .replace('<', "\\<")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_field_of_a_block_is_under_a_heading() {
+        for row in BLOCKS {
+            if let Group::Part(heading) = row.group {
+                assert!(HEADINGS_OF_BLOCKS.contains(&heading), "{heading}");
+            }
+        }
+    }
+}

@@ -166,6 +166,7 @@ pub const HEADINGS: &[&str] = &[
     EXPORT,
     IMPORT,
     MAPPING,
+    FLOW,
     RESOLVER,
     CALLOUT,
     OIDC,
@@ -393,10 +394,10 @@ pub static BLOCKS: &[Row] = &[
     field_row(JETSTREAM, &["jetstream.rebalance"], SWITCH,
         "In a cluster: whether replicas and leaders move by themselves, until the servers are about even. Give all servers the same value").default("false"),
     field_row(JETSTREAM, &["jetstream.rebalance_rate"], SIZE_OR_TEXT,
-        "The bytes of replicas that rebalancing moves in a second, on average").default("32MB"),
+        "The bytes of replicas that rebalancing moves per second, on average").default("32MB"),
     field_row(JETSTREAM, &["jetstream.consistent_reads"], SWITCH,
         "Whether direct gets are consistent, unless their account or the metadata of their stream says otherwise. Give all servers of a cluster the same value").default("false"),
-    field_row(JETSTREAM, &["jetstream.strict"], SWITCH, "Whether requests with unknown fields are refused").default("true").not_reloadable(),
+    field_row(JETSTREAM, &["jetstream.strict"], SWITCH, "Whether requests with unknown fields are rejected").default("true").not_reloadable(),
     field_row(JETSTREAM, &["jetstream.limits"], MAP, "Limits of each stream and consumer: a map with the next keys"),
     field_row(JETSTREAM, &["jetstream_limits.max_ack_pending"], INTEGER,
         "In `limits`: messages that a consumer may have without an ack; 0, any number").default("0"),
@@ -466,7 +467,7 @@ pub static BLOCKS: &[Row] = &[
     field_row(TLS, &["tls.curve_preferences"], LIST, "Curves, in order of preference; `trunkline --help_tls` lists them (default: all)"),
     field_row(TLS, &["tls.pinned_certs"], LIST,
         "Public keys that client certificates may have: the SHA-256 of each (DER), in hexadecimal (default: any)"),
-    field_row(TLS, &["tls.connection_rate_limit"], INTEGER, "Handshakes that may begin in a second; 0, any number").default("0")
+    field_row(TLS, &["tls.connection_rate_limit"], INTEGER, "Maximum number of handshakes per second; 0 for no limit").default("0")
         .not_reloadable(),
     field_row(TLS, &["tls.verify_cert_and_check_known_urls"], SWITCH, "In `cluster` and `gateway` only: whether the certificate of a server must name the host of a configured URL")
         .default("false"),
