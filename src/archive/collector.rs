@@ -236,11 +236,7 @@ impl Collector<'_> {
         // restarts.
         if last.next_sequence == 1 && reader.problems.is_empty() {
             let ended = TappedStream::deleted(name.stream, Vec::new());
-            return write_end_marker(
-                &ended,
-                self.deployment,
-                (self.claim.time, self.claim.writer),
-            );
+            return write_end_marker(&ended, self.deployment, self.claim.time, self.claim.writer);
         }
         if name.kind != ManifestKind::Closed
             && name.time.max(*uploaded_at) < self.horizon
@@ -370,6 +366,7 @@ pub fn mark_deleted(deployment: &Deployment, stream: u64, time: u64) -> Result<(
     write_end_marker(
         &TappedStream::deleted(stream, Vec::new()),
         deployment,
-        (time, 0),
+        time,
+        0,
     )
 }

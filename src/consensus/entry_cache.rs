@@ -89,9 +89,10 @@ pub(super) fn read_entries(rest: &[u8], previous: (u64, u64)) -> Option<Vec<Entr
 /// Like [`read_entries`], but `to_bytes` decides whether an entry's data is copied or shared.
 pub(super) fn read_entries_with(
     mut rest: &[u8],
-    (mut index, mut term): (u64, u64),
+    previous: (u64, u64),
     to_bytes: impl Fn(&[u8]) -> Bytes,
 ) -> Option<Vec<Entry>> {
+    let (mut index, mut term) = previous;
     let mut entries = Vec::new();
     while !rest.is_empty() {
         term = rest

@@ -227,7 +227,8 @@ impl Group {
 
     /// Whether this entry cannot be in the same log as the member's committed entries, given that
     /// terms never decrease.
-    pub(super) fn contradicts(&self, (index, term): (u64, u64)) -> bool {
+    pub(super) fn contradicts(&self, entry_id: (u64, u64)) -> bool {
+        let (index, term) = entry_id;
         let log = &self.node.raft.raft_log;
         let base = self.node.store().base;
         // raft-rs returns term 0 for an entry that it does not have.

@@ -567,7 +567,8 @@ impl Group {
     /// all entries up to `last_entry`, which is an `(index, term)` pair.
     pub fn restore(
         &mut self,
-        (leader, term): (u64, u64),
+        leader: u64,
+        term: u64,
         last_entry: (u64, u64),
         members: Members,
         now: Now,

@@ -96,7 +96,7 @@ impl Context {
     pub(super) fn handle_free_space(&mut self, peer: Peer, report: Option<FreeSpaceReport>) {
         let capacity = &self.setup.server.capacity;
         let now = self.time.now;
-        if (self.free_space).handle_report((peer, report), capacity, &self.known_peers, now) {
+        if (self.free_space).handle_report(peer, report, capacity, &self.known_peers, now) {
             self.report_free_space_soon();
         }
     }

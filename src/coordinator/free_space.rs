@@ -109,7 +109,8 @@ impl FreeSpaceReports {
     /// should report soon.
     pub(super) fn handle_report(
         &mut self,
-        (from, report): (Peer, Option<FreeSpaceReport>),
+        from: Peer,
+        report: Option<FreeSpaceReport>,
         capacity: &Capacity,
         known_peers: &Peers,
         now: Now,
@@ -354,9 +355,9 @@ mod tests {
                 .iter_mut()
                 .filter(|value| value.known_peers.me != PEERS[from])
             {
-                let heard = (PEERS[from], Some(report.clone()));
                 (value.reports).handle_report(
-                    heard,
+                    PEERS[from],
+                    Some(report.clone()),
                     &value.capacity,
                     &value.known_peers,
                     Now::ZERO,

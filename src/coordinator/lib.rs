@@ -192,12 +192,13 @@ impl Coordinator {
         let catalog_files = catalog_files
             .into_iter()
             .find(|(directory, _)| directory.number == CATALOG);
-        let members = Membership::take_members(&mut replay);
+        let [member, promise] = Membership::take_members(&mut replay);
         let mut removals = Removals::default();
         let found = FoundStreams::new(streams, replay, &mut removals, &mut context.outbox);
         let membership = Membership::open(
             catalog_files,
-            members,
+            member,
+            promise,
             FIRST_INBOX,
             &mut removals,
             &mut context,

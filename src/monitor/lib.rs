@@ -249,7 +249,8 @@ impl Running {
         options: Arc<Options>,
         info: ServerInfo,
         accounts: Arc<Accounts>,
-        (tls, certificate_expiries): (Option<Arc<Acceptor>>, CertificateExpiries),
+        tls: Option<Arc<Acceptor>>,
+        certificate_expiries: CertificateExpiries,
     ) -> Result<(), String> {
         let https_config = tls.as_deref().map(https);
         self.server_state.send_modify(|server_state| {

@@ -344,7 +344,8 @@ impl Adapter {
     }
 
     /// The ack subject for the message with this sequence and time.
-    pub(super) fn ack_subject(&self, group_id: u64, (sequence, time): (Sequence, u64)) -> Vec<u8> {
+    pub(super) fn ack_subject(&self, group_id: u64, position: (Sequence, u64)) -> Vec<u8> {
+        let (sequence, time) = position;
         let group = self.groups.get(group_id);
         let mut subject = Vec::with_capacity(128);
         let metadata = DeliveryMetadata {

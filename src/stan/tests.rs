@@ -260,7 +260,8 @@ impl World {
         self.send("_STAN.close.test-cluster", "", &CloseRequest { client_id });
     }
 
-    fn subscribe(&mut self, id: &str, channel: &str, (durable, group): (&str, &str)) {
+    fn subscribe(&mut self, id: &str, channel: &str, kind: (&str, &str)) {
+        let (durable, group) = kind;
         self.requests += 1;
         let request = SubscriptionRequest {
             client_id: id.into(),

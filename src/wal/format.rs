@@ -413,9 +413,12 @@ impl ParsedBatch {
         rest = rest.strip_prefix(&wal.to_le_bytes())?;
         let crc = u32::from_le_bytes(take_array(&mut rest)?);
         let length = u32::from_le_bytes(take_array(&mut rest)?) as usize;
-        let mut number = || take_array(&mut rest).map(u64::from_le_bytes);
-        let [number, oldest, spares, stamp, flags] =
-            [number()?, number()?, number()?, number()?, number()?];
+        let mut take_u64 = || take_array(&mut rest).map(u64::from_le_bytes);
+        let number = take_u64()?;
+        let oldest = take_u64()?;
+        let spares = take_u64()?;
+        let stamp = take_u64()?;
+        let flags = take_u64()?;
         let body = rest.get(..length)?;
         let is_valid = crc == crc32c::crc32c(&bytes[CRC_START..HEAD_BYTES + length]);
         (is_valid && oldest <= number && number < u64::MAX).then(|| ParsedBatch {

@@ -80,6 +80,14 @@ struct StateInFlight {
     outgoing: Vec<(ShardId, WalMessage)>,
 }
 
+/// The state of the WAL's writer when an update arrives.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WriterStatus {
+    /// The number of the next batch.
+    pub(crate) next_batch: u64,
+    pub(crate) write_error: Option<FileError>,
+}
+
 impl<O: Copy> MemberSlot<O> {
     fn new(oldest_needed: u64) -> MemberSlot<O> {
         MemberSlot {
@@ -194,16 +202,20 @@ impl<O: Copy> MemberTable<O> {
         }
     }
 
-    /// Applies an owner's update. `next_batch` is the number of the next batch.
+    /// Applies an owner's update.
     pub(crate) fn update(
         &mut self,
         owner: O,
         update: MemberUpdate,
-        (next_batch, write_error): (u64, Option<FileError>),
+        writer: WriterStatus,
         early: Option<&mut EarlyLog>,
         now: Now,
         outputs: &mut OutputQueue<O>,
     ) {
+        let WriterStatus {
+            next_batch,
+            write_error,
+        } = writer;
         let stream = update.stream;
         let live_bytes = &mut self.live_bytes;
         // A `Stored` update causes no write of its own.

@@ -312,7 +312,8 @@ pub(crate) fn headers(fields: &[Field<'_>]) -> String {
 }
 
 /// The reply subject of a message of a fast batch.
-pub(crate) fn fast_reply([batch, flow, gap, number, operation]: [u8; 5]) -> String {
+pub(crate) fn fast_reply(bytes: [u8; 5]) -> String {
+let [batch, flow, gap, number, operation] = bytes;
     let batch = pick(&["a", "b"], batch);
     let gap = pick(&["ok", "fail"], gap);
     let [flow, number] = [flow, number].map(|place| pick(NUMBERS, place));

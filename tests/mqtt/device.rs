@@ -310,7 +310,8 @@ impl Device {
     }
 
     #[track_caller]
-    fn parse(&self, (first, body): (u8, Vec<u8>)) -> Published {
+    fn parse(&self, packet: (u8, Vec<u8>)) -> Published {
+        let (first, body) = packet;
         assert_eq!(first >> 4, 3, "{body:?}");
         let mut rest = &body[..];
         let mut take = |length: usize| rest.split_off(..length).expect("a whole packet");

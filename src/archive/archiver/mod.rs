@@ -348,11 +348,12 @@ impl Archiver {
             self.collect_at = Now::NEVER;
             return Some(JobKind::Collect(claim, None));
         }
-        let author = (self.config.writer, self.next_bundle);
-        if let Some(pending) =
-            self.checkpoint_builder
-                .poll_checkpoint(author, &self.config.settings, now)
-        {
+        if let Some(pending) = self.checkpoint_builder.poll_checkpoint(
+            self.config.writer,
+            self.next_bundle,
+            &self.config.settings,
+            now,
+        ) {
             return Some(JobKind::Checkpoint(pending));
         }
         if !self.checkpoint_builder.has_started() {

@@ -129,7 +129,8 @@ impl CheckpointBuilder {
     /// Returns the next checkpoint, if one is due.
     pub(super) fn poll_checkpoint(
         &mut self,
-        (writer, next_bundle): (u64, u64),
+        writer: u64,
+        next_bundle: u64,
         settings: &Settings,
         now: Now,
     ) -> Option<PendingCheckpoint> {

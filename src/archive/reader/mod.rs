@@ -187,7 +187,8 @@ impl<'a> Reader<'a> {
     pub fn messages_since(
         &mut self,
         manifests: &[ManifestName],
-        (since, at): (u64, u64),
+        since: u64,
+        at: u64,
         point: &mut Point,
         visit: &mut MessageVisitor<'_>,
     ) -> Result<u64, Error> {

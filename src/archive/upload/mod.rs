@@ -176,8 +176,12 @@ impl Uploader {
             (_, TapState::Offline) => return Err(TapError::NotServedHere.into()),
             (_, TapState::Deleted | TapState::Excluded) => {
                 *self = Uploader::Unknown;
-                let author = (context.host.wall_clock(), context.writer);
-                write_end_marker(stream, context.deployment, author)?;
+                write_end_marker(
+                    stream,
+                    context.deployment,
+                    context.host.wall_clock(),
+                    context.writer,
+                )?;
                 if let (TapState::Excluded, erasures @ 1..) = (stream.state, stream.erasures.len())
                 {
                     context
@@ -215,7 +219,8 @@ impl Uploader {
 pub(crate) fn write_end_marker(
     listed: &TappedStream,
     deployment: &Deployment,
-    (time, writer): (u64, u64),
+    time: u64,
+    writer: u64,
 ) -> Result<(), Error> {
     let stream = listed.number;
     let mut content = Vec::new();

@@ -27,7 +27,8 @@ impl DeletedKeys {
     pub(super) fn find(
         reader: &mut Reader<'_>,
         manifests: &[ManifestName],
-        (since, at): (u64, u64),
+        since: u64,
+        at: u64,
         last_seq_at_since: Sequence,
     ) -> Result<DeletedKeys, Error> {
         let is_late_marker =
@@ -50,7 +51,8 @@ impl DeletedKeys {
             let mut point = last_point(reader, manifests, at)?;
             reader.messages_since(
                 manifests,
-                (since, at),
+                since,
+                at,
                 &mut point,
                 &mut |sequence, message| {
                     if let Some(last_value_seq) = last_values.get_mut(message.subject.as_bytes())

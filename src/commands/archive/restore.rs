@@ -198,12 +198,16 @@ impl Restorer<'_> {
         let point_at_acks = earlier_point.as_ref().filter(|it| it.time <= plan.acks_at);
         // A stream without a point at that time may have been empty then.
         let last_seq_at_acks = point_at_acks.map_or(0, |it| it.next_sequence - 1);
-        let period = (plan.acks_at, at);
         let is_queue = is_emptied_by_clients(&stream.config);
         let mut deleted_keys = DeletedKeys::default();
         if is_rewound && !is_queue && stream.config.max_msgs_per_subject > 0 {
-            deleted_keys =
-                DeletedKeys::find(reader, &stream_report.manifests, period, last_seq_at_acks)?;
+            deleted_keys = DeletedKeys::find(
+                reader,
+                &stream_report.manifests,
+                plan.acks_at,
+                at,
+                last_seq_at_acks,
+            )?;
         }
         let restores_jobs = is_rewound && (is_queue || !deleted_keys.is_empty());
         let in_last_point = (!deleted_keys.is_empty()).then(|| point.inventory.alive.clone());
@@ -233,7 +237,13 @@ impl Restorer<'_> {
             result.map_err(|reason| Error::Unavailable(error_text(reason)))
         };
         let lost = if restores_jobs {
-            reader.messages_since(&stream_report.manifests, period, &mut point, &mut append)?
+            reader.messages_since(
+                &stream_report.manifests,
+                plan.acks_at,
+                at,
+                &mut point,
+                &mut append,
+            )?
         } else {
             reader.messages(stream_report.number, &point, &mut append)?
         };
@@ -296,8 +306,10 @@ impl Restorer<'_> {
             .finish_with(|log| {
                 if restores_jobs {
                     let max_per_subject = by_subject.into_values().max().unwrap_or(0);
-                    let usage = [messages, log.state().bytes, max_per_subject];
-                    for (key, limit) in raise_limits(&mut point.states, usage) {
+                    let stored_bytes = log.state().bytes;
+                    for (key, limit) in
+                        raise_limits(&mut point.states, messages, stored_bytes, max_per_subject)
+                    {
                         show_line(format_args!(
                             "{} gets {key} {limit}, so that its finished jobs do not evict others. \
                              Lower that again when they are done",

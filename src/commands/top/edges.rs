@@ -142,7 +142,8 @@ impl EdgeRow {
         }
     }
 
-    fn down((kind, down): (&'static str, DownLink)) -> EdgeRow {
+    fn down(labeled_link: (&'static str, DownLink)) -> EdgeRow {
+        let (kind, down) = labeled_link;
         EdgeRow {
             kind,
             name: down.name,

@@ -170,7 +170,8 @@ impl Replica {
             .take_if(|((index, _), _)| log.stored().index >= *index)
         {
             Some((point, members)) => {
-                self.group.restore(receiver.leader, point, members, now);
+                let (leader, term) = receiver.leader;
+                self.group.restore(leader, term, point, members, now);
                 return Some(SliceStatus::More);
             }
             None if receiver.point.is_some() => log.persist_applied(),

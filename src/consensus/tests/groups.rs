@@ -275,14 +275,16 @@ impl Net {
             let Node {
                 group, known_peers, ..
             } = &self.nodes[place];
-            let leader = (group.identity().member, group.term());
+            let leader = group.identity().member;
+            let leader_term = group.term();
             let index = group.committed();
             if group.is_leader()
                 && known_peers.is_up(Peer(to))
                 && let Some((term, all)) = group.term_and_members_at(index)
                 && let Some(node) = self.nodes.iter_mut().find(|it| it.known_peers.me.0 == to)
             {
-                node.group.restore(leader, (index, term), all, self.now);
+                node.group
+                    .restore(leader, leader_term, (index, term), all, self.now);
             }
         }
     }

@@ -16,6 +16,14 @@ pub(super) struct Item {
     pub(super) weight: u64,
 }
 
+/// When leveling stops.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LevelingLimits {
+    /// The tolerated deviation from the fair level, in percent.
+    pub(super) percent: u64,
+    pub(super) moves_max: usize,
+}
+
 /// The levels that are within `percent` of the mean.
 pub(super) fn fair_levels(loads: &[u64], scales: &[Scale], percent: u64) -> RangeInclusive<u64> {
     let mean = Scale::mean_level(scales, loads);
@@ -33,9 +41,10 @@ pub(super) fn even_out(
     loads: &mut [u64],
     scales: &[Scale],
     items: impl Iterator<Item = Item>,
-    (percent, moves_max): (u64, usize),
+    limits: LevelingLimits,
     mut try_move: impl FnMut(Item, usize) -> bool,
 ) -> usize {
+    let LevelingLimits { percent, moves_max } = limits;
     let mut queues = vec![VecDeque::new(); loads.len()];
     items.for_each(|item| queues[item.server].push_back(item));
     let fair_range = fair_levels(loads, scales, percent);
@@ -94,10 +103,10 @@ pub(super) fn even_out_counts(
     counts: &mut [u64],
     scales: &[Scale],
     items: &[Item],
-    limits: (u64, usize),
+    limits: LevelingLimits,
     mut try_move: impl FnMut(Item, usize) -> bool,
 ) {
-    let min_fair_level = *fair_levels(loads, scales, limits.0).start();
+    let min_fair_level = *fair_levels(loads, scales, limits.percent).start();
     let unit_weight = |(id, item): (usize, &Item)| Item {
         id,
         weight: 1,
@@ -136,7 +145,10 @@ mod tests {
             &mut loads,
             &vec![Scale::EQUAL; servers],
             items,
-            (5, usize::MAX),
+            LevelingLimits {
+                percent: 5,
+                moves_max: usize::MAX,
+            },
             |item, to| {
                 let is_free = !places[item.id].contains(&to);
                 if is_free {
@@ -178,7 +190,10 @@ mod tests {
             &mut counts,
             &vec![Scale::EQUAL; servers],
             &items,
-            (5, usize::MAX),
+            LevelingLimits {
+                percent: 5,
+                moves_max: usize::MAX,
+            },
             |_, _| true,
         );
         assert_eq!((loads, counts), ([1_000_090, 100, 100], [10; 3]));
@@ -191,7 +206,10 @@ mod tests {
             &mut counts,
             &vec![Scale::EQUAL; servers],
             &items,
-            (5, usize::MAX),
+            LevelingLimits {
+                percent: 5,
+                moves_max: usize::MAX,
+            },
             |_, _| true,
         );
         assert_eq!(counts, [30, 1]);
@@ -208,7 +226,16 @@ mod tests {
                 server,
                 weight: 100,
             });
-            even_out(&mut loads, &scales, items, (2, usize::MAX), |_, _| true);
+            even_out(
+                &mut loads,
+                &scales,
+                items,
+                LevelingLimits {
+                    percent: 2,
+                    moves_max: usize::MAX,
+                },
+                |_, _| true,
+            );
             let shares = loads.iter().zip([4000, 4000, 1000, 0]);
             assert!(
                 shares

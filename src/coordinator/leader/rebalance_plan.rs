@@ -3,7 +3,7 @@
 //! Planning changes nothing. A plan soon becomes stale, so each step is rechecked just before it
 //! runs.
 
-use super::load_leveling::{Item, even_out, even_out_counts, fair_levels};
+use super::load_leveling::{Item, LevelingLimits, even_out, even_out_counts, fair_levels};
 use super::placement::Candidate;
 use super::placer::{PlacementCapacity, Placer};
 use super::scale::Scale;
@@ -194,7 +194,10 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        let limits = (self.tolerance_percent, STEPS_MAX - plan.steps.len());
+        let limits = LevelingLimits {
+            percent: self.tolerance_percent,
+            moves_max: STEPS_MAX - plan.steps.len(),
+        };
         let scales = Scale::from_capacities(&Vec::from_iter(
             self.servers.iter().map(|it| it.capacity[storage]),
         ));
@@ -266,7 +269,10 @@ impl<'a> Planner<'a> {
                 .then_some(Item { id, server, weight })
         });
         let items: Vec<Item> = items.collect();
-        let limits = (self.tolerance_percent, STEPS_MAX - steps.len());
+        let limits = LevelingLimits {
+            percent: self.tolerance_percent,
+            moves_max: STEPS_MAX - steps.len(),
+        };
         let scales = vec![Scale::EQUAL; loads.len()];
         even_out(
             &mut loads,

@@ -113,7 +113,8 @@ impl Membership {
     /// subscription, with ids that follow `inbox`.
     pub(super) fn open(
         found: Option<(Arc<StreamDirectory>, Restored)>,
-        [member, promise]: [Option<trunkline_wal::Member>; 2],
+        member: Option<trunkline_wal::Member>,
+        promise: Option<trunkline_wal::Member>,
         inbox: InterestId,
         removals: &mut Removals,
         context: &mut Context,

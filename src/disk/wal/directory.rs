@@ -36,7 +36,8 @@ pub(crate) struct WalDirectory {
     temp_files: Vec<PathBuf>,
 }
 
-fn marker_name((run, identity): (u64, u32)) -> String {
+fn marker_name(marker: (u64, u32)) -> String {
+    let (run, identity) = marker;
     format!("run-{run}-{identity:08x}")
 }
 

@@ -13,10 +13,8 @@ use trunkline_wal::DIRECTORY;
 /// WALs' volume is reattached or remounted, and in a copy of the store. It survives restarting a
 /// process or container.
 pub fn page_cache_id(store: &Path) -> u64 {
-    let (Ok(mut id_bytes), Ok(store_metadata)) = (
-        fs::read("/proc/sys/kernel/random/boot_id"),
-        store.metadata(),
-    ) else {
+    let boot_id = fs::read("/proc/sys/kernel/random/boot_id");
+    let (Ok(mut id_bytes), Ok(store_metadata)) = (boot_id, store.metadata()) else {
         return 0;
     };
     // An operator may have put the WALs on another volume.

@@ -107,8 +107,8 @@ impl Consumer {
                 }
             }
             Ack::Other => {
-                if let Some(bulk) = BulkAck::parse(body) {
-                    self.handle_bulk_ack(bulk, *numbers, time.now, outputs);
+                if let Some((kind, sequences)) = BulkAck::parse(body) {
+                    self.handle_bulk_ack(kind, sequences, *numbers, time.now, outputs);
                 }
             }
         }

@@ -53,7 +53,8 @@ impl BulkAck {
 impl Consumer {
     pub(super) fn handle_bulk_ack(
         &mut self,
-        (kind, sequences): (BulkAck, &[[u8; 8]]),
+        kind: BulkAck,
+        sequences: &[[u8; 8]],
         mut numbers: DeliveryMetadata,
         now: Now,
         outputs: &mut Vec<Output>,

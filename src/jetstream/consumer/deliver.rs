@@ -11,6 +11,7 @@ use super::delivery::ReplySubject;
 use super::delivery::{Delivery, Recipients, Sequences};
 use super::displaced::MessageCopy;
 use super::output::Output;
+use super::requests::PendingCounts;
 use super::{
     Action, Consumer, DeliveryMetadata, DeliveryMode, Interest, LOW_MEMORY_LIMIT, Moment, Status,
     ack_subject, push_output, send_end_statuses,
@@ -322,7 +323,10 @@ impl Consumer {
             }
             DeliveryMode::Pull(requests) => {
                 let size = i64::try_from(candidate.size).unwrap_or(i64::MAX);
-                let backlog = (queued, ack_pending);
+                let backlog = PendingCounts {
+                    pending: queued,
+                    ack_pending,
+                };
                 let chosen = requests.choose(
                     size,
                     backlog,

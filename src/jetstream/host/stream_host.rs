@@ -147,8 +147,8 @@ impl StreamHost {
     /// ack gets a no-responders status, because no other subscriber would respond.
     #[cold]
     pub(super) fn handle_late_message(&mut self, id: InterestId, message: &Publication<'_>) {
-        if let Some(retired) = self.context.retired_interest(id) {
-            return self.context.handle_retired_message(retired, message);
+        if let Some((key, role)) = self.context.retired_interest(id) {
+            return self.context.handle_retired_message(key, role, message);
         }
         let subject = self
             .context
@@ -527,8 +527,9 @@ impl StreamHost {
         let streams = &mut self.streams;
         let context = &mut self.context;
         streams.key_of(id).is_some_and(|key| {
+            let [from, to] = shards;
             (self.replicas.as_ref()).is_none_or(|replicas| replicas[key].can_move(context))
-                && self.moves.start(streams, context, key, shards)
+                && self.moves.start(streams, context, key, from, to)
         })
     }
 

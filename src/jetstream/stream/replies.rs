@@ -162,11 +162,8 @@ impl Replies {
 
     /// Queues a message from the stream's service (such as the MQTT session store), optionally with
     /// a reply subject.
-    pub(super) fn push_service_message(
-        &mut self,
-        log: &Log,
-        [to, reply, headers, payload]: [&[u8]; 4],
-    ) {
+    pub(super) fn push_service_message(&mut self, log: &Log, message: [&[u8]; 4]) {
+        let [to, reply, headers, payload] = message;
         self.respond(log, to, headers, payload);
         if !to.is_empty() {
             self.ordered.mark_as_service_message(reply);

@@ -126,7 +126,7 @@ impl StreamCopy {
             while first <= last {
                 // Read with gets, and without replacing earlier messages.
                 let batch = Reader::default()
-                    .read(sides, &self.original, (first, last), false, false)
+                    .read(sides, &self.original, first, last, false, false)
                     .await?;
                 if self.compare(sides, first, last, &batch).await?.is_some() {
                     return self.invalidate("the stream has reused sequences");
@@ -180,8 +180,11 @@ async fn read(
     original: &StreamInfo,
     range: (u64, u64),
 ) -> Result<Batch> {
+    let (first, last) = range;
     // A bulk read, in which messages do not replace earlier ones.
-    let batch = reader.read(sides, original, range, true, false).await?;
+    let batch = reader
+        .read(sides, original, first, last, true, false)
+        .await?;
     sides
         .record_and_throttle(0, batch.records.len() as u64)
         .await;

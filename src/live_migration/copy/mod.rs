@@ -322,8 +322,14 @@ impl StreamCopy {
             let mut digests = Vec::new();
             let mut provenance = Provenance::default();
             while should_continue(position) && digests.len() < PENDING_DIGESTS_MAX {
-                let range = (position + 1, last);
-                let batch = (self.reader).read(sides, &self.original, range, is_bulk, replaces);
+                let batch = (self.reader).read(
+                    sides,
+                    &self.original,
+                    position + 1,
+                    last,
+                    is_bulk,
+                    replaces,
+                );
                 let batch = batch.await?;
                 session.send(&batch.records).await?;
                 sides

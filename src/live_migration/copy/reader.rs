@@ -117,9 +117,10 @@ pub(crate) async fn measure_throughput(sides: &Sides, original: &StreamInfo) -> 
     let mut position = 0;
     let mut messages = 0;
     while position < state.last_seq && started_at.elapsed() < sides.time_slice() {
-        let range = (position + 1, state.last_seq);
         // A bulk read, in which messages do not replace earlier ones.
-        let batch = reader.read(sides, original, range, true, false).await?;
+        let batch = reader
+            .read(sides, original, position + 1, state.last_seq, true, false)
+            .await?;
         sides
             .record_and_throttle(batch.messages, batch.records.len() as u64)
             .await;
@@ -152,7 +153,8 @@ impl Reader {
         &mut self,
         sides: &Sides,
         original: &StreamInfo,
-        (first, last): (u64, u64),
+        first: u64,
+        last: u64,
         is_bulk: bool,
         replaces: bool,
     ) -> Result<Batch> {

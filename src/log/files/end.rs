@@ -48,7 +48,8 @@ pub fn ends_at_mark(mark: &[u8], files: &[(FileNumber, u64)]) -> bool {
 pub(crate) fn build_mark(
     stream: u64,
     segments: &Segments,
-    (base, last_time): (u64, u64),
+    base: u64,
+    last_time: u64,
 ) -> Option<SegmentHeader> {
     let is_written = |segment: &Segment| segment.file.as_ref().is_some_and(|file| file.durable > 0);
     let newest = segments.iter().rposition(is_written)?;
@@ -95,8 +96,8 @@ impl EndMark {
         if writer.has_unsynced_acks() {
             return;
         }
-        let Some(mark) = build_mark(requests.directory.number, segments, writer.durable_end())
-        else {
+        let (base, last_time) = writer.durable_end();
+        let Some(mark) = build_mark(requests.directory.number, segments, base, last_time) else {
             return;
         };
         // Until the log has durably skipped the lost sequences, the old mark is their only record.

@@ -59,9 +59,10 @@ impl Eraser {
     /// Schedules an erasure that is already recorded in the files.
     pub(crate) fn add_recorded(
         &mut self,
-        (file, range): (FileNumber, Range<u32>),
+        location: (FileNumber, Range<u32>),
         required_changes: u64,
     ) {
+        let (file, range) = location;
         self.pending.push(Erasure {
             file,
             range,

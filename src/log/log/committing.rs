@@ -263,8 +263,12 @@ impl Log {
     pub fn end_mark_beyond(&self, count: u64, is_damage: bool) -> Option<Vec<u8>> {
         let stream = self.files.as_ref()?.requests.directory.number;
         let messages = &self.messages;
-        let end = (messages.next + count, messages.last_time);
-        let mut mark = build_mark(stream, &messages.segments, end)?;
+        let mut mark = build_mark(
+            stream,
+            &messages.segments,
+            messages.next + count,
+            messages.last_time,
+        )?;
         if !is_damage {
             mark.salt = UNSYNCED_END;
         }

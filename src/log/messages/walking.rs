@@ -30,7 +30,8 @@ impl Messages {
             .map(|index| &self.segments[index]);
         let mut offset = HEAD_BYTES;
         std::iter::from_fn(move || {
-            let (segment, salt) = (segment?, segment?.file.as_ref()?.salt);
+            let segment = segment?;
+            let salt = segment.file.as_ref()?.salt;
             loop {
                 let rest = bytes.get(offset as usize..)?;
                 let record_bytes =

@@ -248,7 +248,7 @@ impl Import {
         let (qos, payload) = theirs::read_retained(message)?;
         if !payload.is_empty() {
             self.counts.retained += 1;
-            self.push_message([RETAINED, subject], (qos, true), &payload, message.time);
+            self.push_message([RETAINED, subject], qos, true, &payload, message.time);
         }
         Some(())
     }
@@ -303,12 +303,7 @@ impl Import {
             self.counts.unreleased += 1;
             if is_retained {
                 // An empty payload hides the previous retained message.
-                self.push_message(
-                    [RETAINED, subject],
-                    (2, true),
-                    message.payload,
-                    message.time,
-                );
+                self.push_message([RETAINED, subject], 2, true, message.payload, message.time);
             }
             self.queue(subject, (2, is_retained), message, |_| {
                 DeliveryState::Waiting
@@ -372,13 +367,20 @@ impl Import {
             return false;
         }
         self.counts.queued += 1;
-        let bytes = self.push_message([QUEUED, subject], flags, message.payload, message.time);
+        let (qos, is_retained) = flags;
+        let bytes = self.push_message(
+            [QUEUED, subject],
+            qos,
+            is_retained,
+            message.payload,
+            message.time,
+        );
         for (index, state) in states {
             let reader = &mut self.readers[index];
             if state != DeliveryState::Done {
                 reader
                     .needed
-                    .push((self.last_sequence, flags.0.min(reader.qos)));
+                    .push((self.last_sequence, qos.min(reader.qos)));
                 reader.bytes += bytes;
             }
             if state != DeliveryState::Waiting {
@@ -392,7 +394,8 @@ impl Import {
     fn push_message(
         &mut self,
         subject: [&[u8]; 2],
-        (qos, is_retained): (u8, bool),
+        qos: u8,
+        is_retained: bool,
         payload: &[u8],
         time: u64,
     ) -> u64 {

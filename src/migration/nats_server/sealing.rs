@@ -61,7 +61,8 @@ impl Seed {
         keys: &StoreKeys,
         account: &str,
         owner: Owner<'_>,
-        (key, nonce): ([u8; SEED_BYTES], Nonce),
+        key: [u8; SEED_BYTES],
+        nonce: Nonce,
     ) -> Option<(Seed, Vec<u8>)> {
         let cipher = keys.cipher;
         let file = Seed::derive(cipher, keys.key.as_ref()?, account, owner).seal(&key, &nonce);

@@ -51,8 +51,7 @@ fn only_the_right_key_and_owner_open_a_key_file() {
             cipher,
         };
         let owner = Owner::Block("S", 1);
-        let random = ([1; 32], [2; 24]);
-        let (seed, file) = Seed::create(&keys("old", ""), "A", owner, random).unwrap();
+        let (seed, file) = Seed::create(&keys("old", ""), "A", owner, [1; 32], [2; 24]).unwrap();
         let read = Seed::read(&file, &keys("new", "old"), "A", owner).expect("the previous key");
         assert_eq!(read.open(&seed.seal(b"text", &[3; 24])).unwrap(), b"text");
         assert!(Seed::read(&file, &keys("new", ""), "A", owner).is_none());

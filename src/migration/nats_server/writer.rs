@@ -95,7 +95,7 @@ impl<'a> NatsWriter<'a> {
     /// Creates a seed (a random encryption key) and writes it to the key file at `path`. Returns
     /// `None` if no key is configured.
     fn create_seed(&self, path: &Path, owner: Owner<'_>) -> Result<Option<Seed>, CopyError> {
-        let created = Seed::create(self.keys, self.account, owner, (random()?, random()?));
+        let created = Seed::create(self.keys, self.account, owner, random()?, random()?);
         let result = created.map(|(seed, file)| write_file(path, &file).map(|()| seed));
         result.transpose()
     }
@@ -104,7 +104,8 @@ impl<'a> NatsWriter<'a> {
     fn write_meta(
         &self,
         directory: &Path,
-        (owner, name): (Owner<'_>, &str),
+        owner: Owner<'_>,
+        name: &str,
         plain: Vec<u8>,
     ) -> Result<Option<Seed>, CopyError> {
         let seed = self.create_seed(&directory.join("meta.key"), owner)?;
@@ -135,16 +136,20 @@ impl Writer for NatsWriter<'_> {
                 .map_err(String::from)?;
         }
         self.close_block()?;
-        let owner_and_name = (Owner::Stream(&self.name), &*self.name);
-        self.write_meta(&self.path, owner_and_name, meta::write_stream(stream))?;
+        self.write_meta(
+            &self.path,
+            Owner::Stream(&self.name),
+            &self.name,
+            meta::write_stream(stream),
+        )?;
         for (name, consumer) in &stream.consumers {
             let directory = safe_join(&self.path.join("obs"), name)?;
             create_dir(&directory)?;
             let checksum_name = format!("{}/{name}", self.name);
-            let owner_and_name = (Owner::Consumer(&self.name, name), &*checksum_name);
             let seed = self.write_meta(
                 &directory,
-                owner_and_name,
+                Owner::Consumer(&self.name, name),
+                &checksum_name,
                 meta::write_consumer(name, consumer),
             )?;
             if let Some(state) = &consumer.progress {

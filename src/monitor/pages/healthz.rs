@@ -33,7 +33,8 @@ pub(crate) fn startup_page(logger: &Logger, query: &Query) -> Result<Reply, Reje
     )))
 }
 
-fn reply((status, health): (StatusCode, Health)) -> Reply {
+fn reply(outcome: (StatusCode, Health)) -> Reply {
+    let (status, health) = outcome;
     Reply {
         status,
         // Plain data can always be serialized.

@@ -77,10 +77,11 @@ impl Interest {
     /// and name.
     pub fn set_peer_link_weight(
         &mut self,
-        (layer, pattern, queue): (Layer, &[u8], &[u8]),
+        group: (Layer, &[u8], &[u8]),
         link: LinkLocation,
         weight: u32,
     ) {
+        let (layer, pattern, queue) = group;
         let pattern = Pattern::new(pattern).expect("other shards announce only valid patterns");
         let key = self.patterns.key(layer, pattern);
         let pattern = match self.patterns.find(key) {

@@ -673,11 +673,13 @@ impl<W: Watch> Delivering<'_, W> {
             .traffic_mut(envelope.routing.scope.account(), family);
         traffic.sent.count_many(count, size);
         if !self.links.throttles.is_empty() {
-            let destination = (envelope.routing.scope.account(), message.subject);
-            let source = (envelope.routing.publisher, count * message_bytes);
-            self.links
-                .throttles
-                .record_write(destination, source, self.outboxes);
+            self.links.throttles.record_write(
+                envelope.routing.scope.account(),
+                message.subject,
+                envelope.routing.publisher,
+                count * message_bytes,
+                self.outboxes,
+            );
         }
         if delivered == Delivered::OverShare {
             self.outboxes

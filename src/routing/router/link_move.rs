@@ -327,7 +327,8 @@ impl Router {
     /// interest of a leaf node's account. Returns the link's interest.
     pub fn adopt_link(
         &mut self,
-        (moved, arrival): (Migration, MovedLink),
+        moved: Migration,
+        arrival: MovedLink,
         refresh: impl FnOnce(&mut Router),
     ) -> LinkInterest {
         let MovedLink {

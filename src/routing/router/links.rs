@@ -304,7 +304,7 @@ impl OpenLink {
         {
             self.write(outboxes, |out| {
                 if self.kind.is_leaf() || !origin.is_empty() {
-                    writer::write_leaf_interest([origin, account_name], pattern, queue, weight, out)
+                    writer::write_leaf_interest(origin, account_name, pattern, queue, weight, out)
                 } else {
                     writer::write_interest(account_name, pattern, queue, weight, out)
                 }

@@ -124,8 +124,10 @@ impl RemoteThrottles {
     #[inline(never)]
     pub(super) fn record_write(
         &mut self,
-        (account, subject): (AccountId, &[u8]),
-        (publisher, bytes): (Sender, usize),
+        account: AccountId,
+        subject: &[u8],
+        publisher: Sender,
+        bytes: usize,
         outboxes: &mut Outboxes,
     ) {
         if self.expires_at <= outboxes.now() {

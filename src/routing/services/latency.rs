@@ -78,7 +78,8 @@ const KIND: &str = "io.nats.server.metric.v1.service_latency";
 /// Starts a measurement if the request is sampled.
 pub(super) fn start(
     export: &ServiceExport,
-    (describe, share): (Describe<'_>, bool),
+    describe: Describe<'_>,
+    share: bool,
     block: &[u8],
     rng: &mut Rng,
     now: Now,

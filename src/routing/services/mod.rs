@@ -128,6 +128,15 @@ pub struct ServiceCounters {
     pub responses_late: u64,
 }
 
+/// Where a leaf node's message came from.
+#[derive(Clone, Copy, Debug)]
+pub struct LeafSource {
+    pub account: AccountId,
+    pub sender: Sender,
+    /// Whether the message was delivered in `account`.
+    pub is_reached: bool,
+}
+
 impl Services {
     pub fn new(mut secrets: Secrets) -> Services {
         Services {
@@ -233,12 +242,17 @@ impl Services {
     pub fn cross_from_leaf(
         &mut self,
         router: &mut Router,
-        (account, sender, is_reached): (AccountId, Sender, bool),
+        source: LeafSource,
         message: &Message<'_>,
         shown_subject: Option<&[u8]>,
         describe: Describe<'_>,
         journal: Option<&mut Journal>,
     ) {
+        let LeafSource {
+            account,
+            sender,
+            is_reached,
+        } = source;
         router.charge(price::LOOKUP);
         let scope = Scope::published(account);
         let mut import_path = ImportPath::new(account, sender, true, describe);

@@ -45,7 +45,8 @@ impl Services {
     pub fn intercepts_rejection(
         &mut self,
         router: &mut Router,
-        (account, slot): (AccountId, Slot),
+        account: AccountId,
+        slot: Slot,
         reply: &[u8],
         headers: &[u8],
     ) -> bool {
@@ -77,7 +78,7 @@ impl Services {
         reply: &[u8],
         subject: &[u8],
     ) {
-        self.count_rejection(router, (account, reply), subject, None);
+        self.count_rejection(router, account, reply, subject, None);
     }
 
     /// Counts a rejection, which came through an import if `via_import` is set. Sends the 503 once
@@ -85,7 +86,8 @@ impl Services {
     pub(super) fn count_rejection(
         &mut self,
         router: &mut Router,
-        (account, reply): (AccountId, &[u8]),
+        account: AccountId,
+        reply: &[u8],
         subject: &[u8],
         via_import: Option<&RequestOrigin>,
     ) {

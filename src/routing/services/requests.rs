@@ -188,9 +188,15 @@ impl Services {
         let Some((import, export)) = import_and_export else {
             return Ok(None);
         };
-        let requester = (import_path.describe, import.share);
         let block = message.headers();
-        let measurement = latency::start(export, requester, block, &mut self.rng, router.now());
+        let measurement = latency::start(
+            export,
+            import_path.describe,
+            import.share,
+            block,
+            &mut self.rng,
+            router.now(),
+        );
         if is_ack(message.reply()) {
             return Ok(None);
         }

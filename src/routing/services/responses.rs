@@ -163,7 +163,14 @@ impl Services {
                 .expect("the pending response was just looked up");
             self.report_failure(router, &pending, Failure::Unavailable);
             if self.admit_relay(router) {
-                self.count_rejection(router, pending.requester(), &origin.subject, Some(&origin));
+                let (requester_account, requester_reply) = pending.requester();
+                self.count_rejection(
+                    router,
+                    requester_account,
+                    requester_reply,
+                    &origin.subject,
+                    Some(&origin),
+                );
             }
             return true;
         }

@@ -113,7 +113,8 @@ impl Providers {
             let fetching = fetch_loop(
                 Arc::clone(provider),
                 sender,
-                [&fetch_requested, &reloaded].map(Rc::clone),
+                Rc::clone(&fetch_requested),
+                Rc::clone(&reloaded),
                 self.logger.clone(),
             );
             IssuerTask {
@@ -172,7 +173,8 @@ impl Providers {
 async fn fetch_loop(
     provider: Arc<OidcProvider>,
     state: watch::Sender<KeyState>,
-    [fetch_requested, reloaded]: [Rc<Notify>; 2],
+    fetch_requested: Rc<Notify>,
+    reloaded: Rc<Notify>,
     logger: Logger,
 ) {
     // Discovery takes two requests, and each may read files first.

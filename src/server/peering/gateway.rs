@@ -127,7 +127,9 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: GatewayDial) {
             0..count
         });
         let result = match connected {
-            Ok(connected) => handshake_outbound(&shared, &dial, url, connected).await,
+            Ok((connection, round_trip)) => {
+                handshake_outbound(&shared, &dial, url, connection, round_trip).await
+            }
             Err(error) => Err(error),
         };
         // Log this now, because another URL may succeed, or fail for a different reason.
@@ -152,7 +154,8 @@ async fn handshake_outbound(
     shared: &Shared,
     dial: &GatewayDial,
     url: &RouteUrl,
-    (mut connection, round_trip): (Connection, Duration),
+    mut connection: Connection,
+    round_trip: Duration,
 ) -> Result<(), HandshakeError> {
     let rules_version = shared.rules_version.get();
     let connector = {

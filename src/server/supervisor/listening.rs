@@ -449,7 +449,7 @@ impl OpenListeners {
         lists.extend(
             ports
                 .routes
-                .map(|address| ("cluster", urls((scheme, address)))),
+                .map(|address| ("cluster", urls(scheme, address))),
         );
         let scheme = scheme_of(
             options
@@ -460,12 +460,12 @@ impl OpenListeners {
         lists.extend(
             ports
                 .gateways
-                .map(|address| ("gateway", urls((scheme, address)))),
+                .map(|address| ("gateway", urls(scheme, address))),
         );
         for (listener, opened) in self.with_config(options) {
             let (name, scheme) = listener.ports_entry;
             let urls = match opened.address {
-                Some(address) => urls((scheme, address)),
+                Some(address) => urls(scheme, address),
                 None => vec![opened.display_address.clone()],
             };
             match lists.iter_mut().find(|(list_name, _)| *list_name == name) {

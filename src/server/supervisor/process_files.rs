@@ -127,7 +127,7 @@ impl Serialize for Ports<'_> {
 }
 
 /// The URLs of a port. A wildcard listener has one per interface address.
-pub(super) fn urls((scheme, listening): (&str, SocketAddr)) -> Vec<String> {
+pub(super) fn urls(scheme: &str, listening: SocketAddr) -> Vec<String> {
     let url = |address| format!("{scheme}://{address}");
     addresses(listening).map(url).collect()
 }
@@ -299,8 +299,8 @@ mod tests {
             program: "nats-server".to_owned(),
         };
         let lists = [
-            ("nats", urls(("nats", ([127, 0, 0, 1], 4222).into()))),
-            ("monitoring", urls(("http", ([127, 0, 0, 1], 8222).into()))),
+            ("nats", urls("nats", ([127, 0, 0, 1], 4222).into())),
+            ("monitoring", urls("http", ([127, 0, 0, 1], 8222).into())),
         ];
         PortsFile::write(&directory, &identity, &lists).unwrap();
         let path = directory.join(format!("nats-server_{}.ports", std::process::id()));
@@ -325,7 +325,7 @@ mod tests {
 
     #[test]
     fn a_wildcard_means_every_interface() {
-        let urls_of = |address| urls(("nats", address));
+        let urls_of = |address| urls("nats", address);
         let urls = urls_of(([0, 0, 0, 0], 4222).into());
         assert_eq!(
             urls.first().map(String::as_str),

@@ -179,11 +179,9 @@ impl Broker<'_> {
         let options = Arc::clone(&settings.options);
         let info = settings.info.clone();
         let accounts = Arc::clone(&settings.accounts);
-        let tls = (
-            self.running.monitor_tls.clone(),
-            self.running.certificate_expiries.clone(),
-        );
-        if let Err(reason) = monitor.reload(options, info, accounts, tls) {
+        let tls = self.running.monitor_tls.clone();
+        let certificate_expiries = self.running.certificate_expiries.clone();
+        if let Err(reason) = monitor.reload(options, info, accounts, tls, certificate_expiries) {
             self.log(
                 Level::Error,
                 format!("Monitoring keeps its certificate: {reason}"),

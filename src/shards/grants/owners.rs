@@ -24,10 +24,11 @@ pub struct ConfiguredOwners {
 impl Owners for ConfiguredOwners {
     fn check(
         &self,
-        (user, account): (&str, &str),
+        user: (&str, &str),
         stream: &StreamConfig,
         consumer: &ConsumerConfig,
     ) -> Result<(), ApiError> {
+        let (user, account) = user;
         // The client's own server checks each delivery to an inbox.
         let is_pull_or_inbox = !consumer.is_push()
             || consumer

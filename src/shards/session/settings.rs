@@ -82,6 +82,13 @@ pub struct RouteSettings {
 const ROUTE_PING_INTERVAL: Duration = Duration::from_secs(5);
 const REMOTE_PING_INTERVAL: Duration = Duration::from_secs(20);
 
+/// The user directories of all listeners.
+struct Directories {
+    directory: Directory,
+    /// The directories of the listeners that have their own users.
+    other_directories: Vec<(ConnectionType, Arc<Directory>)>,
+}
+
 impl RouteSettings {
     fn new(options: &Options) -> RouteSettings {
         let cluster = options.cluster.clone().unwrap_or_default();
@@ -189,7 +196,10 @@ impl Settings {
         let others = options
             .listener_accesses()
             .map(|(kind, access)| (kind, Arc::new(new(access))));
-        let directories = (new(options.access()), others.collect());
+        let directories = Directories {
+            directory: new(options.access()),
+            other_directories: others.collect(),
+        };
         let affected = AffectedSessions::All;
         Ok(Settings::from_parts(
             options,
@@ -237,7 +247,10 @@ impl Settings {
         let mut next = Settings::from_parts(
             options,
             info,
-            (directory, others),
+            Directories {
+                directory,
+                other_directories: others,
+            },
             accounts,
             affected,
             Arc::clone(&self.capacity),
@@ -392,12 +405,16 @@ impl Settings {
     fn from_parts(
         options: &Options,
         mut info: ServerInfo,
-        (directory, other_directories): (Directory, Vec<(ConnectionType, Arc<Directory>)>),
+        directories: Directories,
         accounts: Accounts,
         affected: AffectedSessions,
         capacity: Arc<Capacity>,
         total_outbox_bytes: Arc<AtomicU64>,
     ) -> Settings {
+        let Directories {
+            directory,
+            other_directories,
+        } = directories;
         if let Some(jetstream) = &options.jetstream {
             capacity.memory.set_max(jetstream.memory_store_limit());
             capacity.storage.set_max(jetstream.file_store_limit());

@@ -6,7 +6,7 @@ use crate::deferred_stream::WalView;
 use crate::early_log::{EarlyJob, EarlyLog};
 use crate::file_ring::{FileRing, RETRY_AFTER};
 use crate::format::{BatchHeader, Key};
-use crate::member_table::MemberTable;
+use crate::member_table::{MemberTable, WriterStatus};
 use crate::output_queue::{JobPurpose, OutputQueue};
 use crate::outputs::{BatchWrite, Output, WalJobId, WalMessage};
 use crate::raft_update::MemberUpdate;
@@ -141,16 +141,13 @@ impl<O: Copy + Ord> Wal<O> {
     pub fn update(&mut self, owner: O, update: MemberUpdate, now: Now) {
         self.mark_dirty(now);
         self.ring.idle_rotations = 0;
-        let next_batch_and_error = (self.next_batch_number(), self.write_error);
+        let writer = WriterStatus {
+            next_batch: self.next_batch_number(),
+            write_error: self.write_error,
+        };
         let early = self.may_write_early().then_some(&mut self.early_log);
-        self.members.update(
-            owner,
-            update,
-            next_batch_and_error,
-            early,
-            self.now,
-            &mut self.outputs,
-        );
+        self.members
+            .update(owner, update, writer, early, self.now, &mut self.outputs);
     }
 
     /// Submits a file operation of any log. Linked operations must be consecutive.

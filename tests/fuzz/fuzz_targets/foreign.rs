@@ -114,7 +114,7 @@ fn read_sealed(file: &[u8]) {
             cipher,
         };
         let owner = Owner::Stream("S");
-        let (seed, _) = Seed::create(&keys, "A", owner, ([1; 32], [2; 24])).unwrap();
+        let (seed, _) = Seed::create(&keys, "A", owner, [1; 32], [2; 24]).unwrap();
         assert!(Seed::read(file, &keys, "A", owner).is_none() && seed.open(file).is_none());
     }
 }

@@ -15,7 +15,8 @@ const WITH_LETTERS: &str =
     r#""ack_policy":"explicit","metadata":{"trunkline.dead_letter_subject":"dead"}"#;
 
 /// The link does not compress, so that a message takes as long as its size says.
-fn domains([hub, leaf]: [Brand; 2], more: &str) -> (Node, Node, NarrowLink) {
+fn domains(brands: [Brand; 2], more: &str) -> (Node, Node, NarrowLink) {
+    let [hub, leaf] = brands;
     let jetstream = |domain| format!("jetstream {{ @store, domain: {domain} }}\n{more}\n");
     let mut hub = Node::plan(hub, "hub");
     let link = NarrowLink::to(hub.address(Port::Leaf));

@@ -12,14 +12,15 @@ on_both_servers!(a_backup_comes_back, mistaken_requests_are_refused);
 
 /// The answer to a snapshot, which is the body of a restore, and the archive.
 pub(crate) fn back_up(client: &mut ApiClient, stream: &str) -> (Value, Vec<u8>) {
-    back_up_with(client, stream, [4096, 16384], || {})
+    back_up_with(client, stream, 4096, 16384, || {})
 }
 
 /// The same with these bytes of a chunk and of the window. `meanwhile` runs before the first ack.
 pub(crate) fn back_up_with(
     client: &mut ApiClient,
     stream: &str,
-    [chunk, window]: [usize; 2],
+    chunk: usize,
+    window: usize,
     meanwhile: impl FnOnce(),
 ) -> (Value, Vec<u8>) {
     let subject = format!("backup.{stream}");

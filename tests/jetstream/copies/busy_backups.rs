@@ -25,7 +25,7 @@ fn compare(fields: Value, change: impl Fn(&mut ApiClient)) {
         client.add_consumer("O", "C", r#""ack_policy":"explicit""#);
         (0..KEYS).for_each(|key| put(&mut client, key, 0));
         let before = messages(&mut client, "O");
-        let (request, archive) = back_up_with(&mut client, "O", [32 << 10; 2], || {
+        let (request, archive) = back_up_with(&mut client, "O", 32 << 10, 32 << 10, || {
             change(&mut server.client());
         });
         client.must("STREAM.DELETE.O", "");

@@ -29,7 +29,8 @@ fn scene(launch: Launch) -> (StoringServer, NarrowLink, [ApiClient; 2]) {
 fn back_up_slowly(launch: Launch, sizes: [usize; 2]) {
     let (_server, _link, [mut near, mut far]) = scene(launch);
     let began = Instant::now();
-    let (request, archive) = back_up_with(&mut far, "O", sizes, || {});
+    let [chunk, window] = sizes;
+    let (request, archive) = back_up_with(&mut far, "O", chunk, window, || {});
     assert!(began.elapsed().as_secs() >= 5 && archive.len() > LARGE_CHUNK);
     near.must("STREAM.DELETE.O", "");
     let answer = restore(&mut near, &request, &archive);

@@ -31,7 +31,7 @@ fn await_messages(client: &mut ApiClient, stream: &str, count: u64) {
     });
 }
 
-fn check_acks_cross([hub, leaf]: [Brand; 2]) {
+fn check_acks_cross(hub: Brand, leaf: Brand) {
     let hub = Node::hub(hub, HUB);
     let remote = dialling(&hub.url(Port::Leaf, "leaf:p@"), "");
     let leaf = Node::start(
@@ -69,7 +69,7 @@ fn check_acks_cross([hub, leaf]: [Brand; 2]) {
 
 #[test]
 fn acks_and_flow_control_cross_the_link() {
-    check_acks_cross([Trunkline(2), Trunkline(1)]);
+    check_acks_cross(Trunkline(2), Trunkline(1));
 }
 
 #[test]

@@ -11,7 +11,8 @@ fn jetstream(domain: &str) -> String {
 }
 
 /// The domains `hub` and `edge`, and the network between them.
-fn domains([hub, leaf]: [Brand; 2]) -> (Node, Node, NarrowLink) {
+fn domains(brands: [Brand; 2]) -> (Node, Node, NarrowLink) {
+    let [hub, leaf] = brands;
     let mut hub = Node::plan(hub, "hub");
     let link = NarrowLink::to(hub.address(Port::Leaf));
     let port = format!("leafnodes {{ @leaf, advertise: \"{}\" }}\n", link.address);

@@ -45,7 +45,8 @@ pub(crate) struct Scene {
 
 impl Scene {
     /// Returns when all links are there.
-    pub(crate) fn set([hub, far, shop]: [Launch; 3]) -> Scene {
+    pub(crate) fn set(launches: [Launch; 3]) -> Scene {
+        let [hub, far, shop] = launches;
         let ports = [(); 3].map(|()| ClosedPort::reserve());
         let [leafs, east, west] = ports.each_ref().map(ClosedPort::address);
         let far = start(

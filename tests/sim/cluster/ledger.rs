@@ -58,7 +58,8 @@ impl Ledger {
     /// Notes a message. Returns its number.
     pub(super) fn publish(
         &mut self,
-        (publisher, site): (usize, usize),
+        publisher: usize,
+        site: usize,
         account: usize,
         subject: &str,
         is_request: bool,

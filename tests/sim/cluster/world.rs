@@ -352,9 +352,11 @@ impl World {
             range(rng, 1, 5)
         };
         for _ in 0..count {
-            let from = (client, self.site_of(client));
+            let site = self.site_of(client);
             let account = self.clients[client].account;
-            let number = self.ledger.publish(from, account, &subject, is_request);
+            let number = self
+                .ledger
+                .publish(client, site, account, &subject, is_request);
             let mut reply = String::new();
             if is_request {
                 reply = format!("z.{number}");

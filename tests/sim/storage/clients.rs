@@ -124,7 +124,9 @@ impl Clients {
         &self,
         cluster: &mut Cluster,
         client: usize,
-        [subject, reply, lines]: [&str; 3],
+        subject: &str,
+        reply: &str,
+        lines: &str,
         payload: &[u8],
     ) {
         let gap = if reply.is_empty() { "" } else { " " };
@@ -151,7 +153,8 @@ impl Clients {
         &mut self,
         cluster: &mut Cluster,
         client: usize,
-        [subject, lines]: [&str; 2],
+        subject: &str,
+        lines: &str,
         payload: &[u8],
     ) -> Inbox<Heard> {
         let number = self.requests.len();
@@ -168,7 +171,7 @@ impl Clients {
             answers: answers.clone(),
         });
         let reply = format!("in.{client}.{number}");
-        self.publish(cluster, client, [subject, &reply, lines], payload);
+        self.publish(cluster, client, subject, &reply, lines, payload);
         answers
     }
 

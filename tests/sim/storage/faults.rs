@@ -167,7 +167,7 @@ impl Stage {
     pub(super) fn strike(&mut self, spares_data: bool) {
         match self.plan.mutant {
             Mutant::NoReadIndex | Mutant::OrdinaryGets | Mutant::OwnReadIndex => {
-                return self.cut_off(0, [true; 2], Now::NEVER);
+                return self.cut_off(0, true, true, Now::NEVER);
             }
             Mutant::OldId => return self.lose_newest(),
             _ => {}
@@ -219,8 +219,9 @@ impl Stage {
             }
             Fault::StalledDisk => server.stall(*pick(rng, &[Stall::Reads, Stall::All]), until),
             Fault::Partition => {
-                let ways = *pick(rng, &[[true; 2], [true; 2], [true, false], [false, true]]);
-                self.cut_off(one, ways, until);
+                let [sends, hears] =
+                    *pick(rng, &[[true; 2], [true; 2], [true, false], [false, true]]);
+                self.cut_off(one, sends, hears, until);
             }
             Fault::BrokenLink if chance(rng, 40) => self.cluster.links.stall(one, other, until),
             Fault::BrokenLink => {
@@ -317,7 +318,7 @@ impl Stage {
             self.unmoved.remove(name);
         }
         let subject = format!("$JS.API.STREAM.{call}.{name}");
-        (self.clients).request(&mut self.cluster, place, [&subject, ""], body.as_bytes());
+        (self.clients).request(&mut self.cluster, place, &subject, "", body.as_bytes());
         true
     }
 
@@ -380,7 +381,7 @@ impl Stage {
     }
 
     /// Holds up what a server sends, what it hears, or both.
-    fn cut_off(&mut self, one: usize, [sends, hears]: [bool; 2], until: Now) {
+    fn cut_off(&mut self, one: usize, sends: bool, hears: bool, until: Now) {
         let now = self.cluster.now;
         let links = &mut self.cluster.links;
         for other in (0..self.plan.servers).filter(|other| *other != one) {

@@ -215,13 +215,14 @@ pub fn write_message(
     sequence: Sequence,
     message: &NewMessage<'_>,
 ) -> Result<(), &'static str> {
-    let parts = [message.subject.as_bytes(), message.headers, message.payload];
     write(
         out,
         checksum,
         check_sequence(sequence)?,
         message.time,
-        parts,
+        message.subject.as_bytes(),
+        message.headers,
+        message.payload,
     )
 }
 
@@ -240,7 +241,9 @@ pub fn write_erased(
         checksum,
         check_sequence(sequence)? | IS_ERASED,
         time,
-        [&[]; 3],
+        &[],
+        &[],
+        &[],
     )
 }
 
@@ -256,7 +259,9 @@ fn write(
     checksum: &Checksum,
     sequence: u64,
     time: u64,
-    [subject, headers, payload]: [&[u8]; 3],
+    subject: &[u8],
+    headers: &[u8],
+    payload: &[u8],
 ) -> Result<(), &'static str> {
     const TOO_LARGE: &str = "nats-server stores no message of more than 32 MiB";
     let headers_bytes = u32::try_from(headers.len()).map_err(|_| TOO_LARGE)?;

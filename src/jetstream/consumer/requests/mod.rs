@@ -150,6 +150,14 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a waiting request's reply subject is checked for a subscriber.
 const INTEREST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The counts that a request's `min_pending` and `min_ack_pending` are compared with.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PendingCounts {
+    /// The number of undelivered messages, including the one being delivered.
+    pub(super) pending: u64,
+    pub(super) ack_pending: usize,
+}
+
 impl Linked<QUEUE_LIST> for Request {
     fn links(&self) -> &Links {
         &self.queue_links
@@ -354,18 +362,22 @@ impl Requests {
     /// Picks the request that gets the next message. Requests that end during the search are added
     /// to `ended`.
     ///
-    /// `size` is the message's size as the client sees it, and `pending` is the number of
-    /// undelivered messages, including this one. `budget` is the number of requests that this slice
-    /// may still examine. On [`RunState::MoreWork`], the search continues in the next slice.
+    /// `size` is the message's size as the client sees it. `budget` is the number of requests that
+    /// this slice may still examine. On [`RunState::MoreWork`], the search continues in the next
+    /// slice.
     pub(super) fn choose(
         &mut self,
         size: i64,
-        (pending, ack_pending): (u64, usize),
+        counts: PendingCounts,
         now: Now,
         interest: &mut dyn Interest,
         budget: &mut usize,
         ended: &mut Vec<EndedRequest>,
     ) -> Result<u32, RunState> {
+        let PendingCounts {
+            pending,
+            ack_pending,
+        } = counts;
         while *budget > 0 {
             *budget -= 1;
             let is_pinned = self.pins.as_ref().map(|pins| pins.is_set());

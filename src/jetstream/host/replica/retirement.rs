@@ -291,13 +291,14 @@ impl HostContext {
             None if parse_ack(&plain_subject).is_some() => SubscriptionRole::Acks,
             None => SubscriptionRole::Messages,
         };
-        self.handle_retired_message((key, role), &Publication { subject, ..*orphan });
+        self.handle_retired_message(key, role, &Publication { subject, ..*orphan });
     }
 
     /// Responds to a message that was in flight when its stream stopped serving.
     pub(in crate::host) fn handle_retired_message(
         &mut self,
-        (key, role): (u32, SubscriptionRole),
+        key: u32,
+        role: SubscriptionRole,
         message: &Publication<'_>,
     ) {
         let now = self.responder.time.now;

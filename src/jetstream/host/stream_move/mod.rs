@@ -138,7 +138,8 @@ impl Moves {
         streams: &mut StreamTable,
         context: &mut HostContext,
         key: u32,
-        [from, to]: [ShardId; 2],
+        from: ShardId,
+        to: ShardId,
     ) -> bool {
         let is_moving = streams[key].is_leaving || self.arriving.contains_key(&key);
         if is_moving

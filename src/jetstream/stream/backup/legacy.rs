@@ -147,7 +147,8 @@ impl LegacyRestore {
     fn sweep_step(
         &mut self,
         follower: &mut Follower<'_>,
-        (from, block_number): (Sequence, u32),
+        from: Sequence,
+        block_number: u32,
     ) -> SliceStatus {
         follower.core.log.meter.count(price::TLS_RECORD);
         let index = self
@@ -181,8 +182,8 @@ impl LegacyRestore {
         content: &mut RestoredContent,
         follower: &mut Follower<'_>,
     ) -> Result<SliceStatus, ApiError> {
-        if let Some(position) = self.due_sweep() {
-            return Ok(self.sweep_step(follower, position));
+        if let Some((from, block_number)) = self.due_sweep() {
+            return Ok(self.sweep_step(follower, from, block_number));
         }
         let block_number = self.block_number;
         let slice_end = follower.core.log.slice_end();

@@ -58,8 +58,16 @@ pub(super) struct OutgoingBackup {
 
 const MAX_BACKUPS: u8 = 8;
 /// The minimum, default and maximum sizes of a chunk and of the window.
-const CHUNK_BYTES: [usize; 3] = [1 << 10, CHUNK_BYTES_DEFAULT, 1 << 20];
-const WINDOW_BYTES: [usize; 3] = [1 << 10, 8 << 20, 32 << 20];
+const CHUNK_BYTES: SizeBounds = SizeBounds {
+    min: 1 << 10,
+    default: CHUNK_BYTES_DEFAULT,
+    max: 1 << 20,
+};
+const WINDOW_BYTES: SizeBounds = SizeBounds {
+    min: 1 << 10,
+    default: 8 << 20,
+    max: 32 << 20,
+};
 const SUBSCRIBER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How long the disk may stall a backup.
@@ -69,7 +77,16 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_RETAINED_BYTES: usize = 1 << 20;
 const TOO_MANY_REMOVED: &str = "500 too many messages were removed during the backup";
 
-fn clamp_size(requested: i64, [min, default, max]: [usize; 3]) -> usize {
+/// The range and the default of a size that a client may request.
+#[derive(Clone, Copy, Debug)]
+struct SizeBounds {
+    min: usize,
+    default: usize,
+    max: usize,
+}
+
+fn clamp_size(requested: i64, bounds: SizeBounds) -> usize {
+    let SizeBounds { min, default, max } = bounds;
     match requested {
         0 => default,
         _ => usize::try_from(requested).unwrap_or(0).clamp(min, max),

@@ -151,9 +151,10 @@ impl DeliverySender<'_> {
         &mut self,
         sequence: Sequence,
         time: u64,
-        [subject, mut headers, mut payload]: [&[u8]; 3],
+        parts: [&[u8]; 3],
         outlet: &mut impl Outlet,
     ) -> Result<(), SendError> {
+        let [subject, mut headers, mut payload] = parts;
         let delivery = self.delivery;
         let index = self.sent_count;
         self.sent_count += 1;

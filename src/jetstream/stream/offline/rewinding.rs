@@ -97,7 +97,9 @@ fn encode_progress(progress: &PortableProgress, config: &ConsumerConfig) -> Save
 /// amount. Returns the changed keys and their new values.
 pub fn raise_limits(
     states: &mut States,
-    [messages, bytes, max_per_subject]: [u64; 3],
+    messages: u64,
+    bytes: u64,
+    max_per_subject: u64,
 ) -> Vec<(&'static str, i64)> {
     let Some(mut definition) = states
         .get(STREAM)

@@ -18,7 +18,7 @@
 use crate::stream::SliceStatus;
 use crate::stream::admission::{Admission, MessageIds};
 use crate::stream::core::Core;
-use crate::stream::timers::{Lifetime, Timers};
+use crate::stream::timers::{Lifetime, StoredSchedule, Timers};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use trunkline_base::budget::price;
@@ -201,7 +201,13 @@ impl MemoReader {
                 return SliceStatus::from_search(log);
             };
             let schedules = &mut core.timers.schedules;
-            schedules.restore(log, sequence, subject, &headers, [time, due], later);
+            let stored = StoredSchedule {
+                sequence,
+                subject,
+                headers: &headers,
+                stored_at: time,
+            };
+            schedules.restore(log, stored, due, later);
         }
         self.later_count = None;
         SliceStatus::Idle

@@ -9,7 +9,7 @@ use backfill::ScanCursors;
 use trunkline_log::Sequence;
 
 pub(super) use lifetimes::{Lifetime, Lifetimes};
-pub(super) use schedules::{Schedules, check_schedule};
+pub(super) use schedules::{Schedules, StoredSchedule, check_schedule};
 
 #[derive(Debug, Default)]
 pub(super) struct Timers {

@@ -77,6 +77,15 @@ struct ScheduleEntry {
     unchecked_messages: u64,
 }
 
+/// A stored message whose headers define a schedule.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::stream) struct StoredSchedule<'a> {
+    pub(in crate::stream) sequence: Sequence,
+    pub(in crate::stream) subject: SubjectId,
+    pub(in crate::stream) headers: &'a [u8],
+    pub(in crate::stream) stored_at: u64,
+}
+
 /// The message that a schedule publishes when it fires.
 #[derive(Debug)]
 pub(in crate::stream) struct ScheduledMessage {
@@ -331,7 +340,13 @@ impl Schedules {
     ) {
         let subject = log.subject(new.subject.as_bytes());
         if let Some((subject, _)) = subject.filter(|(_, state)| state.last == sequence) {
-            self.add(log, sequence, subject, new.headers, [new.time, now], 0);
+            let stored = StoredSchedule {
+                sequence,
+                subject,
+                headers: new.headers,
+                stored_at: new.time,
+            };
+            self.add(log, stored, now, 0);
         }
     }
 
@@ -350,8 +365,13 @@ impl Schedules {
             && let Some((subject, state)) = log.subject(&message.subject)
             && state.last == sequence
         {
-            let times = [message.time, now];
-            self.add(log, sequence, subject, &message.headers, times, 0);
+            let stored = StoredSchedule {
+                sequence,
+                subject,
+                headers: &message.headers,
+                stored_at: message.time,
+            };
+            self.add(log, stored, now, 0);
         }
     }
 
@@ -382,19 +402,16 @@ impl Schedules {
         }
     }
 
-    /// Adds the schedule of a message with the timestamp `stored_at`. Its first occurrence is at or
-    /// after `from`.
-    fn add(
-        &mut self,
-        log: &Log,
-        sequence: Sequence,
-        subject: SubjectId,
-        block: &[u8],
-        [stored_at, from]: [u64; 2],
-        unchecked_messages: u64,
-    ) {
+    /// Adds the schedule of a stored message. Its first occurrence is at or after `from`.
+    fn add(&mut self, log: &Log, stored: StoredSchedule<'_>, from: u64, unchecked_messages: u64) {
         log.meter.count(price::SCHEDULE);
-        let parsed = ScheduleHeaders::parse(block).ok();
+        let StoredSchedule {
+            sequence,
+            subject,
+            headers,
+            stored_at,
+        } = stored;
+        let parsed = ScheduleHeaders::parse(headers).ok();
         if let Some(first_due) = parsed.and_then(|parsed| parsed.schedule.first(stored_at, from)) {
             let entry = ScheduleEntry {
                 subject,
@@ -418,23 +435,14 @@ impl Schedules {
     pub(in crate::stream) fn restore(
         &mut self,
         log: &Log,
-        sequence: Sequence,
-        subject: SubjectId,
-        block: &[u8],
-        [stored_at, due]: [u64; 2],
+        stored: StoredSchedule<'_>,
+        due: u64,
         later_messages: u64,
     ) {
-        let missed_from = self.missed_from(log, sequence);
-        self.add(
-            log,
-            sequence,
-            subject,
-            block,
-            [stored_at, missed_from],
-            later_messages,
-        );
+        let missed_from = self.missed_from(log, stored.sequence);
+        self.add(log, stored, missed_from, later_messages);
         if due >= missed_from {
-            self.set_next_due(subject, due);
+            self.set_next_due(stored.subject, due);
         }
     }
 
@@ -489,14 +497,13 @@ impl Schedules {
                 // earlier messages. It is only known whether a later one exists.
                 u64::from(state.last != sequence)
             };
-            return self.add(
-                log,
+            let stored = StoredSchedule {
                 sequence,
                 subject,
-                block,
-                [time, missed_from],
-                later_messages,
-            );
+                headers: block,
+                stored_at: time,
+            };
+            return self.add(log, stored, missed_from, later_messages);
         }
         self.mark_message_checked(subject);
         self.end_fired(log, sequence, publish_headers);
@@ -524,7 +531,8 @@ impl Schedules {
     }
 
     /// Makes a schedule due again, because its message could not be published yet.
-    pub(in crate::stream) fn requeue(&mut self, (due, sequence): (u64, Sequence)) {
+    pub(in crate::stream) fn requeue(&mut self, occurrence: (u64, Sequence)) {
+        let (due, sequence) = occurrence;
         self.times.set(sequence, due);
         if self.fired_up_to == (due, sequence) {
             self.fired_up_to.1 -= 1;
@@ -537,9 +545,10 @@ impl Schedules {
     pub(in crate::stream) fn fire(
         &mut self,
         log: &mut Log,
-        (due, sequence): (u64, Sequence),
+        occurrence: (u64, Sequence),
         now: u64,
     ) -> Result<Option<ScheduledMessage>, NeedsRead> {
+        let (due, sequence) = occurrence;
         let content = |stored: &Stored<'_>| (stored.headers().to_vec(), stored.payload().to_vec());
         let (schedule_message, subject) = match log.get(sequence) {
             Lookup::Reading => return Err(NeedsRead),

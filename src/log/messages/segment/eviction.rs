@@ -197,8 +197,9 @@ impl Segment {
         found: &mut Vec<Entry>,
         message: &Stored<'_>,
         id: SubjectId,
-        (offset, bytes): (u32, u32),
+        location: (u32, u32),
     ) {
+        let (offset, bytes) = location;
         let distance = self.distance_to(message.sequence);
         let is_in_order = found.last().is_none_or(|last| last.distance < distance);
         if is_in_order && self.contains(message.sequence) {

@@ -221,9 +221,10 @@ impl Subjects {
     #[inline]
     pub(super) fn intern_near(
         &mut self,
-        (nearby_name, id): (&[u8], SubjectId),
+        nearby: (&[u8], SubjectId),
         subject: Subject<'_>,
     ) -> SubjectId {
+        let (nearby_name, id) = nearby;
         if bytes_eq(nearby_name, subject.as_bytes()) {
             id
         } else {

@@ -143,7 +143,8 @@ impl Window {
     #[inline]
     pub fn push_live(
         &mut self,
-        (head, message): (&[u8], &Message<'_>),
+        head: &[u8],
+        message: &Message<'_>,
         is_own: bool,
         lacks_copy: impl FnOnce() -> bool,
         scratch: &mut Scratch,

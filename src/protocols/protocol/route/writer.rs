@@ -102,7 +102,8 @@ pub fn write_empty_list(gateway: &str, account: &str, out: &mut Vec<u8>) {
 
 /// Writes `LS+`, or `LS-` for a weight of 0. For a leaf node, `origin` and `account` are empty.
 pub fn write_leaf_interest(
-    [origin, account]: [&[u8]; 2],
+    origin: &[u8],
+    account: &[u8],
     pattern: &[u8],
     queue: &[u8],
     weight: u32,

@@ -114,9 +114,8 @@ pub(super) const RSA_BITS_MIN: usize = 2048;
 ///
 /// # Errors
 /// When there is none, or one cannot be read.
-pub(super) fn certificates(
-    (path, text): (&Path, &[u8]),
-) -> Result<Vec<CertificateDer<'static>>, String> {
+pub(super) fn certificates(file: (&Path, &[u8])) -> Result<Vec<CertificateDer<'static>>, String> {
+    let (path, text) = file;
     let path = path.display();
     let text = pem_file::separate_sections(text);
     let chain: Result<Vec<_>, pem::Error> =
@@ -134,7 +133,8 @@ pub(super) fn certificates(
     Ok(chain)
 }
 
-fn private_key((path, text): (&Path, &[u8])) -> Result<PrivateKeyDer<'static>, String> {
+fn private_key(file: (&Path, &[u8])) -> Result<PrivateKeyDer<'static>, String> {
+    let (path, text) = file;
     let path = path.display();
     // The error must not show the contents: this file is a secret.
     PrivateKeyDer::from_pem_slice(pem_file::separate_sections(text).as_bytes()).map_err(|error| {

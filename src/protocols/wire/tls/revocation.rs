@@ -158,14 +158,13 @@ impl Revocations {
     fn is_listed(&self, serial: &Serial, der: &[u8]) -> bool {
         let has_signed =
             |key: &[u8]| match (SubjectPublicKeyInfo::from_der(key), peer::parse_der(der)) {
-                (Ok((_, key)), Ok(cert)) => {
-                    let parts = [
-                        der,
-                        cert.tbs_certificate.as_ref(),
-                        &cert.signature_value.data,
-                    ];
-                    is_signed_by(&key, parts, self.algorithms)
-                }
+                (Ok((_, key)), Ok(cert)) => is_signed_by(
+                    &key,
+                    der,
+                    cert.tbs_certificate.as_ref(),
+                    &cert.signature_value.data,
+                    self.algorithms,
+                ),
                 _ => true,
             };
         self.serials.contains(serial)
@@ -267,19 +266,22 @@ fn has_signed(
     if !may_sign || authority.subject().as_raw() != list.issuer().as_raw() {
         return false;
     }
-    let parts = [
+    is_signed_by(
+        authority.public_key(),
         list.as_raw(),
         list.tbs_cert_list.as_ref(),
         &list.signature_value.data,
-    ];
-    is_signed_by(authority.public_key(), parts, algorithms)
+        algorithms,
+    )
 }
 
 /// Verifies the signature of a certificate or CRL, given its full encoding, signed part and
 /// signature.
 fn is_signed_by(
     key: &SubjectPublicKeyInfo<'_>,
-    [der, signed, signature]: [&[u8]; 3],
+    der: &[u8],
+    signed: &[u8],
+    signature: &[u8],
     algorithms: Algorithms,
 ) -> bool {
     let Some((key_algorithm, signature_algorithm)) =

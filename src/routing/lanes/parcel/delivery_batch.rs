@@ -13,10 +13,11 @@ impl Parcel {
     #[inline]
     pub(in crate::lanes) fn put_in_delivery_batch(
         &mut self,
-        (subject, shown_subject): (&[u8], Option<&[u8]>),
+        subjects: (&[u8], Option<&[u8]>),
         tail: &impl Tail,
         routing: Routing,
     ) {
+        let (subject, shown_subject) = subjects;
         let packed = &mut self.packed;
         let shown_subject = shown_subject.unwrap_or_default();
         let [b0, b1, b2, b3] = to_u32(shown_subject.len()).to_le_bytes();

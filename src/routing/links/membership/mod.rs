@@ -185,8 +185,8 @@ impl Membership {
     /// Handles an event that a shard reported for a link.
     pub fn handle_link_event(&mut self, number: ClientNumber, event: LinkEvent, now: Now) {
         match event {
-            LinkEvent::ReplicaLinkRequested(name_hash, shards) => {
-                return self.request_replica_link(name_hash, shards);
+            LinkEvent::ReplicaLinkRequested(name_hash, [local_shard, remote_shard]) => {
+                return self.request_replica_link(name_hash, local_shard, remote_shard);
             }
             LinkEvent::Ended { .. } => self.replica_links.remove(number),
             _ => {}

@@ -160,7 +160,8 @@ impl Membership {
     pub(super) fn request_replica_link(
         &mut self,
         name_hash: u64,
-        [local_shard, remote_shard]: [ShardId; 2],
+        local_shard: ShardId,
+        remote_shard: ShardId,
     ) {
         let is_match = |remote: &&Remote| {
             let info = &remote.info;
@@ -239,7 +240,8 @@ impl Membership {
         }
     }
 
-    fn has_shards(&self, remote: &Remote, [local_shard, remote_shard]: [u8; 2]) -> bool {
+    fn has_shards(&self, remote: &Remote, shards: [u8; 2]) -> bool {
+        let [local_shard, remote_shard] = shards;
         local_shard < self.setup.local_info.trunkline_shards
             && remote_shard < remote.info.trunkline_shards
     }

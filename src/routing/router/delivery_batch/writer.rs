@@ -37,10 +37,11 @@ impl Router {
     pub fn publish_in_delivery_batch(
         &mut self,
         batch: &mut DeliveryBatch,
-        (subject, shown_subject): (&[u8], Option<&[u8]>),
+        subjects: (&[u8], Option<&[u8]>),
         tail: &impl Tail,
         hint: &mut CacheHint,
     ) -> Option<bool> {
+        let (subject, shown_subject) = subjects;
         let item = BatchMessage {
             subject,
             shown_subject,
@@ -223,10 +224,12 @@ impl Router {
         let traffic = self.links.traffic_mut(account, family);
         traffic.sent.count(lengths.size);
         if !self.links.throttles.is_empty() {
-            let source = (batch.sender, self.outboxes.pending(slot) - pending);
+            let written_bytes = self.outboxes.pending(slot) - pending;
             (self.links.throttles).record_write(
-                (account, item.subject),
-                source,
+                account,
+                item.subject,
+                batch.sender,
+                written_bytes,
                 &mut self.outboxes,
             );
         }

@@ -240,10 +240,13 @@ impl<W: Watch> Delivering<'_, W> {
                 GetKind::WithHeaders
             };
         }
-        let key = (account, message.reply());
-        requests
-            .request_log
-            .push(key, Event::Request(kind), open.pages_max, now);
+        requests.request_log.push(
+            account,
+            message.reply(),
+            Event::Request(kind),
+            open.pages_max,
+            now,
+        );
         if is_down {
             open.schedule_loss(index, now);
         }
@@ -263,7 +266,8 @@ impl Router {
     #[inline(never)]
     pub fn record_responses(
         &mut self,
-        (link, account): (Slot, AccountId),
+        link: Slot,
+        account: AccountId,
         message: &Message<'_>,
         count: usize,
     ) {
@@ -274,10 +278,9 @@ impl Router {
         let requests = &mut open.by_link[index];
         if may_be_response(message, requests.get_kind) {
             let event = Event::Responses(u16::try_from(count).unwrap_or(u16::MAX));
-            let key = (account, message.subject);
             requests
                 .request_log
-                .push(key, event, open.pages_max, self.now);
+                .push(account, message.subject, event, open.pages_max, self.now);
         }
     }
 

@@ -68,7 +68,8 @@ impl RequestLog {
     #[inline]
     pub(super) fn push(
         &mut self,
-        (account, subject): (AccountId, &[u8]),
+        account: AccountId,
+        subject: &[u8],
         event: Event,
         pages_max: usize,
         now: Now,
@@ -173,8 +174,13 @@ mod tests {
     const ASKED: Event = Event::Request(RequestKind::Publish);
 
     fn push(request_log: &mut RequestLog, subject: &str, event: Event, pages_max: usize) {
-        let to = (AccountId::GLOBAL, subject.as_bytes());
-        request_log.push(to, event, pages_max, Now::ZERO);
+        request_log.push(
+            AccountId::GLOBAL,
+            subject.as_bytes(),
+            event,
+            pages_max,
+            Now::ZERO,
+        );
     }
 
     fn lost(request_log: RequestLog, now: Now) -> Vec<String> {

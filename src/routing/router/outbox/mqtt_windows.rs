@@ -82,15 +82,16 @@ impl Outboxes {
         is_own: bool,
         lacks_copy: impl FnOnce() -> bool,
     ) -> (Delivered, PushOutcome) {
+        let (head, message) = sid_and_message;
         let push = |window: &mut Window, scratch: &mut _, out: &mut _| {
-            window.push_live(sid_and_message, is_own, lacks_copy, scratch, out)
+            window.push_live(head, message, is_own, lacks_copy, scratch, out)
         };
         let Some(outcome) = self.with_window(slot, push) else {
             return (Delivered::Rejected, PushOutcome::Skipped);
         };
         let outbox = &mut self.slots[slot.index()];
         if outcome == PushOutcome::Accepted {
-            outbox.traffic.count(sid_and_message.1.payload().len());
+            outbox.traffic.count(message.payload().len());
         }
         (
             outbox.delivery_status(self.share.saturating_sub(outbox.window_bytes)),

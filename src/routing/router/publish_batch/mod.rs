@@ -162,7 +162,7 @@ impl Router {
         }
         if sender.origin() == Origin::Link && self.links.awaits_responses() {
             for message in batch.messages() {
-                self.record_responses((sender.slot(), scope.account()), &message, 1);
+                self.record_responses(sender.slot(), scope.account(), &message, 1);
             }
         }
         offsets.clear();

@@ -145,8 +145,14 @@ pub fn relay(
         0 => relayed.weights.remove(&key),
         _ => relayed.weights.insert(key.clone(), weight),
     };
-    let weights = [before.unwrap_or(0), weight];
-    broadcast_weight_change(router, relayed, &key, weights, relayed.readers_of(&key));
+    broadcast_weight_change(
+        router,
+        relayed,
+        &key,
+        before.unwrap_or(0),
+        weight,
+        relayed.readers_of(&key),
+    );
 }
 
 /// Withdraws a link's announcements, as far as the budget allows. Returns whether all are
@@ -159,7 +165,7 @@ pub fn withdraw_relayed(router: &mut Router, relayed: &mut RelayedInterest) -> b
             sync_readers(router, relayed);
         } else if let Some((key, before)) = relayed.weights.pop_first() {
             router.interest.budget.charge(price::OPERATION);
-            broadcast_weight_change(router, relayed, &key, [before, 0], relayed.readers_of(&key));
+            broadcast_weight_change(router, relayed, &key, before, 0, relayed.readers_of(&key));
         }
         if router.interest.budget.is_spent() {
             break;
@@ -177,7 +183,7 @@ pub fn sync_readers(router: &mut Router, relayed: &mut RelayedInterest) {
     let after = last.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
     match relayed.weights.range((after, Bound::Unbounded)).next() {
         Some((key, weight)) => {
-            broadcast_weight_change(router, relayed, key, [0, *weight], readers);
+            broadcast_weight_change(router, relayed, key, 0, *weight, readers);
             relayed.catching_up = Some((readers, key.clone()));
         }
         None => relayed.synced = relayed.synced.union(readers),
@@ -189,7 +195,8 @@ fn broadcast_weight_change(
     router: &mut Router,
     relayed: &RelayedInterest,
     (account, name, tag): &TaggedKey,
-    [before, after]: [u32; 2],
+    before: u32,
+    after: u32,
     readers: ShardSet,
 ) {
     if before == after || readers.is_empty() {

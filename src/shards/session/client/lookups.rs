@@ -61,9 +61,10 @@ impl Client {
     /// Resumes with the waiting message. A reload may have started a login check in the meantime.
     pub(super) fn handle_lookup_result(
         &mut self,
-        (lookup, result): (GrantLookup, GrantLookupResult),
+        completed: (GrantLookup, GrantLookupResult),
         context: &mut Context<'_>,
     ) -> Handled {
+        let (lookup, result) = completed;
         if !self.intake.is_awaiting_lookup() {
             return Ok(());
         }

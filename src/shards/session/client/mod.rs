@@ -189,8 +189,9 @@ impl Client {
                     && allows_uniform_batches
                     && !needs_per_message_check
                 {
-                    let batch_start = (rest, uniform.first.subject);
-                    let batch = self.user.publish_batch(batch_start, limits, context);
+                    let batch =
+                        self.user
+                            .publish_batch(rest, uniform.first.subject, limits, context);
                     backoff.record_attempt(&batch, consumed, len);
                     published.add(batch.traffic);
                     consumed += batch.len;

@@ -23,7 +23,8 @@ impl ConnectedUser {
     #[inline]
     pub(in crate::session) fn publish_batch(
         &mut self,
-        (bytes, subject): (&[u8], &[u8]),
+        bytes: &[u8],
+        subject: &[u8],
         limits: Limits,
         context: &mut Context<'_>,
     ) -> ConsumedBatch {

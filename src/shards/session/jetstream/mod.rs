@@ -370,9 +370,10 @@ impl JetStreamSession {
         if self.port.is_suspended() {
             // Even while suspended, apply the outputs, so that an account purge continues.
             let port = &mut self.port;
-            let location = (self.account, self.endpoint.id.slot);
+            let account = self.account;
+            let slot = self.endpoint.id.slot;
             self.jetstream
-                .poll_shard_outputs(|output| apply_output(output, port, location, context));
+                .poll_shard_outputs(|output| apply_output(output, port, account, slot, context));
             self.jetstream.shrink_if_empty();
             return self.submit_wal_requests(context);
         }
@@ -413,12 +414,13 @@ impl JetStreamSession {
     fn flush_outputs(&mut self, context: &mut Context<'_>) {
         self.announce_replica_placement(context);
         let port = &mut self.port;
-        let location = (self.account, self.endpoint.id.slot);
+        let account = self.account;
+        let slot = self.endpoint.id.slot;
         let mut messages = self
             .jetstream
-            .poll_outputs(|output| apply_output(output, port, location, context));
+            .poll_outputs(|output| apply_output(output, port, account, slot, context));
         let has_more = messages.send_leader_requests(|subject, payload| {
-            let has_leader = ClientInterest::new(context.router, location.0)
+            let has_leader = ClientInterest::new(context.router, account)
                 .has_system_receiver(subject.as_bytes());
             if has_leader {
                 port.publish_in_system(subject, payload, context);
@@ -428,7 +430,7 @@ impl JetStreamSession {
         if has_more {
             messages = self
                 .jetstream
-                .poll_outputs(|output| apply_output(output, port, location, context));
+                .poll_outputs(|output| apply_output(output, port, account, slot, context));
         }
         messages.drain(&mut port.outlet(context));
         self.send_frames(context);
@@ -447,7 +449,8 @@ impl JetStreamSession {
 fn apply_output(
     output: Output,
     port: &mut Port,
-    (account, slot): (AccountId, Slot),
+    account: AccountId,
+    slot: Slot,
     context: &mut Context<'_>,
 ) {
     match output {

@@ -51,9 +51,14 @@ impl Outlet for PortOutlet<'_, '_> {
             self.count_failure(failures::misaddressed(subject));
             return false;
         }
-        let location = (port.account, port.id.slot);
         if is_jetstream_control_subject(subject)
-            || services.intercepts_rejection(router, location, subject, message.headers)
+            || services.intercepts_rejection(
+                router,
+                port.account,
+                port.id.slot,
+                subject,
+                message.headers,
+            )
         {
             return false;
         }

@@ -22,7 +22,7 @@ use trunkline_routing::interest::{Audience, CacheHint, Scope};
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::relay::{message_origin, reply_routes};
 use trunkline_routing::router::{Published, Publisher, Router, Sender, ShownSubject, Unwatched};
-use trunkline_routing::services::is_measured;
+use trunkline_routing::services::{LeafSource, is_measured};
 
 /// The kind of a message that crosses into another account.
 #[derive(Clone, Copy)]
@@ -55,8 +55,9 @@ impl Route {
                 self.publish_unmarked(account, uniform, shared, groups, context)
             };
             if context.router.links.awaits_responses() {
-                let source = (self.endpoint.id.slot, account);
-                context.router.record_responses(source, first, count);
+                context
+                    .router
+                    .record_responses(self.endpoint.id.slot, account, first, count);
             }
             let traffic = context
                 .router
@@ -380,8 +381,15 @@ impl Route {
         groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
-        if let Some(parts) = delivery::split_reply(uniform.first.reply()) {
-            self.route_delivery(account, &uniform.first, parts, groups, context);
+        if let Some((reply, stored_subject)) = delivery::split_reply(uniform.first.reply()) {
+            self.route_delivery(
+                account,
+                &uniform.first,
+                reply,
+                stored_subject,
+                groups,
+                context,
+            );
             1
         } else if uniform.first.header_len.is_some()
             && traces::may_request_trace(account, uniform, context)
@@ -443,7 +451,8 @@ impl Route {
         &mut self,
         account: AccountId,
         message: &Message<'_>,
-        (reply, stored_subject): (&[u8], &[u8]),
+        reply: &[u8],
+        stored_subject: &[u8],
         groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) {
@@ -512,7 +521,11 @@ impl Route {
         match (&self.leaf, stored_subject) {
             (Some(leaf), _) => {
                 let describe = |detail| leaf.user().info(detail, context.settings, context.status);
-                let source = (account, sender, is_delivered);
+                let source = LeafSource {
+                    account,
+                    sender,
+                    is_reached: is_delivered,
+                };
                 services.cross_from_leaf(
                     router,
                     source,

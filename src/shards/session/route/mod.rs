@@ -711,8 +711,13 @@ impl Ingest for Route {
             }
             if let RouteOp::Messages { account, uniform } = op {
                 if backoff.is_due(&uniform, consumed, len, bytes.len()) && limits.uniform_batches {
-                    let start = (&bytes[consumed..], account, uniform.first.subject);
-                    let batch = self.publish_batch(start, limits.payload_max, context);
+                    let batch = self.publish_batch(
+                        &bytes[consumed..],
+                        account,
+                        uniform.first.subject,
+                        limits.payload_max,
+                        context,
+                    );
                     backoff.record_attempt(&batch, consumed, len);
                     consumed += batch.len;
                     match batch.len {

@@ -25,7 +25,9 @@ impl Route {
     #[inline(never)]
     pub(super) fn publish_batch(
         &mut self,
-        (bytes, account_name, subject): (&[u8], &[u8], &[u8]),
+        bytes: &[u8],
+        account_name: &[u8],
+        subject: &[u8],
         payload_max: usize,
         context: &mut Context<'_>,
     ) -> ConsumedBatch {

@@ -78,7 +78,8 @@ impl Route {
             leaf.client().finish_migration(id, &[], context);
         }
         let account = self.leaf.as_ref().map(|leaf| leaf.account());
-        let interest = context.router.adopt_link(arrival, |router| {
+        let (migration, moved_link) = arrival;
+        let interest = context.router.adopt_link(migration, moved_link, |router| {
             if let Some(account) = account {
                 renew_implicit_interest(account, settings, router);
             }

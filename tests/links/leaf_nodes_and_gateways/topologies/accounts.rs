@@ -75,7 +75,8 @@ impl Keys {
     }
 
     /// The remote that joins an account to that of the same name on `hub`.
-    pub(super) fn remote(&self, [own, of_hub]: [Rules; 2], hub: &Node, account: Account) -> String {
+    pub(super) fn remote(&self, rules: [Rules; 2], hub: &Node, account: Account) -> String {
+        let [own, of_hub] = rules;
         let local = if own.has_tokens {
             self.accounts[account as usize].public_key()
         } else {

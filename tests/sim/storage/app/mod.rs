@@ -208,7 +208,7 @@ impl App {
 
     pub(super) fn say_with_reply(&self, client: usize, subject: &str, reply: &str, payload: &[u8]) {
         let stage = &mut *self.stage();
-        (stage.clients).publish(&mut stage.cluster, client, [subject, reply, ""], payload);
+        (stage.clients).publish(&mut stage.cluster, client, subject, reply, "", payload);
     }
 
     /// Sends a request at once, with these header lines. Its answer is `None` if it is lost.
@@ -219,9 +219,9 @@ impl App {
         payload: &[u8],
     ) -> impl Future<Output = Option<Heard>> + use<> {
         let stage = &mut *self.stage();
-        let answers =
-            (stage.clients).request(&mut stage.cluster, client, subject_and_lines, payload);
-        let may_be_silent = self.plan.drops_requests() && gets_no_errors(subject_and_lines[0]);
+        let [subject, lines] = subject_and_lines;
+        let answers = (stage.clients).request(&mut stage.cluster, client, subject, lines, payload);
+        let may_be_silent = self.plan.drops_requests() && gets_no_errors(subject);
         let time = if self.plan.loses_bytes() || may_be_silent {
             TIMEOUT
         } else {

@@ -189,8 +189,14 @@ impl App {
         let message = self.note_attempt(stream, number, client);
         let stage = &mut *self.stage();
         stage.model.stream(stream).tally.silent += u64::from(message.batch.is_empty());
-        let words = [&*message.subject, "", &message.headers];
-        (stage.clients).publish(&mut stage.cluster, client, words, &message.payload);
+        (stage.clients).publish(
+            &mut stage.cluster,
+            client,
+            &message.subject,
+            "",
+            &message.headers,
+            &message.payload,
+        );
     }
 
     /// Returns the message as it is to be sent.

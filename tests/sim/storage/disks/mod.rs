@@ -212,8 +212,9 @@ impl Disks {
             if trace_level() > 2 {
                 println!("disk: WAL {shard} {:.300}", format!("{work:?}"));
             }
-            let faults = (self.failures, self.lies);
-            let result = self.wal.perform(&work, faults, &mut self.folders);
+            let result = self
+                .wal
+                .perform(&work, self.failures, self.lies, &mut self.folders);
             host.wal_done(shard, work, result);
         } else if let Some((shard, done)) = self.work_in_folder() {
             host.file_done(shard, done);

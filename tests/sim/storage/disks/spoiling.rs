@@ -43,7 +43,8 @@ impl Versions {
     /// What a file holds instead of `present`. `None`: it is gone.
     fn spoil(
         &self,
-        (stream, file): (u64, FileNumber),
+        stream: u64,
+        file: FileNumber,
         present: Option<&[u8]>,
         rng: &mut Rng,
     ) -> Option<Vec<u8>> {
@@ -87,8 +88,9 @@ impl Disks {
                 continue;
             }
             let present = stream.disk.indexes.remove(&file);
-            let of = (version.stream, file);
-            let spoiled = self.versions.spoil(of, present.as_deref(), &mut self.rng);
+            let spoiled =
+                self.versions
+                    .spoil(version.stream, file, present.as_deref(), &mut self.rng);
             stream
                 .disk
                 .indexes
@@ -103,7 +105,7 @@ impl Disks {
         for (number, stream) in &mut self.folders {
             let present = stream.disk.content(file);
             if present.is_some() && !stream.is_of_raft() && chance(&mut self.rng, percent) {
-                let spoiled = self.versions.spoil((*number, file), present, &mut self.rng);
+                let spoiled = self.versions.spoil(*number, file, present, &mut self.rng);
                 stream.disk.put(file, spoiled);
                 self.seen.count("spoiled checkpoints");
             }

@@ -150,7 +150,8 @@ impl WalDisk {
     pub(crate) fn perform(
         &mut self,
         work: &WalWork,
-        (failures, lies): (u32, u32),
+        failures: u32,
+        lies: u32,
         segments: &mut impl Segments,
     ) -> Result<(), FileError> {
         if self.is_one_in(failures) {

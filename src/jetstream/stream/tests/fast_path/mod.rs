@@ -77,7 +77,8 @@ struct World {
 }
 
 impl World {
-    fn new((fields, account_max): (&str, u64), is_in_files: bool) -> World {
+    fn new(case: (&str, u64), is_in_files: bool) -> World {
+        let (fields, account_max) = case;
         let fields = format!(r#"{fields},"duplicate_window":{}"#, 100 * MILLISECOND);
         let directory = Arc::new(StreamDirectory {
             account: "A".to_owned(),

@@ -195,9 +195,9 @@ fn the_interest_of_leaf_nodes_is_written_for_leaf_nodes_and_for_routes() {
         (["shop", "A"], "q", 2, "LS+ shop A s q 2\r\n"),
         (["shop", ""], "", 0, "LS- shop s\r\n"),
     ] {
-        let names = names.map(str::as_bytes);
+        let [origin, account] = names.map(str::as_bytes);
         let mut line = Vec::new();
-        writer::write_leaf_interest(names, b"s", queue.as_bytes(), weight, &mut line);
+        writer::write_leaf_interest(origin, account, b"s", queue.as_bytes(), weight, &mut line);
         assert_eq!(String::from_utf8_lossy(&line), expected);
     }
 }

@@ -79,7 +79,8 @@ pub(in crate::session) fn random_id(router: &mut Router) -> u64 {
 /// Publishes to a private subject of session stores or agents. Returns whether there appears to be
 /// a subscriber.
 pub(super) fn publish_privately(
-    (account, subject): (AccountId, &[u8]),
+    account: AccountId,
+    subject: &[u8],
     payload: &[u8],
     match_cache: &mut CacheHint,
     router: &mut Router,
@@ -196,17 +197,28 @@ impl Agent {
             Vec::new()
         };
         let store = uplink.store(index);
-        let target = (self.account, store.subject.as_bytes());
+        let account = self.account;
+        let store_subject = store.subject.as_bytes();
         let mut has_subscriber = true;
         let send = |frame: &[u8]| {
-            has_subscriber &=
-                publish_privately(target, frame, &mut store.match_cache, context.router);
+            has_subscriber &= publish_privately(
+                account,
+                store_subject,
+                frame,
+                &mut store.match_cache,
+                context.router,
+            );
             store.bytes_since_heartbeats += frame.len() as u64;
             if store.bytes_since_heartbeats >= HEARTBEAT_INTERVAL_BYTES && !heartbeats.is_empty() {
                 store.bytes_since_heartbeats = 0;
                 for (subject, heartbeat) in &heartbeats {
-                    let target = (self.account, subject.as_bytes());
-                    publish_privately(target, heartbeat, &mut CacheHint::default(), context.router);
+                    publish_privately(
+                        self.account,
+                        subject.as_bytes(),
+                        heartbeat,
+                        &mut CacheHint::default(),
+                        context.router,
+                    );
                 }
             }
         };
@@ -231,8 +243,13 @@ impl Agent {
             store.subject =
                 indexed_store_subject(context.settings.options.mqtt_domain(name), index);
         }
-        let target = (self.account, store.subject.as_bytes());
-        publish_privately(target, frame, &mut store.match_cache, context.router)
+        publish_privately(
+            self.account,
+            store.subject.as_bytes(),
+            frame,
+            &mut store.match_cache,
+            context.router,
+        )
     }
 
     /// Asks the first store to grow the number of stores to the configured one.

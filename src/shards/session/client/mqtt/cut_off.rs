@@ -92,8 +92,13 @@ pub(super) fn announce(account: AccountId, notice: &Notice<'_>, context: &mut Co
     };
     let payload = to_bytes(notice);
     if payload.len() <= context.settings.payload_max {
-        let target = (account, subject.as_bytes());
-        publish_privately(target, &payload, &mut CacheHint::default(), context.router);
+        publish_privately(
+            account,
+            subject.as_bytes(),
+            &payload,
+            &mut CacheHint::default(),
+            context.router,
+        );
     }
 }
 

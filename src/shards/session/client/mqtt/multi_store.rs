@@ -61,6 +61,13 @@ pub(super) struct JoinState {
     retained_scans: u32,
 }
 
+/// What a store reports about the session along with its grant.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct GrantedSession {
+    pub(super) has_session: bool,
+    pub(super) retained_scans: u32,
+}
+
 impl JoinState {
     pub(super) fn join(&self) -> Join<'_> {
         Join::read(&mut &self.encoded_join[..]).expect("this connection encoded the join")
@@ -135,10 +142,14 @@ impl Device {
         user: &mut ConnectedUser,
         index: u8,
         grant: Grant<'_>,
-        (has_session, retained_scans): (bool, u32),
+        session: GrantedSession,
         subscriptions: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), MqttError> {
+        let GrantedSession {
+            has_session,
+            retained_scans,
+        } = session;
         let store_bit = 1 << index;
         let is_claiming = self.stage == Stage::Claiming;
         let started_without_store = self.cut_off_connect_time != 0;

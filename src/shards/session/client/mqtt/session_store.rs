@@ -7,6 +7,7 @@ use super::cut_off::{
     ANNOUNCEMENT_DELAY, Rank, can_be_cut_off, id_entry, publish_will, wall_nanos,
 };
 use super::filters::may_receive;
+use super::multi_store::GrantedSession;
 use super::output::{pause_live_deliveries, resume_live_deliveries};
 use super::requests::StoreTarget;
 use super::retainers::is_publisher_revoked;
@@ -532,7 +533,10 @@ impl Device {
                         user,
                         store_index,
                         grant,
-                        (has_session, retained_scans),
+                        GrantedSession {
+                            has_session,
+                            retained_scans,
+                        },
                         subscriptions,
                         context,
                     ),

@@ -90,13 +90,12 @@ async fn flood(app: App) -> Checked {
         }
         if app.plan.mutant == Mutant::DropInFlood && count == 100 {
             let stage = &mut *app.stage();
-            let words = ["dropped", ""];
             stage
                 .clients
                 .subscribe(&mut stage.cluster, client, "dropped", &Default::default());
             stage
                 .clients
-                .request(&mut stage.cluster, client, words, b"");
+                .request(&mut stage.cluster, client, "dropped", "", b"");
         }
         app.send(
             STREAM,
@@ -131,7 +130,7 @@ async fn ask_beside_the_flood(app: &App) -> Checked {
         let stage = &mut *app.stage();
         stage
             .clients
-            .request(&mut stage.cluster, 0, [subject, ""], b"");
+            .request(&mut stage.cluster, 0, subject, "", b"");
     }
     pass(app, TIMEOUT / 2).await;
     let mut open = app.stage().clients.unanswered(began..Now::NEVER, true);
