@@ -93,6 +93,11 @@ fn imports_have_one_style() {
 }
 
 #[test]
+fn bindings_and_parameters_are_plain() {
+    hold(rust_faults(style::needless_patterns));
+}
+
+#[test]
 fn invariants_name_each_field() {
     hold(rust_faults(style::unnamed_fields));
 }

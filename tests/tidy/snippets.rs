@@ -282,3 +282,18 @@ fn a_close_or_a_drop_without_a_failure_is_found() {
         assert_found(&faults_of(good), &[]);
     }
 }
+
+#[test]
+fn needless_patterns_are_found() {
+    let faults = |text: &str| style::needless_patterns(&source("src/log/a.rs", text));
+    assert_found(&faults("let (a, b) = (f(x), y);"), &["one `let`"]);
+    assert_found(&faults("let [a, b] =\n    [x, y];"), &["one `let`"]);
+    assert_found(
+        &faults("fn f([a, b]: [u8; 2]) {}"),
+        &["separate parameters"],
+    );
+    assert_found(&faults("fn f(\n(a, b): (u8, u8),\n) {}"), &["separate"]);
+    assert_found(&faults("let (a, b) = (x.y).split_at(1);"), &[]);
+    assert_found(&faults("let [a, b] = [x, y].map(f);"), &[]);
+    assert_found(&faults("fn f() { g(|(a, b): (u8, u8)| a); }"), &[]);
+}

@@ -191,3 +191,55 @@ pub(crate) fn unnamed_fields(source: &Source) -> Faults {
         .map(|_| format!("{}: {text}", source.path))
         .collect()
 }
+
+/// Values that only share a statement get a `let` each, and function parameters have plain names.
+/// Clippy has no lint for either.
+pub(crate) fn needless_patterns(source: &Source) -> Faults {
+    let mut faults = Faults::new();
+    let mut lines = source.code.lines().map(str::trim).zip(1..).peekable();
+    while let Some((line, number)) = lines.next() {
+        let next = lines.peek().map_or("", |(next, _)| next);
+        if binds_a_literal(line, next) {
+            faults.push(format!(
+                "{}:{number}: write one `let` for each value",
+                source.path
+            ));
+        }
+    }
+    for (start, _) in source.code.match_indices("fn ") {
+        let signature = source.code[start..].split('{').next().unwrap_or_default();
+        let signature = signature.split(";\n").next().unwrap_or_default();
+        if ["): (", "]: ["].iter().any(|it| signature.contains(it)) {
+            let number = source.code[..start].matches('\n').count() + 1;
+            faults.push(format!(
+                "{}:{number}: pass separate parameters or a struct, instead of a pattern",
+                source.path
+            ));
+        }
+    }
+    faults
+}
+
+/// Whether the line starts a statement like `let (a, b) = (x, y);`.
+fn binds_a_literal(line: &str, next: &str) -> bool {
+    let Some((pattern, value)) = line.strip_prefix("let ").and_then(|it| it.split_once(" ="))
+    else {
+        return false;
+    };
+    let value = if value.is_empty() { next } else { value.trim() };
+    let brackets = [('(', ')'), ('[', ']')];
+    brackets.into_iter().any(|(open, close)| {
+        let is_literal = value == "(" || closes_at_the_end(value, open, close);
+        pattern.starts_with(open) && value.starts_with(open) && is_literal
+    })
+}
+
+/// Whether only a semicolon follows the bracket that closes the first one.
+fn closes_at_the_end(value: &str, open: char, close: char) -> bool {
+    let mut depth = 0;
+    let end = value.find(|c| {
+        depth += i32::from(c == open) - i32::from(c == close);
+        depth == 0
+    });
+    end.is_some_and(|end| value[end..].strip_prefix(close) == Some(";"))
+}
