@@ -108,14 +108,14 @@ pub(super) fn log_changes(
     for (peer, server) in new.servers.iter().filter(|(peer, _)| **peer != new.me) {
         let was_up = old.servers.get(peer).is_some_and(|previous| previous.is_up);
         if was_up != server.is_up {
-            let (level, change) = match was_up {
+            let (level, change) = if !was_up {
+                (Level::Info, "is up")
+            } else if detector.is_reachable(*peer) {
                 // The peer is alive, but does not receive this server's heartbeats. After a long
                 // pause of this server, the peer's queued heartbeats report that.
-                true if detector.is_reachable(*peer) => {
-                    (Level::Warn, "has lost contact with this server")
-                }
-                true => (Level::Warn, "is down"),
-                false => (Level::Info, "is up"),
+                (Level::Warn, "has lost contact with this server")
+            } else {
+                (Level::Warn, "is down")
             };
             outbox.log(
                 level,

@@ -127,9 +127,7 @@ impl FileJob {
         if kind == JobKind::CommitBatch {
             disk.space.end_commit_batch();
         }
-        let error = results
-            .iter()
-            .find_map(|(_, on_done)| on_done.as_ref().err());
+        let error = results.iter().find_map(|(_, result)| result.as_ref().err());
         // `Closed` only means that the log must continue in a new file, so it is not a failure.
         let error = error.filter(|error| **error != FileError::Closed);
         let mut display_directory = Arc::clone(&directory);

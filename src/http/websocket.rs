@@ -129,7 +129,7 @@ fn as_http1(request: &Request<()>) -> Vec<u8> {
 async fn relay(
     stream: OnUpgrade,
     mut session: UnixStream,
-    _asking: RequestGuard,
+    _request_guard: RequestGuard,
 ) -> io::Result<()> {
     let stream = TokioIo::new(stream.await.map_err(io::Error::other)?);
     let (mut from_client, to_client) = tokio::io::split(stream);

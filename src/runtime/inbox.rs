@@ -179,7 +179,7 @@ impl InputQueue {
                 inbox.buffer_count -= 1;
                 Some((index, buffer))
             }
-            other => unreachable!("{other:?} was found as lent"),
+            other => unreachable!("expected a receive buffer, found {other:?}"),
         }
     }
 

@@ -315,11 +315,14 @@ impl EarlyLog {
         if self.has_job_in_flight || self.retry_at != Now::NEVER {
             return;
         }
-        let next = match self.is_closing {
-            true if has_failed => self.next_truncation(),
-            true if streams.is_empty() => self.next_removal(),
-            true => None,
-            false => self.next_creation(),
+        let next = if !self.is_closing {
+            self.next_creation()
+        } else if has_failed {
+            self.next_truncation()
+        } else if streams.is_empty() {
+            self.next_removal()
+        } else {
+            None
         };
         if let Some((purpose, job)) = next {
             self.has_job_in_flight = true;

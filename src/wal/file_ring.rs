@@ -516,11 +516,14 @@ impl FileRing {
         let is_well_sized = |file: &WalFile| self.is_well_sized(file, demand.live_bytes);
         let is_unsuitable =
             |file: &WalFile| file.has_failed || self.is_oversize(file, demand.live_bytes);
-        match self.spares.is_empty() {
-            _ if demand.is_stopping || self.spares.iter().any(is_well_sized) => false,
-            true if 2 * demand.live_bytes > bytes || self.is_cycling() => true,
-            true => self.used.len() < TARGET_USED_FILES && is_allowed,
-            false => is_allowed || self.spares.iter().all(is_unsuitable),
+        if demand.is_stopping || self.spares.iter().any(is_well_sized) {
+            false
+        } else if self.spares.is_empty() {
+            2 * demand.live_bytes > bytes
+                || self.is_cycling()
+                || (self.used.len() < TARGET_USED_FILES && is_allowed)
+        } else {
+            is_allowed || self.spares.iter().all(is_unsuitable)
         }
     }
 

@@ -131,6 +131,6 @@ impl std::fmt::Debug for BatchWrite {
         let bytes = self.bytes().len();
         let offset = self.offset;
         let file = self.file;
-        write!(f, "Write({bytes} bytes at {offset} of {file})")
+        write!(f, "BatchWrite({bytes} bytes at {offset} of {file})")
     }
 }

@@ -29,7 +29,7 @@ pub struct ArchiverConfig {
 
 impl fmt::Debug for ArchiverConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Setup").finish_non_exhaustive()
+        f.debug_struct("ArchiverConfig").finish_non_exhaustive()
     }
 }
 

@@ -3,7 +3,7 @@
 //! *Control path.* No I/O. `tests/commands/config_files` checks that the page is up to date.
 
 use super::help::{HEADINGS, with_dashes};
-use super::table::blocks::{BLOCKS, HEADINGS as HEADINGS_OF_BLOCKS};
+use super::table::blocks::{BLOCKS, HEADINGS as BLOCK_HEADINGS};
 use super::table::{BareNumber, Group, OptionKind, ReloadEffect, Row, format_range, rows};
 use std::fmt::Write;
 
@@ -44,7 +44,7 @@ pub fn reference() -> String {
         }
     }
     text.push('\n');
-    for heading in HEADINGS_OF_BLOCKS {
+    for heading in BLOCK_HEADINGS {
         let _ = write!(
             text,
             "### {heading}\n\n| key | value | default | on reload | what it does |\n|---|---|---|---|---|\n"

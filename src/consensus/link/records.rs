@@ -200,8 +200,9 @@ impl Reader {
         Ok(Some(match kind {
             FRAME => {
                 let to = read_address(&mut body)?;
-                return Ok(decode_frame(body)
-                    .map(|decode_frame| Record::Incoming(Incoming::Frame(to, decode_frame))));
+                return Ok(
+                    decode_frame(body).map(|frame| Record::Incoming(Incoming::Frame(to, frame)))
+                );
             }
             ACK => Record::Ack(read_u64(&mut body)?),
             PROBE => Record::Probe(body == [1]),

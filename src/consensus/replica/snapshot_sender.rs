@@ -326,12 +326,14 @@ impl SnapshotPoint {
             log.replication()
                 .is_some_and(|replication| replication.has_closed_entries())
         };
-        let index = match is_leading {
-            true if has_entries_in_flight() => group.last().0,
+        let index = if !is_leading {
+            applied.index
+        } else if has_entries_in_flight() {
+            group.last().0
+        } else {
             // Any later entry is only a membership change, and committing it may require this very
             // member.
-            true => group.committed(),
-            false => applied.index,
+            group.committed()
         };
         if log
             .replication()

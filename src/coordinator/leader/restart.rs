@@ -389,5 +389,5 @@ impl RestartSituation<'_> {
 /// The memberships that a replica knows: the committed one, and the one as of its last entry.
 fn known_memberships(status: &ReplicaStatus) -> impl Iterator<Item = &Members> {
     let memberships = [&status.members].into_iter().chain(&status.last_members);
-    memberships.filter(|status| !status.0.is_empty())
+    memberships.filter(|members| !members.0.is_empty())
 }

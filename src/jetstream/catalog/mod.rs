@@ -491,10 +491,12 @@ impl Catalog {
 pub fn parse_new_config(request: &Request<'_>, server: &Server) -> Result<StreamConfig, ApiError> {
     let name = request.call.stream;
     let is_restore = request.call.kind == Kind::Restore;
-    let mut config: StreamConfig = match is_restore {
-        true if json::is_empty(request.body) => return Err(errors::BAD_REQUEST),
-        true => read::<RestoreRequest>(request.body, server)?.config,
-        false => read(request.body, server)?,
+    let mut config: StreamConfig = if !is_restore {
+        read(request.body, server)?
+    } else if json::is_empty(request.body) {
+        return Err(errors::BAD_REQUEST);
+    } else {
+        read::<RestoreRequest>(request.body, server)?.config
     };
     if is_restore && config.name.is_empty() {
         name.clone_into(&mut config.name);

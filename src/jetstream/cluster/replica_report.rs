@@ -90,12 +90,12 @@ impl ReplicaView<'_> {
         let since_contact = progress
             .and_then(|progress| progress.silence)
             .unwrap_or_default();
-        let since_contact = match is_up && (group.is_quiescent() || !group.is_leader()) {
-            true => since_contact.min(crate::cluster::HEARTBEAT_INTERVAL),
-            false if is_up => {
-                since_contact.min(crate::cluster::HEARTBEAT_INTERVAL + group.awake_for(now))
-            }
-            false => since_contact,
+        let since_contact = if is_up && (group.is_quiescent() || !group.is_leader()) {
+            since_contact.min(crate::cluster::HEARTBEAT_INTERVAL)
+        } else if is_up {
+            since_contact.min(crate::cluster::HEARTBEAT_INTERVAL + group.awake_for(now))
+        } else {
+            since_contact
         };
         let has_responded = !group.is_leader()
             || progress.is_some_and(|progress| progress.matched > 0 && progress.is_replicating);

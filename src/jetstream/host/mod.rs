@@ -404,10 +404,10 @@ impl JetStreamAccount {
 
     /// Rejects a message for a subscription because its queue is full.
     pub fn reject_busy(&mut self, id: InterestId, message: &Publication<'_>) {
-        match id >= FIRST_HOST_INTEREST {
-            true => self.host.reject_busy(id, message),
-            false if id == FOUNDER_INTEREST => {}
-            false => self.frontend_mut().reject_busy(message),
+        if id >= FIRST_HOST_INTEREST {
+            self.host.reject_busy(id, message);
+        } else if id != FOUNDER_INTEREST {
+            self.frontend_mut().reject_busy(message);
         }
     }
 

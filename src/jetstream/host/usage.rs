@@ -198,15 +198,15 @@ impl Usage {
             }
         };
         let server_quota = available_in(server_pool, &mut usage.server_lease, needed);
-        let account_quota = match usage.is_limited {
+        let account_quota = if !usage.is_limited {
+            u64::MAX
+        } else if message.is_some() {
             // The message may commit a batch, so lease space for the whole batch before another
             // host can take it.
-            true if message.is_some() => {
-                let needed = needed + open.accounted.batch_bytes;
-                available_in(account_pool, &mut usage.account_lease, needed)
-            }
-            true => available_in(account_pool, &mut usage.account_lease, 0),
-            false => u64::MAX,
+            let needed = needed + open.accounted.batch_bytes;
+            available_in(account_pool, &mut usage.account_lease, needed)
+        } else {
+            available_in(account_pool, &mut usage.account_lease, 0)
         };
         // Open batches are held in memory, like unwritten messages.
         let batches_max = server

@@ -382,11 +382,14 @@ impl StreamCopy {
     pub(crate) fn reserved_sequences(&self, has_external_origin: bool) -> u64 {
         let config = &self.original.config.parsed;
         let has_markers = config.subject_delete_marker_ttl.0 > 0;
-        match config.allow_msg_schedules || has_external_origin {
-            _ if config.mirror.is_some() || config.sealed => 0,
-            true => RESERVED_SEQUENCES + self.state.messages,
-            false if has_markers => self.state.messages,
-            false => 0,
+        if config.mirror.is_some() || config.sealed {
+            0
+        } else if config.allow_msg_schedules || has_external_origin {
+            RESERVED_SEQUENCES + self.state.messages
+        } else if has_markers {
+            self.state.messages
+        } else {
+            0
         }
     }
 
@@ -493,20 +496,16 @@ impl StreamCopy {
     /// Handles a response of the original that contradicts the copy. Invalidates the copy if that
     /// persists.
     fn handle_contradiction<T>(&mut self, reason: &'static str) -> Result<T> {
-        match self
-            .contradicted_since
-            .get_or_insert_with(Instant::now)
-            .elapsed()
-            < CONTRADICTION_TIMEOUT
-        {
-            true => Err(Failure::transient(reason)),
-            false if self.is_conservative => Err(Failure::permanent(format!(
+        let since = self.contradicted_since.get_or_insert_with(Instant::now);
+        if since.elapsed() < CONTRADICTION_TIMEOUT {
+            Err(Failure::transient(reason))
+        } else if self.is_conservative {
+            Err(Failure::permanent(format!(
                 "{reason}, also in a second copy"
-            ))),
-            false => {
-                self.is_conservative = true;
-                self.invalidate(reason)
-            }
+            )))
+        } else {
+            self.is_conservative = true;
+            self.invalidate(reason)
         }
     }
 

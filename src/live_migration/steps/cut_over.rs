@@ -277,10 +277,12 @@ async fn catch_up(follower: &mut Follower<'_>) -> Result<()> {
         let started_at = Instant::now();
         // `true` means that the round has caught up. Stop after one short such round, or after
         // `ROUNDS_MAX` in a row.
-        rounds = match follower.round_with_progress().await? {
-            true if started_at.elapsed() < SHORT_ROUND => ROUNDS_MAX,
-            true => rounds + 1,
-            false => 0,
+        rounds = if !follower.round_with_progress().await? {
+            0
+        } else if started_at.elapsed() < SHORT_ROUND {
+            ROUNDS_MAX
+        } else {
+            rounds + 1
         };
     }
     Ok(())

@@ -122,7 +122,7 @@ pub(super) fn unknown_position(migration: &Migration, stream: &str, origin: &str
 /// # Errors
 /// The name of an origin whose source position is not known yet.
 pub(super) fn positions<'a>(
-    reported_seq: &Migration,
+    migration: &Migration,
     earlier: &StreamInfo,
     later: &'a StreamInfo,
     provenance: &Provenance,
@@ -145,7 +145,7 @@ pub(super) fn positions<'a>(
             let reported_seq = (info.seq > 0 && is_same_seq && is_quiet(info)).then_some(info.seq);
             reported_seq.or_else(|| end.map(|it| it.0))
         });
-        match user_position(reported_seq, later, source).or(inferred) {
+        match user_position(migration, later, source).or(inferred) {
             Some(position) => result.push((key, position)),
             None if !provenance.reveals_position(&key) => return Err(&source.name),
             None if provenance.has_seen(&key) => {}

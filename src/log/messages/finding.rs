@@ -35,13 +35,16 @@ impl SideMatches {
     ) -> Option<SideMatches> {
         let mut side = SideMatches::default();
         matcher.for_each_match(summary, |SubjectState { count, first, last }| {
-            let (count, nearest) = match first >= from {
-                true => (count, first),
-                false if last < from => return Some(()),
+            let (count, nearest) = if first >= from {
+                (count, first)
+            } else if last < from {
+                return Some(());
+            } else if last == from || count == 2 {
                 // The subject has messages on both sides, but only its last one can be at or after
                 // `from`.
-                false if last == from || count == 2 => (1, last),
-                false => return None,
+                (1, last)
+            } else {
+                return None;
             };
             side.count += count;
             side.nearest = Some(side.nearest.map_or(nearest, |other| other.min(nearest)));

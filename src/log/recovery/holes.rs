@@ -83,11 +83,7 @@ impl HoleCollector {
     ) -> VecDeque<Hole> {
         let is_erasure = |hole: &Hole| {
             let mut file_erasures = erasures.iter().filter(|(file, _)| *file == hole.file);
-            file_erasures.any(|(_, it)| {
-                hole.ranges
-                    .iter()
-                    .any(|file_erasures| file_erasures.start == it.start)
-            })
+            file_erasures.any(|(_, it)| hole.ranges.iter().any(|range| range.start == it.start))
         };
         let holes = self.holes.into_iter().filter(|(hole, _)| !is_erasure(hole));
         let holes = holes.map(|(mut hole, kind)| {

@@ -301,9 +301,8 @@ async fn build(context: &MonitorContext) -> Result<Snapshot, Rejection> {
             .filter(|info| is_counted_here(context, info));
         let owned_streams: Vec<&StreamInfo> = owned_streams.collect();
         let remote_subjects = cluster_subjects.range((account.to_owned(), String::new())..);
-        let remote_subjects = remote_subjects.map_while(|(stream_consumers, subject)| {
-            (stream_consumers == account).then_some(&**subject)
-        });
+        let remote_subjects =
+            remote_subjects.map_while(|(owner, subject)| (owner == account).then_some(&**subject));
         let local_subjects = consumers
             .values()
             .flatten()

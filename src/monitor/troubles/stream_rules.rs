@@ -70,7 +70,7 @@ pub fn stream_alerts(
     // The statistics of a stream that is not running are meaningless.
     let offline = unhealthy
         .clone()
-        .filter(|consumer| consumer.level == Level::Critical);
+        .filter(|alert| alert.level == Level::Critical);
     if let Some(alert) = leaderless_alert(info).or(offline) {
         return [alert].into_iter().chain(lost(info)).collect();
     }

@@ -528,16 +528,16 @@ fn check_connection_type(allowed: &[String], actual: ConnectionType) -> Result<(
         .iter()
         .filter_map(|name| ConnectionType::from_name(name));
     let known_types: Vec<ConnectionType> = known_types.collect();
-    match known_types.contains(&actual) {
-        true => Ok(()),
-        false if known_types.is_empty() => {
-            let reason = format!("invalid connection types {allowed:?}");
-            Err(Rejection::Token(LoginFailure::InvalidToken, reason))
-        }
-        false => Err(Rejection::Token(
+    if known_types.contains(&actual) {
+        Ok(())
+    } else if known_types.is_empty() {
+        let reason = format!("invalid connection types {allowed:?}");
+        Err(Rejection::Token(LoginFailure::InvalidToken, reason))
+    } else {
+        Err(Rejection::Token(
             LoginFailure::Restricted,
             "Connection type not allowed".to_owned(),
-        )),
+        ))
     }
 }
 

@@ -267,4 +267,4 @@ impl Lanes {
     }
 }
 
-const STILL_QUEUED: &str = "a noted parcel stays on its lane until this shard takes it";
+const STILL_QUEUED: &str = "a parcel counted as ready stays queued until this shard pops it";

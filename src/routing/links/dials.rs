@@ -344,10 +344,12 @@ impl Dials {
         });
         failures.count = failures.count.saturating_add(1);
         let failing_for = now.since(failures.since);
-        let backoff_max = match is_configured {
-            true if !options.connect_backoff => CONFIGURED_BACKOFF_MAX,
-            false if failing_for < MINUTE => EARLY_BACKOFF_MAX,
-            _ => BACKOFF_MAX,
+        let backoff_max = if is_configured && !options.connect_backoff {
+            CONFIGURED_BACKOFF_MAX
+        } else if !is_configured && failing_for < MINUTE {
+            EARLY_BACKOFF_MAX
+        } else {
+            BACKOFF_MAX
         };
         // Decorrelated jitter, so that servers that failed together do not retry together.
         failures.delay =

@@ -352,10 +352,12 @@ impl<W: Watch> Delivering<'_, W> {
             message.payload().is_empty()
                 && [b"NATS/1.0 100", b"NATS/1.0 409"].iter().any(has_status)
         };
-        let client_subject = match self.subscribers.is_alias(id) {
-            true if is_status() => None,
-            true => return false,
-            false => user_inbox::unqualified(subject),
+        let client_subject = if !self.subscribers.is_alias(id) {
+            user_inbox::unqualified(subject)
+        } else if is_status() {
+            None
+        } else {
+            return false;
         };
         let mut head = std::mem::take(&mut self.scratch.shown_head);
         head.clear();

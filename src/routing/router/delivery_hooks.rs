@@ -41,7 +41,7 @@ pub trait Watch {
     fn on_stream_match(
         &mut self,
         _subscription: SubscriptionId,
-        _may_be_shown: bool,
+        _allows_trace: bool,
         deliver: &mut dyn FnMut(Option<StreamTicket>) -> bool,
     ) {
         deliver(None);

@@ -113,7 +113,7 @@ impl Deref for ClaimsSender {
 
 impl fmt::Debug for ClaimsSender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("AskClaims")
+        f.write_str("ClaimsSender")
     }
 }
 

@@ -20,6 +20,6 @@ impl Deref for ReloadSender {
 
 impl fmt::Debug for ReloadSender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("AskReload")
+        f.write_str("ReloadSender")
     }
 }

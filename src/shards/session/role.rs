@@ -63,7 +63,7 @@ pub trait Role {
     }
 
     /// Sends the first line, before any input is handled.
-    fn greet(&mut self, _how: Greeting, _context: &mut Context<'_>) {}
+    fn greet(&mut self, _greeting: Greeting, _context: &mut Context<'_>) {}
 
     /// Called when the stages below the session, such as TLS, have finished their handshakes. Input
     /// may arrive from now on, and timers run.
@@ -86,7 +86,7 @@ pub trait Role {
     /// JetStream with `None`. Only called for hosts.
     fn configure_jetstream(
         &mut self,
-        _terms: Option<(JetstreamLimits, Arc<Server>)>,
+        _config: Option<(JetstreamLimits, Arc<Server>)>,
         _context: &mut Context<'_>,
     ) {
     }
@@ -109,7 +109,7 @@ pub trait Role {
     }
 
     /// Handles an event from the shard's write-ahead log about one of the session's streams.
-    fn handle_wal_event(&mut self, _stream: StreamId, _news: WalEvent) {}
+    fn handle_wal_event(&mut self, _stream: StreamId, _event: WalEvent) {}
 
     /// When [`Role::tick`] must next be called.
     fn deadline(&self) -> Now {
@@ -143,7 +143,7 @@ pub trait Role {
 
     /// Called when the context's settings have replaced the old ones, and before the session does
     /// anything under the new ones.
-    fn reload(&mut self, _before: &Settings, _context: &mut Context<'_>) -> Handled {
+    fn reload(&mut self, _old_settings: &Settings, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
@@ -160,7 +160,12 @@ pub trait Role {
 
     /// Records that a message with this reply subject was delivered to the peer, which may
     /// therefore respond.
-    fn record_delivered_request(&mut self, _asked: &DeliveredRequest, _context: &mut Context<'_>) {}
+    fn record_delivered_request(
+        &mut self,
+        _request: &DeliveredRequest,
+        _context: &mut Context<'_>,
+    ) {
+    }
 
     /// Writes a delivered message to the log. Called with trace logging only.
     fn trace_delivery(&self, _delivery: &Delivery, _context: &mut Context<'_>) {}

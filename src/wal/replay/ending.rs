@@ -47,10 +47,12 @@ impl WalFiles {
             let is_same_boot = page_cache != 0 && newest.page_cache == lower_half(page_cache);
             let is_end_block_destroyed =
                 is_same_boot && are_writes_direct && self.highest_invalid <= newest.number;
-            return match newest.has_end_block {
-                true if is_end_block_destroyed => TailStatus::Damaged(None),
-                true => TailStatus::Torn(None),
-                false => TailStatus::Intact,
+            return if !newest.has_end_block {
+                TailStatus::Intact
+            } else if is_end_block_destroyed {
+                TailStatus::Damaged(None)
+            } else {
+                TailStatus::Torn(None)
             };
         };
         match end_block.number - newest.number {

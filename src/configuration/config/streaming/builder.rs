@@ -90,16 +90,15 @@ impl StreamingBuilder {
         if !has_store_dir {
             // Use a directory per server, because several servers with memory stores may share a
             // machine.
-            // The directory's name.
-            let streaming_value = format!("streaming-{}-{port}", self.settings.cluster_id);
-            jetstream.store_dir = Some(jetstream.directory().join(streaming_value));
+            let directory_name = format!("streaming-{}-{port}", self.settings.cluster_id);
+            jetstream.store_dir = Some(jetstream.directory().join(directory_name));
         }
         self.share_key_with(&mut jetstream.keys);
         match (self.streaming_key(), &jetstream.keys.key) {
             (_, None) if self.encrypts || self.key.is_some() => Err(format!(
                 "streaming: encryption needs a key: set {KEY_VARIABLE}, or encryption_key"
             )),
-            (Some(streaming_value), Some(other)) if streaming_value != other => {
+            (Some(streaming_key), Some(other)) if streaming_key != other => {
                 Err("streaming and jetstream have one store: give them one encryption key".into())
             }
             _ => Ok(()),

@@ -17,7 +17,7 @@ use crate::cluster::{Assignment, Phase, subjects};
 use crate::consumer::Interest;
 use crate::errors::ApiError;
 use crate::host::context::HostContext;
-use crate::host::interests::{InterestKind, SubscriptionRole as Purpose};
+use crate::host::interests::{InterestKind, SubscriptionRole};
 use crate::host::open_stream::OpenStream;
 use crate::host::slot::{ClosedReason, ClosedStream, SlotState};
 use crate::host::table::StreamTable;
@@ -746,7 +746,7 @@ impl StreamReplica {
         // This comes last, so that a server that finds the leader already knows its subjects.
         view.context.interests.set_with_kind(
             InterestKind::System,
-            (view.key, Purpose::Requests),
+            (view.key, SubscriptionRole::Requests),
             &request_subjects,
         );
         view.context.recount(view.slot);

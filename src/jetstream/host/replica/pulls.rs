@@ -80,10 +80,10 @@ impl SharedPulls {
         }
         let mut unreachable = String::new();
         for reply in self.inherited.split_terminator(' ') {
-            match clients.exists(reply.as_bytes()) {
-                true => view.context.end_pull(reply.as_bytes()),
-                false if attempts_left > 0 => unreachable.extend([reply, " "]),
-                false => {}
+            if clients.exists(reply.as_bytes()) {
+                view.context.end_pull(reply.as_bytes());
+            } else if attempts_left > 0 {
+                unreachable.extend([reply, " "]);
             }
         }
         self.search =

@@ -186,13 +186,15 @@ impl Tickets {
             if let Some(call) = Call::parse(open.subject.as_bytes())
                 && self.may_be_lost(&open, &call)
             {
-                let error = match is_read_only(call.kind) {
-                    true => CLUSTER_NOT_AVAILABLE,
-                    false if is_for_stream(&call) => outcome_unknown(),
-                    false => STREAM_GENERAL.with(
+                let error = if is_read_only(call.kind) {
+                    CLUSTER_NOT_AVAILABLE
+                } else if is_for_stream(&call) {
+                    outcome_unknown()
+                } else {
+                    STREAM_GENERAL.with(
                         "outcome unknown: the cluster has lost a server or its majority, and the \
                          request may still take effect",
-                    ),
+                    )
                 };
                 responder.respond_to_call(
                     Some(&call),

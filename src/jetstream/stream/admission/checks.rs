@@ -187,11 +187,14 @@ impl PublishChecks<'_> {
         };
         let reject = |text: &str| Err(errors::STREAM_ROLLUP_FAILED.with(text));
         let is_copy = matches!(origin, MessageOrigin::Mirror | MessageOrigin::Source);
-        match self.config.rollup_is_allowed() {
-            false if origin.is_client() => return reject("rollup not permitted"),
-            // A mirrored or sourced message keeps the header, but the rollup is not applied.
-            false if is_copy => return Ok(None),
-            _ => {}
+        if !self.config.rollup_is_allowed() {
+            if origin.is_client() {
+                return reject("rollup not permitted");
+            }
+            if is_copy {
+                // A mirrored or sourced message keeps the header, but the rollup is not applied.
+                return Ok(None);
+            }
         }
         let value = String::from_utf8_lossy(value).to_lowercase();
         match &*value {

@@ -18,7 +18,7 @@ use super::restore::{
 use super::{TransferState, Transfers, out_of_memory_error};
 use crate::api::{self, FILL_RESPONSE_TYPE, FillOrder, FillRecord, FillShown, FoundMessages};
 use crate::consumer::config::{ConsumerConfig, DeliverPolicy};
-use crate::consumer::{BackupProgress, ConsumerState, PortableProgress, Removal as Why};
+use crate::consumer::{BackupProgress, ConsumerState, PortableProgress, Removal};
 use crate::errors::{self, ApiError};
 use crate::json::Time;
 use crate::stream::consumer_api::{DefinitionWatch, Definitions};
@@ -457,7 +457,7 @@ fn make_space_on_subject(stream: &mut Core, subject: &[u8]) -> Result<SliceStatu
         if !slice.try_continue(&stream.log) {
             return Ok(SliceStatus::More);
         }
-        let reason = Why::Displaced(Cause::MaxMsgsPerSubject);
+        let reason = Removal::Displaced(Cause::MaxMsgsPerSubject);
         stream.remove_first_of(id, reason)?;
     }
     Ok(SliceStatus::Idle)

@@ -8,7 +8,7 @@
 //!   filter has changed since.
 
 use super::{ConsumerEntry, Consumers};
-use crate::consumer::{Action, Claims, Event, MessageCopy, Moment, Output, Removal as Why};
+use crate::consumer::{Action, Claims, Event, MessageCopy, Moment, Output, Removal};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use trunkline_base::budget::{Meter, price};
@@ -24,7 +24,7 @@ const RECENT_NANOS: u64 = 5_000_000_000;
 const CONSUMERS_PER_MESSAGE_MAX: usize = 2;
 
 /// Whether consumers that keep up get a copy of a removed message with the timestamp `stored_at`.
-fn is_copied(removal: Why, stored_at: u64, time: Moment) -> bool {
+fn is_copied(removal: Removal, stored_at: u64, time: Moment) -> bool {
     removal.is_displacement() && stored_at >= time.wall.saturating_sub(RECENT_NANOS)
 }
 
@@ -46,7 +46,7 @@ impl Consumers {
         &mut self,
         log: &mut Log,
         sequence: Sequence,
-        removal: Why,
+        removal: Removal,
         time: Moment,
     ) {
         if !self.load_subject(log, sequence) {
@@ -111,7 +111,7 @@ impl Consumers {
     pub(in crate::stream) fn can_drop_in_bulk(
         &self,
         oldest: &LeadingSegment,
-        removal: Why,
+        removal: Removal,
         time: Moment,
         max_pending: usize,
         meter: &Meter,
@@ -137,7 +137,7 @@ impl Consumers {
         &mut self,
         log: &mut Log,
         segment: &LeadingSegment,
-        removal: Why,
+        removal: Removal,
         time: Moment,
     ) -> bool {
         let meter = Meter::default();
@@ -164,7 +164,7 @@ impl Consumers {
     pub(in crate::stream) fn handle_all_dropped(
         &mut self,
         dropped_range: &LeadingSegment,
-        removal: Why,
+        removal: Removal,
         time: Moment,
     ) {
         self.handle_dropped(dropped_range, removal, time, |_, _| u64::MAX);
@@ -175,7 +175,7 @@ impl Consumers {
     fn handle_dropped(
         &mut self,
         oldest: &LeadingSegment,
-        removal: Why,
+        removal: Removal,
         time: Moment,
         matching: impl Fn(u32, &Filter) -> u64,
     ) {

@@ -5,7 +5,7 @@
 
 use super::Core;
 use crate::api::Lost;
-use crate::consumer::Removal as Why;
+use crate::consumer::Removal;
 use crate::json::Time;
 use crate::stream::saved::{STREAM, work};
 use serde::{Deserialize, Serialize};
@@ -117,7 +117,11 @@ impl Core {
         self.add_losses(LossCause::Damage, ranges);
         for sequence in self.log.unrepairable_messages() {
             // If an index must be read first, that read makes the stream run again.
-            let _ = self.remove(sequence, RemovalMode::Plain, Why::Single(Cause::Damaged));
+            let _ = self.remove(
+                sequence,
+                RemovalMode::Plain,
+                Removal::Single(Cause::Damaged),
+            );
         }
         self.log.end() != end_before
     }

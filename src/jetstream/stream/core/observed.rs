@@ -1,7 +1,7 @@
 //! Appends or removes one message, and notifies consumers and timers. *Hot path.*
 
 use super::Ledger;
-use crate::consumer::{Moment, Removal as Why};
+use crate::consumer::{Moment, Removal};
 use crate::stream::consumers::Consumers;
 use crate::stream::timers::Timers;
 use trunkline_log::{Log, NewMessage, RemovalMode, Sequence};
@@ -31,7 +31,7 @@ impl ObservedLog<'_> {
         self,
         sequence: Sequence,
         mode: RemovalMode,
-        reason: Why,
+        reason: Removal,
         time: Moment,
     ) -> bool {
         if !self.consumers.is_empty() {

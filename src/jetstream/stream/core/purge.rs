@@ -4,7 +4,7 @@
 use super::{Core, RemovalEvent};
 use crate::api::{self, PurgeResponse};
 use crate::config::Retention;
-use crate::consumer::{Claim, Claims, Removal as Why};
+use crate::consumer::{Claim, Claims, Removal};
 use crate::history::Event;
 use crate::stream::SliceStatus;
 use crate::stream::consumers::ReleaseJob;
@@ -131,9 +131,9 @@ impl Purge {
             return Ok(SliceStatus::from_search(log));
         }
         let reason = if self.is_rollup() {
-            Why::Rollup(self.cause)
+            Removal::Rollup(self.cause)
         } else {
-            Why::Purge(self.cause)
+            Removal::Purge(self.cause)
         };
         let includes_oldest = self.filter.is_all() && self.next <= core.state().first;
         if includes_oldest && self.end > core.state().last {
@@ -192,7 +192,7 @@ impl ReleaseJob {
             return Ok(SliceStatus::Idle);
         }
         if self.filter.is_all() && self.next < self.last {
-            let dropped = core.drop_segments(Why::Purge(self.cause), |core, segment| {
+            let dropped = core.drop_segments(Removal::Purge(self.cause), |core, segment| {
                 let is_within = self.next <= segment.first && segment.last <= self.last;
                 is_within && core.consumers.all_past(&core.log, segment.last)
             });
@@ -249,7 +249,7 @@ fn release_run(
         (Claim::Unknown, _) => {
             require_index_entry(&core.log, sequence)?;
             if !core.consumers.is_needed(&core.log, sequence, is_work_done) {
-                core.remove(sequence, RemovalMode::Plain, Why::Purge(cause))?;
+                core.remove(sequence, RemovalMode::Plain, Removal::Purge(cause))?;
             }
             Ok(sequence)
         }

@@ -5,7 +5,7 @@
 
 use super::{AtomicJob, Core, Limits};
 use crate::config::Retention;
-use crate::consumer::Removal as Why;
+use crate::consumer::Removal;
 use crate::stream::SliceStatus;
 use crate::stream::scan::{LoopBudget, NeedsRead, require_index_entry};
 use trunkline_api::ledger::Cause;
@@ -37,7 +37,7 @@ impl Core {
         &mut self,
         sequence: Sequence,
         mode: RemovalMode,
-        reason: Why,
+        reason: Removal,
     ) -> Result<bool, NeedsRead> {
         require_index_entry(&self.log, sequence)?;
         let time = self.time;
@@ -49,7 +49,7 @@ impl Core {
     pub(in crate::stream) fn remove_first_of(
         &mut self,
         subject: SubjectId,
-        reason: Why,
+        reason: Removal,
     ) -> Result<(), NeedsRead> {
         let first = self.log.first_of(subject).ok_or(NeedsRead)?;
         self.remove(first, RemovalMode::Plain, reason).map(drop)
@@ -80,7 +80,7 @@ impl Core {
     /// cannot be dropped whole, the caller removes its messages one by one.
     pub(in crate::stream) fn drop_segments(
         &mut self,
-        reason: Why,
+        reason: Removal,
         should_drop: impl Fn(&Core, &LeadingSegment) -> bool,
     ) -> u64 {
         let slice_end = self.log.slice_end();
@@ -112,7 +112,7 @@ impl Core {
     }
 
     /// Drops all messages at once, if possible. Returns how many were dropped.
-    pub(super) fn drop_all(&mut self, reason: Why) -> u64 {
+    pub(super) fn drop_all(&mut self, reason: Removal) -> u64 {
         let state = self.state();
         let whole_log = LeadingSegment {
             first: state.first,
@@ -144,7 +144,7 @@ impl Core {
 
     /// Checks whether the oldest messages may be dropped in bulk. If so, returns the sequences of
     /// those that have timers.
-    fn check_bulk_drop(&self, oldest: &LeadingSegment, reason: Why) -> Option<Vec<Sequence>> {
+    fn check_bulk_drop(&self, oldest: &LeadingSegment, reason: Removal) -> Option<Vec<Sequence>> {
         let max = MAX_TRACKED_PER_SEGMENT;
         let meter = &self.log.meter;
         let with_timers: Vec<Sequence> = self.timers.up_to(oldest.last).take(max + 1).collect();
@@ -213,7 +213,7 @@ impl Core {
                 if state.is_none_or(|state| state.count <= max) {
                     break;
                 }
-                self.remove_first_of(subject, Why::Displaced(Cause::MaxMsgsPerSubject))?;
+                self.remove_first_of(subject, Removal::Displaced(Cause::MaxMsgsPerSubject))?;
             }
         }
         self.remove_beyond_limits().map(|_| ())
@@ -239,7 +239,7 @@ impl Core {
             if state.messages <= max_messages && state.bytes <= max_bytes {
                 return Ok(SliceStatus::Idle);
             }
-            let reason = Why::Displaced(exceeded_limit(state.messages, max_messages));
+            let reason = Removal::Displaced(exceeded_limit(state.messages, max_messages));
             self.remove(state.first, RemovalMode::Plain, reason)?;
         }
         Ok(SliceStatus::More)
@@ -253,7 +253,7 @@ impl Core {
                 state.messages - segment.messages >= max_messages
                     || state.bytes - segment.bytes >= max_bytes
             };
-            let reason = Why::Displaced(exceeded_limit(self.state().messages, max_messages));
+            let reason = Removal::Displaced(exceeded_limit(self.state().messages, max_messages));
             if self.drop_segments(reason, is_excess) > 0 {
                 return Ok(SliceStatus::More);
             }

@@ -4,7 +4,7 @@
 //! by a marker, which consumers receive like any other message.
 
 use super::Intake;
-use crate::consumer::Removal as Why;
+use crate::consumer::Removal;
 use crate::stream::admission::MessageOrigin;
 use crate::stream::scan::{NeedsRead, require_index_entry};
 use crate::stream::{Publication, Quota};
@@ -47,7 +47,7 @@ impl Intake<'_> {
         // If the stream accepted a marker, the marker's rollup has already removed the message, and
         // this does nothing.
         self.core
-            .remove(sequence, RemovalMode::Plain, Why::Single(cause))?;
+            .remove(sequence, RemovalMode::Plain, Removal::Single(cause))?;
         if is_schedule && cause == Cause::MaxAge {
             self.core.ledger.record_lost_schedule(self.core.time.wall);
         }

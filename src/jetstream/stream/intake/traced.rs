@@ -31,10 +31,12 @@ impl Intake<'_> {
         }
         let subject = self.transformed_subject(message.subject);
         let stored = message.with_subject(subject.as_deref());
-        let result = match is_trace_only {
-            true => self.accept_transformed(&stored, quota, MessageOrigin::Trace),
-            false if self.must_queue() => Err(NotAccepted::NeedsRead),
-            false => self.accept_transformed(&stored, quota, MessageOrigin::Client),
+        let result = if is_trace_only {
+            self.accept_transformed(&stored, quota, MessageOrigin::Trace)
+        } else if self.must_queue() {
+            Err(NotAccepted::NeedsRead)
+        } else {
+            self.accept_transformed(&stored, quota, MessageOrigin::Client)
         };
         let result = match result {
             // The trace does not wait for a disk read. A real publish is queued, and its outcome is

@@ -2,7 +2,7 @@
 
 use crate::api::{self, DeletionRequest, Success};
 use crate::config::Storage;
-use crate::consumer::Removal as Why;
+use crate::consumer::Removal;
 use crate::errors::{self, ApiError, STREAM_MSG_DELETE_FAILED};
 use crate::history::{Action, Event};
 use crate::stream::core::{Core, Purge};
@@ -91,7 +91,7 @@ impl DeleteJob {
     }
 
     pub(in crate::stream) fn run(&self, core: &mut Core) -> Result<SliceStatus, NeedsRead> {
-        let reason = Why::Single(Cause::Deleted);
+        let reason = Removal::Single(Cause::Deleted);
         let removal = core.start_removal(self.event.clone(), Cause::Deleted);
         let error = match core.remove(self.sequence, self.mode, reason) {
             Ok(true) => {
@@ -129,7 +129,7 @@ impl TrimSubjects {
         while budget.try_continue(&core.log) {
             match self.0.step(&core.log) {
                 WalkStep::At(subject, state) if state.count > max_per_subject => {
-                    let reason = Why::Purge(Cause::MaxMsgsPerSubject);
+                    let reason = Removal::Purge(Cause::MaxMsgsPerSubject);
                     core.remove_first_of(subject, reason)?;
                 }
                 WalkStep::At(..) => self.0.advance(),

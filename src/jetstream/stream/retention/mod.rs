@@ -9,7 +9,7 @@ use super::SliceStatus;
 use super::core::Core;
 use super::intake::Intake;
 use super::scan::{NeedsRead, require_index_entry};
-use crate::consumer::Removal as Why;
+use crate::consumer::Removal;
 use std::fmt::Debug;
 use trunkline_api::ledger::Cause;
 use trunkline_log::{Filter, LeadingSegment, Log, SearchResult, Sequence};
@@ -98,7 +98,7 @@ impl AgeExpiry {
         };
         if intake
             .core
-            .drop_segments(Why::Single(Cause::MaxAge), is_segment_expired)
+            .drop_segments(Removal::Single(Cause::MaxAge), is_segment_expired)
             > 0
         {
             return Ok(SliceStatus::More);

@@ -3,7 +3,7 @@
 
 use crate::api::Server;
 use crate::config::StreamConfig;
-use crate::consumer::{Interest, Moment, Removal as Why};
+use crate::consumer::{Interest, Moment, Removal};
 use crate::json::Time;
 use crate::stream::core::Ledger;
 use crate::stream::core::ObservedLog;
@@ -108,7 +108,7 @@ impl<'a> ServiceLog<'a> {
         observed.remove(
             sequence,
             RemovalMode::Plain,
-            Why::Single(Cause::Released),
+            Removal::Single(Cause::Released),
             time,
         );
     }

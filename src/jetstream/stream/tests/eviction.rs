@@ -6,9 +6,7 @@ use super::*;
 use crate::consumer::ClientAck;
 use trunkline_base::rng::Rng;
 use trunkline_log::testing::Disk;
-use trunkline_log::{
-    EvictionReason as CacheShortage, FileError, FileOp, FileOpKind, StreamDirectory,
-};
+use trunkline_log::{EvictionReason, FileError, FileOp, FileOpKind, StreamDirectory};
 
 pub(super) const SECOND: u64 = 1_000_000_000;
 const SEEDS: u64 = 40;
@@ -91,7 +89,7 @@ impl World {
                 None if has_more || stream.core.log.durable() < stream.core.log.end() => {}
                 None => {
                     for _ in 0..3 * usize::from(self.is_evicting) {
-                        stream.core.log.cache().evict(CacheShortage::Periodic);
+                        stream.core.log.cache().evict(EvictionReason::Periodic);
                     }
                     return heard;
                 }

@@ -31,14 +31,14 @@ impl Subjects {
                 }
             }
             // Look up each edge by its hash alone. Comparing tokens would stall on the node.
-            for (edge, node_ids) in edges.iter().zip(&mut node_ids) {
+            for (edge, node_id) in edges.iter().zip(&mut node_ids) {
                 if let Some((hash, _)) = edge {
-                    *node_ids = self.edges.find(*hash, |_| true).unwrap_or(NONE);
+                    *node_id = self.edges.find(*hash, |_| true).unwrap_or(NONE);
                 }
             }
             // Touch each node, and its token if that is stored outside the node.
-            for ((edge, name), node_ids) in edges.iter().zip(&mut names).zip(node_ids) {
-                match (edge, self.nodes.get(node_ids)) {
+            for ((edge, name), node_id) in edges.iter().zip(&mut names).zip(node_ids) {
+                match (edge, self.nodes.get(node_id)) {
                     (Some((_, true)), Some(node)) => {
                         black_box(self.tokens.bytes(&node.token).last().copied());
                     }

@@ -319,7 +319,7 @@ fn alert(description: AlertDescription) -> [u8; HEADER_BYTES + 2] {
 impl std::fmt::Debug for TlsHandshake {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("TlsHandshake")
-            .field("has_begun", &self.has_checked_first_record)
+            .field("has_checked_first_record", &self.has_checked_first_record)
             .finish_non_exhaustive()
     }
 }

@@ -360,7 +360,7 @@ impl Stream {
 impl std::fmt::Debug for Stream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Stream")
-            .field("is_1_3", &self.is_tls13)
+            .field("is_tls13", &self.is_tls13)
             .field("has_ended", &self.has_ended)
             .finish_non_exhaustive()
     }

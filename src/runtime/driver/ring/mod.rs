@@ -437,7 +437,7 @@ fn listener_token(listener: ListenerId) -> ConnectionId {
 impl std::fmt::Debug for Ring {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Ring")
-            .field("sending", &self.sends_in_flight)
+            .field("sends_in_flight", &self.sends_in_flight)
             .finish_non_exhaustive()
     }
 }

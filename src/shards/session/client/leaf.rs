@@ -153,13 +153,13 @@ impl Client {
             .as_ref()
             .is_some_and(|it| it.compression.is_some());
         // Only one `INFO` is allowed. A leading `-` starts an `-ERR`.
-        match first_byte.eq_ignore_ascii_case(&b'i') && !has_received_info {
-            true => Ok(()),
-            false if first_byte == b'-' => {
-                let message = "Got -ERR before CONNECT: has a gateway dialled the leafnode port?";
-                Err(self.reject_leaf(message, CloseReason::WrongPort, context))
-            }
-            false => Err(self.user.reject(Rejection::Credentials(""), context)),
+        if first_byte.eq_ignore_ascii_case(&b'i') && !has_received_info {
+            Ok(())
+        } else if first_byte == b'-' {
+            let message = "Got -ERR before CONNECT: has a gateway dialled the leafnode port?";
+            Err(self.reject_leaf(message, CloseReason::WrongPort, context))
+        } else {
+            Err(self.user.reject(Rejection::Credentials(""), context))
         }
     }
 

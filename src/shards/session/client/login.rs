@@ -58,7 +58,7 @@ struct PendingCheck {
     purpose: CheckPurpose,
     timeout_failure: LoginFailure,
     /// Dropping this handle cancels the check.
-    _claimant: Arc<CheckWaiter>,
+    _waiter: Arc<CheckWaiter>,
 }
 
 /// What the session is waiting for, with the state that it needs to resume.
@@ -365,7 +365,7 @@ impl Client {
             awaited,
             purpose,
             timeout_failure: check.timeout_failure(),
-            _claimant: waiter,
+            _waiter: waiter,
         }));
         self.intake.start_check();
         context.requests.checks.push((self.user.endpoint.id, check));

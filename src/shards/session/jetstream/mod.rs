@@ -583,7 +583,7 @@ impl Role for JetStreamSession {
         self.port.subscription_ids()
     }
 
-    fn end(&mut self, _ending: CloseInfo<'_>, context: &mut Context<'_>) -> bool {
+    fn end(&mut self, _close_info: CloseInfo<'_>, context: &mut Context<'_>) -> bool {
         self.end_subscriptions(context)
     }
 

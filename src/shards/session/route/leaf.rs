@@ -369,10 +369,12 @@ impl Route {
         let is_for_hub = leaf_policy.is_some_and(|it| it.carries(SystemApi::Serves, subject));
         context.router.charge(steps);
         let single = uniform.take(1);
-        let uniform = match is_allowed {
-            true => uniform,
-            false if self.admit_response(subject, context) => &single,
-            false => return 1,
+        let uniform = if is_allowed {
+            uniform
+        } else if self.admit_response(subject, context) {
+            &single
+        } else {
+            return 1;
         };
         if is_for_hub {
             self.handle_system_request(&uniform.first, groups, context);

@@ -59,11 +59,14 @@ impl<'a> TwinInfo<'a> {
             && (self.kind == LinkKind::Hub || is_same_server);
         // The old connection may be dead without this server having noticed.
         let has_redialled = is_same_server && !older.is_dialled && !self.is_dialled;
-        match is_same_target {
-            _ if older.kind != self.kind => TwinVerdict::Loop,
-            true if has_redialled => TwinVerdict::Replace,
-            true => TwinVerdict::Duplicate,
-            false => TwinVerdict::Coexist,
+        if older.kind != self.kind {
+            TwinVerdict::Loop
+        } else if !is_same_target {
+            TwinVerdict::Coexist
+        } else if has_redialled {
+            TwinVerdict::Replace
+        } else {
+            TwinVerdict::Duplicate
         }
     }
 }

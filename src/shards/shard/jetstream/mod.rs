@@ -201,7 +201,11 @@ impl Shard {
         let mut file_ops = Vec::new();
         log.delete();
         log.take_requests(&mut file_ops);
-        debug_assert_eq!(file_ops.len(), 1, "one order removes a stream");
+        debug_assert_eq!(
+            file_ops.len(),
+            1,
+            "deleting a stream takes one file operation"
+        );
         jetstream_accounts.purging.insert(stream, next.purge());
 
         let wal_requests = file_ops.into_iter().map(|op| WalRequest::File {

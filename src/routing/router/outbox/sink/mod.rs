@@ -103,7 +103,7 @@ impl Outboxes {
     /// Redirects a slot's messages into a sink. Its outbox must be open and empty.
     pub fn open_sink(&mut self, slot: Slot) {
         let outbox = &mut self.slots[slot.index()];
-        assert_eq!(outbox.pending, 0, "nothing was said to slot {slot}");
+        assert_eq!(outbox.pending, 0, "the outbox of slot {slot} must be empty");
         outbox.is_accepting = false;
         outbox.dialect = Dialect::Internal;
         let sinks = &mut self.sinks.by_slot;

@@ -213,7 +213,7 @@ impl Agent {
                 store.bytes_since_heartbeats = 0;
                 for (subject, heartbeat) in &heartbeats {
                     publish_privately(
-                        self.account,
+                        account,
                         subject.as_bytes(),
                         heartbeat,
                         &mut CacheHint::default(),
@@ -599,7 +599,7 @@ impl Role for Agent {
         self.subscriptions.ids().collect()
     }
 
-    fn end(&mut self, _ending: CloseInfo<'_>, context: &mut Context<'_>) -> bool {
+    fn end(&mut self, _close_info: CloseInfo<'_>, context: &mut Context<'_>) -> bool {
         context.requests.uplinks.by_account.remove(&self.account);
         self.end_subscriptions(context)
     }

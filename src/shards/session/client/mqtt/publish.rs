@@ -230,14 +230,14 @@ impl Device {
         }
         user.stamp(headers);
         context.router.charge(headers.len() / price::HEADER_BYTES);
-        let reply = match properties.is_empty() {
-            true => None,
-            false if !user.allows_envelope(&subject, b"", headers, context) => {
-                let rejection = PendingResponse::ready(response_kind, id, Reason::NOT_AUTHORIZED);
-                return self.respond_in_order(user, rejection, context);
-            }
-            false => (self.reply_subject(user, properties, context))
-                .filter(|reply| user.allows_envelope(&subject, reply, b"", context)),
+        let reply = if properties.is_empty() {
+            None
+        } else if !user.allows_envelope(&subject, b"", headers, context) {
+            let rejection = PendingResponse::ready(response_kind, id, Reason::NOT_AUTHORIZED);
+            return self.respond_in_order(user, rejection, context);
+        } else {
+            (self.reply_subject(user, properties, context))
+                .filter(|reply| user.allows_envelope(&subject, reply, b"", context))
         };
         let reply = reply.as_deref().unwrap_or_default();
         if !is_exactly_once {
