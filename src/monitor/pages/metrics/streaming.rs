@@ -103,12 +103,12 @@ fn add_channel(families: &mut Families, mut labels: Labels, channel: &Channel) {
             ),
             (
                 "pending_count",
-                "Messages without ack",
+                "Unacknowledged messages",
                 subscription.pending_count,
             ),
             (
                 "max_inflight",
-                "The limit of those",
+                "Maximum number of unacknowledged messages",
                 subscription.max_inflight,
             ),
         ] {
