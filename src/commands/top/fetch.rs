@@ -9,7 +9,7 @@ use super::request::Source;
 use super::sample::{Connections, Sample, Server};
 use super::state::Options;
 use super::streams::Streams;
-use super::troubles::{Alert, ListResponse};
+use super::alerts::{Alert, ListResponse};
 use serde::de::DeserializeOwned;
 use std::io::{self, Read};
 use std::path::Path;

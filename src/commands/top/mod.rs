@@ -12,7 +12,7 @@
 //! | `names` | the threads that look up host names |
 //! | `state` | rates, rows and their order |
 //! | `streams`, `replicas` | the list of streams and consumers; leaders and replicas |
-//! | `troubles` | the alerts and fsync times of the whole cluster |
+//! | `alerts` | the alerts and fsync times of the whole cluster |
 //! | `edges` | the list of leaf nodes and gateways |
 //! | `history` | the traffic of the session, as sparklines |
 //! | `summary`, `table`, `number_format` | formatting of lines, cells and numbers |
@@ -35,7 +35,7 @@ mod state;
 mod streams;
 mod summary;
 mod table;
-mod troubles;
+mod alerts;
 
 use super::output::{show, show_error};
 use fetch::Fetcher;

@@ -8,7 +8,7 @@ use super::replicas::Group;
 use super::sample::{list, text as printed};
 use super::state::Options;
 use super::table::{Column, number, text};
-use super::troubles::{Alert, Disk};
+use super::alerts::{Alert, Disk};
 use serde::Deserialize;
 use std::collections::HashMap;
 use trunkline_base::cold::SortCold;

@@ -2,7 +2,7 @@
 
 use super::number_format;
 use super::state::{Options, Rates, State};
-use super::troubles;
+use super::alerts;
 
 /// Formats the server's status and traffic. Empty before the first sample.
 pub(super) fn server(state: &State) -> Vec<String> {
@@ -60,7 +60,7 @@ pub(super) fn server(state: &State) -> Vec<String> {
 /// Formats the line between the summary and the table, which lists the alerts that concern none of
 /// the listed streams and consumers.
 pub(super) fn unassigned_alerts(state: &State) -> String {
-    troubles::line(&state.stream_totals().troubles)
+    alerts::line(&state.stream_totals().troubles)
 }
 
 /// Formats the heading of the current table.
@@ -100,7 +100,7 @@ fn streams_heading(state: &State) -> String {
             line.push_str(&format!("  Missing: {missing}"));
         }
     }
-    line + &troubles::flush_times(&totals.disks)
+    line + &alerts::flush_times(&totals.disks)
 }
 
 /// Formats the total number of connections, and how many of them are shown.

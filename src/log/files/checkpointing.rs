@@ -9,13 +9,13 @@
 //!
 //! A checkpoint is a snapshot of the log's index that spares startup from reading every segment.
 //! Its *head* lists the files and states, and its optional *body* holds the index. A checkpoint
-//! under construction is a *draft* (`draft.rs`), and starts once all changes have been submitted in
+//! under construction is a *draft* (`checkpoint_builder.rs`), and starts once all changes have been submitted in
 //! commit batches. It replaces the previous one when everything that it describes is durable.
 //!
 //! Invariant: a checkpoint is never ahead of the segments.
 
 use super::Files;
-use super::draft::CheckpointDraft;
+use super::checkpoint_builder::CheckpointDraft;
 use super::requests::Purpose;
 use super::views::Views;
 use crate::Sequence;

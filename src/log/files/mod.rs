@@ -20,7 +20,7 @@
 //! | `states.rs` | tracks where the state records are |
 //! | `manifests.rs` | records which files exist |
 //! | `end.rs` | marks the end of the log at a clean stop |
-//! | `checkpointing.rs`, `draft.rs` | write checkpoints, which spare startup a full scan |
+//! | `checkpointing.rs`, `checkpoint_builder.rs` | write checkpoints, which spare startup a full scan |
 //! | `status.rs`, `maintenance.rs` | report to the log's owner, and apply its settings |
 //! | `space.rs` | tracks the free disk space for all logs |
 //!
@@ -31,7 +31,7 @@ pub(crate) mod checkpointing;
 mod committing;
 mod compaction;
 mod compression;
-mod draft;
+mod checkpoint_builder;
 mod emptied;
 pub(crate) mod end;
 mod erasing;

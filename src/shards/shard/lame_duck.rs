@@ -4,7 +4,7 @@
 //! Invariant: no single step iterates over all clients. They are notified slot by slot as a
 //! background job, and closed in the same order.
 
-use super::chores::send_info_to_some;
+use super::background_jobs::send_info_to_some;
 use super::sessions::Sessions;
 use crate::session::close::CloseReason;
 use std::time::Duration;

@@ -38,13 +38,13 @@
 //! | `jetstream` | the accounts whose streams live here, and the write-ahead log |
 //! | `agents` | connects MQTT clients with their session stores |
 //! | `routes` | links to other servers |
-//! | `chores` | long-running work in slices: `reload`, `lame_duck`, `surplus` |
+//! | `background_jobs` | long-running work in slices: `reload`, `lame_duck`, `surplus` |
 //! | `history`, `closed`, `ended`, `slow` | records of past connections |
 //! | `survey`, `command` | monitoring queries, and commands from the system services |
 //! | `internal_client` | the server's internal connections to this shard |
 
 mod agents;
-mod chores;
+mod background_jobs;
 mod closed;
 pub mod command;
 pub mod connection_move;
@@ -77,7 +77,7 @@ use crate::session::role::FileRequest;
 use crate::session::route::respond_to_lost_requests;
 use crate::session::settings::Settings;
 use crate::session::slow_consumer::SlowConsumer;
-use chores::Jobs;
+use background_jobs::Jobs;
 use command::{Command, CommandResponse};
 use connection_move::MoveRemainder;
 pub use history::ShardCounters;

@@ -1,11 +1,11 @@
 //! Rebuilds the state that a stream needs after a restart before it accepts messages: the IDs in
 //! the duplicate window, the TTLs and the schedules. *Control path.*
 //!
-//! They come from the memo (a summary stored in the checkpoint, see `memo.rs`), and from the
+//! They come from the memo (a summary stored in the checkpoint, see `owner_state.rs`), and from the
 //! headers of the messages after it. Then the consumers count their backlogs. A count that takes
 //! long continues after the stream has started serving.
 
-mod memo;
+mod owner_state;
 
 use super::SliceStatus;
 use super::admission::Admission;
@@ -13,11 +13,11 @@ use super::core::Core;
 use super::headers::{HeaderName, PublishHeaders};
 use super::scan::next_with_headers_from;
 use super::timers::{Lifetime, Timers};
-use memo::MemoReader;
+use owner_state::MemoReader;
 use std::fmt::Debug;
 use trunkline_log::{Filter, SearchResult, Sequence};
 
-pub(super) use memo::write as write_owner_state;
+pub(super) use owner_state::write as write_owner_state;
 
 #[derive(Debug)]
 pub(super) struct Recovery {

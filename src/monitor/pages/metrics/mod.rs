@@ -9,7 +9,7 @@
 //! Invariant: label cardinality is bounded by the configuration, not by clients. A label identifies
 //! a server, a shard, a lane, a link, an account or a reason. The exceptions have their own limits:
 //! the last [`SLOW_CONSUMERS_MAX`] slow consumers, streams and their consumers ([`jetstream`],
-//! [`replicas`], [`streaming`], [`troubles`]), and the first leaf nodes and gateways ([`edges`]).
+//! [`replicas`], [`streaming`], [`alerts`]), and the first leaf nodes and gateways ([`edges`]).
 //! Individual connections are only on `/connz`.
 
 mod archive;
@@ -23,7 +23,7 @@ mod own;
 mod replica_links;
 mod replicas;
 mod streaming;
-mod troubles;
+mod alerts;
 
 use super::accounts::{AccountFlags, Accstatz};
 use super::jsz::{JetstreamVarz, Jsz, JszQuery};
@@ -74,7 +74,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Rejection> {
     streaming::add(&mut families, context).await?;
     edges::add(&mut families, context).await?;
     replicas::add(&mut families, context).await?;
-    troubles::add(&mut families, context, &shards).await?;
+    alerts::add(&mut families, context, &shards).await?;
     // Read the archive's status after the alerts, whose evaluation waits for the shards. That way,
     // a page with an archive alert also shows the lag behind it.
     archive::add(&mut families, context);

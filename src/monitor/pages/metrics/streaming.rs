@@ -4,7 +4,7 @@
 use super::family::{Families, Labels, Value, as_float};
 use crate::context::MonitorContext;
 use crate::pages::streaming::Serverz;
-use crate::pages::streaming::census::{Channel, Snapshot};
+use crate::pages::streaming::snapshot::{Channel, Snapshot};
 use crate::reply::Rejection;
 use std::collections::BTreeSet;
 

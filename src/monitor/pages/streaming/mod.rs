@@ -6,14 +6,14 @@
 //! Stored bytes are counted as in JetStream. The `in_*` and `out_*` fields count only the traffic
 //! of NATS Streaming clients.
 
-pub(super) mod census;
+pub(super) mod snapshot;
 
 use super::index;
 use crate::context::MonitorContext;
 use crate::go_json::{Time, nanos, pretty, uptime};
 use crate::query::{DEFAULT_LIMIT, Page, Query};
 use crate::reply::{JSON, Rejection, Reply, TEXT};
-use census::{Channel, Client, Snapshot};
+use snapshot::{Channel, Client, Snapshot};
 use hyper::StatusCode;
 use serde::Serialize;
 use std::collections::BTreeMap;
