@@ -4,12 +4,12 @@
 //! - Responses are limited in time and size ([`RESPONSE_TIMEOUT`], [`RESPONSE_BYTES_MAX`]), because
 //!   some other program may be listening at the address.
 
+use super::alerts::{Alert, ListResponse};
 use super::edges::Edges;
 use super::request::Source;
 use super::sample::{Connections, Sample, Server};
 use super::state::Options;
 use super::streams::Streams;
-use super::alerts::{Alert, ListResponse};
 use serde::de::DeserializeOwned;
 use std::io::{self, Read};
 use std::path::Path;

@@ -19,6 +19,7 @@
 //! | `snapshot` | the text that `-o` writes |
 //! | `input`, `draw`, `screen` | key handling, rendering, and the event loop |
 
+mod alerts;
 mod draw;
 mod edges;
 mod fetch;
@@ -35,7 +36,6 @@ mod state;
 mod streams;
 mod summary;
 mod table;
-mod alerts;
 
 use super::output::{show, show_error};
 use fetch::Fetcher;

@@ -3,12 +3,12 @@
 //! In a cluster, it lists only the streams that have a replica on the monitored server. Each row
 //! shows at most one alert.
 
+use super::alerts::{Alert, Disk};
 use super::number_format;
 use super::replicas::Group;
 use super::sample::{list, text as printed};
 use super::state::Options;
 use super::table::{Column, number, text};
-use super::alerts::{Alert, Disk};
 use serde::Deserialize;
 use std::collections::HashMap;
 use trunkline_base::cold::SortCold;

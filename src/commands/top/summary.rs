@@ -1,8 +1,8 @@
 //! The summary lines above the table, in nats-top's format. No I/O.
 
+use super::alerts;
 use super::number_format;
 use super::state::{Options, Rates, State};
-use super::alerts;
 
 /// Formats the server's status and traffic. Empty before the first sample.
 pub(super) fn server(state: &State) -> Vec<String> {

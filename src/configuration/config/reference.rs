@@ -219,7 +219,7 @@ mod tests {
     fn each_field_of_a_block_is_under_a_heading() {
         for row in BLOCKS {
             if let Group::Part(heading) = row.group {
-                assert!(HEADINGS_OF_BLOCKS.contains(&heading), "{heading}");
+                assert!(BLOCK_HEADINGS.contains(&heading), "{heading}");
             }
         }
     }

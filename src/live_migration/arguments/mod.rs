@@ -330,7 +330,7 @@ pub fn flags() -> Vec<Arg> {
         )
         .action(ArgAction::Append)
         .value_parser(position),
-        option("rate", "BYTES", "Copy at most so much a second").value_parser(rate),
+        option("rate", "BYTES", "Copy at most this many bytes per second").value_parser(rate),
         switch("no-placement", "Drop the placement of streams"),
         option(
             "ack-wait",

@@ -9,8 +9,9 @@
 //!
 //! A checkpoint is a snapshot of the log's index that spares startup from reading every segment.
 //! Its *head* lists the files and states, and its optional *body* holds the index. A checkpoint
-//! under construction is a *draft* (`checkpoint_builder.rs`), and starts once all changes have been submitted in
-//! commit batches. It replaces the previous one when everything that it describes is durable.
+//! under construction is a *draft* (`checkpoint_builder.rs`), and starts once all changes have been
+//! submitted in commit batches. It replaces the previous one when everything that it describes is
+//! durable.
 //!
 //! Invariant: a checkpoint is never ahead of the segments.
 

@@ -20,18 +20,18 @@
 //! | `states.rs` | tracks where the state records are |
 //! | `manifests.rs` | records which files exist |
 //! | `end.rs` | marks the end of the log at a clean stop |
-//! | `checkpointing.rs`, `checkpoint_builder.rs` | write checkpoints, which spare startup a full scan |
+//! | `checkpointing.rs`, `checkpoint_builder.rs` | write checkpoints, for a fast startup |
 //! | `status.rs`, `maintenance.rs` | report to the log's owner, and apply its settings |
 //! | `space.rs` | tracks the free disk space for all logs |
 //!
 //! Invariant: failed work is retried, at the latest after [`Files::retry`].
 
 pub(crate) mod cache;
+mod checkpoint_builder;
 pub(crate) mod checkpointing;
 mod committing;
 mod compaction;
 mod compression;
-mod checkpoint_builder;
 mod emptied;
 pub(crate) mod end;
 mod erasing;

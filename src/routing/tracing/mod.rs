@@ -8,7 +8,7 @@
 //! publisher's shard                              another shard
 //!   start: a Trace of weight 2^31
 //!   publish, with a Journal ─── Ticket ───────►  receive, with a Journal
-//!   write_up: steps into the Trace  ◄─ Report ─  write_up
+//!   render: steps into the Trace    ◄─ Report ─  render
 //!   the whole weight is back: the event
 //! ```
 //!

@@ -438,7 +438,9 @@ impl OpenListeners {
         monitor: Option<(&str, SocketAddr)>,
         ports: &Ports,
     ) -> Vec<PortsList> {
-        let monitoring = monitor.map(urls).unwrap_or_default();
+        let monitoring = monitor
+            .map(|(scheme, address)| urls(scheme, address))
+            .unwrap_or_default();
         let mut lists = vec![(CLIENTS, Vec::new()), ("monitoring", monitoring)];
         let scheme = scheme_of(
             options

@@ -15,7 +15,7 @@
 //! | `passes` | a connection's cache of authorized subjects. *Hot path.* |
 //! | `asset_info` | stream and consumer metadata from JetStream, and each shard's cache of it |
 //! | `listing` | lists filtered to what the user may use |
-//! | `rejections` | the errors that clients receive |
+//! | `refusals` | the errors that clients receive |
 //! | `explanation` | `trunkline explain` for such users |
 //!
 //! Invariants

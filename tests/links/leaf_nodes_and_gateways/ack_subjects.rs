@@ -74,5 +74,5 @@ fn acks_and_flow_control_cross_the_link() {
 
 #[test]
 fn acks_and_flow_control_cross_a_link_with_nats_server() {
-    each(&PAIRS[1..], check_acks_cross);
+    each(&PAIRS[1..], |[hub, leaf]| check_acks_cross(hub, leaf));
 }

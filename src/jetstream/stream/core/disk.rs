@@ -36,7 +36,7 @@ impl Core {
         self.log.storage() == Storage::File && self.server.capacity.disk.is_full()
     }
 
-    /// Whether so much is waiting to be written that nothing more is accepted.
+    /// Whether the write backlog is so large that no more messages are accepted.
     #[inline]
     pub(in crate::stream) fn is_disk_behind(&self, is_paced: bool) -> bool {
         let queued = self.log.pending_bytes();

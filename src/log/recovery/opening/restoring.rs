@@ -1,8 +1,8 @@
 //! Restores a log from its checkpoint, so that only later batches need to be read. *Control path.*
 //!
-//! `draft.rs` describes the parts of the body. Segments that have since been removed are skipped,
-//! and the manifest shows whether that is legitimate. A closed segment that has since been
-//! compacted is read in full.
+//! `checkpoint_builder.rs` describes the parts of the body. Segments that have since been removed
+//! are skipped, and the manifest shows whether that is legitimate. A closed segment that has since
+//! been compacted is read in full.
 //!
 //! Invariant: an opening that uses a checkpoint reports no damage. Any mismatch with the
 //! checkpoint, or any damage after it, makes it start over and read all segments.

@@ -12,6 +12,7 @@
 //! [`replicas`], [`streaming`], [`alerts`]), and the first leaf nodes and gateways ([`edges`]).
 //! Individual connections are only on `/connz`.
 
+mod alerts;
 mod archive;
 mod cluster;
 mod edges;
@@ -23,7 +24,6 @@ mod own;
 mod replica_links;
 mod replicas;
 mod streaming;
-mod alerts;
 
 use super::accounts::{AccountFlags, Accstatz};
 use super::jsz::{JetstreamVarz, Jsz, JszQuery};
