@@ -64,7 +64,7 @@ fn a_posted_lane_has_its_parcel_and_no_post_is_lost() {
         });
         let reader = spawn(it, |it| {
             let mut watched = ShardSet::EMPTY;
-            it.board.take(&mut watched);
+            it.board.move_posted_to(&mut watched);
             assert!(
                 watched
                     .iter()
@@ -76,7 +76,7 @@ fn a_posted_lane_has_its_parcel_and_no_post_is_lost() {
         for sender in senders {
             sender.join().expect("no panic");
         }
-        it.board.take(&mut watched);
+        it.board.move_posted_to(&mut watched);
         assert_eq!(watched.len(), 2);
     });
 }
@@ -93,7 +93,7 @@ fn a_parcel_whose_effect_is_visible_is_owed_or_on_its_lane() {
         it.debt.set(Now::ZERO);
         it.board.post(ShardId(0));
         it.queues.iter().for_each(Queue::push);
-        it.debt.pay();
+        it.debt.clear();
     });
 }
 
@@ -104,7 +104,7 @@ fn a_shard_with_sessions_sees_a_parcel_or_is_woken() {
         it.state.wake_up();
         let sender = spawn(it, |it| {
             it.queues[0].push();
-            it.state.claim_wakeup(Fenced::pass(), true)
+            it.state.claim_wakeup(Fenced::issue(), true)
         });
         it.state.prepare_to_sleep(false);
         assert!(it.queues[0].has_item() | sender.join().expect("no panic"));

@@ -13,7 +13,7 @@ use trunkline::base::secrets::Secrets;
 use trunkline::config::Options;
 use trunkline::config::cluster::Compression;
 use trunkline::lanes;
-use trunkline::links::{EdgeInfo, Link, LinkInfo, Share};
+use trunkline::links::{AccountShare, EdgeInfo, Link, LinkInfo};
 use trunkline::protocol::info::ServerInfo;
 use trunkline::protocol::route::RouteOp;
 use trunkline::protocol::route::parser::{RouteLimits, RouteStep, parse_as};
@@ -86,7 +86,7 @@ impl Server {
     /// A link to the server `OTHER`. One with an edge is dialled.
     pub fn link(
         &mut self,
-        share: Share,
+        share: AccountShare,
         edge: Option<EdgeInfo>,
         is_trunkline: bool,
     ) -> ConnectionId {
@@ -121,7 +121,7 @@ impl Server {
         }
     }
 
-    fn run_chores(&mut self) {
+    fn run_jobs(&mut self) {
         while self.shard.has_jobs() {
             self.shard.run_jobs();
         }
@@ -145,9 +145,9 @@ impl Server {
         is_leaf: bool,
     ) -> Vec<Vec<u8>> {
         let limits = RouteLimits {
-            names_accounts,
-            payload: usize::MAX / 2,
-            takes_uniform_batches: false,
+            has_account_field: names_accounts,
+            payload_max: usize::MAX / 2,
+            uniform_batches: false,
         };
         let sent = self.sent_to(id);
         let mut subjects = Vec::new();
@@ -158,7 +158,9 @@ impl Server {
             };
             match op {
                 RouteOp::Messages { uniform, .. } => subjects.push(uniform.first.subject.to_vec()),
-                RouteOp::NonCanonicalMessage { message, .. } => subjects.push(message.subject.to_vec()),
+                RouteOp::NonCanonicalMessage { message, .. } => {
+                    subjects.push(message.subject.to_vec())
+                }
                 _ => {}
             }
             rest = &rest[len..];

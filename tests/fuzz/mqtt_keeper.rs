@@ -5,13 +5,13 @@ use arbitrary::{Result, Unstructured};
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::jetstream::consumer::Moment;
-use trunkline::jetstream::stream::Rest;
+use trunkline::jetstream::stream::SliceStatus;
 use trunkline::jetstream::stream::service::ServiceLog;
 use trunkline::log::Log;
-use trunkline::mqtt::channel::{Channel, Frame, Kind};
+use trunkline::mqtt::channel::{Channel, Frame, FrameKind};
 use trunkline::mqtt::records::{
-    Added, AgentUpdate, Claim, Content, ConnectionEvent, Note, Notice, Record, Request, SessionSettings, Sibling,
-    Subscription, Will, packed,
+    Added, AgentUpdate, Claim, ConnectionEvent, Content, Note, Notice, Record, Request,
+    SessionSettings, Sibling, Subscription, Will, to_bytes,
 };
 use trunkline::mqtt::{Io, SessionStore, is_readable};
 
@@ -29,7 +29,7 @@ pub fn read_records(bytes: &[u8]) {
     macro_rules! comes_back {
         ($($type:ident),*) => {$(
             if let Some(record) = $type::read(&mut { bytes }) {
-                assert_eq!($type::read(&mut &packed(&record)[..]), Some(record));
+                assert_eq!($type::read(&mut &to_bytes(&record)[..]), Some(record));
             }
         )*};
     }
@@ -92,7 +92,7 @@ impl Pair {
 
     fn open(&mut self) {
         self.channel = Channel::new(1, self.channel.generation + 1);
-        self.take(&self.channel.signal(Kind::Open));
+        self.take(&self.channel.control_frame(FrameKind::Open));
     }
 
     /// What the session store says to the agent must be news.
@@ -110,7 +110,7 @@ impl Pair {
                     };
                     assert!(is_read && record.is_empty());
                 }
-                channel.give_back(input);
+                channel.restore_input(input);
             }
         };
         let mut io = Io {
@@ -119,26 +119,26 @@ impl Pair {
                 now: Now::ZERO.after(Duration::from_secs(self.seconds)),
                 wall: self.seconds * 1_000_000_000,
             },
-            room: 1 << 20,
+            free_bytes: 1 << 20,
             may_grow: true,
             payload_max: 200,
-            say: &mut say,
+            publish: &mut say,
         };
         act(&mut self.store, &mut io)
     }
 
     fn take(&mut self, frame: &[u8]) {
-        self.call(|store, io| store.take(frame, io));
+        self.call(|store, io| store.handle_agent_frame(frame, io));
     }
 
     fn run(&mut self) {
-        assert!((0..RUNS_MAX).any(|_| self.call(SessionStore::run) == Rest::Idle));
+        assert!((0..RUNS_MAX).any(|_| self.call(SessionStore::run) == SliceStatus::Idle));
     }
 
     fn flush(&mut self) {
         let mut frames = Vec::new();
         let send = |frame: &[u8]| frames.push(frame.to_vec());
-        self.channel.flush(Kind::Data, 200, send);
+        self.channel.flush(FrameKind::Data, 200, send);
         frames.iter().for_each(|frame| self.take(frame));
         self.run();
     }
@@ -160,7 +160,7 @@ impl Pair {
                     id: name,
                     is_clean_start: input.arbitrary()?,
                     is_renewal: input.arbitrary()?,
-                    terms: SessionSettings {
+                    settings: SessionSettings {
                         expiry_seconds,
                         in_flight_max: id,
                         resend_millis: *input.choose(&[0, 1_000])?,
@@ -169,7 +169,7 @@ impl Pair {
                     will: will(input)?,
                     outbox_bytes_max: *input.choose(&[u32::MAX, 0])?,
                 },
-                alone_since: Added(*input.choose(&[0, 0, 1, u64::MAX])?),
+                partitioned_since: Added(*input.choose(&[0, 0, 1, u64::MAX])?),
             },
             1 => Request::Leave {
                 token,
@@ -177,14 +177,14 @@ impl Pair {
                 expiry_seconds,
                 will: will(input)?,
                 is_published: Added(id == 0),
-                made_at: Added(id.into()),
+                requested_at: Added(id.into()),
             },
             2 => Request::Publish {
                 token,
                 id,
                 content: content(input)?,
                 reply: Added(group),
-                made_at: Added(expiry_seconds.into()),
+                requested_at: Added(expiry_seconds.into()),
             },
             3 => Request::Release { token, id },
             4 => Request::Subscribe {
@@ -211,12 +211,12 @@ impl Pair {
             9 => Request::Inject {
                 reply: group,
                 content: content(input)?,
-                is_unheard: Added(id == 0),
-                made_at: Added(expiry_seconds.into()),
+                has_no_subscribers: Added(id == 0),
+                requested_at: Added(expiry_seconds.into()),
             },
             14 => Request::Renew {
                 version: input.arbitrary::<u8>()?.into(),
-                asked_at: input.arbitrary()?,
+                requested_at: input.arbitrary()?,
             },
             kind => {
                 self.flush();

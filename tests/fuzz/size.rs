@@ -15,7 +15,7 @@ pub(crate) enum Size {
 #[allow(dead_code, reason = "not every target has payloads")]
 pub(crate) const PAYLOAD_MAX: usize = 1 << POWER_MAX;
 const POWER_MAX: u8 = 20;
-const PORT_RANGE: usize = 32;
+const RANGE: usize = 32;
 
 impl Size {
     pub(crate) fn bytes(self) -> usize {
@@ -24,7 +24,7 @@ impl Size {
             Size::Medium(bytes) => bytes.into(),
             Size::Power(power, off) => {
                 let middle = 1_usize << (power % (POWER_MAX + 1));
-                (middle + usize::from(off) % (2 * PORT_RANGE)).saturating_sub(PORT_RANGE)
+                (middle + usize::from(off) % (2 * RANGE)).saturating_sub(RANGE)
             }
         }
     }

@@ -6,7 +6,7 @@ use arbitrary::Arbitrary;
 /// One of the values that a field can have, or any text.
 #[derive(Arbitrary, Clone, Copy, Debug)]
 pub(crate) enum Value<'a> {
-    Normal(u8),
+    Usual(u8),
     Other(u8),
     Another(u8),
     Raw(&'a str),
@@ -24,12 +24,12 @@ enum Kind {
     Numbers,
     Flag,
     Text(&'static [&'static str]),
-    TextList(&'static [&'static str]),
+    Texts(&'static [&'static str]),
     /// An object with two fields.
     Pair(&'static str, &'static str, &'static Kind),
 }
 
-use Kind::{Flag, Number, Numbers, Pair, Text, TextList};
+use Kind::{Flag, Number, Numbers, Pair, Text, Texts};
 
 /// Counts, and durations in nanoseconds.
 #[rustfmt::skip]
@@ -62,7 +62,7 @@ const NAME: &[&str] = &["a", "b", "S", ""];
 
 const STREAM: &Fields = &[
     ("storage", Text(&["file", "memory"])),
-    ("subjects", TextList(SUBJECT)),
+    ("subjects", Texts(SUBJECT)),
     ("retention", Text(&["limits", "interest", "workqueue"])),
     ("discard", Text(&["old", "new"])),
     ("persist_mode", Text(&["default", "async"])),
@@ -109,7 +109,7 @@ const CONSUMER: &Fields = &[
         "priority_policy",
         Text(&["overflow", "pinned_client", "prioritized"]),
     ),
-    ("priority_groups", TextList(NAME)),
+    ("priority_groups", Texts(NAME)),
     ("durable_name", Text(NAME)),
     (
         "deliver_subject",
@@ -117,7 +117,7 @@ const CONSUMER: &Fields = &[
     ),
     ("deliver_group", Text(NAME)),
     ("filter_subject", Text(SUBJECT)),
-    ("filter_subjects", TextList(SUBJECT)),
+    ("filter_subjects", Texts(SUBJECT)),
     ("sample_freq", Text(NUMBERS)),
     ("opt_start_time", Text(TIME)),
     ("pause_until", Text(TIME)),
@@ -159,7 +159,7 @@ const GET: &Fields = &[
     ("batch", Number),
     ("max_bytes", Number),
     ("start_time", Text(TIME)),
-    ("multi_last", TextList(SUBJECT)),
+    ("multi_last", Texts(SUBJECT)),
     ("up_to_seq", Number),
     ("up_to_time", Text(TIME)),
     ("no_hdr", Flag),
@@ -236,7 +236,7 @@ const ACKS: &[&str] = &[
 impl<'a> Value<'a> {
     fn among(self, words: &[&'a str]) -> &'a str {
         match self {
-            Value::Normal(place) | Value::Other(place) | Value::Another(place) => {
+            Value::Usual(place) | Value::Other(place) | Value::Another(place) => {
                 *pick(words, place)
             }
             Value::Raw(text) => text,
@@ -246,15 +246,15 @@ impl<'a> Value<'a> {
     /// The value for the second place of a list or an object.
     fn second(self) -> Value<'a> {
         match self {
-            Value::Other(place) => Value::Normal(place / 2),
-            Value::Another(place) => Value::Normal(place.wrapping_add(1)),
+            Value::Other(place) => Value::Usual(place / 2),
+            Value::Another(place) => Value::Usual(place.wrapping_add(1)),
             same => same,
         }
     }
 
     fn json(self, kind: Kind) -> String {
         let list = |kind| match self {
-            Value::Normal(_) => format!("[{}]", self.json(kind)),
+            Value::Usual(_) => format!("[{}]", self.json(kind)),
             _ => format!("[{},{}]", self.json(kind), self.second().json(kind)),
         };
         match kind {
@@ -262,7 +262,7 @@ impl<'a> Value<'a> {
             Numbers => list(Number),
             Flag => self.among(&["true", "false"]).to_owned(),
             Text(words) => format!("\"{}\"", self.among(words)),
-            TextList(words) => list(Text(words)),
+            Texts(words) => list(Text(words)),
             Pair(first, second, kind) => {
                 let one = self.json(*kind);
                 let other = self.second().json(*kind);
@@ -313,7 +313,7 @@ pub(crate) fn headers(fields: &[Field<'_>]) -> String {
 
 /// The reply subject of a message of a fast batch.
 pub(crate) fn fast_reply(bytes: [u8; 5]) -> String {
-let [batch, flow, gap, number, operation] = bytes;
+    let [batch, flow, gap, number, operation] = bytes;
     let batch = pick(&["a", "b"], batch);
     let gap = pick(&["ok", "fail"], gap);
     let [flow, number] = [flow, number].map(|place| pick(NUMBERS, place));

@@ -20,7 +20,7 @@ use trunkline::config::tls::{CertificateFiles, HandshakeFirst, TlsVersion};
 use trunkline::wire::handshake::{Handshake, Step};
 use trunkline::wire::listener::ListenerPolicy;
 use trunkline::wire::tls::Acceptor;
-use trunkline::wire::tls::acceptor::World;
+use trunkline::wire::tls::acceptor::TlsEnv;
 use trunkline::wire::tls::stream::Stream;
 
 /// An established connection.
@@ -49,7 +49,7 @@ struct Files {
     key: String,
 }
 
-impl World for Files {
+impl TlsEnv for Files {
     fn read(&self, path: &Path) -> Result<Vec<u8>, String> {
         let text = if path == Path::new("key") {
             &self.key
@@ -119,8 +119,12 @@ static PARTS: LazyLock<Parts> = LazyLock::new(|| {
 });
 
 /// `None` if the handshake fails.
-pub(crate) fn shake_hands(is_1_3: bool, damage: Option<&Damage>, pieces: &[Size]) -> Option<Pair> {
-    let config = Arc::clone(&PARTS.clients[usize::from(is_1_3)]);
+pub(crate) fn shake_hands(
+    is_tls13: bool,
+    damage: Option<&Damage>,
+    pieces: &[Size],
+) -> Option<Pair> {
+    let config = Arc::clone(&PARTS.clients[usize::from(is_tls13)]);
     let name = "localhost".try_into().expect("a name");
     let mut client = ClientConnection::new(config, name).expect("a client");
     client.set_buffer_limit(None);
@@ -141,19 +145,19 @@ pub(crate) fn shake_hands(is_1_3: bool, damage: Option<&Damage>, pieces: &[Size]
         said += flight.len();
         let mut answer = Vec::new();
         for piece in split(&mut flight, pieces) {
-            handshake.receive(piece);
+            handshake.handle_input(piece);
             while let Some(step) = handshake.advance(Now::ZERO, &mut answer) {
                 match step {
                     Step::Open(opened) => {
                         hears(&mut client, &answer)?;
-                        let (stream, _) = opened.secure?;
+                        let (stream, _) = opened.tls?;
                         return Some(Pair {
                             client,
                             stream: *stream,
                         });
                     }
                     Step::Reject(_) => return None,
-                    Step::SendInfo(_) | Step::Source(_) | Step::TlsStarted => {}
+                    Step::SendInfo(_) | Step::SetPeerAddress(_) | Step::TlsStarted => {}
                 }
             }
         }
@@ -222,14 +226,14 @@ pub(crate) struct Sealer {
     key: LessSafeKey,
     iv: [u8; NONCE_LEN],
     seq: u64,
-    is_1_3: bool,
+    is_tls13: bool,
     /// Whether the record contains eight bytes of the nonce.
     is_nonce_sent: bool,
 }
 
 impl Sealer {
     pub(crate) fn new(client: ClientConnection) -> Sealer {
-        let is_1_3 = client.protocol_version() == Some(ProtocolVersion::TLSv1_3);
+        let is_tls13 = client.protocol_version() == Some(ProtocolVersion::TLSv1_3);
         let secrets = client.dangerous_extract_secrets();
         let (seq, secrets) = secrets.expect("they were asked for").tx;
         let (algorithm, key, iv, is_gcm) = match &secrets {
@@ -245,8 +249,8 @@ impl Sealer {
             key: LessSafeKey::new(key),
             iv: iv.as_ref().try_into().expect("a nonce"),
             seq,
-            is_1_3,
-            is_nonce_sent: is_gcm && !is_1_3,
+            is_tls13,
+            is_nonce_sent: is_gcm && !is_tls13,
         }
     }
 

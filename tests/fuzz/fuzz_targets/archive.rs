@@ -28,7 +28,7 @@ fuzz_target!(|input: (u16, &[u8], &[u8])| {
 
     drop(bundles::open(&key, "name", other.to_vec()));
     let name = CheckpointName {
-        number: u64::from(place & 1),
+        parse_number: u64::from(place & 1),
         ..CheckpointName::default()
     };
     let base = Checkpoint::base_of(&name, content).map(|name| (name, other));
@@ -37,7 +37,7 @@ fuzz_target!(|input: (u16, &[u8], &[u8])| {
     let mut point = Point::from_manifest(0, content).unwrap_or_default();
     for delta in Delta::parse_all(other).unwrap_or_default() {
         if point.apply(delta.time, delta.changes).is_some() {
-            assert!(point.inventory.alive.max() < Some(point.next));
+            assert!(point.inventory.alive.max() < Some(point.next_sequence));
         }
     }
 });

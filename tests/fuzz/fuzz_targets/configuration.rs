@@ -6,7 +6,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use trunkline::config::language::{Surroundings, digest, parse};
+use trunkline::config::language::{ConfigEnv, digest, parse};
 
 struct Given<'a> {
     file: &'a [u8],
@@ -14,7 +14,7 @@ struct Given<'a> {
     variable: &'a str,
 }
 
-impl Surroundings for Given<'_> {
+impl ConfigEnv for Given<'_> {
     fn read(&self, path: &str) -> Result<Vec<u8>, String> {
         match path {
             "a" => Ok(self.file.to_vec()),
@@ -40,7 +40,7 @@ fuzz_target!(|input: (&[u8], &[u8], &str)| {
             let again = parse("a", &given).expect("what was right is right again");
             assert_eq!(digest(&document.root), digest(&again.root));
             for (_, entry) in document.root.in_order() {
-                let fault = document.fault(entry.position, "reason");
+                let fault = document.error_at(entry.position, "reason");
                 assert!(fault.to_string().lines().count() == 3);
             }
         }

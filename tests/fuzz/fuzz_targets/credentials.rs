@@ -4,7 +4,9 @@
 
 use arbitrary::Arbitrary;
 use libfuzzer_sys::fuzz_target;
-use trunkline::auth::{Attribute, CertificateNames, Claim, Directory, Name, NonceKey, Verdict};
+use trunkline::auth::{
+    Attribute, CertificateNames, Directory, LoginAttempt, NonceKey, UserName, Verdict,
+};
 use trunkline::base::ids::{AccountId, ClientNumber};
 use trunkline::config::tls::{HandshakeFirst, TlsVersion};
 use trunkline::config::{Options, Tls};
@@ -64,7 +66,7 @@ fuzz_target!(|input: Input<'_>| {
     };
     let _ = connect.merge(input.json);
     let certificate = input.certificate.as_ref().map(facts);
-    let verdict = directory.examine(&Claim {
+    let verdict = directory.authenticate(&LoginAttempt {
         connect: &connect,
         nonce: nonce.as_ref(),
         connection_type: ConnectionType::Standard,
@@ -82,7 +84,7 @@ fuzz_target!(|input: Input<'_>| {
         "a user of the configuration"
     );
     match identity.name {
-        Some(Name::User(name)) => {
+        Some(UserName::User(name)) => {
             assert_eq!(&*name, input.names[0]);
             let knows = connect.password.expose() == input.passwords[0];
             let is_named = &*connect.user == input.names[0];
@@ -92,7 +94,7 @@ fuzz_target!(|input: Input<'_>| {
             assert!(is_anonymous && !input.maps || knows && (is_named && !input.maps || is_shown));
         }
         // `no_auth_user` can name an nkey.
-        Some(Name::Nkey(key)) if input.has_anonymous => assert_eq!(&*key, input.names[0]),
+        Some(UserName::Nkey(key)) if input.has_anonymous => assert_eq!(&*key, input.names[0]),
         other => panic!("{other:?} cannot have proven it"),
     }
 });

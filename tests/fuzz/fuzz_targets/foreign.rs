@@ -11,7 +11,7 @@ use trunkline::jetstream::consumer::config::ConsumerConfig;
 use trunkline::jetstream::foreign::block::{self, Content, Records};
 use trunkline::jetstream::foreign::index::Index;
 use trunkline::jetstream::foreign::sealing::{Owner, Seed};
-use trunkline::jetstream::foreign::survey::Survey;
+use trunkline::jetstream::foreign::survey::LiveScan;
 use trunkline::jetstream::foreign::{Checksum, meta, progress, sources};
 use trunkline::jetstream::json::Time;
 use trunkline::jetstream::snapshot::{self, Next};
@@ -19,13 +19,13 @@ use trunkline::jetstream::stream::SourcePositions;
 use trunkline::migration::streaming_server::ServerInfo;
 use trunkline::migration::streaming_server::durables::Durables;
 use trunkline::migration::streaming_server::records::{Crc, VERSION};
-use trunkline::migration::streaming_server::sealing::{ChannelKey, seems_sealed};
+use trunkline::migration::streaming_server::sealing::{ChannelKey, looks_encrypted};
 use trunkline::migration::streaming_server::slice::{Item, Slice};
 use trunkline::wire::s2::S2;
 
 fn packed(plain: &[u8]) -> Vec<u8> {
     let mut packed = Vec::new();
-    S2::new(true).wrap([plain].into_iter(), &mut packed);
+    S2::new(true).encode([plain].into_iter(), &mut packed);
     packed
 }
 
@@ -39,17 +39,17 @@ fn sign(mut rest: &mut [u8]) -> Option<()> {
         let subject_bytes = u16::from_le_bytes(*head.last_chunk()?);
         let (subject, content) = content.split_at_checked(subject_bytes.into())?;
         let content = content.get(4 * (word >> 31) as usize..)?;
-        *sum = block::checksum("S", 1).of(&[&head[4..20], subject, content]);
+        *sum = block::checksum("S", 1).compute(&[&head[4..20], subject, content]);
     }
 }
 
 fn read_block(file: Vec<u8>) {
-    let Ok(mut plain) = block::unpack(file) else {
+    let Ok(mut plain) = block::decompress(file) else {
         return;
     };
     sign(&mut plain);
     let checksum = block::checksum("S", 1);
-    let mut survey = Survey::new(&StreamConfig {
+    let mut survey = LiveScan::new(&StreamConfig {
         max_msgs: 3,
         max_bytes: 500,
         max_msgs_per_subject: 2,
@@ -71,27 +71,27 @@ fn read_block(file: Vec<u8>) {
 }
 
 fn read_index(content: &[u8]) -> Option<()> {
-    let file = [content, &Checksum::named("S").of(&[content])].concat();
+    let file = [content, &Checksum::from_name("S").compute(&[content])].concat();
     let index = Index::read(&file, "S", None)?;
     for block in index.blocks.values() {
-        assert!(block.last <= index.last);
-        assert!(!block.is_alive(block.last + 1));
-        block.is_alive(block.first);
-        block.is_alive(block.last);
+        assert!(block.last <= index.last_sequence);
+        assert!(!block.is_live(block.last + 1));
+        block.is_live(block.first);
+        block.is_live(block.last);
     }
     Some(())
 }
 
 fn read_progress(file: &[u8]) -> Option<()> {
     let mut read = progress::read(file)?;
-    read.fit(&ConsumerConfig::default(), 100);
+    read.clamp_to_stream(&ConsumerConfig::default(), 100);
     assert_eq!(progress::read(&progress::write(&read, 3)), Some(read));
     Some(())
 }
 
 fn read_sources(file: &[u8]) {
     let mut positions = sources::read(file).map_or_else(SourcePositions::default, |read| read.0);
-    sources::follow(&mut positions, file);
+    sources::update_from_headers(&mut positions, file);
     let written = sources::write(&positions, 7);
     assert_eq!(sources::read(&written), Some((positions, 8)));
 }
@@ -126,7 +126,7 @@ fn with_checksums(records: &[u8], crc: &Crc) -> Vec<u8> {
     while let Some(&mut [a, b, c, _, ref mut sum @ ..]) = rest.split_off_mut(..8)
         && let Some(body) = rest.split_off_mut(..u32::from_le_bytes([a, b, c, 0]) as usize)
     {
-        sum.copy_from_slice(&crc.of(body).to_le_bytes());
+        sum.copy_from_slice(&crc.checksum(body).to_le_bytes());
     }
     [&VERSION[..], &records].concat()
 }
@@ -138,7 +138,7 @@ fn read_slice(bytes: &[u8]) -> Option<()> {
     let crc = Crc::new(Crc::KNOWN[usize::from(count >> 7)]);
     let mut index = VERSION.to_vec();
     for entry in entries.chunks(28) {
-        index.extend([entry, &crc.of(entry).to_le_bytes()].concat());
+        index.extend([entry, &crc.checksum(entry).to_le_bytes()].concat());
     }
     let file = Cursor::new(with_checksums(records, &crc));
     let mut slice = Slice::open(file, Some(Cursor::new(index)), &crc).unwrap();
@@ -162,7 +162,7 @@ fn read_durables(records: &[u8]) {
     let consumers = durables.consumers(&StreamConfig::default(), 2, Time::default());
     for consumer in consumers.unwrap_or_default().into_values() {
         let mut read = consumer.progress.unwrap();
-        read.fit(&consumer.config, 100);
+        read.clamp_to_stream(&consumer.config, 100);
         assert_eq!(progress::read(&progress::write(&read, 3)), Some(read));
     }
 }
@@ -176,7 +176,7 @@ fn entries(archive: &[u8], piece: usize) -> (Vec<String>, bool) {
         match reader.next(1 << 20) {
             Ok(found @ (Next::Entry(_) | Next::File(..))) => all.push(format!("{found:?}")),
             Ok(Next::Decompressed(_)) => {}
-            Ok(Next::NeedsInput) if pieces.len() > 0 => reader.take(pieces.next().unwrap()),
+            Ok(Next::NeedsInput) if pieces.len() > 0 => reader.feed(pieces.next().unwrap()),
             end => return (all, end == Ok(Next::End)),
         }
     }

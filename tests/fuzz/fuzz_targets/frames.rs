@@ -11,9 +11,9 @@ use replica::StateMachine;
 use std::time::Duration;
 use trio::{Owner, Trio};
 use trunkline::consensus::{
-    Frame, Group, Identity, Member, Members, Peer, Presence, Peers, replica,
+    Frame, Group, Identity, Member, Members, Peer, PeerInfo, Peers, replica,
 };
-use trunkline_log::{Change, Forgotten, Log};
+use trunkline_log::{Change, Log, RemovalProgress};
 
 #[derive(Arbitrary, Debug)]
 enum Operation<'a> {
@@ -53,7 +53,7 @@ impl StateMachine for InMemory {
         &mut self.0
     }
 
-    fn apply(&mut self, change: &Change<'_>) -> Forgotten {
+    fn apply(&mut self, change: &Change<'_>) -> RemovalProgress {
         self.0.apply(change)
     }
 }
@@ -109,8 +109,10 @@ fn perform(trio: &mut Trio<InMemory>, operation: Operation<'_>) {
             });
         }),
         Operation::Remove { sequence, erases } => change_leader(trio, |log| {
-            let how =
-                [trunkline_log::Removal::Plain, trunkline_log::Removal::Erase][usize::from(erases)];
+            let how = [
+                trunkline_log::RemovalMode::Plain,
+                trunkline_log::RemovalMode::Erase,
+            ][usize::from(erases)];
             log.remove(sequence.into(), how);
         }),
         Operation::PutState(name, value) => {

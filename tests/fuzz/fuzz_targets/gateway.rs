@@ -10,8 +10,8 @@ use libfuzzer_sys::fuzz_target;
 use link_words::{Part, SERVER_ID, Server};
 use trunkline::config::Options;
 use trunkline::config::gateway::Gateway;
-use trunkline::links::{EdgeInfo, LinkKind, Share};
-use trunkline::protocol::route::marks::{Mark, may_be_marked};
+use trunkline::links::{AccountShare, EdgeInfo, LinkKind};
+use trunkline::protocol::route::marks::{ReplyMark, may_be_marked};
 
 const VERBS: [&str; 9] = [
     "RS+",
@@ -24,20 +24,20 @@ const VERBS: [&str; 9] = [
     "INFO {}",
     r#"INFO {"gateway":"west","gateway_cmd":2,"gateway_cmd_payload":"JEc="}"#,
 ];
-const POSITIONAL_ID: [&str; 14] = [
+const WORDS: [&str; 14] = [
     "$G", "$G", "$G", "X", "a", "a.b", "a.*", ">", "q", "+", "|", "1", "_GR_.a", "$GR.a.b",
 ];
 /// For this server, for the one behind its route, and for another cluster.
-const SLOT_COUNT: [(&str, &str); 3] = [("east", SERVER_ID), ("east", "OTHER"), ("west", "FAR")];
+const MARKS: [(&str, &str); 3] = [("east", SERVER_ID), ("east", "OTHER"), ("west", "FAR")];
 const CLIENT: &str = "CONNECT {\"verbose\":false,\"headers\":true}\r\nSUB > 1\r\nSUB a.* q 2\r\n";
 const PUBLISHES: &str = "PUB a 1\r\nx\r\nHPUB a.b a 12 12\r\nNATS/1.0\r\n\r\n\r\n";
 
 fuzz_target!(|input: (u8, Vec<(u8, Part<'_>)>)| {
     let cut = usize::from(input.0) + 1;
     let parts = input.1;
-    let marked = SLOT_COUNT.map(|(cluster, server)| Mark::new(cluster, server).before(b"a"));
+    let marked = MARKS.map(|(cluster, server)| ReplyMark::new(cluster, server).prepend_to(b"a"));
     let marked = marked.iter().map(|it| str::from_utf8(it).expect("letters"));
-    let words: Vec<&str> = marked.chain(POSITIONAL_ID).collect();
+    let words: Vec<&str> = marked.chain(WORDS).collect();
     let options = Options {
         gateway: Some(Gateway {
             name: "east".to_owned(),
@@ -54,7 +54,7 @@ fuzz_target!(|input: (u8, Vec<(u8, Part<'_>)>)| {
     ];
     let links = links.map(|(kind, is_trunkline)| {
         let edge = kind.map(|kind| EdgeInfo::new(kind, "west".to_owned()));
-        server.link(Share::everything(), edge, is_trunkline)
+        server.link(AccountShare::all_accounts(), edge, is_trunkline)
     });
     for (from, part) in &parts {
         let link = links[usize::from(*from) % links.len()];

@@ -121,7 +121,7 @@ fn requests(reader: impl AsyncRead + Unpin) -> Vec<Asked> {
 /// Bytes that arrive in pieces of these lengths.
 struct Pieces<'a> {
     left: &'a [u8],
-    lengths: std::iter::CycleError<std::slice::Iter<'a, Size>>,
+    lengths: std::iter::Cycle<std::slice::Iter<'a, Size>>,
     least: usize,
 }
 

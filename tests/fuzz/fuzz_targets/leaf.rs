@@ -11,9 +11,9 @@ use link_words::{Part, Server, address};
 use trunkline::base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline::config::Options;
 use trunkline::config::leafnodes::Leafnodes;
-use trunkline::links::{EdgeInfo, LinkKind, Share};
+use trunkline::links::{AccountShare, EdgeInfo, LinkKind};
 use trunkline::model::{Auth, ConnectionType, Credentials, Permissions, Secret, User};
-use trunkline::wire::handshake::{HandshakeInfo, Greeting};
+use trunkline::wire::handshake::{Greeting, HandshakeInfo};
 
 const SECRET: &str = "secret";
 const LOGIN: &str = r#"CONNECT {"user":"leaf","pass":"leaf","headers":true,"server_id":"L"}"#;
@@ -31,7 +31,7 @@ const VERBS: [&str; 12] = [
     r#"CONNECT {"user":"leaf","pass":"leaf","server_id":"H","is_hub":true,"cluster":"up"}"#,
     r#"CONNECT {"user":"leaf","pass":"leaf","trunkline":"1","isolate":true,"deny_pub":["a.*"]}"#,
 ];
-const POSITIONAL_ID: [&str; 18] = [
+const WORDS: [&str; 18] = [
     SECRET,
     "a",
     "a.b",
@@ -61,14 +61,18 @@ fuzz_target!(|input: (u8, Vec<(u8, Part<'_>)>)| {
     let cut = usize::from(input.0) + 1;
     let parts = input.1;
     let mut server = Server::new(&options(), CLIENT);
-    let route = server.link(Share::everything(), None, true);
+    let route = server.link(AccountShare::all_accounts(), None, true);
     server.receive(route, b"RS+ $G >\r\nRS+ $G a q 2\r\n", cut);
     let hub = EdgeInfo {
         deny_imports: vec![SECRET.to_owned()],
         deny_exports: vec![SECRET.to_owned()],
         ..EdgeInfo::new(LinkKind::Hub, "hub".to_owned())
     };
-    let hub = server.link(Share::only("$G".to_owned()), Some(hub), true);
+    let hub = server.link(
+        AccountShare::single_account("$G".to_owned()),
+        Some(hub),
+        true,
+    );
     let [stranger, known] = [2, 3].map(|number| accept(&mut server, number));
     server.receive(known, format!("{LOGIN}\r\n").as_bytes(), cut);
     server.receive(known, b"LS+ >\r\n", cut);
@@ -77,7 +81,7 @@ fuzz_target!(|input: (u8, Vec<(u8, Part<'_>)>)| {
     let leafs = [hub, stranger, known];
     for (from, part) in &parts {
         let link = leafs[usize::from(*from) % leafs.len()];
-        server.receive(link, &part.bytes(&VERBS, &POSITIONAL_ID), cut);
+        server.receive(link, &part.bytes(&VERBS, &WORDS), cut);
         server.shard.receive(server.client, PUBLISHES.as_bytes());
     }
     let is_secret = |subject: &&Vec<u8>| *subject == SECRET.as_bytes();

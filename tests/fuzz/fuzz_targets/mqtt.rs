@@ -16,8 +16,8 @@ use trunkline::protocol::mqtt::delivery::{Delivery, Scratch};
 use trunkline::protocol::mqtt::envelope::Envelope;
 use trunkline::protocol::mqtt::packet::{self, Packet, Publish};
 use trunkline::protocol::mqtt::properties::{self as kind, FORWARDED, Properties};
-use trunkline::protocol::mqtt::window::{Taken, Window, WindowSettings};
-use trunkline::protocol::mqtt::{Fault, Version, topic};
+use trunkline::protocol::mqtt::window::{PushOutcome, Window, WindowSettings};
+use trunkline::protocol::mqtt::{MqttError, Version, topic};
 use trunkline::subject::{Pattern, has_white_space};
 
 /// The rules of the standard that the oracle does not check when it reads.
@@ -36,7 +36,7 @@ fuzz_target!(|input: &[u8]| {
     match input {
         [0, first, body @ ..] => compare(*first, body, Version::V311),
         [1, first, body @ ..] => compare(*first, body, Version::V5),
-        [2, bytes @ ..] => parse_fixed_header(bytes),
+        [2, bytes @ ..] => check_head(bytes),
         [3, bytes @ ..] => check_topic(bytes),
         [4, bytes @ ..] => session_store::read_records(bytes),
         [5, bytes @ ..] => session_store::follow(bytes),
@@ -47,7 +47,10 @@ fuzz_target!(|input: &[u8]| {
 fn check_head(bytes: &[u8]) {
     let whole = packet::head(bytes);
     if let Ok(Some(head)) = whole {
-        assert_eq!(oracle::length(&bytes[1..]), Some(head.end - head.body_offset));
+        assert_eq!(
+            oracle::length(&bytes[1..]),
+            Some(head.end - head.body_offset)
+        );
     }
     for cut in 0..bytes.len().min(6) {
         let early = packet::head(&bytes[..cut]);
@@ -89,7 +92,7 @@ fn fields_of(it: &Publish<'_>) -> Fields {
 }
 
 /// What our parser reads, in the form of [`oracle::read`].
-fn read(first: u8, body: &[u8], version: Version) -> Result<Fields, Fault> {
+fn read(first: u8, body: &[u8], version: Version) -> Result<Fields, MqttError> {
     if first == packet::CONNECT {
         let it = packet::connect(body, version)?;
         let mut fields = vec![
@@ -136,7 +139,7 @@ fn compare(first: u8, body: &[u8], version: Version) {
     ) {
         (Ok(own), Some(theirs)) => assert_eq!(own, theirs),
         (Ok(own), None) => assert!(is_laxer(first, body, version, &own), "{own:?} passes"),
-        (Err(Fault(_, why)), Some(theirs)) => {
+        (Err(MqttError(_, why)), Some(theirs)) => {
             let is_known = STRICTER.contains(&why) || is_stricter(first, body, version, &theirs);
             assert!(is_known, "{why}: {theirs:?}");
         }
@@ -196,7 +199,7 @@ fn deliver(sent: &Publish<'_>, version: Version) {
         payload: sent.payload,
         envelope: Envelope::read(&headers),
         qos: sent.qos,
-        id: sent.id,
+        packet_id: sent.id,
         is_retained: sent.is_retained,
         ..Delivery::default()
     };
@@ -205,15 +208,18 @@ fn deliver(sent: &Publish<'_>, version: Version) {
         in_flight_max: 1,
         packet_bytes_max: u32::MAX,
         store_id: 0,
-        own: 0,
+        publisher_hash: 0,
     });
     let taken = window.push_stored(delivery, false, &mut Scratch::default(), &mut bytes);
-    assert_eq!(taken, Taken::Accepted);
+    assert_eq!(taken, PushOutcome::Accepted);
     let head = packet::head(&bytes).unwrap().unwrap();
     assert_eq!(head.end, bytes.len());
     let mut expected = fields_of(sent);
-    let forwarded = sent.properties.iter().filter(|one| FORWARDED.has(one.0));
+    let forwarded = sent
+        .properties
+        .iter()
+        .filter(|one| FORWARDED.contains(one.0));
     expected[3] = forwarded.flat_map(|one| one.2).copied().collect();
-    let heard = oracle::read(head.first, &bytes[head.body_offset..], version);
+    let heard = oracle::read(head.first_byte, &bytes[head.body_offset..], version);
     assert_eq!(heard, Some(expected));
 }

@@ -8,7 +8,7 @@ use data_encoding::BASE64URL_NOPAD;
 use libfuzzer_sys::fuzz_target;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use trunkline::auth::{Claim, Directory, NonceKey, Verdict};
+use trunkline::auth::{Directory, LoginAttempt, NonceKey, Verdict};
 use trunkline::config::Options;
 use trunkline::lookup::key_set::KeySet;
 use trunkline::model::{
@@ -56,7 +56,7 @@ fn log_in(token: &[u8]) {
         token: Secret::from_bytes(token.to_vec()),
         ..ConnectOptions::default()
     };
-    let claim = Claim {
+    let claim = LoginAttempt {
         connect: &connect,
         nonce: None,
         connection_type: ConnectionType::Standard,
@@ -65,12 +65,12 @@ fn log_in(token: &[u8]) {
         address: None,
         now: Duration::ZERO,
     };
-    match DIRECTORY.examine(&claim) {
-        Verdict::Refused(_) => {}
+    match DIRECTORY.authenticate(&claim) {
+        Verdict::Rejected(_) => {}
         Verdict::CheckToken(_, identity) => {
             let permissions = identity.permissions.expect("the rule has some");
             let allowed = &permissions
-                .written()
+                .definition()
                 .publish
                 .allow
                 .as_ref()
@@ -83,14 +83,14 @@ fn log_in(token: &[u8]) {
         }
         other => panic!("a token without a check gives {other:?}"),
     }
-    let keys = KeySet::read(KEYS.as_bytes(), &PROVIDER).expect("a key");
+    let keys = KeySet::parse(KEYS.as_bytes(), &PROVIDER).expect("a key");
     assert!(keys.verify(&PROVIDER, token).is_err());
 }
 
 fuzz_target!(|input: &[u8]| {
     let header = BASE64URL_NOPAD.encode(br#"{"alg":"ES256"}"#);
     let token = format!("{header}.{}.AAAA", BASE64URL_NOPAD.encode(input));
-    if let Ok(keys) = KeySet::read(input, &PROVIDER) {
+    if let Ok(keys) = KeySet::parse(input, &PROVIDER) {
         assert!(keys.verify(&PROVIDER, token.as_bytes()).is_err());
     }
     log_in(input);

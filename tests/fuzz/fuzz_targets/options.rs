@@ -4,14 +4,14 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use trunkline::config::language::Surroundings;
+use trunkline::config::language::ConfigEnv;
 use trunkline::config::{Action, FileRequest, Identity, Options, parse_command_line};
 use trunkline::model::{Auth, ImportKind};
 use trunkline::subject::Pattern;
 
 struct OneFile<'a>(&'a [u8]);
 
-impl Surroundings for OneFile<'_> {
+impl ConfigEnv for OneFile<'_> {
     fn read(&self, path: &str) -> Result<Vec<u8>, String> {
         match path {
             "a" => Ok(self.0.to_vec()),

@@ -9,7 +9,7 @@ use arbitrary::Arbitrary;
 use libfuzzer_sys::fuzz_target;
 use size::{PAYLOAD_MAX, Size};
 use trunkline::protocol::op::Op;
-use trunkline::protocol::parser::{Limits, ParseError, Step, essential, parse};
+use trunkline::protocol::parser::{Limits, ParseError, Step, must_buffer, parse};
 
 #[derive(Arbitrary, Debug)]
 struct Input<'a> {
@@ -135,7 +135,7 @@ fn run<'a>(pieces: impl Iterator<Item = &'a [u8]>, limits: &Limits) -> Outcome {
                     found.push(see(op));
                     taken += len;
                 }
-                Ok(Step::More(wanted)) => {
+                Ok(Step::Incomplete(wanted)) => {
                     assert!(wanted > left.len(), "it asks for what it has");
                     // Spaces before the arguments do not count, as in nats-server.
                     let is_blank = |byte: &&u8| matches!(**byte, b' ' | b'\t');
@@ -153,7 +153,7 @@ fn run<'a>(pieces: impl Iterator<Item = &'a [u8]>, limits: &Limits) -> Outcome {
             }
         }
         carry.drain(..taken);
-        carry.truncate(essential(&carry).len());
+        carry.truncate(must_buffer(&carry).len());
     }
     (found, None)
 }

@@ -4,7 +4,7 @@
 
 use arbitrary::Arbitrary;
 use libfuzzer_sys::fuzz_target;
-use trunkline::wire::proxy::{HEADER_BYTES_MAX, Header, parse, unfinished};
+use trunkline::wire::proxy::{HEADER_BYTES_MAX, Header, parse, pending_part};
 
 #[derive(Arbitrary, Debug)]
 enum Start {
@@ -31,7 +31,7 @@ fuzz_target!(|input: (Start, &[u8])| {
         match parse(&bytes[..cut]) {
             Ok(Header::Partial { .. }) => {
                 assert!(!is_decided, "what is decided stays so");
-                unfinished(&bytes[..cut]);
+                pending_part(&bytes[..cut]);
             }
             decided => {
                 is_decided = true;

@@ -8,12 +8,12 @@ mod link_words;
 use libfuzzer_sys::fuzz_target;
 use link_words::{Part, Server};
 use trunkline::config::Options;
-use trunkline::links::Share;
+use trunkline::links::AccountShare;
 use trunkline::wire::s2::S2;
 use trunkline::wire::stages::Reader;
 
 const VERBS: [&str; 7] = ["RS+", "RS-", "LS+", "LS-", "PING", "PONG", "INFO {}"];
-const POSITIONAL_ID: [&str; 14] = [
+const WORDS: [&str; 14] = [
     "$G",
     "$SYS",
     "X",
@@ -41,11 +41,11 @@ impl Reader for Plain {
         bytes.len()
     }
 
-    fn pay(&mut self, _steps: usize) -> bool {
+    fn charge(&mut self, _steps: usize) -> bool {
         true
     }
 
-    fn is_known(&self) -> bool {
+    fn is_authenticated(&self) -> bool {
         true
     }
 }
@@ -55,11 +55,11 @@ fuzz_target!(|input: (u8, Vec<(bool, Part<'_>)>, &[u8])| {
     let cut = usize::from(cut) + 1;
     through_s2(block, cut);
     let mut server = Server::new(&Options::default(), CLIENT);
-    let pooled = server.link(Share::everything(), None, true);
-    let pinned = server.link(Share::only("$G".to_owned()), None, false);
+    let pooled = server.link(AccountShare::all_accounts(), None, true);
+    let pinned = server.link(AccountShare::single_account("$G".to_owned()), None, false);
     for (is_pinned, part) in &parts {
         let link = if *is_pinned { pinned } else { pooled };
-        server.receive(link, &part.bytes(&VERBS, &POSITIONAL_ID), cut);
+        server.receive(link, &part.bytes(&VERBS, &WORDS), cut);
         server.shard.receive(server.client, PUBLISHES.as_bytes());
     }
     server.subjects_for(pooled, true, false);
@@ -78,7 +78,7 @@ fn through_s2(bytes: &[u8], cut: usize) {
         plain.0
     };
     let mut framed = Vec::new();
-    S2::new(true).wrap(std::iter::once(bytes), &mut framed);
+    S2::new(true).encode(std::iter::once(bytes), &mut framed);
     assert_eq!(open(&framed), bytes);
     open(bytes);
     let len = u32::try_from(bytes.len() + 4)

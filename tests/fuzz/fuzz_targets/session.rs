@@ -51,7 +51,7 @@ enum Operation<'a> {
     },
     Ping(u8),
     /// Hold back the following data.
-    RemovalBlocker,
+    Hold,
     /// Deliver the held data in one piece.
     Arrive,
     HangUp(u8),
@@ -222,7 +222,7 @@ impl World {
                 self.say(*who, second);
             }
             Operation::Ping(who) => self.say(*who, b"PING\r\n"),
-            Operation::RemovalBlocker => self.holds = true,
+            Operation::Hold => self.holds = true,
             Operation::Arrive => self.arrive(),
             Operation::HangUp(who) => {
                 if let Some(id) = self.id_of(*who) {
@@ -275,7 +275,7 @@ impl World {
 
     /// Does the driver's work at the end of a turn.
     fn settle(&mut self) {
-        self.shard.grant(self.steps);
+        self.shard.set_budget(self.steps);
         self.shard.run_timers();
         self.shard.run_jobs();
         self.shard.push_parcels(|| Now::ZERO);
@@ -356,7 +356,7 @@ fn hear(shard: &mut Shard, steps: u32, peer: &mut Peer) {
     let unheard = std::mem::take(&mut peer.unheard);
     let mut left = &unheard[..];
     while !left.is_empty() {
-        shard.grant(steps);
+        shard.set_budget(steps);
         let taken = shard.receive(peer.id, left);
         assert!(taken > 0, "each helping gets something done");
         left = &left[taken..];

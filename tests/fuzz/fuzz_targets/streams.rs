@@ -6,6 +6,7 @@
 
 #[path = "../../sim/chance.rs"]
 mod chance;
+#[expect(unused_imports, reason = "only the simulator names `Backup`")]
 #[path = "../../sim/storage/disks/mod.rs"]
 mod disks;
 #[path = "../../sim/host.rs"]

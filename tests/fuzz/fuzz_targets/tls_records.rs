@@ -11,11 +11,11 @@ use arbitrary::Arbitrary;
 use libfuzzer_sys::fuzz_target;
 use size::Size;
 use tls_pair::{Damage, Pair, Sealer};
-use trunkline::wire::tls::stream::{Ending, Opened, Stream};
+use trunkline::wire::tls::stream::{CloseReason, Opened, Stream};
 
 #[derive(Arbitrary, Debug)]
 struct Input<'a> {
-    is_1_3: bool,
+    is_tls13: bool,
     damage: Option<Damage>,
     /// Actions of rustls, which follow the rules.
     proper: Vec<Proper>,
@@ -149,7 +149,7 @@ fn deliver(
     mut bytes: Vec<u8>,
     pieces: &[Size],
     outgoing: &mut Vec<u8>,
-) -> (Vec<u8>, Option<Ending>) {
+) -> (Vec<u8>, Option<CloseReason>) {
     let mut arrived = Vec::new();
     for piece in tls_pair::split(&mut bytes, pieces) {
         let mut left = piece;

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use trunkline::account_loader::AccountLoader;
-use trunkline::auth::{Claim, Name, NonceKey, Verdict};
+use trunkline::auth::{LoginAttempt, NonceKey, UserName, Verdict};
 use trunkline::base::ids::ClientNumber;
 use trunkline::claims::authorization::{Exchange, ServerKeys};
 use trunkline::claims::{Token, report};
@@ -75,7 +75,7 @@ fuzz_target!(|input: &[u8]| {
         signature: Secret::new(&signature),
         ..ConnectOptions::default()
     };
-    let claim = Claim {
+    let claim = LoginAttempt {
         connect: &connect,
         nonce: nonce.as_ref(),
         connection_type: ConnectionType::Standard,
@@ -84,21 +84,27 @@ fuzz_target!(|input: &[u8]| {
         address: Some([127, 0, 0, 1].into()),
         now: Duration::from_secs(u64::from(NOW)),
     };
-    let identity = match directory.examine(&claim) {
+    let identity = match directory.authenticate(&claim) {
         Verdict::Granted(identity) => Some(identity),
         Verdict::Delegated(delegation) => {
             let exchange = Exchange {
                 server: &SERVER,
-                service: Some(XKey::new_from_raw([6; 32])),
-                user: user.public_key(),
+                service_key: Some(XKey::new_from_raw([6; 32])),
+                user_nkey: user.public_key(),
             };
-            assert!(exchange.grant(response.as_bytes(), i64::from(NOW)).is_err());
+            assert!(
+                exchange
+                    .parse_response(response.as_bytes(), i64::from(NOW))
+                    .is_err()
+            );
             let response = response.replace("$server", &SERVER.signing.public_key());
             let response = signed(&response, importer, user).unwrap_or_default();
-            let grant = exchange.grant(response.as_bytes(), i64::from(NOW)).ok();
-            grant.and_then(|grant| directory.accept(&grant, &delegation, &claim).ok())
+            let grant = exchange
+                .parse_response(response.as_bytes(), i64::from(NOW))
+                .ok();
+            grant.and_then(|grant| directory.accept_callout(&grant, &delegation, &claim).ok())
         }
-        Verdict::Refused(_) | Verdict::Check(..) | Verdict::CheckToken(..) => None,
+        Verdict::Rejected(_) | Verdict::CheckPassword(..) | Verdict::CheckToken(..) => None,
     };
     if let Some(identity) = identity {
         let account = settings.accounts.get(identity.account).expect("an account");
@@ -108,9 +114,9 @@ fuzz_target!(|input: &[u8]| {
                 .token
                 .as_ref()
                 .expect("a token")
-                .knows(&importer.public_key())
+                .is_signer(&importer.public_key())
         );
-        assert!(matches!(identity.name, Some(Name::Token(_))));
+        assert!(matches!(identity.name, Some(UserName::Token(_))));
     }
 });
 
@@ -136,7 +142,7 @@ fn load<'a>(
         loader.update(token);
     }
     for fetch in loader.take_fetches() {
-        loader.fetched(&fetch, Err(String::new()));
+        loader.handle_fetch_result(&fetch, Err(String::new()));
     }
     let settings = Settings::new(
         &options,

@@ -11,7 +11,7 @@ use trunkline::wire::websocket::Policy;
 use trunkline::wire::websocket::codec::Codec;
 use trunkline::wire::websocket::dial;
 use trunkline::wire::websocket::framing::{Framing, NegotiatedOptions};
-use trunkline::wire::websocket::head::{Head, Opcode};
+use trunkline::wire::websocket::head::{FrameHeader, Opcode};
 use trunkline::wire::websocket::upgrade;
 
 /// Bytes of a client: whole frames, so that the fuzzer does not have to find them, and anything.
@@ -37,11 +37,11 @@ impl Reader for Session {
         bytes.len()
     }
 
-    fn pay(&mut self, _steps: usize) -> bool {
+    fn charge(&mut self, _steps: usize) -> bool {
         true
     }
 
-    fn is_known(&self) -> bool {
+    fn is_authenticated(&self) -> bool {
         true
     }
 }
@@ -55,10 +55,10 @@ fuzz_target!(|input: (&[u8], bool, Vec<Part<'_>>, Vec<u8>)| {
             ..Websocket::default()
         },
         payload_max: 1 << 16,
-        takes_leafs: true,
-        takes_mqtt: false,
+        accepts_leafs: true,
+        accepts_mqtt: false,
     };
-    let _ = upgrade::answer(request, false, &policy);
+    let _ = upgrade::respond(request, false, &policy);
     let _ = dial::check_tunnel(&request[..dial::head_len(request).unwrap_or(0)]);
     let _ = dial::UpgradeRequest::new([0; 16], true).check(request);
     let policy = Arc::new(policy);
@@ -105,12 +105,12 @@ fn write(part: &Part<'_>, into: &mut Vec<u8>) {
         Opcode::Ping,
         Opcode::Pong,
     ];
-    let head = Head {
+    let head = FrameHeader {
         is_final,
         is_compressed,
         // This mask changes nothing.
         mask: Some([0; 4]),
-        ..Head::of(opcodes[usize::from(opcode) % opcodes.len()], payload.len())
+        ..FrameHeader::new(opcodes[usize::from(opcode) % opcodes.len()], payload.len())
     };
     head.write(into);
     into.extend_from_slice(payload);
@@ -131,7 +131,7 @@ fn read(mut framing: Framing, bytes: &[u8], cuts: &[u8]) -> (Vec<u8>, Option<Str
         if intake.end.is_some() {
             return (session.0, intake.end);
         }
-        left = &mut left[intake.taken..];
+        left = &mut left[intake.consumed..];
     }
     (session.0, None)
 }
