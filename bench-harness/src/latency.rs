@@ -319,8 +319,8 @@ mod tests {
         let delays: Vec<u64> = (1..=1000).map(|us| us * 1000).collect();
         let mut file = Vec::new();
         write_hgrm(&of(&delays).corrected, &mut file).unwrap();
-        let encode = String::from_utf8(file).unwrap();
-        let mut lines = encode.lines();
+        let text = String::from_utf8(file).unwrap();
+        let mut lines = text.lines();
         let titles: Vec<&str> = lines.next().unwrap().split_whitespace().collect();
         assert_eq!(
             titles,
@@ -339,6 +339,6 @@ mod tests {
         let last = rows.last().unwrap();
         assert_eq!(last[2], 1000.0);
         assert!(rows.windows(2).all(|pair| pair[0][0] <= pair[1][0]));
-        assert!(encode.contains("#[Max     =     1000."), "{encode}");
+        assert!(text.contains("#[Max     =     1000."), "{text}");
     }
 }

@@ -173,9 +173,9 @@ mod tests {
 
     use super::*;
 
-    fn payload(length: usize, decode_stamp: Stamp) -> Vec<u8> {
+    fn payload(length: usize, stamp: Stamp) -> Vec<u8> {
         let mut payload = vec![b'x'; length];
-        decode_stamp.write(&mut payload);
+        stamp.write(&mut payload);
         payload
     }
 
@@ -184,8 +184,8 @@ mod tests {
         fn a_stamp_is_read_as_it_was_written(
             publisher: u16, sequence: u32, intended_ns in 0..TIME_MASK, lag_ns in 0_u64..1 << 40, length in 16_usize..200,
         ) {
-            let decode_stamp = Stamp { publisher, sequence, intended_ns, written_ns: intended_ns + lag_ns };
-            let read = Stamp::read(&payload(length, decode_stamp)).unwrap();
+            let stamp = Stamp { publisher, sequence, intended_ns, written_ns: intended_ns + lag_ns };
+            let read = Stamp::read(&payload(length, stamp)).unwrap();
             prop_assert_eq!((read.publisher, read.sequence, read.intended_ns), (publisher, sequence, intended_ns));
             let found = read.written_ns - read.intended_ns;
             prop_assert!(found <= lag_ns && lag_ns - found <= lag_ns >> 18, "{} for {}", found, lag_ns);
@@ -197,8 +197,8 @@ mod tests {
         /// 1 in 65,536 changes goes undetected, so one of the three positions may be missed.
         #[test]
         fn notices_a_changed_bit(length in 16_usize..200, place: prop::sample::Index, bit in 0_u8..8) {
-            let decode_stamp = Stamp { publisher: 3, sequence: 9, intended_ns: 7, written_ns: 8 };
-            let whole = payload(length, decode_stamp);
+            let stamp = Stamp { publisher: 3, sequence: 9, intended_ns: 7, written_ns: 8 };
+            let whole = payload(length, stamp);
             let places: Vec<usize> = (0..length).collect();
             let mut unnoticed = 0;
             for place in [*place.get(&places), 0, length - 1] {
@@ -212,13 +212,13 @@ mod tests {
 
     #[test]
     fn notices_nearly_every_damage() {
-        let decode_stamp = Stamp {
+        let stamp = Stamp {
             publisher: 1,
             sequence: 2,
             intended_ns: 3,
             written_ns: 4,
         };
-        let whole = payload(64, decode_stamp);
+        let whole = payload(64, stamp);
         let mut unnoticed = 0;
         for place in 0..64 {
             for change in 1..=255 {
@@ -233,19 +233,19 @@ mod tests {
 
     #[test]
     fn notices_a_payload_that_was_cut_or_swapped() {
-        let decode_stamp = Stamp {
+        let stamp = Stamp {
             publisher: 1,
             sequence: 2,
             intended_ns: 3,
             written_ns: 4,
         };
         let mut long = vec![0; 100];
-        decode_stamp.write(&mut long);
+        stamp.write(&mut long);
         assert_eq!(Stamp::read(&long[..99]), Err(Damaged));
         assert_eq!(Stamp::read(&long[..15]), Err(Damaged));
-        let mut swapped = payload(80, decode_stamp);
+        let mut swapped = payload(80, stamp);
         swapped[16..24].fill(b'y');
-        decode_stamp.write(&mut swapped);
+        stamp.write(&mut swapped);
         swapped[16..24].fill(b'x');
         swapped[24..32].fill(b'y');
         assert_eq!(Stamp::read(&swapped), Err(Damaged));
@@ -253,13 +253,13 @@ mod tests {
 
     #[test]
     fn delays_are_counted_from_two_beginnings() {
-        let decode_stamp = Stamp {
+        let stamp = Stamp {
             publisher: 0,
             sequence: 0,
             intended_ns: 1_000,
             written_ns: 1_400,
         };
-        let read = Stamp::read(&payload(16, decode_stamp)).unwrap();
+        let read = Stamp::read(&payload(16, stamp)).unwrap();
         assert_eq!(read.delays(2_000), (1_000, 600));
     }
 }

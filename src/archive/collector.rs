@@ -117,10 +117,10 @@ pub(crate) fn collect(
     for (name, uploaded_at) in deployment.list_with_times(BUNDLES, BundleName::parse)? {
         let mut windows = collector
             .windows
-            .range((name.writer, 0)..=(name.writer, name.parse_number));
+            .range((name.writer, 0)..=(name.writer, name.number));
         let is_needed = windows
             .next_back()
-            .is_some_and(|(_, end)| name.parse_number < *end);
+            .is_some_and(|(_, end)| name.number < *end);
         if !is_needed && name.time.max(uploaded_at) < horizon {
             collector.delete(&name.path())?;
         }
@@ -283,13 +283,10 @@ impl Collector<'_> {
                 .iter()
                 .filter(is_live_writer)
                 .rfind(|it| it.0.time <= *time);
-            pinned.extend(
-                last.into_iter()
-                    .flat_map(|it| [it.0.parse_number, it.0.base]),
-            );
+            pinned.extend(last.into_iter().flat_map(|it| [it.0.number, it.0.base]));
         }
         for (name, _) in old {
-            if name.parse_number < first_kept && !pinned.contains(&name.parse_number) {
+            if name.number < first_kept && !pinned.contains(&name.number) {
                 self.delete(&name.path())?;
             }
         }

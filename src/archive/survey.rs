@@ -535,7 +535,7 @@ impl CheckpointScan {
         let existing = reader.candidate_bundles(name, self.at)?;
         let existing = existing
             .iter()
-            .filter(|it| upload.bundles.contains(it.parse_number));
+            .filter(|it| upload.bundles.contains(it.number));
         let is_complete =
             upload.segments.is_some() && existing.count() as u64 == upload.bundles.len();
         Ok(is_complete.then(|| ReachablePoint::from_upload(upload)))

@@ -148,13 +148,13 @@ mod tests {
             server.set_local(Moment::from_clock(clock(*seconds), Now::ZERO));
         }
         let readings: Vec<_> = servers.iter().map(|it| it.reading(Now::ZERO)).collect();
-        let select_clock = |(me, server): (u64, &mut Clocks)| {
+        let review = |(me, server): (u64, &mut Clocks)| {
             for (peer, reading) in (0..).zip(&readings).filter(|(peer, _)| *peer != me) {
                 server.handle_reading(Peer(peer), *reading, Now::ZERO);
             }
             server.select_clock(|_| true, |it| it < clock(NOON - 60), &mut Outbox::default())
         };
-        (0..).zip(servers).map(select_clock).collect()
+        (0..).zip(servers).map(review).collect()
     }
 
     #[test]

@@ -103,7 +103,7 @@ impl FileJob {
         let is_write = kind == JobKind::CommitBatch
             || self.any_op(|op| matches!(op, FileOpKind::RemoveStream));
         let needs_space = kind != JobKind::CommitBatch || self.allocates();
-        let log_error = |path: &Path, error| disk.log_error(path, &error);
+        let report = |path: &Path, error| disk.log_error(path, &error);
         let stats = &disk.stats;
         let reserve = Some(&disk.reserve);
         let report_results = |results: Vec<(Ticket, FileResult)>| {
@@ -120,7 +120,7 @@ impl FileJob {
             syncs,
             reserve,
             self.requests,
-            log_error,
+            report,
             report_results,
         );
         stats.record_done(kind, bytes, started_at.elapsed());

@@ -441,9 +441,9 @@ mod tests {
         let spins = |connections: u32| {
             let mut idle = IdleState::new(POLICY);
             let mut activity = Activity::default();
-            for decide in 1..=2 {
+            for look in 1..=2 {
                 (0..12).for_each(|arrival| activity.record_received(id(arrival % connections), 1));
-                linger(&mut idle, DECISION_INTERVAL * decide, activity);
+                linger(&mut idle, DECISION_INTERVAL * look, activity);
             }
             idle.spin(Clock::start(), || true).is_some()
         };

@@ -335,21 +335,21 @@ mod tests {
     fn hear(inbox: &mut Inbox, all: &mut [InputQueue], helping: usize) -> Option<(u32, Vec<u8>)> {
         let id = inbox.next()?;
         let queue = &mut all[id.slot.index()];
-        let mut finish_share = Vec::new();
-        while finish_share.len() < helping
+        let mut heard = Vec::new();
+        while heard.len() < helping
             && let Some(part) = queue.next(inbox)
         {
             let InputPart::Decoded(mut owned) = part else {
                 panic!("only bytes were put in");
             };
-            let count = owned.rest().len().min(helping - finish_share.len());
-            finish_share.extend_from_slice(&owned.rest()[..count]);
+            let count = owned.rest().len().min(helping - heard.len());
+            heard.extend_from_slice(&owned.rest()[..count]);
             if owned.skip(count) {
                 queue.push_front(InputPart::Decoded(owned), inbox);
             }
         }
         inbox.finish_share(id, queue);
-        Some((id.slot.0, finish_share))
+        Some((id.slot.0, heard))
     }
 
     #[test]
@@ -415,9 +415,9 @@ mod tests {
         assert_eq!(hear_in_a_turn(&mut inbox, &mut all), Some(0));
         for _ in 0..2 {
             inbox.add(id(1), &mut all[1], owned(b"q"));
-            let finish_share = [(); 2].map(|()| hear_in_a_turn(&mut inbox, &mut all));
-            assert!(finish_share.contains(&Some(1)), "{finish_share:?}");
-            assert!(finish_share.contains(&Some(0)), "{finish_share:?}");
+            let heard = [(); 2].map(|()| hear_in_a_turn(&mut inbox, &mut all));
+            assert!(heard.contains(&Some(1)), "{heard:?}");
+            assert!(heard.contains(&Some(0)), "{heard:?}");
         }
     }
 
@@ -448,13 +448,13 @@ mod tests {
         inbox.add(id(1), &mut all[1], owned(b"PING"));
         for wanted in [1, 0] {
             inbox.start_turn();
-            let mut finish_share = Vec::new();
+            let mut heard = Vec::new();
             while let Some(next) = inbox.next() {
                 if !inbox.defer_login(next, || next == id(1)) {
-                    finish_share.push(next);
+                    heard.push(next);
                 }
             }
-            assert_eq!(finish_share, [id(wanted)]);
+            assert_eq!(heard, [id(wanted)]);
         }
     }
 }

@@ -124,8 +124,7 @@ fn check_kernel() -> Finding {
         .release()
         .to_string_lossy()
         .into_owned();
-    let is_new_enough = parse_kernel_version(&release)
-        .is_none_or(|parse_kernel_version| parse_kernel_version >= MIN_KERNEL);
+    let is_new_enough = parse_kernel_version(&release).is_none_or(|version| version >= MIN_KERNEL);
     let (major, minor) = MIN_KERNEL;
     Finding {
         name: "kernel",

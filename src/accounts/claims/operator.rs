@@ -82,9 +82,9 @@ impl Signed<Operator> {
 
 /// Formats a time in the server's time zone, as Go does.
 fn format_date(seconds: i64) -> String {
-    let format_date = Timestamp::from_second(seconds).unwrap_or_default();
-    let format_date = format_date.to_zoned_datetime(TimeZone::system());
-    format_date.strftime("%Y-%m-%d %H:%M:%S %z %Z").to_string()
+    let date = Timestamp::from_second(seconds).unwrap_or_default();
+    let date = date.to_zoned_datetime(TimeZone::system());
+    date.strftime("%Y-%m-%d %H:%M:%S %z %Z").to_string()
 }
 
 impl Operator {

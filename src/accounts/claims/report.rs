@@ -208,7 +208,7 @@ fn signed<T: Clone>(base: &Base, claims: &T) -> Signed<T> {
 fn format_date(seconds: i64, fallback: &str) -> String {
     match (seconds, Timestamp::from_second(seconds)) {
         (0, _) => fallback.to_owned(),
-        (_, Ok(format_date)) => format_date.to_string(),
+        (_, Ok(date)) => date.to_string(),
         (_, Err(_)) => seconds.to_string(),
     }
 }

@@ -460,13 +460,13 @@ mod tests {
         let mut state =
             ConsumerState::read(&record(positions(2), &whole, &pending)).expect("our own");
         assert_eq!((state.positions, state.pending.len()), (positions(2), 4));
-        let apply_delta = Changes {
+        let change = Changes {
             settled: set(&[1, 6]),
             given_up: set(&[5]),
             keys: None,
         };
-        let apply_delta = record(positions(3), &apply_delta, &[(9, 6, 2)]);
-        state.apply_delta(&apply_delta).expect("our own");
+        let change = record(positions(3), &change, &[(9, 6, 2)]);
+        state.apply_delta(&change).expect("our own");
         assert_eq!(state.given_up, set(&[2, 5]));
         let left = state
             .pending

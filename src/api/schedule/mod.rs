@@ -91,8 +91,8 @@ impl Schedule {
 }
 
 /// Rounds to the nearest second.
-fn round_to_second(to_unix_nanos: u64) -> u64 {
-    (to_unix_nanos + NANOS_PER_SECOND / 2) / NANOS_PER_SECOND * NANOS_PER_SECOND
+fn round_to_second(nanos: u64) -> u64 {
+    (nanos + NANOS_PER_SECOND / 2) / NANOS_PER_SECOND * NANOS_PER_SECOND
 }
 
 /// Converts to nanoseconds since the Unix epoch. Times before 1970 become 0, which is equally in

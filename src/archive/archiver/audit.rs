@@ -75,7 +75,7 @@ impl Audit {
             for number in &upload.bundles {
                 if listed_blocks.insert((writer, number / BLOCK_BUNDLES)) {
                     let listed = deployment.bundle_block(writer, number / BLOCK_BUNDLES)?;
-                    existing.extend(listed.iter().map(|it| (writer, it.parse_number)));
+                    existing.extend(listed.iter().map(|it| (writer, it.number)));
                 }
                 if !existing.contains(&(writer, number)) {
                     let missing = deployment.missing_error(&bundle_pattern(writer, number));

@@ -105,7 +105,7 @@ impl Job {
                 check.run(&context)?;
                 *last_name = deployment.checkpoints(store, 1)?.pop().unwrap_or_default();
                 last_name.store = store;
-                if last_name.parse_number > 0 {
+                if last_name.number > 0 {
                     *last_readable = survey::checkpoints_around(
                         deployment,
                         store,

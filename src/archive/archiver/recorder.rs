@@ -137,14 +137,14 @@ impl CheckpointBuilder {
         if self.is_in_flight || self.due == CheckpointDue::No {
             return None;
         }
-        let parse_number = self.last_name.parse_number + 1;
+        let number = self.last_name.number + 1;
         let mut checkpoint = Checkpoint {
             name: CheckpointName {
                 store: self.last_name.store,
-                parse_number,
+                number,
                 time: self.listed_at,
                 writer,
-                base: parse_number,
+                base: number,
                 attempt: self.attempts,
             },
             interval: settings.interval_nanos(),
@@ -174,7 +174,7 @@ impl CheckpointBuilder {
             let incremental = checkpoint.write(&records, Some(&base.content));
             if incremental.len() <= base.incremental_bytes_left {
                 content = incremental;
-                checkpoint.name.base = base.content.0.parse_number;
+                checkpoint.name.base = base.content.0.number;
             }
         }
         self.attempts += 1;

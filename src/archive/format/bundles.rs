@@ -52,18 +52,17 @@ impl BundleParts {
     }
 
     pub(crate) fn seal(&self, key: &MasterKey, name: &str) -> Vec<u8> {
-        let mut parse_index = Vec::new();
+        let mut index = Vec::new();
         let mut parts = Vec::new();
         for (position, (streams, content)) in self.0.iter().enumerate() {
             let part = frames::seal(key, &format!("{name}#{position}"), content);
-            parse_index.put_varints(&[part.len() as u64, streams.len() as u64]);
-            parse_index.put_varints(streams);
+            index.put_varints(&[part.len() as u64, streams.len() as u64]);
+            index.put_varints(streams);
             parts.push(part);
         }
-        let parse_index = frames::seal(key, &format!("{name}#"), &parse_index);
-        let length =
-            u32::try_from(parse_index.len()).expect("a bundle's index is smaller than 4 GiB");
-        let head = [&MAGIC[..], &length.to_le_bytes(), &parse_index].concat();
+        let index = frames::seal(key, &format!("{name}#"), &index);
+        let length = u32::try_from(index.len()).expect("a bundle's index is smaller than 4 GiB");
+        let head = [&MAGIC[..], &length.to_le_bytes(), &index].concat();
         parts.insert(0, head);
         parts.concat()
     }

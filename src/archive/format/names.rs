@@ -61,7 +61,7 @@ pub struct SegmentName {
 pub struct BundleName {
     pub writer: u64,
     /// A writer numbers its bundles without gaps.
-    pub parse_number: u64,
+    pub number: u64,
     /// The time of the earliest delta.
     pub time: u64,
 }
@@ -71,11 +71,11 @@ pub struct BundleName {
 pub struct CheckpointName {
     pub store: u64,
     /// The number of the store's previous checkpoint plus one.
-    pub parse_number: u64,
+    pub number: u64,
     /// When the server listed its streams.
     pub time: u64,
     pub writer: u64,
-    /// The number of the full checkpoint that this one builds on. Equals `parse_number` for a full
+    /// The number of the full checkpoint that this one builds on. Equals `number` for a full
     /// checkpoint.
     pub base: u64,
     /// Counts the writer's upload attempts, so that a retry gets a different name.
@@ -89,7 +89,7 @@ impl CheckpointName {
 
     pub(crate) fn numbers(&self) -> [u64; 5] {
         [
-            !self.parse_number,
+            !self.number,
             self.time,
             self.writer,
             self.base,
@@ -102,20 +102,20 @@ impl CheckpointName {
     }
 
     pub(crate) fn from_numbers(store: u64, numbers: [u64; 5]) -> Option<CheckpointName> {
-        let [parse_number, time, writer, base, attempt] = numbers;
+        let [number, time, writer, base, attempt] = numbers;
         let name = CheckpointName {
             store,
-            parse_number: !parse_number,
+            number: !number,
             time,
             writer,
             base,
             attempt,
         };
-        (name.parse_number < 1 << 63).then_some(name)
+        (name.number < 1 << 63).then_some(name)
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.base == self.parse_number
+        self.base == self.number
     }
 }
 
@@ -175,13 +175,13 @@ impl SegmentName {
 
 impl BundleName {
     pub fn path(&self) -> String {
-        BUNDLES.to_owned() + &join_numbers(&[self.writer, self.parse_number, self.time])
+        BUNDLES.to_owned() + &join_numbers(&[self.writer, self.number, self.time])
     }
 
     pub(crate) fn parse(name: &str) -> Option<BundleName> {
-        split_numbers(name).map(|[writer, parse_number, time]| BundleName {
+        split_numbers(name).map(|[writer, number, time]| BundleName {
             writer,
-            parse_number,
+            number,
             time,
         })
     }
@@ -192,8 +192,8 @@ pub(crate) fn checkpoints_folder(store: u64) -> String {
 }
 
 /// Returns a wildcard name for a bundle whose time is unknown.
-pub(crate) fn bundle_pattern(writer: u64, parse_number: u64) -> String {
-    format!("{BUNDLES}{}-*", join_numbers(&[writer, parse_number]))
+pub(crate) fn bundle_pattern(writer: u64, number: u64) -> String {
+    format!("{BUNDLES}{}-*", join_numbers(&[writer, number]))
 }
 
 pub(crate) fn manifests_folder(stream: u64) -> String {

@@ -77,7 +77,7 @@ impl<'a> DeltaFetcher<'a> {
         let listed = self.deployment.list_names(BUNDLES, BundleName::parse)?;
         self.bundle_times = listed
             .iter()
-            .map(|it| ((it.writer, it.parse_number), it.time))
+            .map(|it| ((it.writer, it.number), it.time))
             .collect();
         self.listed_blocks = None;
         Ok(listed)
@@ -113,7 +113,7 @@ impl<'a> DeltaFetcher<'a> {
                 if blocks.insert((writer, block)) {
                     let listed = self.deployment.bundle_block(writer, block)?.into_iter();
                     self.bundle_times
-                        .extend(listed.map(|it| ((writer, it.parse_number), it.time)));
+                        .extend(listed.map(|it| ((writer, it.number), it.time)));
                 }
             }
         }
@@ -121,20 +121,20 @@ impl<'a> DeltaFetcher<'a> {
             .bundle_times
             .range((writer, 0)..=(writer, u64::MAX))
             .next_back();
-        let newest = newest.map_or(0, |((_, parse_number), _)| *parse_number);
+        let newest = newest.map_or(0, |((_, number), _)| *number);
         let mut bundles = Vec::new();
-        for parse_number in known.chain(unknown.take_while(|it| *it <= newest)) {
-            match self.bundle_times.get(&(writer, parse_number)) {
+        for number in known.chain(unknown.take_while(|it| *it <= newest)) {
+            match self.bundle_times.get(&(writer, number)) {
                 Some(time) if *time > until => break,
                 Some(&time) => bundles.push(BundleName {
                     writer,
-                    parse_number,
+                    number,
                     time,
                 }),
                 None => {
                     let missing = self
                         .deployment
-                        .missing_error(&bundle_pattern(writer, parse_number));
+                        .missing_error(&bundle_pattern(writer, number));
                     problems.insert(missing.into());
                 }
             }

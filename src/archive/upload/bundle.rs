@@ -89,7 +89,7 @@ impl Bundle {
         };
         let name = BundleName {
             writer: context.writer,
-            parse_number: context.next_bundle,
+            number: context.next_bundle,
             time,
         };
         context.deployment.put_bundle(&name.path(), content)?;
@@ -97,9 +97,9 @@ impl Bundle {
             if let Stage::Ready(cut) = &delta.stage {
                 let upload = delta.follower.last_upload.as_mut();
                 let upload = upload.expect("a delta has a manifest");
-                upload.bundles.insert(name.parse_number);
+                upload.bundles.insert(name.number);
                 upload.bundles.optimize();
-                upload.bundles_end = name.parse_number + 1;
+                upload.bundles_end = name.number + 1;
                 upload.time = cut.time;
                 upload.current_until = cut.time;
                 upload.messages = cut.messages;

@@ -40,7 +40,7 @@ pub struct Mapping {
     source: String,
     pattern: Source,
     is_literal: bool,
-    to_choices: Vec<Choice>,
+    choices: Vec<Choice>,
 }
 
 /// A configured destination.
@@ -80,7 +80,7 @@ impl Mappings {
     ) -> Result<(), MappingError> {
         let mapping = Mapping::compile(source, destinations, cluster)?;
         let costs = mapping
-            .to_choices
+            .choices
             .iter()
             .map(|choice| choice.transform.cost(COST_UNIT_BYTES));
         self.cost_max = costs.fold(self.cost_max, usize::max);
@@ -162,7 +162,7 @@ impl Mapping {
             source: source.to_owned(),
             pattern: Source::compile(source).ok_or_else(invalid)?,
             is_literal,
-            to_choices: to_choices(weighted.into_iter().map(|(_, weight, to)| (weight, to))),
+            choices: to_choices(weighted.into_iter().map(|(_, weight, to)| (weight, to))),
         })
     }
 
@@ -172,7 +172,7 @@ impl Mapping {
 
     /// Whether the result for one subject can vary.
     pub fn is_random(&self) -> bool {
-        match self.to_choices.as_slice() {
+        match self.choices.as_slice() {
             [] => false,
             [single] if single.threshold == 100 => single.transform.is_random(),
             _ => true,
@@ -181,12 +181,12 @@ impl Mapping {
 
     /// Maps a subject that matches the source. `random` picks a number below its argument.
     pub fn map(&self, subject: &[u8], random: &mut impl FnMut(u32) -> u32) -> Mapped {
-        let choice = match self.to_choices.as_slice() {
+        let choice = match self.choices.as_slice() {
             [] => None,
             [single] if single.threshold == 100 => Some(single),
-            to_choices => {
+            choices => {
                 let number = random(100);
-                to_choices
+                choices
                     .iter()
                     .find(|candidate| number < u32::from(candidate.threshold))
             }

@@ -106,7 +106,7 @@ fn write_snapshots(
         if state.options.with_names {
             names.resolve_all(&mut state);
         }
-        let text = snapshot::text(&state, output.parse_delimiter.as_deref(), round);
+        let text = snapshot::text(&state, output.delimiter.as_deref(), round);
         let written = file.write_all(text.as_bytes()).and_then(|()| file.flush());
         match written {
             // The reader closed the pipe, as `head` does.

@@ -39,7 +39,7 @@ pub(super) struct Output {
     /// `None` means standard output.
     pub(super) path: Option<PathBuf>,
     /// The cell delimiter. With `None`, cells are aligned instead.
-    pub(super) parse_delimiter: Option<String>,
+    pub(super) delimiter: Option<String>,
 }
 
 /// The reason that parsing produced no `Request`.
@@ -92,17 +92,17 @@ pub(super) fn parse(args: &[String]) -> Result<Request, ParseError> {
     };
     let output = matches.get_one::<String>("o").map(|path| Output {
         path: (path != "-").then(|| PathBuf::from(path)),
-        parse_delimiter: matches.get_one("l").cloned(),
+        delimiter: matches.get_one("l").cloned(),
     });
     // As in nats-top, 0 and negative numbers mean no limit.
     let max_refreshes: Option<i32> = matches.get_one("r").copied();
     let max_refreshes = max_refreshes.and_then(|max_refreshes| u32::try_from(max_refreshes).ok());
     let max_refreshes = max_refreshes.filter(|max_refreshes| *max_refreshes > 0);
-    let parse_interval = matches.get_one("d").copied().unwrap_or(1.0);
+    let seconds = matches.get_one("d").copied().unwrap_or(1.0);
     Ok(Request {
         source,
         options,
-        interval: Duration::from_secs_f64(parse_interval),
+        interval: Duration::from_secs_f64(seconds),
         max_refreshes,
         output,
     })
@@ -222,11 +222,11 @@ fn normalize_dashes(arg: &str) -> String {
 }
 
 fn parse_interval(text: &str) -> Result<f64, String> {
-    let parse_interval: f64 = text
+    let seconds: f64 = text
         .parse()
         .map_err(|_| "not a number of seconds".to_owned())?;
-    if INTERVAL_RANGE.contains(&parse_interval) {
-        Ok(parse_interval)
+    if INTERVAL_RANGE.contains(&seconds) {
+        Ok(seconds)
     } else {
         Err("use 0.1 to 3600".to_owned())
     }
@@ -373,12 +373,12 @@ mod tests {
             assert!(request.options.raw_bytes && !request.options.with_subscriptions);
         }
         let request = parsed("-o - -l ; -r 3 -d 0.5 -u").unwrap();
-        let parse_delimiter = Some(";".to_owned());
+        let delimiter = Some(";".to_owned());
         assert_eq!(
             request.output,
             Some(Output {
                 path: None,
-                parse_delimiter
+                delimiter
             })
         );
         assert_eq!(request.max_refreshes, Some(3));

@@ -268,7 +268,7 @@ mod tests {
             assert_eq!(is_off(one, other), is_off(other, one), "{one:?} {other:?}");
         }
         let far = Duration::from_millis(11);
-        let negotiate = Compression::AUTO.negotiate(Compression::Accept, far);
-        assert_eq!(negotiate, Compression::Fast);
+        let agreed = Compression::AUTO.negotiate(Compression::Accept, far);
+        assert_eq!(agreed, Compression::Fast);
     }
 }

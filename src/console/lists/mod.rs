@@ -93,14 +93,8 @@ pub async fn handle_peer_request(
         return Err(Rejection::BadRequest(NOT_A_CONSOLE_ERROR.to_owned()));
     }
     let query = Query::parse(arguments.text("query"));
-    let mut handle_peer_request =
-        parts::local_part(context, &ListQuery::parse(&query)?, &query).await?;
+    let mut part = parts::local_part(context, &ListQuery::parse(&query)?, &query).await?;
     // The requesting server may not have loaded these accounts.
-    parts::add_account_names(
-        context,
-        handle_peer_request.rows.iter_mut().map(|(_, row)| row),
-    );
-    Ok(Some(
-        serde_json::to_vec(&handle_peer_request).unwrap_or_default(),
-    ))
+    parts::add_account_names(context, part.rows.iter_mut().map(|(_, row)| row));
+    Ok(Some(serde_json::to_vec(&part).unwrap_or_default()))
 }

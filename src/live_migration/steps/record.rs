@@ -125,14 +125,14 @@ pub(super) async fn inherit_selection(
 pub(super) async fn save_selection(migration: &Migration) -> Result<()> {
     let selection = &migration.selection;
     let is_default = *selection == Selection::default();
-    let save_selection = |record: &mut MigrationRecord| {
+    let remember = |record: &mut MigrationRecord| {
         record.followed.retain(|it| !it.overlaps(selection));
         record
             .followed
             .extend((!is_default).then(|| selection.clone()));
         Ok(())
     };
-    retry(async || update(migration, &[], save_selection).await).await
+    retry(async || update(migration, &[], remember).await).await
 }
 
 impl<'a> CutOverLock<'a> {

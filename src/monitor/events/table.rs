@@ -454,8 +454,8 @@ mod tests {
             assert!(!tables[to].merge(Event::clone(&missing[0]), 0));
         }
         assert_eq!(tables[0].digest(), tables[1].digest());
-        let merge_with_existing = tables[0].newest_first("A", "S")[0];
-        assert!(merge_with_existing.by.is_some() && merge_with_existing.messages == 500);
+        let merged = tables[0].newest_first("A", "S")[0];
+        assert!(merged.by.is_some() && merged.messages == 500);
     }
 
     #[test]

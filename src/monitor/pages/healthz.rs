@@ -161,9 +161,9 @@ async fn check_jetstream(
         is_meta_only,
     };
     if let Some(report) = context.meta_report().await?
-        && let ControlFlow::Break(log_and_build_health) = check_meta_group(&report, scope)
+        && let ControlFlow::Break(verdict) = check_meta_group(&report, scope)
     {
-        return Ok(log_and_build_health);
+        return Ok(verdict);
     }
     check_stream_health(context, scope, consumer).await
 }

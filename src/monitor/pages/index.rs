@@ -75,15 +75,15 @@ const ID_PREFIX_LEN: usize = 8;
 
 /// Escapes text for HTML. The name of a server and the base path may contain any characters.
 pub fn escape_html(text: &str) -> String {
-    let mut escape_html = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for ch in text.chars() {
         match ch {
-            '&' => escape_html.push_str("&amp;"),
-            '<' => escape_html.push_str("&lt;"),
-            '>' => escape_html.push_str("&gt;"),
-            '"' => escape_html.push_str("&quot;"),
-            ch => escape_html.push(ch),
+            '&' => escaped.push_str("&amp;"),
+            '<' => escaped.push_str("&lt;"),
+            '>' => escaped.push_str("&gt;"),
+            '"' => escaped.push_str("&quot;"),
+            ch => escaped.push(ch),
         }
     }
-    escape_html
+    escaped
 }

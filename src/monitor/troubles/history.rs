@@ -318,7 +318,7 @@ mod tests {
     #[test]
     fn a_server_is_missed_until_it_or_another_one_comes() {
         let mut history = History::default();
-        let mut update_servers = |names: &str| {
+        let mut meet = |names: &str| {
             history.update_servers(names.chars().map(String::from).collect(), Now::ZERO);
             (
                 String::from_iter(
@@ -331,7 +331,7 @@ mod tests {
             )
         };
         for (names, missing) in [("abc", ""), ("a", "bc"), ("ac", "b"), ("acd", "")] {
-            assert_eq!(update_servers(names), (missing.to_owned(), 0));
+            assert_eq!(meet(names), (missing.to_owned(), 0));
         }
     }
 }

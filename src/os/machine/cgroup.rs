@@ -240,8 +240,7 @@ mod tests {
         let files = [("cg/memory.max", "200"), ("cg/cpu.max", "50000 100000")];
         assert_eq!(limits("0::/", V2, &files), (Some(200), Some(1)));
 
-        let parse_mount =
-            r"33 24 0:29 /pods/a\134x2db /v1/my\040memory ro - cgroup cgroup rw,memory";
+        let mount = r"33 24 0:29 /pods/a\134x2db /v1/my\040memory ro - cgroup cgroup rw,memory";
         let files = [
             ("v1/my memory/memory.limit_in_bytes", "900"),
             (
@@ -250,7 +249,7 @@ mod tests {
             ),
         ];
         assert_eq!(
-            limits(r"4:memory:/pods/a\x2db", parse_mount, &files),
+            limits(r"4:memory:/pods/a\x2db", mount, &files),
             (Some(200), None)
         );
     }

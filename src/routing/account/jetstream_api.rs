@@ -62,9 +62,9 @@ impl Accounts {
             return None;
         }
         let exports = &self.get(self.system)?.exports;
-        let add_api_export = exports.any_service_for(API_SUBJECT, id, &account.name)?;
-        let add_api_export = ExportId::new(self.system, add_api_export, exports);
-        Some(ServiceImport::from_pattern(API_SUBJECT, add_api_export))
+        let export = exports.any_service_for(API_SUBJECT, id, &account.name)?;
+        let export = ExportId::new(self.system, export, exports);
+        Some(ServiceImport::from_pattern(API_SUBJECT, export))
     }
 
     /// Whether an account has JetStream on the servers that store streams.

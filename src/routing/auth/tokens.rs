@@ -549,8 +549,8 @@ fn account_expiry(account: &TrustedAccount) -> Duration {
     }
 }
 
-fn from_unix_secs(to_unix_secs: i64) -> Duration {
-    Duration::from_secs(u64::try_from(to_unix_secs).unwrap_or(0))
+fn from_unix_secs(seconds: i64) -> Duration {
+    Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
 }
 
 fn to_unix_secs(since_epoch: Duration) -> i64 {

@@ -74,15 +74,15 @@ mod tests {
     fn newcomers_go_to_the_first_shard_with_room() {
         let loads = Loads::new(3, 3);
         let now = Now::ZERO.after(WINDOW);
-        let choose_shard = |now| ConnectionPlacer::new(loads.clone()).choose_shard(false, now);
-        assert_eq!(choose_shard(now), ShardId(0));
+        let place = |now| ConnectionPlacer::new(loads.clone()).choose_shard(false, now);
+        assert_eq!(place(now), ShardId(0));
         loads.shards.write(ShardId(0), FULL_LOAD, now);
-        assert_eq!(choose_shard(now), ShardId(1));
+        assert_eq!(place(now), ShardId(1));
         loads.shards.write(ShardId(1), 900, now);
         loads.shards.write(ShardId(2), 800, now);
-        assert_eq!(choose_shard(now), ShardId(0), "the least busy one");
+        assert_eq!(place(now), ShardId(0), "the least busy one");
         loads.shards.write(ShardId(0), 1000, now);
-        assert_eq!(choose_shard(now.after(LOAD_TTL)), ShardId(0), "all sleep");
+        assert_eq!(place(now.after(LOAD_TTL)), ShardId(0), "all sleep");
     }
 
     #[test]

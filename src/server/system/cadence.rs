@@ -62,16 +62,16 @@ mod tests {
     #[test]
     fn the_interval_grows_to_ten_seconds() {
         let mut cadence = StatsSchedule::new(Now::ZERO);
-        let mut record_published = Vec::new();
-        while record_published.len() < 8 {
+        let mut published = Vec::new();
+        while published.len() < 8 {
             let now = cadence.next_at();
             if cadence.take_due(now) {
-                record_published.push(now.since(Now::ZERO).as_millis());
+                published.push(now.since(Now::ZERO).as_millis());
             }
         }
         // These times match nats-server's.
         assert_eq!(
-            record_published,
+            published,
             [250, 1_250, 3_250, 7_250, 15_250, 25_250, 35_250, 45_250]
         );
     }

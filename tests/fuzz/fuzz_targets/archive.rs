@@ -28,7 +28,7 @@ fuzz_target!(|input: (u16, &[u8], &[u8])| {
 
     drop(bundles::open(&key, "name", other.to_vec()));
     let name = CheckpointName {
-        parse_number: u64::from(place & 1),
+        number: u64::from(place & 1),
         ..CheckpointName::default()
     };
     let base = Checkpoint::base_of(&name, content).map(|name| (name, other));

@@ -66,46 +66,41 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 
 /// Reads the `http_gateway` block.
 pub(super) fn read_http_gateway<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    let mut read_http_gateway = HttpGateway::default();
+    let mut gateway = HttpGateway::default();
     let mut port = None;
     let mut no_tls = false;
     for child in reader.fields("http_gateway", field.map()) {
         match child.name() {
-            "listen" => (read_http_gateway.host, port) = read_listen(reader, &child),
-            "tls" => read_http_gateway.tls = Some(tls::read(reader, &child)),
+            "listen" => (gateway.host, port) = read_listen(reader, &child),
+            "tls" => gateway.tls = Some(tls::read(reader, &child)),
             "no_tls" => no_tls = child.boolean(),
-            "allowed_origins" => read_http_gateway.allowed_origins = origins(reader, &child),
+            "allowed_origins" => gateway.allowed_origins = origins(reader, &child),
             _ => child.unreachable_type(),
         }
     }
-    if read_http_gateway.tls.is_none() && !no_tls {
+    if gateway.tls.is_none() && !no_tls {
         reader.error(
             field.position(),
             "http_gateway requires TLS configuration, or no_tls: true",
         );
     }
     match port {
-        Some(port) => {
-            reader.builder.options.http_gateway = Some(HttpGateway {
-                port,
-                ..read_http_gateway
-            })
-        }
+        Some(port) => reader.builder.options.http_gateway = Some(HttpGateway { port, ..gateway }),
         None => reader.error(field.position(), "http_gateway needs a port in listen"),
     }
 }
 
 /// Reads `console`, which is an address or a block.
 pub(super) fn read_console<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    let mut read_console = Console::default();
+    let mut console = Console::default();
     let address = match field.value() {
         Value::Map(map) => {
             let mut address = None;
             for child in reader.fields("console", map) {
                 match child.name() {
                     "listen" => address = Some(read_listen(reader, &child)),
-                    "tls" => read_console.tls = Some(tls::read(reader, &child)),
-                    "allowed_origins" => read_console.allowed_origins = origins(reader, &child),
+                    "tls" => console.tls = Some(tls::read(reader, &child)),
+                    "allowed_origins" => console.allowed_origins = origins(reader, &child),
                     _ => child.unreachable_type(),
                 }
             }
@@ -115,8 +110,7 @@ pub(super) fn read_console<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     };
     match address {
         Some((host, port)) => {
-            reader.builder.options.console =
-                port.map(|port| read_console.with_address(&host, port));
+            reader.builder.options.console = port.map(|port| console.with_address(&host, port));
         }
         None => reader.error(field.position(), "console needs a port in listen"),
     }

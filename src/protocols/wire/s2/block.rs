@@ -125,8 +125,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_block_is_longer_than_it_says(len in 0..128u8, decode_elements: Vec<u8>) {
-            if let Ok(plain) = decoded(&[&[len][..], &decode_elements].concat()) {
+        fn no_block_is_longer_than_it_says(len in 0..128u8, elements: Vec<u8>) {
+            if let Ok(plain) = decoded(&[&[len][..], &elements].concat()) {
                 prop_assert_eq!(plain.len(), usize::from(len));
             }
         }

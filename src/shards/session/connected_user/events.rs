@@ -49,15 +49,10 @@ fn report_leaf(account: &str, context: &mut Context<'_>) {
     if let Some(system) = system.filter(|system| context.router.has_interest(*system, subject)) {
         let time = rfc3339(status.wall.at(context.now));
         let server = EventServer::new(&settings.info, status.events.next_number(), &time);
-        let encode_event =
-            serde_json::to_vec(&LeafConnected { server, account }).unwrap_or_default();
-        context.services.publish_server_message(
-            context.router,
-            system,
-            subject,
-            b"",
-            &encode_event,
-        );
+        let event = serde_json::to_vec(&LeafConnected { server, account }).unwrap_or_default();
+        context
+            .services
+            .publish_server_message(context.router, system, subject, b"", &event);
     }
 }
 
