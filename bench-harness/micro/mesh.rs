@@ -6,7 +6,7 @@ use crate::operations::OPERATIONS;
 use crate::traffic;
 use gungraun::{library_benchmark, library_benchmark_group};
 use std::hint::black_box;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline::base::limits::LANE_PARCELS;
 use trunkline::interest::Scope;
@@ -74,8 +74,8 @@ impl LaneBench {
                     std::iter::empty(),
                 );
             }
-            self.sender.push(|| Now::ZERO);
-            self.receiver.start_drain(|| Now::NEVER);
+            self.sender.push(|| MonoTime::ZERO);
+            self.receiver.start_drain(|| MonoTime::NEVER);
             while let Some((from, parcel)) = self.receiver.next_arrival() {
                 for item in parcel.items() {
                     if let Item::Messages(messages) = black_box(item) {

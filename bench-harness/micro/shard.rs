@@ -10,7 +10,7 @@ use gungraun::{library_benchmark, library_benchmark_group};
 use std::hint::black_box;
 use std::net::{Ipv4Addr, SocketAddr};
 use trunkline::auth::NonceKey;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::{ClientNumber, ConnectionId, Slot};
 use trunkline::base::keyed;
 use trunkline::base::limits::LANE_PARCELS;
@@ -118,8 +118,8 @@ impl Broker {
     /// Runs a turn of the first `shard_count` shards, while the others sleep.
     pub(crate) fn run_turns_of_first(&mut self, shard_count: usize) {
         for shard in self.shards.iter_mut().take(shard_count) {
-            shard.drain_lanes(|| Now::NEVER);
-            shard.push_parcels(|| Now::ZERO);
+            shard.drain_lanes(|| MonoTime::NEVER);
+            shard.push_parcels(|| MonoTime::ZERO);
             while let Some(id) = shard.next_heavy().or_else(|| shard.next_dirty()) {
                 send(shard, id);
             }

@@ -7,7 +7,7 @@ use gungraun::{library_benchmark, library_benchmark_group};
 use std::hint::black_box;
 use std::net::{Ipv4Addr, SocketAddr};
 use trunkline::auth::NonceKey;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline::base::keyed;
 use trunkline::base::limits::LANE_PARCELS;
@@ -89,13 +89,13 @@ impl StreamBroker {
         let mut rest = read.as_bytes();
         while !rest.is_empty() || shard.has_jobs() || shard.has_output() {
             shard.set_budget(u32::MAX);
-            shard.drain_lanes(|| Now::ZERO);
+            shard.drain_lanes(|| MonoTime::ZERO);
             if !rest.is_empty() {
                 rest = &rest[shard.receive(self.client, rest)..];
             }
             shard.run_timers();
             shard.run_jobs();
-            shard.push_parcels(|| Now::ZERO);
+            shard.push_parcels(|| MonoTime::ZERO);
 
             while let Some(id) = shard.next_heavy().or_else(|| shard.next_dirty()) {
                 while let Some(batch) = shard.take_batch(id) {

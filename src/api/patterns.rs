@@ -12,7 +12,7 @@
 
 use super::errors::{ApiError, STREAM_INVALID_CONFIG};
 use hashbrown::HashMap;
-use trunkline_base::budget::{Meter, MeterLimit, price};
+use trunkline_base::budget::{Meter, MeterLimit, cost};
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::slab::Slab;
 use trunkline_base::subject::tokens;
@@ -74,7 +74,7 @@ pub struct Comparison<'a> {
 impl<'a> Comparison<'a> {
     /// Starts a comparison whose work is charged to `meter`.
     pub fn new(meter: &'a Meter) -> Comparison<'a> {
-        let limit = meter.limit_after(COMPARED_NODES_MAX * price::NODE);
+        let limit = meter.limit_after(COMPARED_NODES_MAX * cost::NODE);
         Comparison { meter, limit }
     }
 
@@ -116,7 +116,7 @@ pub(super) fn unsupported_error(feature: &str) -> ApiError {
 }
 
 fn node_cost(token: &[u8]) -> usize {
-    price::NODE + token.len() / price::SUBJECT_BYTES
+    cost::NODE + token.len() / cost::SUBJECT_BYTES
 }
 
 impl Patterns {
@@ -209,7 +209,7 @@ impl Patterns {
                 owners.extend(node.owners.iter().copied());
                 continue;
             };
-            meter.count(price::NODE);
+            meter.count(cost::NODE);
             if let Some(tail_child) = node.tail_child {
                 owners.extend(self.nodes[tail_child].owners.iter().copied());
             }
@@ -218,7 +218,7 @@ impl Patterns {
                 continue;
             }
             let token = tokens(rest).next().unwrap_or_default();
-            meter.count(token.len() / price::SUBJECT_BYTES);
+            meter.count(token.len() / cost::SUBJECT_BYTES);
             let next_offset = offset + token.len() + 1;
             current = node.star_child.map(|star_child| (star_child, next_offset));
             // A subject may contain `*` and `>` as literal tokens.

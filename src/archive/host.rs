@@ -2,7 +2,7 @@
 
 use crate::bucket::Error;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::tap::{Catalog, TapChunk, TapError, TapRequest, TappedStream};
 
 pub trait Host {
@@ -13,7 +13,7 @@ pub trait Host {
     /// Sleeps briefly before a request is retried.
     fn sleep_before_retry(&self);
 
-    fn now(&self) -> Now;
+    fn now(&self) -> MonoTime;
 
     /// Nanoseconds since the Unix epoch.
     fn wall_clock(&self) -> u64;

@@ -1,6 +1,6 @@
 //! Exponential backoff for a retry loop that may never succeed.
 
-use crate::clock::Now;
+use crate::clock::MonoTime;
 use std::time::Duration;
 
 /// The first few attempts are immediate. After that, the delay doubles with each attempt, up to 30
@@ -8,7 +8,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Backoff {
     attempts: u32,
-    next_at: Now,
+    next_at: MonoTime,
 }
 
 const IMMEDIATE_ATTEMPTS: u32 = 3;
@@ -19,7 +19,7 @@ const RESET_AFTER: Duration = Duration::from_secs(60);
 
 impl Backoff {
     /// Records an attempt and returns `true`, unless it is too early for one.
-    pub fn try_attempt(&mut self, now: Now) -> bool {
+    pub fn try_attempt(&mut self, now: MonoTime) -> bool {
         if now < self.next_at {
             return false;
         }
@@ -36,12 +36,12 @@ impl Backoff {
     }
 
     /// When the next attempt is allowed.
-    pub fn next_attempt_at(&self) -> Now {
+    pub fn next_attempt_at(&self) -> MonoTime {
         self.next_at
     }
 
     /// Whether the earlier attempts are old enough to be forgotten.
-    pub fn has_expired(&self, now: Now) -> bool {
+    pub fn has_expired(&self, now: MonoTime) -> bool {
         now.since(self.next_at) >= RESET_AFTER
     }
 }
@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn pauses_grow_to_a_limit_and_end_after_a_quiet_minute() {
         let mut backoff = Backoff::default();
-        let at = |tenths: u64| Now::ZERO.after(Duration::from_millis(100 * tenths));
+        let at = |tenths: u64| MonoTime::ZERO.after(Duration::from_millis(100 * tenths));
         let allowed = Vec::from_iter((0..1000).filter(|it| backoff.try_attempt(at(*it))));
         assert_eq!(allowed, [0, 1, 2, 5, 10, 20, 40, 80, 160, 320, 620, 920]);
         assert!((2000..2003).all(|it| backoff.try_attempt(at(it))));

@@ -120,7 +120,7 @@ impl Meter {
 }
 
 /// Costs, in steps.
-pub mod price {
+pub mod cost {
     /// Moving a message from the parser to one outbox or lane (a queue to another shard), or any
     /// other cheap operation.
     pub const OPERATION: usize = 8;

@@ -1,5 +1,5 @@
 //! Time as a value. Pure code never reads a clock: `runtime` reads the clock once per turn of a
-//! shard's event loop, and passes [`Now`] down.
+//! shard's event loop, and passes [`MonoTime`] down.
 
 use std::time::Duration;
 
@@ -7,24 +7,24 @@ use std::time::Duration;
 ///
 /// Only differences are meaningful. All shards of a process share the origin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Now(u64);
+pub struct MonoTime(u64);
 
-impl Now {
+impl MonoTime {
     /// Later than any other time.
-    pub const NEVER: Now = Now(u64::MAX);
+    pub const NEVER: MonoTime = MonoTime(u64::MAX);
 
     /// The origin. The simulator starts here.
-    pub const ZERO: Now = Now(0);
+    pub const ZERO: MonoTime = MonoTime(0);
 
     /// The point `since_start` after the origin. Saturates after 584 years.
-    pub fn from_duration(since_start: Duration) -> Now {
-        Now(nanos(since_start))
+    pub fn from_duration(since_start: Duration) -> MonoTime {
+        MonoTime(nanos(since_start))
     }
 
-    /// Returns the time `duration` later, saturating at [`Now::NEVER`].
+    /// Returns the time `duration` later, saturating at [`MonoTime::NEVER`].
     #[must_use]
-    pub fn after(self, duration: Duration) -> Now {
-        Now(self.0.saturating_add(nanos(duration)))
+    pub fn after(self, duration: Duration) -> MonoTime {
+        MonoTime(self.0.saturating_add(nanos(duration)))
     }
 
     /// Nanoseconds since the origin.
@@ -33,30 +33,30 @@ impl Now {
     }
 
     /// Returns the time elapsed since `earlier`, or zero if `earlier` is in the future.
-    pub fn since(self, earlier: Now) -> Duration {
+    pub fn since(self, earlier: MonoTime) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// Converts a [`Now`] to wall-clock time. A new `WallClock` must be created after the system clock
-/// steps or the machine suspends. Of two wall clocks, the one that is ahead compares greater.
+/// Converts a [`MonoTime`] to wall-clock time. A new `WallClock` must be created after the system
+/// clock steps or the machine suspends. Of two wall clocks, the one that is ahead compares greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WallClock {
-    /// The time since the Unix epoch at [`Now::ZERO`].
+    /// The time since the Unix epoch at [`MonoTime::ZERO`].
     origin: Duration,
 }
 
 impl WallClock {
     /// Creates a wall clock that reads `since_epoch` at `now`.
-    pub fn from_reading(since_epoch: Duration, now: Now) -> WallClock {
+    pub fn from_reading(since_epoch: Duration, now: MonoTime) -> WallClock {
         WallClock {
-            origin: since_epoch.saturating_sub(now.since(Now::ZERO)),
+            origin: since_epoch.saturating_sub(now.since(MonoTime::ZERO)),
         }
     }
 
     /// The time since the Unix epoch.
-    pub fn at(self, now: Now) -> Duration {
-        self.origin + now.since(Now::ZERO)
+    pub fn at(self, now: MonoTime) -> Duration {
+        self.origin + now.since(MonoTime::ZERO)
     }
 
     /// The absolute difference between two clocks.
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn a_point_in_the_past_is_not_later() {
-        let start = Now::ZERO;
+        let start = MonoTime::ZERO;
         let later = start.after(Duration::from_secs(2));
         assert!(later > start);
         assert_eq!(later.since(start), Duration::from_secs(2));
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn never_does_not_wrap() {
-        let never = Now::ZERO.after(Duration::MAX);
+        let never = MonoTime::ZERO.after(Duration::MAX);
         assert_eq!(never.after(Duration::from_secs(1)), never);
     }
 }

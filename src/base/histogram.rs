@@ -3,7 +3,7 @@
 //! Invariant: each recorded duration is counted in exactly one bucket and in the sum. A negative
 //! duration counts as zero.
 
-use super::clock::Now;
+use super::clock::MonoTime;
 use std::time::Duration;
 
 /// The number of durations in each bucket, and their sum.
@@ -24,7 +24,7 @@ impl Histogram {
 
     /// Records the time from `started_at` to `ended_at`.
     #[inline]
-    pub fn record(&mut self, started_at: Now, ended_at: Now) {
+    pub fn record(&mut self, started_at: MonoTime, ended_at: MonoTime) {
         let nanos = ended_at.nanos().saturating_sub(started_at.nanos());
         // The bucket is the bit length of the duration in units of 1,024 ns.
         let bucket = u64::BITS - (nanos >> 10).leading_zeros();
@@ -49,7 +49,7 @@ mod tests {
 
     fn after(took: Duration) -> Histogram {
         let mut histogram = Histogram::default();
-        histogram.record(Now::ZERO, Now::ZERO.after(took));
+        histogram.record(MonoTime::ZERO, MonoTime::ZERO.after(took));
         histogram
     }
 
@@ -70,13 +70,13 @@ mod tests {
         let longest = after(Duration::MAX);
         assert_eq!(longest.counts()[BUCKETS - 1], 1);
         let mut ahead = longest;
-        ahead.record(Now::ZERO.after(Duration::from_secs(1)), Now::ZERO);
+        ahead.record(MonoTime::ZERO.after(Duration::from_secs(1)), MonoTime::ZERO);
         assert_eq!(
             (ahead.counts()[0], ahead.sum()),
             (1, longest.sum()),
             "it counts as no time"
         );
-        ahead.record(Now::ZERO, Now::NEVER);
+        ahead.record(MonoTime::ZERO, MonoTime::NEVER);
         assert_eq!(ahead.sum(), longest.sum(), "the sum does not wrap");
     }
 }

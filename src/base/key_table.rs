@@ -11,7 +11,7 @@
 //! - Memory is freed: beyond a small minimum, the capacity is at most about ten times the number of
 //!   keys.
 
-use super::budget::price;
+use super::budget::cost;
 use hashbrown::HashTable;
 
 /// A set of keys, looked up by hash.
@@ -88,7 +88,7 @@ impl KeyTable {
     /// budget.
     #[inline]
     pub fn growth_cost(&self) -> usize {
-        usize::from(self.old.is_some()) * price::NEW_TABLE_KEY
+        usize::from(self.old.is_some()) * cost::NEW_TABLE_KEY
     }
 
     /// Removes a key. Returns whether it was in the table.

@@ -12,19 +12,19 @@
 use super::{Body, Group};
 use raft::eraftpb::MessageType;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 #[derive(Debug, Default)]
 pub(super) struct CommitNotice {
     /// The last log index and the commit index at the previous call.
     last_index: u64,
     committed: u64,
-    committed_at: Option<Now>,
+    committed_at: Option<MonoTime>,
     /// The commit index that has been sent to all followers.
     announced: u64,
     /// Whether the last proposal came within `MAX_DELAY` of a commit.
     is_busy: bool,
-    due_at: Option<Now>,
+    due_at: Option<MonoTime>,
 }
 
 /// Maximum delay of a commit notice. It is short because a direct get on a follower waits for the
@@ -35,11 +35,11 @@ impl Group {
     /// Sends the commit index to the followers, unless an append is likely to carry it soon.
     /// Returns when it must be called next. Once the group's owner has called this method, it must
     /// call it before every drain of the outbox.
-    pub fn announce_commit(&mut self, now: Now) -> Now {
+    pub fn announce_commit(&mut self, now: MonoTime) -> MonoTime {
         self.node.skip_bcast_commit(true);
         if !self.is_leader() {
             self.commit_notice = CommitNotice::default();
-            return Now::NEVER;
+            return MonoTime::NEVER;
         }
         let last = self.node.raft.raft_log.last_index();
         let committed = self.committed();
@@ -69,7 +69,7 @@ impl Group {
             }
         }
         if notice.announced >= committed {
-            return Now::NEVER;
+            return MonoTime::NEVER;
         }
         let due_at = *notice.due_at.get_or_insert_with(|| now.after(MAX_DELAY));
         if notice.is_busy && now < due_at {
@@ -79,7 +79,7 @@ impl Group {
         notice.due_at = None;
         self.node.raft.bcast_append();
         self.advance(now);
-        Now::NEVER
+        MonoTime::NEVER
     }
 }
 
@@ -90,7 +90,7 @@ mod tests {
 
     /// Exchanges frames between two members until both are idle. Returns the number of appends that
     /// the first one sent.
-    fn talk(pair: &mut [Group; 2], now: Now) -> usize {
+    fn talk(pair: &mut [Group; 2], now: MonoTime) -> usize {
         let mut appends = 0;
         for side in [0, 1].repeat(8) {
             pair[side].advance(now);
@@ -121,10 +121,10 @@ mod tests {
             let members = Members([1, 2].map(voter).into());
             Group::new(identity, Peer(member), members, None, member)
         });
-        pair[0].campaign_as_sole_voter(Now::ZERO);
-        talk(&mut pair, Now::ZERO);
+        pair[0].campaign_as_sole_voter(MonoTime::ZERO);
+        talk(&mut pair, MonoTime::ZERO);
 
-        let mut now = Now::ZERO.after(10 * MAX_DELAY);
+        let mut now = MonoTime::ZERO.after(10 * MAX_DELAY);
         let mut last = pair[0].propose(b"after a pause", now);
         assert_eq!((talk(&mut pair, now), pair[1].committed()), (2, last));
         for _ in 0..20 {
@@ -135,6 +135,6 @@ mod tests {
         let due = pair[0].announce_commit(now);
         assert_eq!(due, now.after(MAX_DELAY));
         assert_eq!((talk(&mut pair, due), pair[1].committed()), (1, last));
-        assert_eq!(pair[0].announce_commit(due), Now::NEVER);
+        assert_eq!(pair[0].announce_commit(due), MonoTime::NEVER);
     }
 }

@@ -3,7 +3,7 @@
 
 use super::{Members, Peer};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 #[derive(Debug, Default)]
 pub(super) struct Contacts {
@@ -17,7 +17,7 @@ pub(super) struct Contacts {
 struct Contact {
     member: u64,
     server: Peer,
-    last_frame_at: Now,
+    last_frame_at: MonoTime,
     /// The server asked to join, and reported that it is not replacing existing files.
     has_joined_empty: bool,
 }
@@ -29,7 +29,13 @@ const EXTRA_JOIN_REQUESTS_MAX: usize = 64;
 
 impl Contacts {
     #[inline]
-    pub(super) fn record_frame(&mut self, member: u64, server: Peer, members: &Members, now: Now) {
+    pub(super) fn record_frame(
+        &mut self,
+        member: u64,
+        server: Peer,
+        members: &Members,
+        now: MonoTime,
+    ) {
         if let Some(contact) = self
             .contacts
             .iter_mut()
@@ -68,7 +74,7 @@ impl Contacts {
     }
 
     /// Time since the last frame from `member`.
-    pub(super) fn time_since_contact(&self, member: u64, now: Now) -> Option<Duration> {
+    pub(super) fn time_since_contact(&self, member: u64, now: MonoTime) -> Option<Duration> {
         self.get(member).map(|entry| now.since(entry.last_frame_at))
     }
 

@@ -13,7 +13,7 @@ use super::{Group, Member, Peers, majority};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// The election in which this member has voted since it started, for itself or for another member.
 #[derive(Clone, Copy, Debug, Default)]
@@ -84,7 +84,7 @@ impl Group {
 
     /// Keeps waiting for the open election instead of campaigning again. `waited` is the time since
     /// the previous attempt.
-    pub(super) fn await_election(&mut self, waited: Duration, known_peers: &Peers, now: Now) {
+    pub(super) fn await_election(&mut self, waited: Duration, known_peers: &Peers, now: MonoTime) {
         let is_writing = self.unwritten_since().is_some();
         let is_slow = is_writing
             || self
@@ -118,7 +118,7 @@ impl Group {
     }
 
     /// Filters a pre-vote request. Returns whether to pass it on to raft-rs.
-    pub(super) fn admit_pre_vote(&mut self, request: &Message, now: Now) -> bool {
+    pub(super) fn admit_pre_vote(&mut self, request: &Message, now: MonoTime) -> bool {
         let raft = &self.node.raft;
         let election = self.election;
         if request.term <= raft.term {

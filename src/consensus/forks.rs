@@ -36,7 +36,7 @@ use raft::eraftpb::MessageType::{
 };
 use raft::eraftpb::{Entry, Message};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// Tracks whether a member may continue under its id, and which leaders it rejects.
 #[derive(Debug, Default)]
@@ -76,7 +76,7 @@ impl Integrity {
 #[derive(Clone, Copy, Debug)]
 struct RejectedLeader {
     leader: (u64, u64),
-    since: Now,
+    since: MonoTime,
 }
 
 /// How long a member rejects a leader before it gives up. The delay is needed because a leader that
@@ -114,7 +114,7 @@ impl Group {
     }
 
     /// Whether `frame` comes from the other side of a fork. If so, the caller must drop it.
-    pub(super) fn is_across_fork(&mut self, frame: &Frame, now: Now) -> bool {
+    pub(super) fn is_across_fork(&mut self, frame: &Frame, now: MonoTime) -> bool {
         let rejected = self
             .integrity
             .rejected
@@ -175,7 +175,7 @@ impl Group {
     }
 
     /// Rejects the leader with this id and term, because its history differs.
-    pub(super) fn reject_leader(&mut self, leader: (u64, u64), now: Now) {
+    pub(super) fn reject_leader(&mut self, leader: (u64, u64), now: MonoTime) {
         let members = self.members().clone();
         self.integrity
             .rejected

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// Liveness data for every server known to a link or to the failure detector.
 #[derive(Debug, Default)]
@@ -64,7 +64,7 @@ impl PeerLiveness {
 
     /// Records that bytes arrived from the server, on any link.
     #[inline]
-    pub fn record_bytes(&self, now: Now) {
+    pub fn record_bytes(&self, now: MonoTime) {
         if let Some(seen) = &self.0
             && load_time(&seen.bytes_at).after(RECORD_INTERVAL) <= now
         {
@@ -74,7 +74,7 @@ impl PeerLiveness {
 
     /// Records that a replica link delivered part of its backlog to the server.
     #[inline]
-    pub fn record_backlog_ack(&self, at: Now) {
+    pub fn record_backlog_ack(&self, at: MonoTime) {
         if let Some(seen) = &self.0
             && load_time(&seen.backlog_acked_at).after(RECORD_INTERVAL) <= at
         {
@@ -82,24 +82,24 @@ impl PeerLiveness {
         }
     }
 
-    pub(super) fn backlog_acked_at(&self) -> Now {
+    pub(super) fn backlog_acked_at(&self) -> MonoTime {
         self.0
             .as_ref()
-            .map_or(Now::ZERO, |seen| load_time(&seen.backlog_acked_at))
+            .map_or(MonoTime::ZERO, |seen| load_time(&seen.backlog_acked_at))
     }
 
     /// Records the kernel's view of one link: the time since the last incoming packet, and whether
     /// a retransmission went unanswered.
-    pub fn record_tcp_info(&self, silence: Duration, is_unanswered: bool, now: Now) {
+    pub fn record_tcp_info(&self, silence: Duration, is_unanswered: bool, now: MonoTime) {
         let Some(seen) = &self.0 else { return };
-        let packet_at = Now::from_duration(now.since(Now::ZERO).saturating_sub(silence));
+        let packet_at = MonoTime::from_duration(now.since(MonoTime::ZERO).saturating_sub(silence));
         seen.packet_at.fetch_max(packet_at.nanos(), Relaxed);
         if is_unanswered {
             seen.unanswered_at.fetch_max(now.nanos(), Relaxed);
         }
     }
 
-    pub fn record_heartbeat(&self, is_disk_stalled: bool, now: Now) {
+    pub fn record_heartbeat(&self, is_disk_stalled: bool, now: MonoTime) {
         let Some(seen) = &self.0 else { return };
         seen.heartbeat_at.fetch_max(now.nanos(), Relaxed);
         seen.is_disk_stalled.store(is_disk_stalled, Relaxed);
@@ -120,15 +120,15 @@ impl PeerLiveness {
     }
 
     /// When data was last received from the server's process.
-    pub fn last_received_at(&self) -> Now {
+    pub fn last_received_at(&self) -> MonoTime {
         let last =
             |seen: &Arc<LastSeen>| load_time(&seen.bytes_at).max(load_time(&seen.heartbeat_at));
-        self.0.as_ref().map_or(Now::ZERO, last)
+        self.0.as_ref().map_or(MonoTime::ZERO, last)
     }
 
     /// How long the server's machine is known to have been unresponsive on all links, counting from
     /// `since` at the earliest.
-    pub fn unreachable_for(&self, since: Now) -> Duration {
+    pub fn unreachable_for(&self, since: MonoTime) -> Duration {
         self.0.as_ref().map_or(Duration::ZERO, |seen| {
             let last = self
                 .last_received_at()
@@ -140,7 +140,7 @@ impl PeerLiveness {
 
     /// Whether the server's heartbeats are late, because it is paused or starved of CPU, or because
     /// a link is congested.
-    pub fn is_late(&self, now: Now) -> bool {
+    pub fn is_late(&self, now: MonoTime) -> bool {
         let is_late = |seen: &Arc<LastSeen>| {
             load_time(&seen.heartbeat_at).after(PeerLiveness::LATE_AFTER) <= now
         };
@@ -149,14 +149,14 @@ impl PeerLiveness {
 
     /// Whether the server's heartbeats are late or its disk is stalled. Either delays its
     /// responses.
-    pub fn is_slow(&self, now: Now) -> bool {
+    pub fn is_slow(&self, now: MonoTime) -> bool {
         let is_stalled = |seen: &Arc<LastSeen>| seen.is_disk_stalled.load(Relaxed);
         self.is_late(now) || self.0.as_ref().is_some_and(is_stalled)
     }
 
     /// Whether the server's process or disk is stalled. A server that is merely busy still sends
     /// bytes.
-    pub fn is_stalled(&self, now: Now) -> bool {
+    pub fn is_stalled(&self, now: MonoTime) -> bool {
         self.0.as_ref().is_some_and(|seen| {
             seen.is_disk_stalled.load(Relaxed)
                 || self.last_received_at().after(PeerLiveness::LATE_AFTER) <= now
@@ -174,16 +174,16 @@ impl PartialEq for PeerLiveness {
 impl Eq for PeerLiveness {}
 
 #[inline]
-fn load_time(nanos: &AtomicU64) -> Now {
-    Now::from_duration(Duration::from_nanos(nanos.load(Relaxed)))
+fn load_time(nanos: &AtomicU64) -> MonoTime {
+    MonoTime::from_duration(Duration::from_nanos(nanos.load(Relaxed)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn at(millis: u64) -> Now {
-        Now::from_duration(Duration::from_millis(millis))
+    fn at(millis: u64) -> MonoTime {
+        MonoTime::from_duration(Duration::from_millis(millis))
     }
 
     #[test]

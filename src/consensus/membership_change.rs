@@ -14,7 +14,7 @@ use super::entry_cache::MEMBERS;
 use super::{Body, Group, Member, Members, Peer, Peers, majority};
 use raft::eraftpb::{Entry, EntryType};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// The progress of a leader's membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,12 +31,12 @@ pub enum MembershipChange {
 /// Under load, a distant learner always lags by one round trip's worth of entries. It is therefore
 /// promoted if it reaches a round's goal before that round ends (Raft thesis, section 4.2.1).
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct CatchUpRound(Option<(u64, Now)>);
+pub(super) struct CatchUpRound(Option<(u64, MonoTime)>);
 
 impl CatchUpRound {
     /// Returns the commit index that learners must reach. Starts a new round if the last one has
     /// ended.
-    fn goal(&mut self, committed: u64, now: Now) -> u64 {
+    fn goal(&mut self, committed: u64, now: MonoTime) -> u64 {
         self.0
             .take_if(|(_, started_at)| now.since(*started_at) >= ROUND_DURATION);
         self.0.get_or_insert((committed, now)).0
@@ -61,7 +61,7 @@ impl Group {
         &mut self,
         targets: &[Peer],
         known_peers: &Peers,
-        now: Now,
+        now: MonoTime,
     ) -> MembershipChange {
         if !self.can_propose() || self.node.raft.has_pending_conf() {
             return MembershipChange::InProgress;
@@ -98,7 +98,7 @@ impl Group {
         targets: &[Peer],
         known_peers: &Peers,
         random: u64,
-        now: Now,
+        now: MonoTime,
     ) {
         let members = self.members();
         let up = members.voters().filter(|it| known_peers.is_up(it.peer));
@@ -120,7 +120,7 @@ impl Group {
         }
     }
 
-    fn propose_members(&mut self, members: &Members, now: Now) {
+    fn propose_members(&mut self, members: &Members, now: MonoTime) {
         let mut data = vec![MEMBERS];
         members.write(&mut data);
         let entry = Entry {
@@ -157,7 +157,12 @@ impl Group {
     }
 
     /// The membership after the next step towards `targets`, or `None` if no step is possible now.
-    fn next_members(&mut self, targets: &[Peer], known_peers: &Peers, now: Now) -> Option<Members> {
+    fn next_members(
+        &mut self,
+        targets: &[Peer],
+        known_peers: &Peers,
+        now: MonoTime,
+    ) -> Option<Members> {
         let local_id = self.identity().member;
         let members = self.members().clone();
         let committed = self.committed();
@@ -247,7 +252,7 @@ impl Group {
     pub fn successor(
         &self,
         known_peers: &Peers,
-        now: Now,
+        now: MonoTime,
         is_eligible: impl Fn(Peer) -> bool,
     ) -> Option<Member> {
         let is_alive = |voter: &Member| {
@@ -284,10 +289,10 @@ mod tests {
 
     /// Delivers one member's outgoing frames to those members that are in `all`.
     fn speak(all: &mut [Group], index: usize) {
-        all[index].advance(Now::ZERO);
+        all[index].advance(MonoTime::ZERO);
         for (peer, frame) in std::mem::take(&mut all[index].outbox) {
             if let Some(other) = all.iter_mut().find(|it| it.local_peer == peer) {
-                other.handle_frame(frame, Now::ZERO);
+                other.handle_frame(frame, MonoTime::ZERO);
             }
         }
     }
@@ -308,11 +313,11 @@ mod tests {
             let members = Members([1, 2, 3, 4].map(voter).into());
             Group::new(identity, Peer(member), members, None, member)
         });
-        all[0].campaign_as_sole_voter(Now::ZERO);
+        all[0].campaign_as_sole_voter(MonoTime::ZERO);
         (0..24).for_each(|turn| speak(all, turn % 3));
-        all[0].propose_members(&Members([1, 2, 3].map(voter).into()), Now::ZERO);
+        all[0].propose_members(&Members([1, 2, 3].map(voter).into()), MonoTime::ZERO);
         (0..3).for_each(|index| speak(all, index));
-        all[0].advance(Now::ZERO);
+        all[0].advance(MonoTime::ZERO);
         assert_eq!(all.each_ref().map(|it| it.members().0.len()), [3, 4, 4]);
         assert!(!all[0].is_membership_settled());
         (0..2).for_each(|index| speak(all, index));

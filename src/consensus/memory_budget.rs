@@ -34,7 +34,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::DiskSpace;
 
 /// The memory budget shared by the members of all streams on a server.
@@ -138,8 +138,8 @@ impl Budget {
     }
 
     #[inline]
-    fn committed_at(&self) -> Now {
-        Now::from_duration(Duration::from_nanos(self.committed_at.load(Relaxed)))
+    fn committed_at(&self) -> MonoTime {
+        MonoTime::from_duration(Duration::from_nanos(self.committed_at.load(Relaxed)))
     }
 
     /// The bytes that cannot be evicted.
@@ -397,7 +397,7 @@ impl Group {
 
     /// Records that this member, as leader, has advanced its commit index.
     #[inline]
-    pub(super) fn record_commit(&self, now: Now) {
+    pub(super) fn record_commit(&self, now: MonoTime) {
         if let Some(budget) = &self.budget_share.budget
             && budget.committed_at().after(COMMIT_RECORD_INTERVAL) <= now
             && self.members().voters().count() > 1
@@ -408,8 +408,8 @@ impl Group {
 
     /// When a leader on this server last committed together with other servers. While that keeps
     /// happening, a group that commits nothing is probably just waiting for its turn.
-    pub fn server_committed_at(&self) -> Now {
-        (self.budget_share.budget.as_deref()).map_or(Now::ZERO, Budget::committed_at)
+    pub fn server_committed_at(&self) -> MonoTime {
+        (self.budget_share.budget.as_deref()).map_or(MonoTime::ZERO, Budget::committed_at)
     }
 
     pub(super) fn accepts_snapshot(&self) -> bool {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
-use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::clock::{MonoTime, WallClock};
 use trunkline_base::fnv::fnv_1a_64;
 
 /// A hash of a server's name. A new machine with an old name is the same peer.
@@ -95,19 +95,19 @@ impl Peers {
     }
 
     /// [`PeerLiveness::is_late`] of another server.
-    pub fn is_late(&self, peer: Peer, now: Now) -> bool {
+    pub fn is_late(&self, peer: Peer, now: MonoTime) -> bool {
         let server = self.servers.get(&peer).filter(|_| peer != self.me);
         server.is_some_and(|server| server.liveness.is_late(now))
     }
 
     /// [`PeerLiveness::is_slow`] of another server.
-    pub fn is_slow(&self, peer: Peer, now: Now) -> bool {
+    pub fn is_slow(&self, peer: Peer, now: MonoTime) -> bool {
         let server = self.servers.get(&peer).filter(|_| peer != self.me);
         server.is_some_and(|server| server.liveness.is_slow(now))
     }
 
     /// Whether another server is up, not leaving, and not [stalled](PeerLiveness::is_stalled).
-    pub fn is_working(&self, peer: Peer, now: Now) -> bool {
+    pub fn is_working(&self, peer: Peer, now: MonoTime) -> bool {
         let server = self.servers.get(&peer);
         server.is_some_and(|it| it.is_up && !it.is_leaving && !it.liveness.is_stalled(now))
     }

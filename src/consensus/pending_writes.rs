@@ -5,7 +5,7 @@
 use super::raft_log::RaftLog;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::VecDeque;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 #[derive(Default)]
 pub(super) struct PendingWrites {
@@ -24,7 +24,7 @@ pub(super) struct PendingWrite {
     pub(super) log_update: Option<u64>,
     /// The index and term of the last entry at that time.
     pub(super) last: (u64, u64),
-    pub(super) queued_at: Now,
+    pub(super) queued_at: MonoTime,
     pub(super) messages: Vec<Message>,
     pub(super) has_snapshot: bool,
 }
@@ -87,7 +87,7 @@ impl PendingWrites {
         Some(entries)
     }
 
-    pub(super) fn oldest_since(&self) -> Option<Now> {
+    pub(super) fn oldest_since(&self) -> Option<MonoTime> {
         self.queue.front().map(|oldest| oldest.queued_at)
     }
 

@@ -30,7 +30,7 @@ use raft::{Config, ProgressState, RawNode, StateRole};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 use trunkline_log::EntryParts;
 use trunkline_wal::MemberUpdate;
@@ -307,7 +307,7 @@ impl Group {
         self.integrity.has_forked()
     }
 
-    pub fn progress(&self, id: u64, now: Now) -> Progress {
+    pub fn progress(&self, id: u64, now: MonoTime) -> Progress {
         let progress = self.node.raft.prs().get(id).filter(|_| self.is_leader());
 
         Progress {
@@ -319,7 +319,7 @@ impl Group {
     }
 
     /// The start time of the oldest incomplete Raft log write.
-    pub fn unwritten_since(&self) -> Option<Now> {
+    pub fn unwritten_since(&self) -> Option<MonoTime> {
         self.writes.oldest_since()
     }
 
@@ -377,7 +377,7 @@ impl Group {
 
     /// Handles an incoming frame. A snapshot step is returned, because the owner handles it. The
     /// owner also handles repair steps, which never reach the group.
-    pub fn handle_frame(&mut self, frame: Frame, now: Now) -> Option<Frame> {
+    pub fn handle_frame(&mut self, frame: Frame, now: MonoTime) -> Option<Frame> {
         let identity = self.identity;
         let is_for_any = frame.to == 0 && matches!(frame.body, Body::Join { .. } | Body::Invite);
         let is_addressed_here =
@@ -430,7 +430,7 @@ impl Group {
     }
 
     /// Passes a message to raft-rs, unless raft-rs would panic on it.
-    fn step(&mut self, mut message: Message, now: Now) {
+    fn step(&mut self, mut message: Message, now: MonoTime) {
         self.admit_entries(&mut message);
         let raft = &self.node.raft;
         let last = raft.raft_log.last_index();
@@ -505,17 +505,17 @@ impl Group {
 
     /// Proposes `bytes`, and returns the index of the proposal's last entry. [`Group::can_propose`]
     /// must be true.
-    pub fn propose(&mut self, bytes: &[u8], now: Now) -> u64 {
+    pub fn propose(&mut self, bytes: &[u8], now: MonoTime) -> u64 {
         let parts = bytes.chunks(PART_BYTES).map(|part| [&[0], part].concat());
         self.append(parts_to_entries(parts), now)
     }
 
     /// Like [`Group::propose`], but without copying.
-    pub(super) fn propose_parts(&mut self, parts: EntryParts, now: Now) -> u64 {
+    pub(super) fn propose_parts(&mut self, parts: EntryParts, now: MonoTime) -> u64 {
         self.append(parts_to_entries(parts.into_parts()), now)
     }
 
-    pub(super) fn append(&mut self, mut entries: Vec<Entry>, now: Now) -> u64 {
+    pub(super) fn append(&mut self, mut entries: Vec<Entry>, now: MonoTime) -> u64 {
         assert!(self.can_propose(), "a proposal is never dropped");
         let is_appended = self.node.raft.append_entry(&mut entries);
         assert!(is_appended, "uncommitted entries have no limit here");
@@ -526,7 +526,7 @@ impl Group {
 
     /// Asks a majority to confirm that this member is still the leader. Returns the number of that
     /// read.
-    pub fn start_read(&mut self, now: Now) -> u64 {
+    pub fn start_read(&mut self, now: MonoTime) -> u64 {
         self.wake(now);
         self.request_sync();
         self.reads.0 += 1;
@@ -545,14 +545,14 @@ impl Group {
     }
 
     /// Makes the sole voter of a new group its leader.
-    pub fn campaign_as_sole_voter(&mut self, now: Now) {
+    pub fn campaign_as_sole_voter(&mut self, now: MonoTime) {
         let _ = self.node.campaign();
         self.advance(now);
     }
 
     /// Starts a leadership transfer to member `to`. This member remains leader if the target does
     /// not respond in time.
-    pub fn transfer_leadership(&mut self, to: u64, reason: &str, now: Now) {
+    pub fn transfer_leadership(&mut self, to: u64, reason: &str, now: MonoTime) {
         if self.node.raft.lead_transferee != Some(to) {
             self.debug_log.add(
                 to,
@@ -571,7 +571,7 @@ impl Group {
         term: u64,
         last_entry: (u64, u64),
         members: Members,
-        now: Now,
+        now: MonoTime,
     ) {
         if self.is_leader() || last_entry.0 == 0 || !(1..=term).contains(&last_entry.1) {
             return;
@@ -596,7 +596,7 @@ impl Group {
 
     /// Processes the `Ready`s of raft-rs, and releases the messages whose writes have become
     /// durable.
-    pub fn advance(&mut self, now: Now) {
+    pub fn advance(&mut self, now: MonoTime) {
         loop {
             while let Some(write) = self.writes.pop_durable(self.raft_log.as_ref()) {
                 self.send_all(write.messages);
@@ -612,7 +612,7 @@ impl Group {
         }
     }
 
-    fn process_ready(&mut self, now: Now) {
+    fn process_ready(&mut self, now: MonoTime) {
         let mut ready = self.node.ready();
         let notify_written = self.are_reports_requested();
         let cache = self.node.mut_store();

@@ -17,7 +17,7 @@
 use super::{Body, Group, Peers};
 use raft::INVALID_ID;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// A member's read index rounds and, on a leader, the pending requests of all members.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(super) struct ReadRounds {
     last_round: u64,
     /// The term and leader of that round, and when to start another round if there is no response.
     requested_from: (u64, u64),
-    retry_at: Now,
+    retry_at: MonoTime,
     last_response: ReadIndex,
     /// The requests waiting for the read in flight, and the number and term of that read.
     confirming: Vec<ReadIndexRequest>,
@@ -82,7 +82,7 @@ impl ReadRounds {
 impl Group {
     /// Starts a round and returns its number. Returns `None` if a round is in flight or no leader
     /// is known. Call [`Group::respond_to_read_requests`] afterwards.
-    pub fn request_read_index(&mut self, now: Now) -> Option<u64> {
+    pub fn request_read_index(&mut self, now: MonoTime) -> Option<u64> {
         if self.next_round_at() > now {
             return None;
         }
@@ -104,17 +104,17 @@ impl Group {
 
     /// The earliest time at which [`Group::request_read_index`] can start a round, unless a frame
     /// arrives first.
-    pub fn next_round_at(&self) -> Now {
+    pub fn next_round_at(&self) -> MonoTime {
         let current = (self.term(), self.node.raft.leader_id);
         match &self.read_rounds {
-            _ if current.1 == INVALID_ID => Now::NEVER,
+            _ if current.1 == INVALID_ID => MonoTime::NEVER,
             Some(state)
                 if state.last_response.round < state.last_round
                     && state.requested_from == current =>
             {
                 state.retry_at
             }
-            _ => Now::ZERO,
+            _ => MonoTime::ZERO,
         }
     }
 
@@ -134,14 +134,14 @@ impl Group {
     /// Responds to the requests whose read is confirmed, and starts a read for the queued ones. The
     /// owner must call this before every drain of the outbox.
     #[inline]
-    pub fn respond_to_read_requests(&mut self, now: Now) {
+    pub fn respond_to_read_requests(&mut self, now: MonoTime) {
         let state = self.read_rounds.as_ref();
         if state.is_some_and(|state| !state.confirming.is_empty() || !state.queued.is_empty()) {
             self.run_read_requests(now);
         }
     }
 
-    fn run_read_requests(&mut self, now: Now) {
+    fn run_read_requests(&mut self, now: MonoTime) {
         let term = self.term();
         let is_leader = self.is_leader();
         let state = self.rounds_mut();
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
     use crate::{Frame, Identity, Member, Members, Peer};
 
-    const NOW: Now = Now::ZERO;
+    const NOW: MonoTime = MonoTime::ZERO;
 
     fn member(id: u64, count: u64, seed: u64) -> Group {
         let voter = |id| Member {

@@ -5,12 +5,17 @@
 //! for every group that has sent some, however long an individual entry takes.
 
 use super::{Group, Member, Peers};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 impl Group {
     /// Whether this member is leader, and its entries have made progress towards a majority after
     /// `since`. Returns `false` if a majority already has all entries.
-    pub fn has_progressed_since(&self, since: Now, known_peers: &Peers, now: Now) -> bool {
+    pub fn has_progressed_since(
+        &self,
+        since: MonoTime,
+        known_peers: &Peers,
+        now: MonoTime,
+    ) -> bool {
         let has_all_entries = |voter: &Member| {
             voter.peer == known_peers.me || self.progress(voter.id, now).matched >= self.last().0
         };

@@ -34,7 +34,7 @@ use raft::eraftpb::MessageType::{
     MsgAppend, MsgRequestPreVote, MsgRequestPreVoteResponse, MsgRequestVote, MsgRequestVoteResponse,
 };
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{Change, LossCause, PENDING_LOSS_STATE};
 use trunkline_wal::Suspicion;
 
@@ -53,7 +53,7 @@ const EMPTY_SERVERS_MAX: usize = 2048;
 pub(super) struct Ballot {
     votes: Vec<Message>,
     /// Since when a majority has been up without a leader.
-    leaderless_since: Option<Now>,
+    leaderless_since: Option<MonoTime>,
     /// The servers that have been waited for long enough, possibly by another group.
     overdue: Vec<Peer>,
     /// The servers that asked to join without any data, each with its new member id.
@@ -148,7 +148,12 @@ impl Ballot {
         voter.is_placeholder() || self.empty_servers.iter().any(is_replacement)
     }
 
-    pub(super) fn update_servers(&mut self, has_majority: bool, known_peers: &Peers, now: Now) {
+    pub(super) fn update_servers(
+        &mut self,
+        has_majority: bool,
+        known_peers: &Peers,
+        now: MonoTime,
+    ) {
         self.leaderless_since = has_majority.then(|| self.leaderless_since.unwrap_or(now));
         let overdue = known_peers.servers.iter().filter(|(_, it)| it.is_overdue);
         self.overdue = overdue.map(|(peer, _)| *peer).collect();
@@ -204,7 +209,7 @@ impl Group {
     }
 
     /// Handles a vote or pre-vote for this member, and passes the votes to raft-rs once they count.
-    pub(super) fn count_vote(&mut self, vote: Message, now: Now) {
+    pub(super) fn count_vote(&mut self, vote: Message, now: MonoTime) {
         let expected = match self.node.raft.state {
             StateRole::PreCandidate => (MsgRequestPreVoteResponse, self.term() + 1),
             StateRole::Candidate => (MsgRequestVoteResponse, self.term()),
@@ -289,7 +294,7 @@ impl Group {
 
     /// Whether every absent voter has been waited for long enough, so that no reachable log is
     /// longer than this member's.
-    fn has_longest_log(&self, now: Now) -> bool {
+    fn has_longest_log(&self, now: MonoTime) -> bool {
         let waited = self
             .ballot
             .leaderless_since
@@ -349,7 +354,7 @@ impl Group {
 
     /// Advances the recovery of a suspect member that knows a leader.
     #[cold]
-    pub(super) fn catch_up_as_suspect(&mut self, now: Now) {
+    pub(super) fn catch_up_as_suspect(&mut self, now: MonoTime) {
         self.wake(now);
         if self.recovery.recovered_at_index == 0 {
             self.recovery.recovered_at_index = self.read_index().index;

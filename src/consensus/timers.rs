@@ -17,19 +17,19 @@
 
 use super::{Group, Peer, Peers};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::rng::Rng;
 
 #[derive(Debug)]
 pub(super) struct Timers {
     rng: Rng,
     is_quiescent: bool,
-    woken_at: Now,
-    tick_at: Now,
+    woken_at: MonoTime,
+    tick_at: MonoTime,
     /// Number of leader ticks since the last activity.
     quiet_ticks: u32,
     /// While no leader is known: the time of the next attempt, and the number of attempts so far.
-    next_attempt: Option<(Now, u32)>,
+    next_attempt: Option<(MonoTime, u32)>,
     ever_had_leader: bool,
     /// The last term in which this member deferred to another candidate, or 0.
     deferred_in_term: u64,
@@ -51,8 +51,8 @@ impl Timers {
         Timers {
             rng: Rng::from_seed(seed),
             is_quiescent: false,
-            woken_at: Now::ZERO,
-            tick_at: Now::ZERO,
+            woken_at: MonoTime::ZERO,
+            tick_at: MonoTime::ZERO,
             quiet_ticks: 0,
             next_attempt: None,
             ever_had_leader: false,
@@ -65,13 +65,13 @@ impl Timers {
         self.rng.next_u64()
     }
 
-    pub(super) fn postpone_campaign(&mut self, now: Now) {
+    pub(super) fn postpone_campaign(&mut self, now: MonoTime) {
         self.postpone_by(POST_VOTE_DELAY, now);
     }
 
     /// Delays this member's campaign in favor of another member. Only the first delay in a term is
     /// long, so that a member that keeps asking but cannot win leaves gaps for the others.
-    pub(super) fn yield_to_candidate(&mut self, term: u64, now: Now) {
+    pub(super) fn yield_to_candidate(&mut self, term: u64, now: MonoTime) {
         if std::mem::replace(&mut self.deferred_in_term, term) == term {
             self.postpone_by(POST_VOTE_DELAY, now)
         } else {
@@ -79,7 +79,7 @@ impl Timers {
         }
     }
 
-    fn postpone_by(&mut self, delay: Duration, now: Now) {
+    fn postpone_by(&mut self, delay: Duration, now: MonoTime) {
         let (at, count) = self.next_attempt.unwrap_or((now, 0));
         self.next_attempt = Some((at.max(now.after(delay)), count));
     }
@@ -95,12 +95,12 @@ impl Group {
     }
 
     /// Time since the member was last quiescent.
-    pub fn awake_for(&self, now: Now) -> Duration {
+    pub fn awake_for(&self, now: MonoTime) -> Duration {
         now.since(self.timers.woken_at)
     }
 
     /// Records activity, and restarts the timers if the member is quiescent.
-    pub fn wake(&mut self, now: Now) {
+    pub fn wake(&mut self, now: MonoTime) {
         self.timers.quiet_ticks = 0;
         if std::mem::take(&mut self.timers.is_quiescent) {
             self.timers.woken_at = now;
@@ -109,14 +109,14 @@ impl Group {
     }
 
     /// Handles a change in the set of live servers or of desired servers.
-    pub fn handle_peers_changed(&mut self, now: Now) {
+    pub fn handle_peers_changed(&mut self, now: MonoTime) {
         self.wake(now);
         self.timers.next_attempt = None;
         self.timers.deferred_in_term = 0;
         self.node.ping();
     }
 
-    pub(super) fn quiesce_with_leader(&mut self, leader: u64, now: Now) {
+    pub(super) fn quiesce_with_leader(&mut self, leader: u64, now: MonoTime) {
         if self.node.raft.leader_id == leader && !self.is_leader() {
             self.timers.is_quiescent = true;
         } else {
@@ -139,7 +139,7 @@ impl Group {
         }
     }
 
-    pub(super) fn handle_join_request(&mut self, peer: Peer, id: u64, now: Now) {
+    pub(super) fn handle_join_request(&mut self, peer: Peer, id: u64, now: MonoTime) {
         self.record_replica(peer, id);
         // The leader's server has lost its replica, or the leader has lost leadership.
         if self.leader() == Some(peer) {
@@ -170,7 +170,7 @@ impl Group {
         others: &[Peer],
         is_fit: bool,
         is_busy: bool,
-        now: Now,
+        now: MonoTime,
     ) {
         if self
             .leader()
@@ -214,7 +214,7 @@ impl Group {
         }
     }
 
-    fn seek_leader(&mut self, known_peers: &Peers, others: &[Peer], is_fit: bool, now: Now) {
+    fn seek_leader(&mut self, known_peers: &Peers, others: &[Peer], is_fit: bool, now: MonoTime) {
         self.timeouts.reset_disk_lag();
         let awaits_election = self.update_election(known_peers);
         let local_priority = self.election_priority_of(self.identity().member);
@@ -287,11 +287,11 @@ impl Group {
     }
 
     /// The next time at which [`Group::run_timers`] has work.
-    pub fn next_deadline(&self) -> Now {
+    pub fn next_deadline(&self) -> MonoTime {
         match (self.leader(), self.timers.next_attempt) {
             (None, Some((at, _))) => at,
-            (None, None) => Now::ZERO,
-            (Some(_), _) if self.timers.is_quiescent => Now::NEVER,
+            (None, None) => MonoTime::ZERO,
+            (Some(_), _) if self.timers.is_quiescent => MonoTime::NEVER,
             (Some(_), _) => self.timers.tick_at,
         }
     }

@@ -11,7 +11,7 @@
 
 use super::raft_node::IN_FLIGHT_MAX;
 use super::{Body, Group, RaftLog, majority};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 #[derive(Debug, Default)]
 pub(super) struct WrittenIndex {
@@ -78,7 +78,7 @@ impl Group {
 
     /// Speeds up the commit of this follower's entries, for which a direct get is waiting. A read
     /// index request makes all members sync, and its response carries the commit index.
-    pub fn expedite_commit(&mut self, now: Now) {
+    pub fn expedite_commit(&mut self, now: MonoTime) {
         if self.are_reports_requested() && self.committed() < self.last().0 {
             self.request_read_index(now);
         }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::mpsc::channel;
 use tokio::time::timeout;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_monitor::context::{MonitorContext, WATCHERS_MAX};
 use trunkline_monitor::go_json::{Time, uptime};
 use trunkline_monitor::pages::index::heading;
@@ -116,7 +116,7 @@ impl<'a> Event<'a> {
             heading: heading(&context.server_state.info),
             version: &context.server_state.info.trunkline,
             io: context.server_state.io.name(),
-            uptime: uptime(context.server_state.clock.now().since(Now::ZERO)),
+            uptime: uptime(context.server_state.clock.now().since(MonoTime::ZERO)),
             lame_duck: totals.in_lame_duck,
             cpu: context.cpu_percent(),
             mem: usage::resident_bytes(),

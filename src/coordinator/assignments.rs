@@ -22,7 +22,7 @@ use super::setup::Network;
 use super::usage::Usage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::messages::{Base64Bytes, HostCommand, StatusUpdate};
 use trunkline_jetstream::cluster::{Assignment, HEARTBEAT_INTERVAL, Phase};
@@ -37,7 +37,7 @@ pub(super) struct LocalAssignments {
     /// Streams to reconcile: `due` now, and `deferred` with the next heartbeat.
     due: BTreeSet<u64>,
     deferred: BTreeSet<u64>,
-    deferred_until: Option<Now>,
+    deferred_until: Option<MonoTime>,
     /// Updates to send to the meta leader.
     updates: Vec<StatusUpdate>,
 }
@@ -91,7 +91,7 @@ impl LocalAssignments {
             .extend(self.found.numbers().chain(self.hosted.keys().copied()));
     }
 
-    fn schedule_later(&mut self, number: u64, now: Now) {
+    fn schedule_later(&mut self, number: u64, now: MonoTime) {
         self.deferred.insert(number);
         self.deferred_until
             .get_or_insert_with(|| now.after(HEARTBEAT_INTERVAL));

@@ -12,20 +12,20 @@ use super::usage::Usage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::cluster::messages::HostCommand;
 
 #[derive(Debug, Default)]
 pub(super) struct LeaderBalancer {
     /// The time of each stream's last operator stepdown, and the local stepdowns not yet sent in a
     /// heartbeat.
-    stepdowns: BTreeMap<u64, Now>,
+    stepdowns: BTreeMap<u64, MonoTime>,
     unsent_stepdowns: Vec<u64>,
     /// Streams whose leadership was gained since the last balancing pass. They are not transferred
     /// yet, because the report of an operator's stepdown may still arrive.
     newly_led: BTreeSet<u64>,
     /// The time of the next balancing pass.
-    next_balance_at: Option<Now>,
+    next_balance_at: Option<MonoTime>,
 }
 
 /// Leadership is only transferred to a server whose uptime is in this range.
@@ -51,7 +51,12 @@ impl LeaderBalancer {
     }
 
     /// Records an operator's stepdown request to a stream's leader on any server.
-    pub(super) fn handle_stepdown(&mut self, number: u64, catalog: Option<&Catalog>, now: Now) {
+    pub(super) fn handle_stepdown(
+        &mut self,
+        number: u64,
+        catalog: Option<&Catalog>,
+        now: MonoTime,
+    ) {
         if catalog.is_some_and(|catalog| catalog.streams.contains_key(&number)) {
             self.stepdowns.insert(number, now);
         }

@@ -9,7 +9,7 @@ use super::context::Context;
 use super::removals::Removals;
 use std::sync::Arc;
 use trunkline_api::json::Time;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::RAFT_ACCOUNT;
 use trunkline_consensus::replica::Replica;
@@ -148,7 +148,7 @@ impl CatalogReplica {
 
     /// Keeps the group's membership in sync with the server records. A leader that is leaving,
     /// stopping or has a bad disk transfers leadership.
-    pub(super) fn change_membership(&mut self, known_peers: &Peers, now: Now) {
+    pub(super) fn change_membership(&mut self, known_peers: &Peers, now: MonoTime) {
         let target_members = self.target_members(known_peers);
         let CatalogReplica { catalog, replica } = self;
         // A catalog with unapplied entries may be missing servers.
@@ -209,7 +209,7 @@ impl CatalogReplica {
     }
 
     /// Describes the meta group for the API.
-    pub(super) fn describe(&self, known_peers: &Peers, now: Now) -> api::Cluster {
+    pub(super) fn describe(&self, known_peers: &Peers, now: MonoTime) -> api::Cluster {
         let servers = self.target_members(known_peers);
         ReplicaView(&self.replica).describe(GROUP_NAME.to_owned(), &servers, known_peers, now)
     }
@@ -220,7 +220,7 @@ impl CatalogReplica {
         report: &mut CatalogReport,
         leader_since: Option<Time>,
         known_peers: &Peers,
-        now: Now,
+        now: MonoTime,
     ) {
         let CatalogReplica { catalog, replica } = self;
         let name = GROUP_NAME.to_owned();

@@ -10,7 +10,7 @@ use super::outbox::Outbox;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::clock::{MonoTime, WallClock};
 use trunkline_base::cold::SortCold;
 use trunkline_base::log::Level;
 use trunkline_consensus::Peer;
@@ -56,15 +56,15 @@ impl Clocks {
         previous != self.local
     }
 
-    pub(super) fn reading(&self, now: Now) -> ClockReading {
+    pub(super) fn reading(&self, now: MonoTime) -> ClockReading {
         ClockReading {
             time: Moment::from_clock(self.local, now).wall,
-            origin: Moment::from_clock(self.local, Now::ZERO).wall,
+            origin: Moment::from_clock(self.local, MonoTime::ZERO).wall,
             is_confirmed: self.is_confirmed,
         }
     }
 
-    pub(super) fn handle_reading(&mut self, peer: Peer, reading: ClockReading, now: Now) {
+    pub(super) fn handle_reading(&mut self, peer: Peer, reading: ClockReading, now: MonoTime) {
         let previous = self.peers.get(&peer);
         let previous = previous.filter(|(last, _)| last.origin == reading.origin);
         let lower_bound =
@@ -139,18 +139,21 @@ mod tests {
     const NOON: u64 = 1_800_000_000;
 
     fn clock(seconds: u64) -> WallClock {
-        WallClock::from_reading(Duration::from_secs(seconds), Now::ZERO)
+        WallClock::from_reading(Duration::from_secs(seconds), MonoTime::ZERO)
     }
 
     /// Sets the servers' clocks, exchanges heartbeats, and returns the clock that each server uses.
     fn agreed(servers: &mut [Clocks], estimate: &[u64]) -> Vec<WallClock> {
         for (server, seconds) in servers.iter_mut().zip(estimate) {
-            server.set_local(Moment::from_clock(clock(*seconds), Now::ZERO));
+            server.set_local(Moment::from_clock(clock(*seconds), MonoTime::ZERO));
         }
-        let readings: Vec<_> = servers.iter().map(|it| it.reading(Now::ZERO)).collect();
+        let readings: Vec<_> = servers
+            .iter()
+            .map(|it| it.reading(MonoTime::ZERO))
+            .collect();
         let review = |(me, server): (u64, &mut Clocks)| {
             for (peer, reading) in (0..).zip(&readings).filter(|(peer, _)| *peer != me) {
-                server.handle_reading(Peer(peer), *reading, Now::ZERO);
+                server.handle_reading(Peer(peer), *reading, MonoTime::ZERO);
             }
             server.select_clock(|_| true, |it| it < clock(NOON - 60), &mut Outbox::default())
         };
@@ -189,10 +192,10 @@ mod tests {
     fn late_beats_are_no_skew() {
         let servers = &mut <[Clocks; 3]>::default();
         agreed(servers, &[NOON; 3]);
-        let reading = servers[1].reading(Now::ZERO);
+        let reading = servers[1].reading(MonoTime::ZERO);
         let late = Duration::from_secs(30);
         for peer in [1, 2] {
-            servers[0].handle_reading(Peer(peer), reading, Now::from_duration(late));
+            servers[0].handle_reading(Peer(peer), reading, MonoTime::from_duration(late));
         }
         assert_eq!(
             servers[0].select_clock(|_| true, |it| it < clock(NOON - 60), &mut Outbox::default()),

@@ -16,7 +16,7 @@ use std::time::Duration;
 use trunkline_api::advisory::{ClusterEvent, Origin};
 use trunkline_api::errors::ApiError;
 use trunkline_api::json::Time;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
@@ -42,7 +42,7 @@ pub(super) struct Context {
     pub(super) disk: DiskWatch,
     pub(super) free_space: FreeSpaceReports,
     /// When this server, or another live server, was last seen to be slow.
-    pub(super) last_slow_at: Option<Now>,
+    pub(super) last_slow_at: Option<MonoTime>,
     pub(super) outbox: Outbox,
     /// Whether the next run has work to do.
     pub(super) has_work: bool,
@@ -131,7 +131,7 @@ impl Context {
 
     /// Whether a request that waits for other servers, until `deadline`, has timed out. The
     /// deadline is extended while servers are slow.
-    pub(super) fn is_overdue(&self, deadline: Now) -> bool {
+    pub(super) fn is_overdue(&self, deadline: MonoTime) -> bool {
         let recovered_at = self
             .last_slow_at
             .map_or(deadline, |at| at.after(RECOVERY_TIME));

@@ -5,7 +5,7 @@ use super::context::Context;
 use std::time::Duration;
 use trunkline_api::admission::META_QUEUE;
 use trunkline_api::errors;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::fair_queue::{FairQueue, Queued};
 use trunkline_jetstream::cluster::messages::ClientRequest;
 
@@ -14,7 +14,7 @@ pub(super) struct DecisionQueue(FairQueue<QueuedRequest>);
 
 /// A request and its deadline.
 #[derive(Debug)]
-struct QueuedRequest(ClientRequest, Now);
+struct QueuedRequest(ClientRequest, MonoTime);
 
 /// Maximum time that a request waits in the queue, or for its stream to become ready.
 pub(super) const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,14 +46,14 @@ impl DecisionQueue {
         }
     }
 
-    pub(super) fn pop(&mut self) -> Option<(ClientRequest, Now)> {
+    pub(super) fn pop(&mut self) -> Option<(ClientRequest, MonoTime)> {
         self.0
             .pop()
             .map(|QueuedRequest(request, deadline)| (request, deadline))
     }
 
     /// Returns just-popped requests to the front of the queue, in order.
-    pub(super) fn put_back(&mut self, popped: Vec<(ClientRequest, Now)>) {
+    pub(super) fn put_back(&mut self, popped: Vec<(ClientRequest, MonoTime)>) {
         let popped = popped
             .into_iter()
             .map(|(request, deadline)| QueuedRequest(request, deadline));

@@ -22,7 +22,7 @@ use super::heartbeat::Heartbeat;
 use super::setup::{Network, Setup};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::{Peer, PeerLiveness};
 use trunkline_jetstream::cluster::{HEARTBEAT_INTERVAL, messages, subjects};
 
@@ -30,15 +30,15 @@ use trunkline_jetstream::cluster::{HEARTBEAT_INTERVAL, messages, subjects};
 pub(super) struct FailureDetector {
     peers: BTreeMap<Peer, PeerRecord>,
     /// When this server's last pause ended.
-    resumed_at: Now,
+    resumed_at: MonoTime,
     /// When any server, including this one, last came up.
-    last_join_at: Now,
+    last_join_at: MonoTime,
 }
 
 #[derive(Debug)]
 struct PeerRecord {
     heartbeat: Heartbeat,
-    received_at: Now,
+    received_at: MonoTime,
     liveness: PeerLiveness,
     /// Another process with the same name has sent a heartbeat since `received_at`, so the liveness
     /// data may be that process's.
@@ -46,7 +46,7 @@ struct PeerRecord {
     /// The server is alive, and its links are open.
     is_reachable: bool,
     /// Since when the peer and this server have been receiving each other's heartbeats.
-    up_since: Option<Now>,
+    up_since: Option<MonoTime>,
 }
 
 /// After this long without heartbeats, a server is replaced by a later one with the same name.
@@ -54,7 +54,7 @@ const DUPLICATE_TAKEOVER_TIMEOUT: Duration = Duration::from_millis(1500);
 const SERVERS_MAX: usize = 2048;
 
 impl PeerRecord {
-    fn is_alive(&self, setup: &Setup, resumed_at: Now, now: Now) -> bool {
+    fn is_alive(&self, setup: &Setup, resumed_at: MonoTime, now: MonoTime) -> bool {
         if self.has_duplicate {
             return now.since(self.received_at.max(resumed_at)) < DUPLICATE_TAKEOVER_TIMEOUT;
         }
@@ -64,17 +64,17 @@ impl PeerRecord {
 }
 
 impl FailureDetector {
-    pub(super) fn new(now: Now) -> FailureDetector {
+    pub(super) fn new(now: MonoTime) -> FailureDetector {
         FailureDetector {
             peers: BTreeMap::new(),
-            resumed_at: Now::default(),
+            resumed_at: MonoTime::default(),
             last_join_at: now,
         }
     }
 
     /// Records that this server was paused, so the other servers' heartbeats are still unread in
     /// its sockets.
-    pub(super) fn handle_pause(&mut self, now: Now) {
+    pub(super) fn handle_pause(&mut self, now: MonoTime) {
         self.resumed_at = now;
     }
 
@@ -210,7 +210,7 @@ impl FailureDetector {
     }
 
     /// Every server ever seen, with its last heartbeat and the time since which it has been up.
-    pub(super) fn all(&self) -> impl Iterator<Item = (Peer, &Heartbeat, Option<Now>)> {
+    pub(super) fn all(&self) -> impl Iterator<Item = (Peer, &Heartbeat, Option<MonoTime>)> {
         self.peers
             .iter()
             .map(|(peer, record)| (*peer, &record.heartbeat, record.up_since))
@@ -236,7 +236,7 @@ impl FailureDetector {
     }
 
     /// Whether this server was just paused, or any live server is slow.
-    pub(super) fn is_any_slow(&self, now: Now) -> bool {
+    pub(super) fn is_any_slow(&self, now: MonoTime) -> bool {
         let mut up = self
             .peers
             .values()
@@ -246,7 +246,7 @@ impl FailureDetector {
     }
 
     /// Time since a server's last heartbeat.
-    pub(super) fn time_since_heartbeat(&self, server: Peer, now: Now) -> Option<Duration> {
+    pub(super) fn time_since_heartbeat(&self, server: Peer, now: MonoTime) -> Option<Duration> {
         self.peers
             .get(&server)
             .map(|record| now.since(record.received_at))
@@ -254,11 +254,11 @@ impl FailureDetector {
 
     /// How long `server` has sent no heartbeat, counting only the time since the last server came
     /// up.
-    pub(super) fn absent_for(&self, server: Peer, now: Now) -> Duration {
+    pub(super) fn absent_for(&self, server: Peer, now: MonoTime) -> Duration {
         let last_heartbeat_at = self
             .peers
             .get(&server)
-            .map_or(Now::ZERO, |record| record.received_at);
+            .map_or(MonoTime::ZERO, |record| record.received_at);
         now.since(last_heartbeat_at.max(self.last_join_at))
     }
 
@@ -270,7 +270,7 @@ impl FailureDetector {
 
     /// Whether heartbeats that were due at `deadline` are really missing, rather than unread after
     /// a pause.
-    pub(super) fn has_waited_for(&self, deadline: Now, now: Now) -> bool {
+    pub(super) fn has_waited_for(&self, deadline: MonoTime, now: MonoTime) -> bool {
         deadline.max(self.resumed_at.after(2 * HEARTBEAT_INTERVAL)) <= now
     }
 }

@@ -10,15 +10,15 @@
 //! that a liveness probe does not kill the server. An idle disk is not checked.
 
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
 use trunkline_jetstream::cluster::HEARTBEAT_INTERVAL;
 
 #[derive(Debug, Default)]
 pub(super) struct DiskWatch {
     /// The disk's progress counter while it has work, and when that value was first observed.
-    last_progress: Option<(u64, Now)>,
-    observed_at: Now,
+    last_progress: Option<(u64, MonoTime)>,
+    observed_at: MonoTime,
     /// Time without progress. Pauses of this server do not count, because it cannot observe
     /// progress during them.
     stalled_for: Duration,
@@ -35,7 +35,7 @@ impl DiskWatch {
         &mut self,
         progress: Option<u64>,
         peer_timeout: Duration,
-        now: Now,
+        now: MonoTime,
     ) -> Option<(Level, String)> {
         let elapsed = now.since(self.observed_at).min(2 * HEARTBEAT_INTERVAL);
         self.observed_at = now;
@@ -60,7 +60,7 @@ impl DiskWatch {
         Some((Level::Error, text))
     }
 
-    pub(super) fn is_stalled(&self, now: Now) -> bool {
+    pub(super) fn is_stalled(&self, now: MonoTime) -> bool {
         self.last_progress
             .is_some_and(|(_, since)| now.since(since) >= STALL_THRESHOLD)
     }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::{Peer, Peers, majority};
 use trunkline_jetstream::capacity::{Capacity, Pool};
 use trunkline_jetstream::room::{FILES, PeerFreeSpace, SizeTotal, UNLIMITED, to_signed};
@@ -45,7 +45,7 @@ pub(super) struct FreeSpaceReports {
     reports: BTreeMap<Peer, (FreeSpaceReport, [i64; 2])>,
     /// The bytes that local followers have yet to store, and when the digests of the leaders' and
     /// followers' totals last matched. Indexed by storage type.
-    follower_lag: [(i64, Now); 2],
+    follower_lag: [(i64, MonoTime); 2],
     /// Whether this server is near its limit while most others are not.
     is_low_on_space: [bool; 2],
 }
@@ -113,7 +113,7 @@ impl FreeSpaceReports {
         report: Option<FreeSpaceReport>,
         capacity: &Capacity,
         known_peers: &Peers,
-        now: Now,
+        now: MonoTime,
     ) -> bool {
         let Some(peer_space) = capacity.peer_free_space.for_peer(from) else {
             return false;
@@ -137,7 +137,12 @@ impl FreeSpaceReports {
     }
 
     /// Recomputes the free space of all servers. Returns whether this server should report soon.
-    pub(super) fn update(&mut self, capacity: &Capacity, known_peers: &Peers, now: Now) -> bool {
+    pub(super) fn update(
+        &mut self,
+        capacity: &Capacity,
+        known_peers: &Peers,
+        now: MonoTime,
+    ) -> bool {
         let space = &capacity.peer_free_space;
         for (peer, peer_space) in space.iter() {
             peer_space.is_down.store(!known_peers.is_up(peer), Relaxed);
@@ -227,7 +232,7 @@ impl FreeSpaceReports {
         storage: usize,
         capacity: &Capacity,
         known_peers: &Peers,
-        now: Now,
+        now: MonoTime,
     ) {
         let mut lag = 0;
         let mut digests_match = true;
@@ -256,7 +261,7 @@ impl FreeSpaceReports {
         &mut self,
         capacity: &Capacity,
         known_peers: &Peers,
-        now: Now,
+        now: MonoTime,
     ) -> FreeSpaceReport {
         let space = &capacity.peer_free_space;
         for unreported in &space.unreported {
@@ -350,7 +355,7 @@ mod tests {
             let value = &mut servers[from];
             let report = value
                 .reports
-                .report(&value.capacity, &value.known_peers, Now::ZERO);
+                .report(&value.capacity, &value.known_peers, MonoTime::ZERO);
             for value in servers
                 .iter_mut()
                 .filter(|value| value.known_peers.me != PEERS[from])
@@ -360,7 +365,7 @@ mod tests {
                     Some(report.clone()),
                     &value.capacity,
                     &value.known_peers,
-                    Now::ZERO,
+                    MonoTime::ZERO,
                 );
             }
         }

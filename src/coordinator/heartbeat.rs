@@ -7,7 +7,7 @@ use super::free_space::FreeSpaceReport;
 use super::membership::Ballot;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::Members;
 use trunkline_jetstream::api::ApiCounts;
 use trunkline_jetstream::cluster::HEARTBEAT_INTERVAL;
@@ -100,7 +100,7 @@ pub(super) struct Declined {
 #[derive(Debug, Default)]
 pub(super) struct HeartbeatTimer {
     /// `None` means immediately.
-    due_at: Option<Now>,
+    due_at: Option<MonoTime>,
 }
 
 impl HeartbeatTimer {
@@ -108,18 +108,18 @@ impl HeartbeatTimer {
         self.due_at = None;
     }
 
-    pub(super) fn send_within(&mut self, now: Now, delay: Duration) {
+    pub(super) fn send_within(&mut self, now: MonoTime, delay: Duration) {
         self.due_at = self.due_at.map(|at| at.min(now.after(delay)));
     }
 
     /// Whether the heartbeat is very late, which means that this server was paused.
-    pub(super) fn is_overdue(&self, now: Now) -> bool {
+    pub(super) fn is_overdue(&self, now: MonoTime) -> bool {
         self.due_at
             .is_some_and(|at| now.since(at) > HEARTBEAT_INTERVAL)
     }
 
     /// Returns whether a heartbeat is due, and if so starts the next period.
-    pub(super) fn take_due(&mut self, now: Now) -> bool {
+    pub(super) fn take_due(&mut self, now: MonoTime) -> bool {
         let is_due = self.due_at.is_none_or(|at| at <= now);
         if is_due {
             self.due_at = Some(now.after(HEARTBEAT_INTERVAL));
@@ -127,7 +127,7 @@ impl HeartbeatTimer {
         is_due
     }
 
-    pub(super) fn deadline(&self) -> Now {
-        self.due_at.unwrap_or(Now::ZERO)
+    pub(super) fn deadline(&self) -> MonoTime {
+        self.due_at.unwrap_or(MonoTime::ZERO)
     }
 }

@@ -99,7 +99,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use stream_moves::StreamMoves;
 use trunkline_api::errors;
 use trunkline_api::json::Time;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::RAFT_ACCOUNT;
 use trunkline_consensus::{Frame, Peer, VERSION};
@@ -133,7 +133,7 @@ pub struct Coordinator {
     requests: PendingRequests,
     /// When local replicas were found to have forked (diverged from their group's history), by
     /// account and name.
-    forks: BTreeMap<(String, String), Now>,
+    forks: BTreeMap<(String, String), MonoTime>,
     /// Set while this server is the meta leader.
     leader: Option<Box<MetaLeader>>,
     is_stopping: bool,
@@ -553,12 +553,12 @@ impl Coordinator {
     }
 
     /// The next time at which [`Coordinator::run`] has work.
-    pub fn poll_timeout(&self) -> Now {
+    pub fn poll_timeout(&self) -> MonoTime {
         if self.context.has_work {
-            return Now::ZERO;
+            return MonoTime::ZERO;
         }
         let catalog_replica = (self.membership.replica()).filter(|_| self.membership.is_running());
-        let replica_deadline = catalog_replica.map_or(Now::NEVER, |catalog_replica| {
+        let replica_deadline = catalog_replica.map_or(MonoTime::NEVER, |catalog_replica| {
             catalog_replica.replica.next_deadline()
         });
         // All slower timers are checked on every heartbeat.
@@ -766,7 +766,7 @@ impl Coordinator {
 
     fn submit_file_ops(&mut self) {
         let now = if self.is_stopping {
-            Now::NEVER
+            MonoTime::NEVER
         } else {
             self.context.time.now
         };

@@ -5,7 +5,7 @@
 use super::outbox::Outbox;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::RaftLog;
 use trunkline_jetstream::cluster::HEARTBEAT_INTERVAL;
 use trunkline_jetstream::cluster::messages::RecoveredFiles;
@@ -21,7 +21,7 @@ pub(super) struct Removals {
     members: BTreeMap<u64, RaftLog>,
     /// When to retry failed removals. Removals have their own timer, because they can fail on a
     /// server that has no catalog replica.
-    retry_at: Option<Now>,
+    retry_at: Option<MonoTime>,
 }
 
 /// Maximum number of directories processed in one call of `submit_file_ops`.
@@ -65,10 +65,10 @@ impl Removals {
         self.remove_directory(found.directory, number);
     }
 
-    /// Submits the pending removals, and retries failed ones. `now` is [`Now::NEVER`] during
+    /// Submits the pending removals, and retries failed ones. `now` is [`MonoTime::NEVER`] during
     /// shutdown.
-    pub(super) fn submit_file_ops(&mut self, now: Now, outbox: &mut Outbox) {
-        let is_retry_due = now < Now::NEVER && self.retry_at.is_none_or(|at| at <= now);
+    pub(super) fn submit_file_ops(&mut self, now: MonoTime, outbox: &mut Outbox) {
+        let is_retry_due = now < MonoTime::NEVER && self.retry_at.is_none_or(|at| at <= now);
         for (id, log, _) in self.logs.values_mut().take(REMOVALS_PER_SLICE) {
             if log.write_error().is_some() && is_retry_due {
                 log.retry();

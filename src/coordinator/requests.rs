@@ -17,7 +17,7 @@ use super::{definitions, offline_consumers};
 use std::time::Duration;
 use trunkline_api::admission::META_QUEUE;
 use trunkline_api::errors;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::fair_queue::{FairQueue, Queued};
 use trunkline_consensus::{Peer, majority};
 use trunkline_jetstream::api::{Call, Kind};
@@ -30,13 +30,13 @@ use trunkline_jetstream::cluster::{is_for_stream, subjects};
 pub(super) struct PendingRequests {
     pending: FairQueue<PendingRequest>,
     /// `None` means immediately.
-    retry_at: Option<Now>,
+    retry_at: Option<MonoTime>,
 }
 
 #[derive(Debug)]
 struct PendingRequest {
     request: ClientRequest,
-    deadline: Now,
+    deadline: MonoTime,
     /// The meta leader has confirmed that the stream exists.
     is_confirmed: bool,
 }
@@ -77,11 +77,11 @@ impl PendingRequests {
         self.retry_at = None;
     }
 
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         if self.pending.is_empty() {
-            Now::NEVER
+            MonoTime::NEVER
         } else {
-            self.retry_at.unwrap_or(Now::ZERO)
+            self.retry_at.unwrap_or(MonoTime::ZERO)
         }
     }
 

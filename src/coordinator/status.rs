@@ -6,7 +6,7 @@ use super::definitions;
 use super::heartbeat::Heartbeat;
 use super::leader::MetaLeader;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::api::ApiCounts;
 use trunkline_jetstream::cluster::report::{AccountUsage, CatalogReport, DeadLetterSubjects};
 use trunkline_jetstream::cluster::{Phase, messages, subjects};
@@ -166,7 +166,7 @@ impl Coordinator {
         })
     }
 
-    pub fn report(&self, now: Now) -> CatalogReport {
+    pub fn report(&self, now: MonoTime) -> CatalogReport {
         let known_peers = &*self.context.known_peers;
         let leader = self.leader.as_deref();
         let catalog = self.membership.catalog();

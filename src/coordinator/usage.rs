@@ -14,7 +14,7 @@ use super::request_counts::RequestCounts;
 use super::sums::{AccountSums, Contribution, Sum, UsageTotals};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::catalog::reservation;
@@ -41,7 +41,7 @@ pub(super) struct Usage {
     /// Accounts whose hosts may need an update.
     changed_accounts: BTreeSet<String>,
     /// The earliest time of the next update to the hosts.
-    next_host_update_at: Option<Now>,
+    next_host_update_at: Option<MonoTime>,
 }
 
 const REPORTS_PER_HEARTBEAT_MAX: usize = 4096;

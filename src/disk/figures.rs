@@ -9,7 +9,7 @@ use super::faults::StoreFaults;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::histogram::Histogram;
 use trunkline_log::StreamDirectory;
 
@@ -155,7 +155,7 @@ impl StoreStats {
                 // The histogram takes a start and an end time.
                 metrics
                     .commit_batches
-                    .record(Now::ZERO, Now::ZERO.after(elapsed));
+                    .record(MonoTime::ZERO, MonoTime::ZERO.after(elapsed));
             }
             JobKind::Read => {
                 metrics.reads += 1;

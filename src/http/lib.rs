@@ -57,7 +57,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::spawn_local;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::secrets::Secrets;
@@ -196,7 +196,7 @@ struct HttpClient {
     pool: SessionPool,
     /// On the console's port: the hash of the last accepted credentials, and when they were
     /// checked.
-    last_login: Cell<Option<([u8; 32], Now)>>,
+    last_login: Cell<Option<([u8; 32], MonoTime)>>,
     /// The console responses in flight, shared by all clients of the listener.
     in_flight: ResponsesInFlight,
     /// Pending nkey challenges, shared by all clients of the listener.

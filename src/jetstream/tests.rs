@@ -16,7 +16,7 @@ use dialogue::{Step, is_answer, is_expected, shown, shown_stored, steps};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::subject::{Subject, matches};
 use trunkline_protocols::protocol::reply::no_responders_headers;
 
@@ -70,7 +70,7 @@ impl Account {
             subscriptions: BTreeMap::new(),
             last: String::new(),
             time: Moment {
-                now: Now::ZERO,
+                now: MonoTime::ZERO,
                 wall: 1_800_000_000_000_000_000,
             },
         };

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 #[derive(Clone, Debug, Default)]
 pub struct ArchiveStatus {
     /// When the oldest change that is not yet in the bucket was detected.
-    pub lagging_since: Option<Now>,
+    pub lagging_since: Option<MonoTime>,
     /// The first few streams that lag because of an error of their own, each as `[account, stream,
     /// reason]`.
     pub failed_streams: Vec<[String; 3]>,
@@ -32,7 +32,7 @@ pub struct BucketRequests {
 }
 
 impl ArchiveStatus {
-    pub(crate) fn lag(&self, now: Now) -> Duration {
+    pub(crate) fn lag(&self, now: MonoTime) -> Duration {
         self.lagging_since
             .map(|since| now.since(since))
             .unwrap_or_default()

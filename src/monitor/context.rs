@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
-use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::clock::{MonoTime, WallClock};
 use trunkline_base::ids::AccountId;
 use trunkline_configuration::model::Account;
 use trunkline_jetstream::cluster::report::CatalogReport;
@@ -44,7 +44,7 @@ pub struct MonitorContext {
 /// The process's CPU usage, as last sampled for a page.
 #[derive(Clone, Copy, Debug, Default)]
 struct CpuSample {
-    at: Now,
+    at: MonoTime,
     cpu_time: Duration,
     percent: f64,
 }
@@ -198,7 +198,7 @@ impl MonitorContext {
         }
     }
 
-    pub fn time_of_day(&self, at: Now) -> SystemTime {
+    pub fn time_of_day(&self, at: MonoTime) -> SystemTime {
         SystemTime::UNIX_EPOCH + self.wall().at(at)
     }
 

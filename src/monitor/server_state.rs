@@ -4,7 +4,7 @@ use crate::archive_status::ArchiveStatus;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::watch;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::{Io, Options};
 use trunkline_disk::figures::StoreStats;
 use trunkline_jetstream::capacity::Capacity;
@@ -30,11 +30,11 @@ pub struct ServerState {
     /// The reason why the shards are not pinned to cores, or `None` if they are.
     pub unpinned_reason: Option<String>,
     /// When the current options were read.
-    pub configured_at: Now,
+    pub configured_at: MonoTime,
     /// When the last reload was rejected. `None` if none was, or if a later one succeeded.
-    pub reload_rejected_at: Option<Now>,
+    pub reload_rejected_at: Option<MonoTime>,
     /// When the configured accounts last changed.
-    pub accounts_updated_at: Now,
+    pub accounts_updated_at: MonoTime,
     /// The handles that wake the shards.
     pub doorbells: Doorbells,
     pub clock: Clock,

@@ -13,7 +13,7 @@ use super::{own_fields, pages};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_jetstream::host::PurgeProgress;
@@ -65,7 +65,7 @@ impl MonitorContext {
     }
 
     /// The time since startup, on the shards' clock.
-    pub fn clock(&self) -> Now {
+    pub fn clock(&self) -> MonoTime {
         self.server_state.clock.now()
     }
 

@@ -16,7 +16,7 @@ use crate::sessions::SessionKey;
 use crate::sessions::table::SessionTable;
 use crate::store_protocol::channel::siblings_subject;
 use crate::store_protocol::records::{ConnectionEvent, Sibling, to_bytes};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::failures::truncate_text;
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_jetstream::patterns::Patterns;
@@ -98,7 +98,7 @@ impl Core {
     #[inline]
     pub(crate) fn release_responses(&mut self, io: &Io<'_>) {
         for (key, reasons) in self.leases.take_confirmed(&mut self.agents, io) {
-            io.log.meter.count(price::LOOKUP + reasons.len());
+            io.log.meter.count(cost::LOOKUP + reasons.len());
             (reasons.into_iter()).for_each(|reason| self.respond(key, reason));
             self.sessions.wake_with_groups(key);
         }

@@ -11,7 +11,7 @@ use crate::publish::store_message;
 use crate::store_protocol::records::{Content, Record, Sibling, to_bytes};
 use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
 use std::collections::VecDeque;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::MESSAGE_BYTES_MAX;
 use trunkline_protocols::protocol::headers;
@@ -63,7 +63,7 @@ impl BufferedCopies {
             self.bytes -= bytes.len();
             io.log
                 .meter
-                .count(price::STORE_MESSAGE + bytes.len() / price::COPIED_BYTES_PER_STEP);
+                .count(cost::STORE_MESSAGE + bytes.len() / cost::COPIED_BYTES_PER_STEP);
             let copy =
                 Content::read(&mut &bytes[..]).expect("the copy was serialized by `buffer_copy`");
             store_copy(core, copy, Envelope::read(copy.headers), io);

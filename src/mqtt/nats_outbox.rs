@@ -8,7 +8,7 @@ use crate::call_context::{Io, fits_max_payload};
 use crate::failures::StoreFailure;
 use crate::store_protocol::records::{Content, Part, Record, to_bytes};
 use std::collections::VecDeque;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_jetstream::failures::Failures;
 use trunkline_jetstream::stream::StreamEffect;
 use trunkline_protocols::protocol::headers;
@@ -105,7 +105,7 @@ impl Output {
         }
         io.log
             .meter
-            .count(price::STORE_MESSAGE + offset / price::COPIED_BYTES_PER_STEP);
+            .count(cost::STORE_MESSAGE + offset / cost::COPIED_BYTES_PER_STEP);
     }
 
     pub(crate) fn warn(&mut self, text: String) {

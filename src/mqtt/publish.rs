@@ -9,7 +9,7 @@ use crate::store_protocol::layout::stream_name;
 use crate::store_protocol::records::{Content, Note};
 use crate::store_protocol::share_header::GROUPS_HEADER;
 use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_log::{MESSAGE_BYTES_MAX, Sequence};
 use trunkline_protocols::protocol::headers;
@@ -194,7 +194,7 @@ pub(crate) fn store_message(core: &mut Core, content: Content<'_>, io: &mut Io<'
             sequence,
             io.log.bytes() - bytes_before,
         );
-        io.log.meter.count(recipients.len() * price::NODE);
+        io.log.meter.count(recipients.len() * cost::NODE);
         recipients.into_iter().for_each(|key| core.trim_queue(key));
     }
     Reason::SUCCESS

@@ -15,7 +15,7 @@ use crate::messages::{Messages, Removal};
 use crate::store_protocol::records::{Content, Request};
 use crate::store_protocol::stream_schema::RETAINED;
 use std::collections::BTreeMap;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_log::{Sequence, SubjectState};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
@@ -139,7 +139,7 @@ impl Retained {
         if io.log.last_time() > io.time.wall.saturating_add(SECOND) {
             return false;
         }
-        io.log.meter.count(price::LOOKUP);
+        io.log.meter.count(cost::LOOKUP);
         let retained = io.log.subject(&[RETAINED, subject].concat());
         let last = retained.map(|(_, state)| state.last);
         let hash = self.hasher.hash_bytes(subject);
@@ -164,7 +164,7 @@ impl Retained {
         if newer.len() >= GENERATION_TOPICS_MAX {
             *older = std::mem::take(newer);
         }
-        io.log.meter.count(price::LOOKUP);
+        io.log.meter.count(cost::LOOKUP);
         let hash = self.hasher.hash_bytes(subject);
         newer.insert(hash, (at, io.log.next_sequence()));
     }

@@ -23,8 +23,8 @@ use crate::store_protocol::stream_schema::RETAINED;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::Sequence;
 use trunkline_protocols::protocol::headers;
@@ -82,7 +82,7 @@ impl SettledWills {
 struct UndecidedWills {
     /// Each will and the log's next sequence at the takeover, keyed by token.
     by_token: BTreeMap<u64, (Box<[u8]>, Sequence)>,
-    deadlines: VecDeque<(Now, u64)>,
+    deadlines: VecDeque<(MonoTime, u64)>,
 }
 
 /// The headers of a will that a server publishes without its session store.
@@ -97,8 +97,8 @@ pub fn local_will_headers(will: Content<'_>, wall: u64) -> Vec<u8> {
 }
 
 impl Wills {
-    pub(crate) fn next_deadline(&self) -> Now {
-        (self.undecided.deadlines.front()).map_or(Now::NEVER, |(at, _)| *at)
+    pub(crate) fn next_deadline(&self) -> MonoTime {
+        (self.undecided.deadlines.front()).map_or(MonoTime::NEVER, |(at, _)| *at)
     }
 
     /// Whether a connection's will was recently published or cancelled.
@@ -272,7 +272,7 @@ impl Wills {
             if io.log.meter.has_reached(slice_end) {
                 return SliceStatus::More;
             }
-            io.log.meter.count(price::STORE_MESSAGE);
+            io.log.meter.count(cost::STORE_MESSAGE);
             self.undecided.deadlines.pop_front();
             // `Some(false)`: the will was neither cancelled nor published.
             self.settle_will(core, token, Some(false), io);

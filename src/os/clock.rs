@@ -3,7 +3,7 @@
 
 use rustix::time::ClockId;
 use std::time::{Duration, Instant, SystemTime};
-use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::clock::{MonoTime, WallClock};
 
 /// If a spinning thread has not run for this long, it was preempted by another thread.
 const PREEMPTION_THRESHOLD: Duration = Duration::from_micros(20);
@@ -52,7 +52,7 @@ impl Clock {
     /// Returns a new wall clock if the system clock was set, or the machine suspended, since
     /// `previous` was read. `now` is a recent reading of this clock.
     #[inline]
-    pub fn detect_step(self, previous: WallClock, now: Now) -> Option<WallClock> {
+    pub fn detect_step(self, previous: WallClock, now: MonoTime) -> Option<WallClock> {
         if since_epoch().abs_diff(previous.at(now)) < STEP_MIN {
             return None;
         }
@@ -60,8 +60,8 @@ impl Clock {
     }
 
     #[inline]
-    pub fn now(self) -> Now {
-        Now::from_duration(self.origin.elapsed())
+    pub fn now(self) -> MonoTime {
+        MonoTime::from_duration(self.origin.elapsed())
     }
 
     /// Busy-waits until `is_done` returns `true`, for at most `budget`. Yields the core regularly,

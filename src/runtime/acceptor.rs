@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_base::ids::{ClientNumber, ShardId};
 use trunkline_base::limits::DESCRIPTORS_RESERVED;
@@ -93,11 +93,11 @@ pub(super) struct Acceptor {
     /// free descriptor, so a descriptor at or above this bound means that few are left.
     descriptors_max: u64,
     /// When the descriptor shortage was last logged.
-    shortage_logged_at: Option<Now>,
+    shortage_logged_at: Option<MonoTime>,
     /// Connections closed for lack of descriptors that have not been reported as failures yet.
     unreported_rejections: u64,
     backoff: Duration,
-    retry_at: Option<Now>,
+    retry_at: Option<MonoTime>,
     /// A spare descriptor. When no other is left, the acceptor releases it to accept and close a
     /// connection, which is more informative for the client than silence.
     spare_fd: Option<OwnedFd>,
@@ -254,7 +254,7 @@ impl Acceptor {
         })
     }
 
-    pub(super) fn retry_at(&self) -> Option<Now> {
+    pub(super) fn retry_at(&self) -> Option<MonoTime> {
         self.retry_at
     }
 
@@ -264,7 +264,7 @@ impl Acceptor {
         id: ListenerId,
         result: Result<OwnedFd, Errno>,
         has_tls: bool,
-        now: Now,
+        now: MonoTime,
         log: &mut Vec<Record>,
     ) -> Option<NewConnection> {
         let listener = self.listeners.get(usize::from(id.0))?;
@@ -303,7 +303,7 @@ impl Acceptor {
         &mut self,
         accepted: Accepted,
         has_tls: bool,
-        now: Now,
+        now: MonoTime,
         log: &mut Vec<Record>,
     ) -> Option<NewConnection> {
         if self.is_reserved(&accepted.socket) {
@@ -325,7 +325,7 @@ impl Acceptor {
         &mut self,
         accepted: Accepted,
         has_tls: bool,
-        now: Now,
+        now: MonoTime,
         log: &mut Vec<Record>,
     ) -> Option<NewConnection> {
         let total: u64 = self.active_counts().map(|(active, _)| active).sum();
@@ -360,7 +360,13 @@ impl Acceptor {
     }
 
     /// Chooses the shard for a new connection, given `total` existing ones.
-    fn choose_shard(&mut self, role: ListenerRole, total: u64, has_tls: bool, now: Now) -> ShardId {
+    fn choose_shard(
+        &mut self,
+        role: ListenerRole,
+        total: u64,
+        has_tls: bool,
+        now: MonoTime,
+    ) -> ShardId {
         match &mut self.placer {
             Some(placer) if role != ListenerRole::Mqtt || total < MAX_PACKED_MQTT_CLIENTS => {
                 placer.choose_shard(has_tls, now)
@@ -394,7 +400,7 @@ impl Acceptor {
     }
 
     /// Counts a connection closed for lack of descriptors, and logs that at most once per second.
-    fn report_descriptor_shortage(&mut self, now: Now, log: &mut Vec<Record>) {
+    fn report_descriptor_shortage(&mut self, now: MonoTime, log: &mut Vec<Record>) {
         self.unreported_rejections += 1;
         if self
             .shortage_logged_at
@@ -412,7 +418,7 @@ impl Acceptor {
 
     /// Handles an accept error. If the process is out of descriptors, which is the usual cause,
     /// uses the spare one to accept and close the waiting connections one by one.
-    fn handle_accept_error(&mut self, error: Errno, now: Now, log: &mut Vec<Record>) {
+    fn handle_accept_error(&mut self, error: Errno, now: MonoTime, log: &mut Vec<Record>) {
         let is_out_of_descriptors = matches!(error, Errno::MFILE | Errno::NFILE);
         let mut text = format!(
             "Temporary Client Accept Error ({}), sleeping {}ms",
@@ -501,7 +507,7 @@ mod tests {
         let mut acceptor = Acceptor::new(sockets, doorbells, None, None);
         let shards = [(); 4].map(|()| {
             acceptor
-                .choose_shard(ListenerRole::Leafs, 0, false, Now::ZERO)
+                .choose_shard(ListenerRole::Leafs, 0, false, MonoTime::ZERO)
                 .0
         });
         assert_eq!(shards, [0, 1, 2, 0]);

@@ -18,7 +18,7 @@
 //! - **Sleep** otherwise, until an event arrives.
 
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ConnectionId;
 use trunkline_os::clock::Clock;
 use trunkline_routing::lanes::InflowStats;
@@ -91,7 +91,7 @@ pub(super) struct IdleState {
     linger_time: Duration,
     /// Whether at most one request-response exchange was active recently.
     is_single_exchange: bool,
-    decided_at: Now,
+    decided_at: MonoTime,
     /// This thread's CPU time at the last decision.
     last_cpu_time: Duration,
     last_activity: Activity,
@@ -101,7 +101,7 @@ pub(super) struct IdleState {
     empty_idle_count: u64,
     /// The message count at the last idle moment.
     last_message_count: u64,
-    cooldown_until: Now,
+    cooldown_until: MonoTime,
 }
 
 /// A shard's cumulative activity counters.
@@ -147,13 +147,13 @@ impl IdleState {
             lingers: false,
             linger_time: idle_policy.linger,
             is_single_exchange: true,
-            decided_at: Now::ZERO,
+            decided_at: MonoTime::ZERO,
             last_cpu_time: Duration::ZERO,
             last_activity: Activity::default(),
             idle_count: 0,
             empty_idle_count: 0,
             last_message_count: 0,
-            cooldown_until: Now::ZERO,
+            cooldown_until: MonoTime::ZERO,
         }
     }
 
@@ -167,7 +167,7 @@ impl IdleState {
     /// this thread's CPU time.
     pub(super) fn linger(
         &mut self,
-        now: Now,
+        now: MonoTime,
         activity: Activity,
         cpu_time: impl FnOnce() -> Duration,
     ) -> Option<Duration> {
@@ -184,7 +184,7 @@ impl IdleState {
     /// Decides whether to linger, and for how long, until the next decision.
     fn decide(
         &mut self,
-        now: Now,
+        now: MonoTime,
         elapsed: Duration,
         activity: Activity,
         cpu_time: impl FnOnce() -> Duration,
@@ -358,7 +358,7 @@ mod tests {
 
     /// The linger decision at time `at`, for a thread that has a core to itself.
     fn linger(idle: &mut IdleState, at: Duration, activity: Activity) -> Option<Duration> {
-        idle.linger(Now::ZERO.after(at), activity, || at)
+        idle.linger(MonoTime::ZERO.after(at), activity, || at)
     }
 
     /// Whether the shard lingers after this activity in one millisecond with `idle_count` idle
@@ -417,7 +417,7 @@ mod tests {
             let mut linger_time = None;
             // Ten turns in each millisecond.
             for moment in 1..=20 {
-                let now = Now::ZERO.after(DECISION_INTERVAL / 10 * moment);
+                let now = MonoTime::ZERO.after(DECISION_INTERVAL / 10 * moment);
                 let moment_number = u64::from(moment);
                 let stream = activity(each * moment_number, moment_number, 0);
                 linger_time = idle.linger(now, stream, || turn * moment);

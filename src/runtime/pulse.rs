@@ -4,7 +4,7 @@
 //! This module reads no clock. A busy turn is taken to last until the next one starts or the shard
 //! goes idle.
 
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::histogram::Histogram;
 
 /// Cumulative counters since the shard started.
@@ -25,12 +25,12 @@ pub struct PumpStats {
     pub reads: u64,
     pub sends: u64,
     /// The start of the last turn, if it was busy.
-    busy_since: Option<Now>,
+    busy_since: Option<MonoTime>,
 }
 
 impl PumpStats {
     #[inline]
-    pub(super) fn start_turn(&mut self, now: Now) {
+    pub(super) fn start_turn(&mut self, now: MonoTime) {
         self.turns += 1;
         if let Some(busy_since) = self.busy_since {
             self.turn_times.record(busy_since, now);
@@ -39,14 +39,14 @@ impl PumpStats {
 
     /// Records that the shard has gone idle.
     #[inline]
-    pub(super) fn record_idle(&mut self, now: Now) {
+    pub(super) fn record_idle(&mut self, now: MonoTime) {
         if let Some(busy_since) = self.busy_since.take() {
             self.turn_times.record(busy_since, now);
         }
     }
 
     #[inline]
-    pub(super) fn end_turn(&mut self, started_at: Now, is_busy: bool) {
+    pub(super) fn end_turn(&mut self, started_at: MonoTime, is_busy: bool) {
         self.busy_since = is_busy.then_some(started_at);
     }
 }
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn a_busy_turn_lasts_until_the_shard_rests() {
-        let at = |micros| Now::ZERO.after(Duration::from_micros(micros));
+        let at = |micros| MonoTime::ZERO.after(Duration::from_micros(micros));
         let mut pulse = PumpStats::default();
         pulse.start_turn(at(5));
         pulse.end_turn(at(5), true);
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn a_busy_turn_lasts_until_the_next_and_an_idle_one_is_not_measured() {
-        let at = |micros| Now::ZERO.after(Duration::from_micros(micros));
+        let at = |micros| MonoTime::ZERO.after(Duration::from_micros(micros));
         let mut pulse = PumpStats::default();
         for (begin, is_busy) in [
             (0, true),

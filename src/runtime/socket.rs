@@ -11,7 +11,7 @@ use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ConnectionId;
 use trunkline_protocols::wire::handshake::Handshake;
 use trunkline_protocols::wire::stages::Stages;
@@ -81,33 +81,33 @@ pub(super) struct Socket {
 pub(super) struct CloseDeadline {
     /// The pending bytes when progress was last seen.
     pending_bytes: usize,
-    stalls_at: Now,
-    expires_at: Now,
+    stalls_at: MonoTime,
+    expires_at: MonoTime,
     /// Until this time, the client's bytes are received and discarded.
-    drains_until: Now,
+    drains_until: MonoTime,
 }
 
 impl CloseDeadline {
-    pub(super) fn new(now: Now, pending_bytes: usize) -> CloseDeadline {
+    pub(super) fn new(now: MonoTime, pending_bytes: usize) -> CloseDeadline {
         CloseDeadline {
             pending_bytes,
             stalls_at: now.after(CLOSE_STALL_TIMEOUT),
             expires_at: now.after(CLOSE_TIMEOUT),
-            drains_until: Now::ZERO,
+            drains_until: MonoTime::ZERO,
         }
     }
 
-    pub(super) fn expire_at(&mut self, now: Now) {
+    pub(super) fn expire_at(&mut self, now: MonoTime) {
         self.expires_at = now;
     }
 
-    pub(super) fn start_draining(&mut self, now: Now) {
+    pub(super) fn start_draining(&mut self, now: MonoTime) {
         self.drains_until = now.after(DRAIN_TIMEOUT);
     }
 
     /// Records progress, given that `pending_bytes` bytes are now pending. Returns whether a
     /// deadline has passed.
-    pub(super) fn check_expired(&mut self, now: Now, pending_bytes: usize) -> bool {
+    pub(super) fn check_expired(&mut self, now: MonoTime, pending_bytes: usize) -> bool {
         if pending_bytes < self.pending_bytes {
             self.pending_bytes = pending_bytes;
             self.stalls_at = now.after(CLOSE_STALL_TIMEOUT);
@@ -323,7 +323,7 @@ impl Socket {
 
     /// Whether the session has ended and the client may still be sending.
     #[inline]
-    pub(super) fn is_draining(&self, now: Now) -> bool {
+    pub(super) fn is_draining(&self, now: MonoTime) -> bool {
         let deadline = self.closing.as_ref();
         !self.transport.has_ended && deadline.is_some_and(|deadline| now < deadline.drains_until)
     }

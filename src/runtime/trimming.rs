@@ -5,7 +5,7 @@
 //! memory of evicted stream cache entries, client backlogs, and old copies of tables.
 
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// A shard trims after sleeping for this long. A busy shard with streams never sleeps that long, so
 /// it trims before a short sleep, but only every `BUSY_INTERVAL`, because a trim may take
@@ -19,18 +19,22 @@ const OVERLOADED_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct TrimSchedule {
     /// When the shard first went to sleep after its last trim, which marks the start of untrimmed
     /// work.
-    untrimmed_since: Option<Now>,
+    untrimmed_since: Option<MonoTime>,
     /// Whether the last sleep lasted the full `IDLE_DELAY`, so that a trim is due.
     is_due: bool,
     /// When the shard next checks the streams' memory budget.
-    check_at: Now,
+    check_at: MonoTime,
 }
 
 impl TrimSchedule {
     /// Called at the end of a turn. Returns whether the shard must [`trim`]. The allocator keeps
     /// freed memory for a while, and a server that is over its budget has none to spare.
     #[inline]
-    pub(super) fn end_turn(&mut self, now: Now, is_over_budget: impl FnOnce() -> bool) -> bool {
+    pub(super) fn end_turn(
+        &mut self,
+        now: MonoTime,
+        is_over_budget: impl FnOnce() -> bool,
+    ) -> bool {
         if now < self.check_at {
             return false;
         }
@@ -39,7 +43,7 @@ impl TrimSchedule {
     }
 
     /// Called before a sleep. Returns whether the shard must [`trim`] first.
-    pub(super) fn before_sleep(&mut self, now: Now, has_streams: bool) -> bool {
+    pub(super) fn before_sleep(&mut self, now: MonoTime, has_streams: bool) -> bool {
         let since = *self.untrimmed_since.get_or_insert(now);
         let is_due =
             std::mem::take(&mut self.is_due) || has_streams && now.since(since) >= BUSY_INTERVAL;
@@ -72,13 +76,13 @@ pub(super) struct GrowthTracker {
     /// The lowest entry count since the last trim.
     min_entries: usize,
     /// The earliest time for the next trim.
-    next_at: Now,
+    next_at: MonoTime,
     has_grown: bool,
 }
 
 impl GrowthTracker {
     /// Called before a sleep. Returns whether the shard must [`trim`] first.
-    pub(super) fn before_sleep(&mut self, now: Now, entries: usize) -> bool {
+    pub(super) fn before_sleep(&mut self, now: MonoTime, entries: usize) -> bool {
         self.min_entries = self.min_entries.min(entries);
         self.has_grown =
             entries - self.min_entries >= MIN_GROWTH.max(self.min_entries / GROWTH_DIVISOR);
@@ -92,7 +96,7 @@ impl GrowthTracker {
     }
 
     /// When the shard must wake for a postponed trim.
-    pub(super) fn deadline(&self) -> Option<Now> {
+    pub(super) fn deadline(&self) -> Option<MonoTime> {
         self.has_grown.then_some(self.next_at)
     }
 }
@@ -119,7 +123,7 @@ mod tests {
     #[test]
     fn a_shard_trims_when_its_tables_have_grown_but_not_at_each_step() {
         let mut growth = GrowthTracker::default();
-        let now = Now::ZERO;
+        let now = MonoTime::ZERO;
         assert!(!growth.before_sleep(now, MIN_GROWTH - 1));
         assert!(growth.before_sleep(now, 100_000));
         assert!(!growth.before_sleep(now, 101_000));
@@ -134,7 +138,7 @@ mod tests {
     #[test]
     fn a_shard_trims_once_when_it_becomes_quiet_and_seldom_while_it_is_busy() {
         let mut trimming = TrimSchedule::default();
-        let mut now = Now::ZERO;
+        let mut now = MonoTime::ZERO;
         let mut trims = 0;
         for _ in 0..250 {
             trims += u32::from(trimming.before_sleep(now, true));

@@ -10,8 +10,8 @@ use super::{Adapter, Io};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::errors;
 use trunkline_jetstream::json::{self, UnknownFields};
 use trunkline_jetstream::stream::{OutboundMessage, Publication, StreamEffect};
@@ -47,7 +47,7 @@ pub(super) struct Call {
     subject: Vec<u8>,
     body: Vec<u8>,
     pub(super) purpose: Purpose,
-    started_at: Now,
+    started_at: MonoTime,
     /// The last transient failure.
     failure: Option<ApiError>,
 }
@@ -150,7 +150,7 @@ impl Adapter {
         let Some(call) = self.calls.get_mut(&id) else {
             return;
         };
-        let steps = price::STREAM_REQUEST + response.payload.len() * price::JSON_BYTE;
+        let steps = cost::STREAM_REQUEST + response.payload.len() * cost::JSON_BYTE;
         io.log.meter.count(steps);
         let outcome = match call.purpose {
             // Acks that found no consumer are not resent, so any response ends the wait.

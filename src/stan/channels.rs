@@ -13,8 +13,8 @@ use super::{Adapter, Io};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::config::StreamConfig;
 use trunkline_jetstream::errors;
 use trunkline_jetstream::json::{self, Time};
@@ -59,10 +59,10 @@ pub(super) struct Channel {
     state: ChannelState,
     call: Option<u64>,
     /// The earliest time at which a query may be repeated.
-    query_at: Now,
+    query_at: MonoTime,
     /// When the stream's subject last had a subscription.
-    pub(super) listener_seen_at: Now,
-    pub(super) active_at: Now,
+    pub(super) listener_seen_at: MonoTime,
+    pub(super) active_at: MonoTime,
     pub(super) unsent: VecDeque<UnsentPublish>,
     pub(super) groups: BTreeSet<u64>,
     pub(super) members: u64,
@@ -73,7 +73,7 @@ enum ChannelState {
     /// The adapter must query whether the channel has a stream.
     Unknown,
     /// The channel has been known to have no stream since this time.
-    Missing(Now),
+    Missing(MonoTime),
     Open,
 }
 
@@ -193,8 +193,8 @@ impl Adapter {
                 subject: (Vec::new(), true),
                 state: ChannelState::Unknown,
                 call: None,
-                query_at: Now::ZERO,
-                listener_seen_at: Now::NEVER,
+                query_at: MonoTime::ZERO,
+                listener_seen_at: MonoTime::NEVER,
                 active_at: self.time.now,
                 unsent: VecDeque::new(),
                 groups: BTreeSet::new(),
@@ -354,7 +354,7 @@ impl Adapter {
     pub(super) fn advance_channels(&mut self, io: &mut Io<'_>) -> SliceStatus {
         let slice_end = io.log.slice_end();
         while let Some(id) = self.channels.due.pop_first() {
-            io.log.meter.count(price::LOOKUP);
+            io.log.meter.count(cost::LOOKUP);
             if self.channels.by_id.contains_key(&id) {
                 self.advance_channel(id, io);
             }
@@ -456,7 +456,7 @@ impl Adapter {
 
     /// Rejects the publishes and subscriptions that wait for a channel.
     fn reject_waiting(&mut self, id: u64, error: &str) {
-        self.reject_unsent(id, Now::NEVER, error);
+        self.reject_unsent(id, MonoTime::NEVER, error);
         for group in self.channels.get(id).groups.clone() {
             self.reject_joins(group, error);
         }
@@ -470,10 +470,10 @@ impl Adapter {
         }
     }
 
-    fn inactive_at(&self, id: u64) -> Now {
+    fn inactive_at(&self, id: u64) -> MonoTime {
         let channel = self.channels.get(id);
         match self.options.limits_of(&channel.name).max_inactivity {
-            max if max.is_zero() || !channel.groups.is_empty() => Now::NEVER,
+            max if max.is_zero() || !channel.groups.is_empty() => MonoTime::NEVER,
             max => channel.active_at.after(max),
         }
     }
@@ -558,10 +558,10 @@ impl Adapter {
             self.channels.invalidate(id);
         }
         let used_at = now
-            .since(Now::ZERO)
+            .since(MonoTime::ZERO)
             .saturating_sub(idle.unwrap_or_default());
         let channel = self.channels.get_mut(id);
-        channel.active_at = channel.active_at.max(Now::from_duration(used_at));
+        channel.active_at = channel.active_at.max(MonoTime::from_duration(used_at));
         if self.inactive_at(id) > now {
             return;
         }

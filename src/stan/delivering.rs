@@ -14,8 +14,8 @@ use super::timers::Timer;
 use super::{Adapter, Io};
 use crate::protocol::{Ack, Delivery, Message};
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::consumer::config::ConsumerConfig;
 use trunkline_jetstream::consumer::{BulkAck, DeliveryMetadata, parse_ack};
 use trunkline_jetstream::stream::{OutboundMessage, Publication, StreamEffect};
@@ -49,8 +49,8 @@ pub(super) struct Flow {
     /// How many times the byte limit of pulls is doubled, to fit messages stored under a higher
     /// `max_payload`.
     byte_limit_shift: u32,
-    backoff_until: Now,
-    poll_at: Now,
+    backoff_until: MonoTime,
+    poll_at: MonoTime,
     poll_interval: Duration,
     /// Acks that have not been sent yet. `highest_ack` is the sequence and time of the highest one.
     /// The consumer is sent that too, in case a crash made it forget these deliveries.
@@ -63,20 +63,20 @@ struct Pull {
     /// Tracked because the consumer sends no status when a pull uses up its bytes exactly.
     bytes_left: u64,
     has_received: bool,
-    lost_at: Now,
+    lost_at: MonoTime,
 }
 
 impl Flow {
-    pub(super) fn back_off(&mut self, now: Now) {
+    pub(super) fn back_off(&mut self, now: MonoTime) {
         self.backoff_until = now.after(BACKOFF);
     }
 
-    pub(super) fn is_backing_off(&self, now: Now) -> bool {
+    pub(super) fn is_backing_off(&self, now: MonoTime) -> bool {
         now < self.backoff_until
     }
 
     pub(super) fn poll_now(&mut self) {
-        self.poll_at = Now::ZERO;
+        self.poll_at = MonoTime::ZERO;
         self.poll_interval = Duration::ZERO;
     }
 }
@@ -96,7 +96,7 @@ impl Adapter {
             flow.poll_at = now.after(flow.poll_interval);
         }
         let ack_wait = (group.config.as_ref()).map_or(Duration::MAX, |it| it.ack_wait.duration());
-        let expiry_of = |received_at: Now| received_at.after(ack_wait).after(ACK_GRACE);
+        let expiry_of = |received_at: MonoTime| received_at.after(ack_wait).after(ACK_GRACE);
         let oldest = windows.expire(EXPIRIES_PER_SLICE, |received_at| {
             expiry_of(received_at) <= now
         });
@@ -140,7 +140,7 @@ impl Adapter {
         let stream = &self.channels.get(group.channel).stream;
         let to = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{}", group.consumer);
         let inbox = flow.inbox.unwrap_or_else(|| self.start_flow(group_id));
-        io.log.meter.count(price::LOOKUP);
+        io.log.meter.count(cost::LOOKUP);
         self.effects.push_back(StreamEffect::Send(OutboundMessage {
             to: to.into_bytes(),
             reply: self
@@ -362,7 +362,12 @@ impl Adapter {
 }
 
 /// Builds a pull request within the consumer's limits. Returns its body and its state.
-fn build_pull(config: &ConsumerConfig, messages: u64, bytes: u64, now: Now) -> (Vec<u8>, Pull) {
+fn build_pull(
+    config: &ConsumerConfig,
+    messages: u64,
+    bytes: u64,
+    now: MonoTime,
+) -> (Vec<u8>, Pull) {
     let clamp_to = |requested: u64, limit: i64| match limit {
         ..=0 => requested,
         limit => requested.min(limit.unsigned_abs()),

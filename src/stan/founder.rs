@@ -6,7 +6,7 @@ use super::calls::{NAME_IN_USE, parse_response};
 use super::mapping::{CLIENTS_STREAM, clients_config};
 use super::subjects::{REPLY_PREFIX, presence};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::consumer::Interest;
 use trunkline_jetstream::json;
@@ -31,10 +31,10 @@ const READY: FounderEffect = FounderEffect::Notice("Streaming Server is ready");
 #[derive(Debug)]
 pub(super) struct StreamFounder {
     inbox: String,
-    poll_at: Now,
-    create_at: Now,
-    /// Since when no adapter has been serving, or [`Now::NEVER`] while one is.
-    absent_since: Now,
+    poll_at: MonoTime,
+    create_at: MonoTime,
+    /// Since when no adapter has been serving, or [`MonoTime::NEVER`] while one is.
+    absent_since: MonoTime,
     is_served: bool,
 }
 
@@ -42,9 +42,9 @@ impl StreamFounder {
     pub(super) fn new(seed: u64) -> StreamFounder {
         StreamFounder {
             inbox: format!("{REPLY_PREFIX}founder.{seed:x}"),
-            poll_at: Now::ZERO,
-            create_at: Now::ZERO,
-            absent_since: Now::NEVER,
+            poll_at: MonoTime::ZERO,
+            create_at: MonoTime::ZERO,
+            absent_since: MonoTime::NEVER,
             is_served: false,
         }
     }
@@ -55,18 +55,18 @@ impl Founder for StreamFounder {
         &self.inbox
     }
 
-    fn next_deadline(&self) -> Now {
+    fn next_deadline(&self) -> MonoTime {
         self.poll_at
     }
 
     fn run(
         &mut self,
         server: &Server,
-        now: Now,
+        now: MonoTime,
         clients: &mut dyn Interest,
     ) -> Option<FounderEffect> {
         if clients.has_receiver(presence(server.site).as_bytes(), b"") {
-            self.absent_since = Now::NEVER;
+            self.absent_since = MonoTime::NEVER;
             self.create_at = now;
             self.poll_at = now.after(POLL_INTERVAL_SERVING);
             // Log the notice once, when an adapter appears.
@@ -90,7 +90,7 @@ impl Founder for StreamFounder {
         }))
     }
 
-    fn handle_response(&mut self, response: &Publication<'_>, now: Now) -> Option<String> {
+    fn handle_response(&mut self, response: &Publication<'_>, now: MonoTime) -> Option<String> {
         match parse_response(response) {
             Err(failure) if failure.code != NAME_IN_USE => {
                 (now.since(self.absent_since) >= REPORT_DELAY).then(|| {
@@ -102,7 +102,7 @@ impl Founder for StreamFounder {
                 })
             }
             _ => {
-                if self.absent_since < Now::NEVER {
+                if self.absent_since < MonoTime::NEVER {
                     self.create_at = now.after(LEADERLESS_RETRY_INTERVAL);
                 }
                 None

@@ -14,7 +14,7 @@ use super::{Adapter, Io};
 use crate::protocol::{Message, SubscriptionRequest, SubscriptionResponse, start};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_jetstream::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use trunkline_jetstream::consumer::{BulkAck, Moment};
 use trunkline_jetstream::json::{self, Time};
@@ -310,7 +310,7 @@ impl Adapter {
     pub(super) fn advance_groups(&mut self, io: &mut Io<'_>) -> SliceStatus {
         let slice_end = io.log.slice_end();
         while let Some(group_id) = self.groups.due.pop_front() {
-            io.log.meter.count(price::LOOKUP);
+            io.log.meter.count(cost::LOOKUP);
             if self.groups.by_id.contains_key(&group_id) {
                 self.groups.get_mut(group_id).is_due = false;
                 self.start_step(group_id, io);

@@ -6,7 +6,7 @@
 //! confirmed its leadership.
 
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::stream::service::ServiceLog;
 use trunkline_log::Position;
 
@@ -15,8 +15,8 @@ const LEASE_DURATION: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(super) struct Lease {
-    /// When the lease expires, or [`Now::NEVER`] if the stream is not replicated.
-    expires_at: Now,
+    /// When the lease expires, or [`MonoTime::NEVER`] if the stream is not replicated.
+    expires_at: MonoTime,
     /// Number of effects released. The first `confirmed` effects may be released even after the
     /// lease has expired.
     released: usize,
@@ -27,7 +27,7 @@ pub(super) struct Lease {
 #[derive(Debug)]
 struct PendingConfirmation {
     position: Position,
-    requested_at: Now,
+    requested_at: MonoTime,
     /// Number of effects produced before this confirmation was requested.
     effect_count: usize,
 }
@@ -37,14 +37,19 @@ impl Lease {
     /// are waiting and at most half of the lease remains. `pending_effects` is the number of
     /// unreleased effects.
     #[inline]
-    pub(super) fn update(&mut self, log: &mut ServiceLog<'_>, now: Now, pending_effects: usize) {
+    pub(super) fn update(
+        &mut self,
+        log: &mut ServiceLog<'_>,
+        now: MonoTime,
+        pending_effects: usize,
+    ) {
         if !log.is_replicated() {
-            self.expires_at = Now::NEVER;
+            self.expires_at = MonoTime::NEVER;
             self.pending = None;
             return;
         }
-        if self.expires_at == Now::NEVER {
-            self.expires_at = Now::ZERO;
+        if self.expires_at == MonoTime::NEVER {
+            self.expires_at = MonoTime::ZERO;
         }
         if let Some(confirmation) = self.pending.take_if(|it| it.position <= log.durable()) {
             self.expires_at = confirmation.requested_at.after(LEASE_DURATION);
@@ -66,7 +71,7 @@ impl Lease {
     /// Whether the next effect may be released. If so, it is counted, and the caller must release
     /// it.
     #[inline]
-    pub(super) fn try_release(&mut self, now: Now) -> bool {
+    pub(super) fn try_release(&mut self, now: MonoTime) -> bool {
         let may_release = now < self.expires_at || self.released < self.confirmed;
         self.released += usize::from(may_release);
         may_release

@@ -80,8 +80,8 @@ use subjects::AdapterSubscription;
 use subjects::Subjects;
 use subscribing::Departures;
 use timers::{Timer, Timers};
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_jetstream::consumer::{Interest, Moment};
@@ -171,7 +171,7 @@ impl Adapter {
             payload_max: server.max_payload,
             unacked_bytes_max: unacked::bytes_max(server.max_pending),
             time: Moment {
-                now: Now::ZERO,
+                now: MonoTime::ZERO,
                 wall: 0,
             },
             last_id: 0,
@@ -276,7 +276,7 @@ impl Adapter {
         while !io.log.meter.has_reached(slice_end)
             && let Some(timer) = self.timers.take_due(self.time.now)
         {
-            io.log.meter.count(price::LOOKUP);
+            io.log.meter.count(cost::LOOKUP);
             self.handle_timer(timer, io);
         }
         if self.stage != Stage::Serving {
@@ -361,7 +361,7 @@ impl Adapter {
     }
 
     /// The deadline for the next [`Adapter::run`], unless an event arrives first.
-    pub fn next_deadline(&self) -> Now {
+    pub fn next_deadline(&self) -> MonoTime {
         self.timers.next_deadline()
     }
 

@@ -14,8 +14,8 @@ use super::{Adapter, Io, TEXT_BYTES_MAX};
 use crate::protocol::{Message, Publish, PublishAck};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::errors::{CLUSTER_NOT_AVAILABLE, STREAM_TOO_MANY_REQUESTS};
 use trunkline_jetstream::stream::{OutboundMessage, Publication, StreamEffect};
 use trunkline_protocols::protocol::{headers, sender};
@@ -53,7 +53,7 @@ struct PendingAck {
     reply: Vec<u8>,
     guid: String,
     bytes: u64,
-    received_at: Now,
+    received_at: MonoTime,
 }
 
 /// A publish that waits for its channel's stream.
@@ -184,13 +184,17 @@ impl Adapter {
             return false;
         }
         if channel.is_open() && channel.subject.0.is_empty() {
-            self.reject_unsent(id, Now::NEVER, NO_SUBJECTS);
+            self.reject_unsent(id, MonoTime::NEVER, NO_SUBJECTS);
             return false;
         }
         if !self.is_accepting(id, io) {
-            let cutoff = self.time.now.since(Now::ZERO).saturating_sub(CALL_TIMEOUT);
+            let cutoff = self
+                .time
+                .now
+                .since(MonoTime::ZERO)
+                .saturating_sub(CALL_TIMEOUT);
             let error = &CLUSTER_NOT_AVAILABLE.description;
-            self.reject_unsent(id, Now::from_duration(cutoff), error);
+            self.reject_unsent(id, MonoTime::from_duration(cutoff), error);
             return true;
         }
         let slice_end = io.log.slice_end();
@@ -198,7 +202,7 @@ impl Adapter {
         while !io.log.meter.has_reached(slice_end)
             && let Some(unsent) = self.channels.get_mut(id).unsent.pop_front()
         {
-            let steps = price::STORE_MESSAGE + unsent.data.len() / price::COPIED_BYTES_PER_STEP;
+            let steps = cost::STORE_MESSAGE + unsent.data.len() / cost::COPIED_BYTES_PER_STEP;
             io.log.meter.count(steps);
             self.send_to_stream(subject.clone(), unsent);
         }
@@ -212,7 +216,7 @@ impl Adapter {
     }
 
     /// Rejects a channel's waiting publishes that arrived before `cutoff`.
-    pub(super) fn reject_unsent(&mut self, id: u64, cutoff: Now, error: &str) {
+    pub(super) fn reject_unsent(&mut self, id: u64, cutoff: MonoTime, error: &str) {
         let queue = &mut self.channels.get_mut(id).unsent;
         let expired_count = queue.partition_point(|it| it.pending_ack.received_at < cutoff);
         for unsent in queue.drain(..expired_count).collect::<Vec<_>>() {

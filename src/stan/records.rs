@@ -5,7 +5,7 @@ use super::{Adapter, Io, Stage};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject::Subject;
 use trunkline_jetstream::json;
 use trunkline_jetstream::stream::SliceStatus;
@@ -82,7 +82,7 @@ pub(super) fn add_subscription(record: &SubscriptionRecord, io: &mut Io<'_>) -> 
 }
 
 fn append(subject: &[u8], record: &impl Serialize, io: &mut Io<'_>) -> Sequence {
-    io.log.meter.count(price::SESSION);
+    io.log.meter.count(cost::SESSION);
     let time = io.time.wall.max(io.log.state().last_time);
     io.log.append(&NewMessage {
         subject: Subject::new(subject).expect("the record subjects are valid constants"),
@@ -105,7 +105,7 @@ impl Adapter {
             let SearchResult::Message(sequence) = io.log.next(from, &Filter::all()) else {
                 return SliceStatus::Idle;
             };
-            io.log.meter.count(price::SESSION);
+            io.log.meter.count(cost::SESSION);
             let parsed = match io.log.get(sequence) {
                 Lookup::Reading => return SliceStatus::Reading,
                 Lookup::Ready(message) => self.load(sequence, message.subject, message.payload()),
@@ -148,7 +148,7 @@ impl Adapter {
                 records.is_reading = true;
                 break;
             }
-            io.log.meter.count(price::STORE_MESSAGE);
+            io.log.meter.count(cost::STORE_MESSAGE);
             io.log.remove(record, io.time);
             records.removals.pop_front();
         }
@@ -164,7 +164,7 @@ impl Adapter {
             && (self.records.awaiting_sync.front()).is_some_and(|(at, _)| *at <= durable)
             && let Some((_, action)) = self.records.awaiting_sync.pop_front()
         {
-            io.log.meter.count(price::LOOKUP);
+            io.log.meter.count(cost::LOOKUP);
             match action {
                 WhenDurable::Respond(to, payload) => self.send(to, payload),
                 WhenDurable::Start(member) => self.start_member(member),

@@ -7,7 +7,7 @@ use super::mapping::CLIENTS_STREAM;
 use super::subjects::AdapterSubscription;
 use super::{Adapter, Io};
 use std::collections::VecDeque;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::rng::Rng;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::consumer::Moment;
@@ -134,10 +134,10 @@ impl Service for StanService {
         Some(&mut self.adapter.as_mut()?.failures)
     }
 
-    fn next_deadline(&self, _time: Moment) -> Now {
+    fn next_deadline(&self, _time: Moment) -> MonoTime {
         self.adapter
             .as_ref()
-            .map_or(Now::NEVER, Adapter::next_deadline)
+            .map_or(MonoTime::NEVER, Adapter::next_deadline)
     }
 
     fn asset_bytes(&self) -> u64 {

@@ -17,7 +17,7 @@ use crate::protocol::{
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_jetstream::consumer::BulkAck;
 use trunkline_jetstream::stream::{Publication, SliceStatus};
 use trunkline_log::Sequence;
@@ -106,7 +106,7 @@ impl Departures {
 
 impl Adapter {
     pub(super) fn handle_subscribe(&mut self, message: &Publication<'_>, io: &mut Io<'_>) {
-        io.log.meter.count(price::SESSION);
+        io.log.meter.count(cost::SESSION);
         let reply = self.reply_subject(message);
         let Ok(request) = SubscriptionRequest::decode(message.payload) else {
             return self.reject_subscription(reply, INVALID_REQUEST);
@@ -260,7 +260,7 @@ impl Adapter {
         let found = match self.subjects.parse_inbox(request.inbox.as_bytes()) {
             Some((ACK, id)) => member_ids.get(&id),
             _ => {
-                io.log.meter.count(member_ids.len() * price::NODE);
+                io.log.meter.count(member_ids.len() * cost::NODE);
                 member_ids
                     .iter()
                     .find(|id| options(**id).inbox == request.inbox)
@@ -283,7 +283,7 @@ impl Adapter {
         let slice_end = io.log.slice_end();
         while let Some((member, close_reply)) = self.departures.members.pop_front() {
             let scanned = self.remove_member(member, false, close_reply);
-            io.log.meter.count(price::SESSION + scanned);
+            io.log.meter.count(cost::SESSION + scanned);
             if io.log.meter.has_reached(slice_end) {
                 return SliceStatus::More;
             }

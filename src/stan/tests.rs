@@ -6,7 +6,7 @@ use crate::protocol::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::rng::Rng;
 use trunkline_base::subject::{Subject, matches};
 use trunkline_configuration::config::streaming::Streaming;
@@ -50,7 +50,7 @@ struct Member {
     request: SubscriptionRequest,
     ack_inbox: String,
     /// The unacknowledged messages, each with its delivery time.
-    unacked: BTreeMap<u64, (Now, Vec<u8>)>,
+    unacked: BTreeMap<u64, (MonoTime, Vec<u8>)>,
 }
 
 struct World {
@@ -62,7 +62,7 @@ struct World {
     /// One in `loss` messages between the adapter and JetStream is dropped. 0 drops none.
     loss: usize,
     /// Since this time, the adapter has had no reason to take messages back from members.
-    calm_since: Now,
+    calm_since: MonoTime,
     requests: u64,
     members: BTreeMap<String, Member>,
     /// The payloads of the acknowledged publishes to `a`. `handled` has those that the group `kept`
@@ -116,12 +116,12 @@ impl World {
             network: Network::default(),
             rng: Rng::from_seed(seed),
             time: Moment {
-                now: Now::ZERO,
+                now: MonoTime::ZERO,
                 wall: 1_800_000_000_000_000_000,
             },
             travelling: VecDeque::new(),
             loss: 0,
-            calm_since: Now::ZERO,
+            calm_since: MonoTime::ZERO,
             requests: 0,
             members: BTreeMap::new(),
             stored: BTreeSet::new(),
@@ -165,7 +165,7 @@ impl World {
         for sent in said {
             if self.loss > 0 && !sent[0].starts_with(b"in.") && below(&mut self.rng, self.loss) == 0
             {
-                self.calm_since = Now::NEVER;
+                self.calm_since = MonoTime::NEVER;
             } else {
                 self.travelling.push_back(sent)
             }
@@ -207,7 +207,7 @@ impl World {
             self.members.get_mut(inbox).expect("asked").ack_inbox = answer.ack_inbox;
         } else if let Some(member) = self.members.get_mut(to) {
             let delivery = Delivery::decode(payload).expect("protobuf");
-            let since = |at: Now| at > self.calm_since && now.since(at) < ACK_WAIT;
+            let since = |at: MonoTime| at > self.calm_since && now.since(at) < ACK_WAIT;
             let held = member.unacked.values().filter(|(at, _)| since(*at)).count();
             let window = member.request.max_in_flight.unsigned_abs() as usize;
             assert!(delivery.is_redelivered || held < window, "{to} has {held}");
@@ -215,7 +215,7 @@ impl World {
             // A redelivery does not count against the window, because another member's late ack may
             // settle it.
             let at = if delivery.is_redelivered {
-                Now::ZERO
+                MonoTime::ZERO
             } else {
                 now
             };
@@ -225,7 +225,7 @@ impl World {
             for other in self.members.values_mut().filter(|it| it.request != own) {
                 let [one, two] = [&own, &other.request].map(|it| (&it.channel, &it.group));
                 if let Some((at, _)) = other.unacked.get_mut(&sequence).filter(|_| one == two) {
-                    *at = Now::ZERO;
+                    *at = MonoTime::ZERO;
                 }
             }
         }
@@ -364,7 +364,7 @@ impl World {
             95..97 => self.restart(),
             _ => self.network.absent = self.network.absent.is_none().then(|| id.into()),
         }
-        if step >= 95 && self.calm_since < Now::NEVER {
+        if step >= 95 && self.calm_since < MonoTime::NEVER {
             self.calm_since = self.time.now.after(Duration::from_secs(1));
         }
         for _ in 0..below(&mut self.rng, 4) {

@@ -11,7 +11,7 @@
 use super::subscribing::MemberOptions;
 use super::unacked::{MEMBER_ALLOWANCE_BYTES, Unacked};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Sequence;
 
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub(super) struct Member {
     pub(super) last_sent: Sequence,
     /// The group's delivery counter when this member last got a message.
     last_delivery: u64,
-    seen_at: Now,
+    seen_at: MonoTime,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ type Rank = (bool, u32, u64, u64);
 struct Sent {
     /// `None` while the message is unassigned.
     member: Option<u64>,
-    received_at: Now,
+    received_at: MonoTime,
     /// When the message was stored.
     stored_at: u64,
     bytes: usize,
@@ -67,7 +67,7 @@ pub(super) struct Windows {
     delivery_count: u64,
     sent: BTreeMap<Sequence, Sent>,
     /// The messages of `sent`, oldest first. May contain stale entries.
-    by_age: VecDeque<(Now, Sequence)>,
+    by_age: VecDeque<(MonoTime, Sequence)>,
     /// Deliveries that no member had capacity for, because a member has left or was throttled since
     /// the pull.
     unassigned: BTreeMap<Sequence, Vec<u8>>,
@@ -89,7 +89,7 @@ impl Member {
             is_throttled: false,
             last_sent: 0,
             last_delivery: 0,
-            seen_at: Now::NEVER,
+            seen_at: MonoTime::NEVER,
         }
     }
 
@@ -224,7 +224,7 @@ impl Windows {
         sequence: Sequence,
         stored_at: u64,
         delivery: Vec<u8>,
-        now: Now,
+        now: MonoTime,
     ) {
         let entry = Sent {
             member: None,
@@ -250,7 +250,7 @@ impl Windows {
     #[inline]
     pub(super) fn next_delivery(
         &mut self,
-        now: Now,
+        now: MonoTime,
         mut has_subscriber: impl FnMut(&[u8]) -> bool,
     ) -> Option<(&Member, Vec<u8>)> {
         while !self.unassigned.is_empty() {
@@ -292,7 +292,11 @@ impl Windows {
 
     /// Removes at most `max` messages whose arrival time satisfies `is_expired`. Returns the
     /// arrival time of the oldest remaining one.
-    pub(super) fn expire(&mut self, max: usize, is_expired: impl Fn(Now) -> bool) -> Option<Now> {
+    pub(super) fn expire(
+        &mut self,
+        max: usize,
+        is_expired: impl Fn(MonoTime) -> bool,
+    ) -> Option<MonoTime> {
         let mut expired = 0;
         while let Some(&(received_at, sequence)) = self.by_age.front() {
             if (self.sent.get(&sequence)).is_some_and(|it| it.received_at == received_at) {
@@ -342,7 +346,7 @@ mod tests {
         ) {
             let mut windows = Windows::default();
             for (second, (step, id, number)) in (1..).zip(steps) {
-                let now = Now::from_duration(Duration::from_secs(second));
+                let now = MonoTime::from_duration(Duration::from_secs(second));
                 let is_member = windows.members.contains_key(&id);
                 match step {
                     0 if !is_member => join(&mut windows, id, u32::try_from(number % 3 + 1)?),

@@ -23,7 +23,7 @@ use crate::stream_write_buffer::{CommitEnd, StreamWriteBuffer, commit_write, tot
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{FileError, FileNumber, FileOp, FileOpKind, StreamDirectory, Ticket};
 
 /// A stream's pending bytes are written to its segment once this many bytes are pending. A stream
@@ -39,7 +39,7 @@ const SETTLE_AFTER: Duration = Duration::from_secs(5);
 /// The parts of the WAL's state that streams depend on.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WalView {
-    pub(crate) now: Now,
+    pub(crate) now: MonoTime,
     /// The numbers of the next batch, of the newest durable batch, and of the oldest batch that is
     /// still needed.
     pub(crate) next_batch: u64,
@@ -92,7 +92,7 @@ pub(crate) struct DeferredStream<O> {
     /// Why the last deferred segment write failed.
     error: Option<FileError>,
     /// The deadline for settling the stream, or for retrying that.
-    pub(crate) settle_at: Now,
+    pub(crate) settle_at: MonoTime,
     /// The first and last file that a replay would write to, and the batch with the last record.
     replay_span: Option<(FileNumber, FileNumber, u64)>,
     /// Whether a replay would write bytes that no longer belong to the stream's log.
@@ -150,7 +150,7 @@ pub(crate) enum WatchedOp {
 pub(crate) struct Effects<'a, O> {
     pub(crate) outputs: &'a mut OutputQueue<O>,
     pub(crate) watched: &'a mut BTreeMap<(O, Ticket), (u64, WatchedOp)>,
-    pub(crate) erase_at: &'a mut Now,
+    pub(crate) erase_at: &'a mut MonoTime,
 }
 
 impl<O: Copy + Ord> DeferredStream<O> {
@@ -166,7 +166,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
             first_early_only: None,
             flushed_by: 0,
             error: None,
-            settle_at: Now::NEVER,
+            settle_at: MonoTime::NEVER,
             replay_span: None,
             has_stale_records: false,
             forget: ForgetState::Idle,
@@ -373,7 +373,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         }
         if precondition == Precondition::Erased && view.erasures_done < self.clean_after {
             if view.erasures_started < self.clean_after {
-                *effects.erase_at = Now::ZERO;
+                *effects.erase_at = MonoTime::ZERO;
             }
             return view
                 .write_error
@@ -389,7 +389,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
             return;
         }
         self.settling = Some((self.tail.pending_bytes(), view.next_batch));
-        self.settle_at = Now::NEVER;
+        self.settle_at = MonoTime::NEVER;
         let job = WalJob::Append {
             directory: Arc::clone(&self.directory),
             file: self.tail.file,
@@ -648,10 +648,10 @@ impl<O: Copy + Ord> DeferredStream<O> {
     }
 
     /// Schedules the next deferred write, if one is needed and none is in flight.
-    fn set_timer(&mut self, now: Now) {
+    fn set_timer(&mut self, now: MonoTime) {
         if self.is_settled() || self.settling.is_some() || self.is_being_removed {
-            self.settle_at = Now::NEVER;
-        } else if self.settle_at == Now::NEVER {
+            self.settle_at = MonoTime::NEVER;
+        } else if self.settle_at == MonoTime::NEVER {
             self.settle_at = now.after(self.error.map_or(SETTLE_AFTER, |_| RETRY_AFTER));
         }
     }
@@ -686,7 +686,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
             !self.needs_batch_before(view.oldest_batch),
             "no acknowledged byte is only in a retired batch"
         );
-        let has_deferred_write = settling.is_some() || *settle_at != Now::NEVER;
+        let has_deferred_write = settling.is_some() || *settle_at != MonoTime::NEVER;
         assert!(
             self.is_settled() || has_deferred_write || *is_being_removed,
             "waiting bytes reach their segment"

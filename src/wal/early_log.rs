@@ -30,7 +30,7 @@ use crate::settings::WalSettings;
 use crate::unflushed::UnflushedStreams;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// No record is accepted while an earlier one has been waiting this long for its fsync.
 pub(crate) const UNFLUSHED_AGE_MAX: Duration = Duration::from_secs(1);
@@ -55,11 +55,11 @@ pub(crate) struct EarlyLog {
     durable_version: u64,
     files: FilesState,
     has_job_in_flight: bool,
-    retry_at: Now,
-    sweep_at: Now,
+    retry_at: MonoTime,
+    sweep_at: MonoTime,
     /// The early log accepts no records until its files are removed.
     is_closing: bool,
-    paused_until: Now,
+    paused_until: MonoTime,
     /// The batch of the current turn.
     open_batch: Option<Batch>,
     /// The streams and members that have records in the batch being written.
@@ -74,7 +74,7 @@ pub(crate) struct EarlyLog {
     pub(crate) written_batch: u64,
     flushed_batch: u64,
     /// The creation time of each batch after `flushed_batch`.
-    unflushed: VecDeque<Now>,
+    unflushed: VecDeque<MonoTime>,
 }
 
 #[derive(Debug)]
@@ -117,10 +117,10 @@ impl EarlyLog {
             durable_version: 0,
             files: FilesState::None,
             has_job_in_flight: false,
-            retry_at: Now::NEVER,
-            sweep_at: Now::NEVER,
+            retry_at: MonoTime::NEVER,
+            sweep_at: MonoTime::NEVER,
             is_closing: false,
-            paused_until: Now::ZERO,
+            paused_until: MonoTime::ZERO,
             open_batch: None,
             in_flight: None,
             buffer: Vec::new(),
@@ -150,14 +150,14 @@ impl EarlyLog {
         self.is_closing
     }
 
-    pub(crate) fn next_time(&self) -> Now {
+    pub(crate) fn next_time(&self) -> MonoTime {
         self.retry_at.min(self.sweep_at)
     }
 
     /// Whether a stream may currently be acknowledged before its fsync. If the stream has no mark,
     /// one is created, and the result is `false` until that mark is durable.
-    pub(crate) fn admits(&mut self, stream: u64, now: Now) -> bool {
-        let is_behind = |oldest: &Now| now.since(*oldest) >= UNFLUSHED_AGE_MAX;
+    pub(crate) fn admits(&mut self, stream: u64, now: MonoTime) -> bool {
+        let is_behind = |oldest: &MonoTime| now.since(*oldest) >= UNFLUSHED_AGE_MAX;
         let is_paused = self.is_closing || now < self.paused_until;
         if is_paused || self.unflushed.front().is_some_and(is_behind) {
             return false;
@@ -172,7 +172,12 @@ impl EarlyLog {
 
     /// Returns the batch for a record of `stream` whose strings and entries total `bytes`. Returns
     /// `None` if the stream must wait for the fsync.
-    pub(crate) fn batch_for(&mut self, stream: u64, bytes: usize, now: Now) -> Option<&mut Batch> {
+    pub(crate) fn batch_for(
+        &mut self,
+        stream: u64,
+        bytes: usize,
+        now: MonoTime,
+    ) -> Option<&mut Batch> {
         if self.is_writing() || !self.admits(stream, now) {
             return None;
         }
@@ -204,7 +209,7 @@ impl EarlyLog {
         batch.fits_record(bytes).then_some(batch)
     }
 
-    fn add_mark(&mut self, stream: u64, now: Now) {
+    fn add_mark(&mut self, stream: u64, now: MonoTime) {
         if self.marks.len() < Marks::STREAMS_MAX {
             self.marks_version += 1;
             let mark = StreamMark {
@@ -223,7 +228,7 @@ impl EarlyLog {
         &mut self,
         next_wal_batch: u64,
         settings: &WalSettings,
-        now: Now,
+        now: MonoTime,
         outputs: &mut OutputQueue<O>,
     ) {
         let Some(mut batch) = self.open_batch.take() else {
@@ -259,7 +264,7 @@ impl EarlyLog {
         &mut self,
         write: BatchWrite,
         is_written: bool,
-        now: Now,
+        now: MonoTime,
     ) -> Vec<Key> {
         let keys = self.in_flight.take().expect("a batch write is in flight");
         self.buffer = write.buffer;
@@ -284,7 +289,7 @@ impl EarlyLog {
             self.files != FilesState::None || self.has_job_in_flight || !self.marks.is_empty();
     }
 
-    fn pause(&mut self, now: Now) {
+    fn pause(&mut self, now: MonoTime) {
         self.paused_until = now.after(FAILURE_BACKOFF);
         self.close();
     }
@@ -293,7 +298,7 @@ impl EarlyLog {
     pub(crate) fn maintain<O>(
         &mut self,
         streams: &UnflushedStreams,
-        now: Now,
+        now: MonoTime,
         outputs: &mut OutputQueue<O>,
     ) {
         if self.sweep_at <= now {
@@ -310,9 +315,9 @@ impl EarlyLog {
         let has_failed = streams.error().is_some();
         self.is_closing |= has_failed;
         if self.retry_at <= now {
-            self.retry_at = Now::NEVER;
+            self.retry_at = MonoTime::NEVER;
         }
-        if self.has_job_in_flight || self.retry_at != Now::NEVER {
+        if self.has_job_in_flight || self.retry_at != MonoTime::NEVER {
             return;
         }
         let next = if !self.is_closing {
@@ -368,7 +373,7 @@ impl EarlyLog {
             return None;
         }
         self.marks = BTreeMap::new();
-        self.sweep_at = Now::NEVER;
+        self.sweep_at = MonoTime::NEVER;
         (self.buffer, self.unflushed) = Default::default();
         (self.offset, self.half_end) = (0, self.file.half_bytes());
         self.is_closing = self.files != FilesState::None;
@@ -382,7 +387,7 @@ impl EarlyLog {
         }
     }
 
-    pub(crate) fn handle_job_done(&mut self, job: EarlyJob, succeeded: bool, now: Now) {
+    pub(crate) fn handle_job_done(&mut self, job: EarlyJob, succeeded: bool, now: MonoTime) {
         self.has_job_in_flight = false;
         match (job, succeeded) {
             (EarlyJob::Create | EarlyJob::RemoveMarks, true) => self.files = FilesState::Log,

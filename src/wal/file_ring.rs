@@ -26,7 +26,7 @@ use crate::outputs::{BLOCK, WalJob};
 use crate::settings::WalSettings;
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::FileError;
 
 const BLOCK_BYTES: u64 = BLOCK as u64;
@@ -71,13 +71,13 @@ pub(crate) struct FileRing {
     /// Whether the WAL could not continue without the last file that it requested.
     last_create_was_required: bool,
     /// Why the last attempt to create a file failed, and when.
-    create_error: Option<(FileError, Now)>,
+    create_error: Option<(FileError, MonoTime)>,
     /// Bit masks of the spares listed in the newest durable batch, and in the batch in flight.
     listed_spares: u64,
     listed_spares_in_flight: u64,
-    head_since: Now,
-    shrink_at: Now,
-    retry_at: Now,
+    head_since: MonoTime,
+    shrink_at: MonoTime,
+    retry_at: MonoTime,
     /// The size of a record that is waiting for space, or 0.
     pub(crate) blocked_record_bytes: u64,
     /// The number of streams that had bytes only in the most recently retired file.
@@ -88,7 +88,7 @@ pub(crate) struct FileRing {
     pub(crate) erasures_started: u64,
     pub(crate) erasures_done: u64,
     /// No stream deletion starts an erasure before this time.
-    pub(crate) erasure_cooldown_end: Now,
+    pub(crate) erasure_cooldown_end: MonoTime,
 }
 
 #[derive(Debug)]
@@ -103,7 +103,7 @@ struct WalFile {
     has_failed: bool,
     /// A background job on this file is in flight.
     is_busy: bool,
-    retry_at: Now,
+    retry_at: MonoTime,
 }
 
 /// The parts of the WAL's state that file management depends on.
@@ -156,15 +156,15 @@ impl FileRing {
             create_error: None,
             listed_spares: 0,
             listed_spares_in_flight: 0,
-            head_since: Now::ZERO,
-            shrink_at: Now::NEVER,
-            retry_at: Now::NEVER,
+            head_since: MonoTime::ZERO,
+            shrink_at: MonoTime::NEVER,
+            retry_at: MonoTime::NEVER,
             blocked_record_bytes: 0,
             forced_streams: 0,
             idle_rotations: 0,
             erasures_started: 0,
             erasures_done: 0,
-            erasure_cooldown_end: Now::ZERO,
+            erasure_cooldown_end: MonoTime::ZERO,
         }
     }
 
@@ -193,7 +193,7 @@ impl FileRing {
         self.used.len() + self.spares.len() >= 2
     }
 
-    pub(crate) fn next_time(&self) -> Now {
+    pub(crate) fn next_time(&self) -> MonoTime {
         self.shrink_at.min(self.retry_at)
     }
 
@@ -244,7 +244,7 @@ impl FileRing {
         best.map(|(index, _)| index)
     }
 
-    fn rotate_to(&mut self, spare: usize, number: u64, now: Now) {
+    fn rotate_to(&mut self, spare: usize, number: u64, now: MonoTime) {
         let mut file = self.spares.swap_remove(spare);
         assert!(!file.is_busy, "a file that is being zeroed takes no batch");
         file.first_batch = number;
@@ -258,7 +258,7 @@ impl FileRing {
     }
 
     /// Whether a file of the target length would fill up too soon, at the rate at which `head` did.
-    fn fills_too_fast(&self, head: &WalFile, now: Now) -> bool {
+    fn fills_too_fast(&self, head: &WalFile, now: MonoTime) -> bool {
         let streams = u32::try_from(self.forced_streams.max(1)).unwrap_or(u32::MAX);
         let min_lifetime = (MIN_LIFETIME_PER_STREAM * streams).min(SUFFICIENT_LIFETIME);
         let size_ratio = head.name.bytes() as f64 / self.target_file_bytes as f64;
@@ -266,7 +266,7 @@ impl FileRing {
     }
 
     /// Starts a new file with batch `number`, if that is due and possible.
-    pub(crate) fn rotate(&mut self, number: u64, live_bytes: u64, now: Now) {
+    pub(crate) fn rotate(&mut self, number: u64, live_bytes: u64, now: MonoTime) {
         let needed = self.needed_bytes();
         let head = self.used.back();
         let is_filled = head.is_none_or(|head| head.capacity() + BLOCK_BYTES < needed);
@@ -345,7 +345,7 @@ impl FileRing {
         &mut self,
         number: u64,
         bytes: u64,
-        now: Now,
+        now: MonoTime,
     ) -> Option<(FileName, u64)> {
         let head = self.used.back_mut()?;
         head.has_failed = true;
@@ -405,7 +405,7 @@ impl FileRing {
         self.erasures_done < self.erasures_started
     }
 
-    pub(crate) fn start_erasure(&mut self, now: Now) {
+    pub(crate) fn start_erasure(&mut self, now: MonoTime) {
         let bytes_to_zero: u64 = self.all_files().map(|file| file.dirty_end).sum();
         let cooldown = Duration::from_secs(bytes_to_zero / ZEROED_BYTES_PER_SECOND);
         self.erasure_cooldown_end = now.after(cooldown.min(ERASURE_COOLDOWN_MAX));
@@ -420,17 +420,19 @@ impl FileRing {
     pub(crate) fn maintain<O>(
         &mut self,
         demand: FileDemand,
-        now: Now,
+        now: MonoTime,
         outputs: &mut OutputQueue<O>,
     ) {
-        self.retry_at = Now::NEVER;
+        self.retry_at = MonoTime::NEVER;
         if self.shrink_at <= now {
             // If rewriting all live data filled a file, the files would grow again immediately.
             let sufficient_bytes = (2 * demand.live_bytes)
                 .next_power_of_two()
                 .max(self.file_bytes_min);
-            (self.shrink_at, self.target_file_bytes) =
-                (Now::NEVER, self.target_file_bytes.min(sufficient_bytes));
+            (self.shrink_at, self.target_file_bytes) = (
+                MonoTime::NEVER,
+                self.target_file_bytes.min(sufficient_bytes),
+            );
         }
         let bytes_for_live = (demand.live_bytes / 8).next_power_of_two();
         self.target_file_bytes = self
@@ -531,7 +533,7 @@ impl FileRing {
         &mut self,
         mut bytes: u64,
         demand: FileDemand,
-        now: Now,
+        now: MonoTime,
         outputs: &mut OutputQueue<O>,
     ) {
         let is_urgent = demand.is_blocked || self.is_erasing() && !self.can_rotate();
@@ -587,7 +589,7 @@ impl FileRing {
         &mut self,
         name: FileName,
         result: Result<(), FileError>,
-        now: Now,
+        now: MonoTime,
     ) {
         self.creating = None;
         self.create_error = result.err().map(|error| (error, now));
@@ -604,7 +606,7 @@ impl FileRing {
             is_tainted: false,
             has_failed: false,
             is_busy: false,
-            retry_at: Now::ZERO,
+            retry_at: MonoTime::ZERO,
         }));
     }
 
@@ -630,7 +632,7 @@ impl FileRing {
         }
     }
 
-    pub(crate) fn handle_removed(&mut self, name: FileName, succeeded: bool, now: Now) {
+    pub(crate) fn handle_removed(&mut self, name: FileName, succeeded: bool, now: MonoTime) {
         self.removing.retain_mut(|file| {
             if file.name == name {
                 file.is_busy = false;

@@ -10,7 +10,7 @@ use crate::format::{Batch, ENTRY_BYTES_MAX, RECORD_BYTES_MAX};
 use crate::raft_update::{Entry, Member, MemberState};
 use bytes::Bytes;
 use std::collections::VecDeque;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 #[derive(Debug, Default)]
 pub(crate) struct MemberLog {
@@ -90,7 +90,7 @@ impl MemberLog {
         after: u64,
         entries: &[Entry],
         early: &mut EarlyLog,
-        now: Now,
+        now: MonoTime,
     ) -> Option<u64> {
         let last = self.entry_before(self.entries.len());
         (after == last.0 && entries.last()?.term == self.state.term).then_some(())?;

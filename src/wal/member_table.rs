@@ -15,7 +15,7 @@ use crate::outputs::{MemberEvent, Output, WalMessage};
 use crate::raft_update::{Member, MemberChange, MemberUpdate, Receipt};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 use trunkline_log::FileError;
 
@@ -41,8 +41,8 @@ pub(crate) struct MemberTable<O> {
     keep_end_records: bool,
     /// When an erasure is due, and when an erasure for deleted streams is due. The latter may be
     /// postponed.
-    pub(crate) erase_at: Now,
-    pub(crate) erase_deleted_at: Now,
+    pub(crate) erase_at: MonoTime,
+    pub(crate) erase_deleted_at: MonoTime,
     pub(crate) live_bytes: u64,
     pub(crate) rewritten_bytes: u64,
 }
@@ -147,8 +147,8 @@ impl<O: Copy> MemberTable<O> {
             in_flight: Vec::new(),
             last_stamp: Receipt::RECOVERED.stamp,
             keep_end_records,
-            erase_at: Now::NEVER,
-            erase_deleted_at: Now::NEVER,
+            erase_at: MonoTime::NEVER,
+            erase_deleted_at: MonoTime::NEVER,
             live_bytes: 0,
             rewritten_bytes: 0,
         };
@@ -209,7 +209,7 @@ impl<O: Copy> MemberTable<O> {
         update: MemberUpdate,
         writer: WriterStatus,
         early: Option<&mut EarlyLog>,
-        now: Now,
+        now: MonoTime,
         outputs: &mut OutputQueue<O>,
     ) {
         let WriterStatus {
@@ -322,7 +322,7 @@ impl<O: Copy> MemberTable<O> {
     pub(crate) fn handle_message(
         &mut self,
         message: WalMessage,
-        now: Now,
+        now: MonoTime,
         outputs: &mut OutputQueue<O>,
     ) {
         let response = WalMessage {

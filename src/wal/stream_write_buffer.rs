@@ -6,7 +6,7 @@ use crate::early_log::EarlyLog;
 use crate::format::{Batch, RECORD_BYTES_MAX};
 use crate::replay::ANCHOR_BYTES;
 use bytes::Bytes;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::codec::Encode;
 use trunkline_log::{FileNumber, FileOp, FileOpKind, StreamDirectory};
 
@@ -146,7 +146,7 @@ impl StreamWriteBuffer {
         stream: u64,
         bytes: usize,
         early: &mut EarlyLog,
-        now: Now,
+        now: MonoTime,
     ) -> Option<u64> {
         let batch = early.batch_for(stream, self.label.len() + bytes, now)?;
         self.add_record(stream, self.pending_bytes() - bytes, bytes, batch);

@@ -8,7 +8,7 @@ use crate::settings::Cipher;
 use crate::wal::Wal;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 use trunkline_base::rng::Rng;
 use trunkline_log::FileError;
@@ -69,7 +69,7 @@ impl Cipher for WeakCipher {
 
 impl DiskCompletion {
     /// Reports the result to the WAL of [`DiskCompletion::shard`].
-    pub fn report<O: Copy + Ord>(self, wal: &mut Wal<O>, now: Now) {
+    pub fn report<O: Copy + Ord>(self, wal: &mut Wal<O>, now: MonoTime) {
         match self.job {
             DiskJob::Write(write) => wal.handle_write_result(write, self.result, now),
             DiskJob::Job(id, _) => wal.handle_job_result(id, self.result, now),

@@ -10,7 +10,7 @@
 
 use crate::early_log::UNFLUSHED_AGE_MAX;
 use std::collections::BTreeMap;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::FileError;
 
 #[derive(Debug, Default)]
@@ -19,9 +19,9 @@ pub(crate) struct UnflushedStreams(BTreeMap<u64, UnflushedStream>);
 #[derive(Debug, Default)]
 struct UnflushedStream {
     /// When the oldest batch covered by the fsync in flight was acknowledged.
-    syncing_since: Option<Now>,
+    syncing_since: Option<MonoTime>,
     /// When the oldest batch that is waiting for the next fsync was acknowledged.
-    unsynced_since: Option<Now>,
+    unsynced_since: Option<MonoTime>,
     /// Total size of the batches that are waiting for the next fsync.
     unsynced_bytes: usize,
     /// The error of the stream's last fsync.
@@ -47,20 +47,20 @@ impl UnflushedStreams {
     }
 
     /// Whether the stream's disk is too far behind for more early acknowledgements.
-    pub(crate) fn is_overdue(&self, stream: u64, now: Now) -> bool {
+    pub(crate) fn is_overdue(&self, stream: u64, now: MonoTime) -> bool {
         let stream = self.0.get(&stream);
         let oldest = stream.and_then(|entry| entry.syncing_since.or(entry.unsynced_since));
         oldest.is_some_and(|oldest| now.since(oldest) >= UNFLUSHED_AGE_MAX)
     }
 
     /// Records that a batch was acknowledged while its own fsync is in flight.
-    pub(crate) fn add_syncing(&mut self, stream: u64, now: Now) {
+    pub(crate) fn add_syncing(&mut self, stream: u64, now: MonoTime) {
         let stream = self.0.entry(stream).or_default();
         stream.syncing_since.get_or_insert(now);
     }
 
     /// Records that a batch without its own fsync was acknowledged.
-    pub(crate) fn add_unsynced(&mut self, stream: u64, bytes: usize, now: Now) {
+    pub(crate) fn add_unsynced(&mut self, stream: u64, bytes: usize, now: MonoTime) {
         let stream = self.0.entry(stream).or_default();
         stream.unsynced_since.get_or_insert(now);
         stream.unsynced_bytes += bytes;

@@ -26,7 +26,7 @@ use crate::unflushed::UnflushedStreams;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{FileError, FileOp, FileOpKind, FileResult, Ticket, WRITTEN_EARLY};
 
 const BUSY_WINDOW: Duration = Duration::from_secs(10);
@@ -71,15 +71,15 @@ pub(crate) struct WriteBehind<O> {
     /// The streams that are waiting for a batch or an erasure.
     waiting_streams: BTreeSet<u64>,
     /// When each stream writes its pending bytes to its segment.
-    timers: BTreeSet<(Now, u64)>,
+    timers: BTreeSet<(MonoTime, u64)>,
     /// The number of small commit batches within [`BUSY_WINDOW`] at which the shard counts as busy.
     busy_threshold: Option<u32>,
     small_batches: RateWindow,
-    busy_until: Now,
+    busy_until: MonoTime,
     /// When an erasure is due, and when an erasure for deleted streams is due. The latter may be
     /// postponed.
-    pub(crate) erase_at: Now,
-    pub(crate) erase_deleted_at: Now,
+    pub(crate) erase_at: MonoTime,
+    pub(crate) erase_deleted_at: MonoTime,
     pub(crate) pending_bytes: u64,
     pub(crate) commit_batches: u64,
 }
@@ -87,11 +87,11 @@ pub(crate) struct WriteBehind<O> {
 #[derive(Debug)]
 struct RateWindow {
     count: u32,
-    started_at: Now,
+    started_at: MonoTime,
 }
 
 impl RateWindow {
-    fn starting_at(started_at: Now) -> RateWindow {
+    fn starting_at(started_at: MonoTime) -> RateWindow {
         RateWindow {
             count: 0,
             started_at,
@@ -123,16 +123,16 @@ impl<O: Copy + Ord> WriteBehind<O> {
             waiting_streams: BTreeSet::new(),
             timers: BTreeSet::new(),
             busy_threshold,
-            small_batches: RateWindow::starting_at(Now::ZERO),
-            busy_until: Now::ZERO,
-            erase_at: Now::NEVER,
-            erase_deleted_at: Now::NEVER,
+            small_batches: RateWindow::starting_at(MonoTime::ZERO),
+            busy_until: MonoTime::ZERO,
+            erase_at: MonoTime::NEVER,
+            erase_deleted_at: MonoTime::NEVER,
             pending_bytes: 0,
             commit_batches: 0,
         }
     }
 
-    pub(crate) fn is_busy(&self, now: Now) -> bool {
+    pub(crate) fn is_busy(&self, now: MonoTime) -> bool {
         now < self.busy_until
     }
 
@@ -163,11 +163,11 @@ impl<O: Copy + Ord> WriteBehind<O> {
             && self.unflushed.is_empty()
     }
 
-    pub(crate) fn next_time(&self) -> Now {
-        self.timers.first().map_or(Now::NEVER, |(at, _)| *at)
+    pub(crate) fn next_time(&self) -> MonoTime {
+        self.timers.first().map_or(MonoTime::NEVER, |(at, _)| *at)
     }
 
-    fn count_small_batch(&mut self, deferral: Deferral, now: Now) {
+    fn count_small_batch(&mut self, deferral: Deferral, now: MonoTime) {
         if now.since(self.small_batches.started_at) >= BUSY_WINDOW {
             self.small_batches = RateWindow::starting_at(now);
         }
@@ -243,7 +243,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         is_known
     }
 
-    fn may_ack_early(&self, stream: u64, early: Option<&mut EarlyLog>, now: Now) -> bool {
+    fn may_ack_early(&self, stream: u64, early: Option<&mut EarlyLog>, now: MonoTime) -> bool {
         !self.unflushed.is_overdue(stream, now) && early.is_some_and(|it| it.admits(stream, now))
     }
 
@@ -273,7 +273,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
             self.pending_bytes + deferred.tail.pending_bytes() as u64 - pending_before as u64;
         if deferred.settle_at != settle_at_before {
             self.timers.remove(&(settle_at_before, stream));
-            if deferred.settle_at != Now::NEVER {
+            if deferred.settle_at != MonoTime::NEVER {
                 self.timers.insert((deferred.settle_at, stream));
             }
         }
@@ -471,7 +471,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
             );
             assert_eq!(deferred.is_waiting(), waiting_streams.contains(stream));
             assert!(
-                deferred.settle_at == Now::NEVER || timers.contains(&(deferred.settle_at, *stream)),
+                deferred.settle_at == MonoTime::NEVER
+                    || timers.contains(&(deferred.settle_at, *stream)),
                 "a late write has its timer"
             );
         }

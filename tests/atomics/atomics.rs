@@ -15,7 +15,7 @@ use loom::sync::atomic::{self, AtomicUsize, Ordering};
 use loom::thread::{self, JoinHandle};
 use sleep_state::{Fenced, SleepState};
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ShardId, ShardSet};
 
 /// A lane or a mailbox, with no more order than a queue must give.
@@ -87,10 +87,10 @@ fn a_parcel_whose_effect_is_visible_is_owed_or_on_its_lane() {
         spawn(it, |it| {
             if it.queues[0].has_item() {
                 assert!(it.board.posted().contains(ShardId(0)));
-                assert!(it.debt.oldest() == Now::ZERO || it.queues[1].has_item());
+                assert!(it.debt.oldest() == MonoTime::ZERO || it.queues[1].has_item());
             }
         });
-        it.debt.set(Now::ZERO);
+        it.debt.set(MonoTime::ZERO);
         it.board.post(ShardId(0));
         it.queues.iter().for_each(Queue::push);
         it.debt.clear();

@@ -3,7 +3,7 @@
 
 use arbitrary::{Result, Unstructured};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::jetstream::consumer::Moment;
 use trunkline::jetstream::stream::SliceStatus;
 use trunkline::jetstream::stream::service::ServiceLog;
@@ -116,7 +116,7 @@ impl Pair {
         let mut io = Io {
             log: ServiceLog::without_stream(&mut self.log),
             time: Moment {
-                now: Now::ZERO.after(Duration::from_secs(self.seconds)),
+                now: MonoTime::ZERO.after(Duration::from_secs(self.seconds)),
                 wall: self.seconds * 1_000_000_000,
             },
             free_bytes: 1 << 20,

@@ -14,7 +14,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::config::Tls;
 use trunkline::config::tls::{CertificateFiles, HandshakeFirst, TlsVersion};
 use trunkline::wire::handshake::{Handshake, Step};
@@ -146,7 +146,7 @@ pub(crate) fn shake_hands(
         let mut answer = Vec::new();
         for piece in split(&mut flight, pieces) {
             handshake.handle_input(piece);
-            while let Some(step) = handshake.advance(Now::ZERO, &mut answer) {
+            while let Some(step) = handshake.advance(MonoTime::ZERO, &mut answer) {
                 match step {
                     Step::Open(opened) => {
                         hears(&mut client, &answer)?;

@@ -4,8 +4,8 @@
 use super::clock::read_clock;
 use super::settings::{plain_settings, settings_of};
 use std::net::{Ipv4Addr, SocketAddr};
-use trunkline::base::budget::price;
-use trunkline::base::clock::Now;
+use trunkline::base::budget::cost;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::{ClientNumber, ConnectionId};
 use trunkline::base::limits::{
     DEEP_TOKENS_MAX, DRAIN_STEPS, IDENTICAL_SUBSCRIPTIONS_MAX, INGEST_STEPS, PUBLISHER_PAUSE_LONG,
@@ -151,7 +151,7 @@ fn messages_of_another_shard_to_many_subscriptions_are_taken_in_in_slices() {
         .map(|sid| format!("SUB a {sid}\r\n"))
         .collect();
     say_all(&mut here, subscriber, wishes.as_bytes());
-    let mut now = Now::ZERO;
+    let mut now = MonoTime::ZERO;
     here.push_parcels(|| read_clock(&mut now));
     there.drain_lanes(|| read_clock(&mut now));
     let mut all = 0;
@@ -220,7 +220,7 @@ fn a_bystander_does_not_wait_for_messages_of_another_shard_to_many_subscriptions
     let subscriber = join(&mut here, 1);
     let bystander = join(&mut here, 2);
     let publisher = join(&mut there, 3);
-    let mut now = Now::ZERO;
+    let mut now = MonoTime::ZERO;
     let wishes: String = (0..SUBSCRIPTIONS)
         .map(|sid| format!("SUB a {sid}\r\n"))
         .collect();
@@ -267,7 +267,7 @@ fn a_publisher_of_another_shard_waits_while_its_large_messages_are_sent_in_slice
     for id in subscribers {
         say_all(&mut here, id, b"SUB a 1\r\n");
     }
-    let mut now = Now::ZERO;
+    let mut now = MonoTime::ZERO;
     let mut pass = |from: &mut Shard, to: &mut Shard| {
         from.run_timers();
         from.push_parcels(|| read_clock(&mut now));
@@ -291,7 +291,7 @@ fn a_publisher_of_another_shard_waits_while_its_large_messages_are_sent_in_slice
         assert_eq!(waiting, send_some(&mut here));
     }
     pass(&mut here, &mut there);
-    there.set_now(Now::ZERO.after(PUBLISHER_PAUSE_LONG / 2));
+    there.set_now(MonoTime::ZERO.after(PUBLISHER_PAUSE_LONG / 2));
     there.run_timers();
     assert!(matches!(
         effects(&mut there)[..],
@@ -426,7 +426,7 @@ fn a_flood_of_connect_pays_for_its_signatures() {
     shard.set_budget(steps);
     let taken = shard.receive(id, &says);
     let count = taken / connect.len();
-    let most = steps as usize / (price::SIGNATURE + price::CONNECT) + 1;
+    let most = steps as usize / (cost::SIGNATURE + cost::CONNECT) + 1;
     assert!((1..=most).contains(&count), "{count} at once");
 }
 
@@ -443,7 +443,7 @@ fn the_signature_of_a_proxy_costs_a_check_for_each_trusted_key() {
     let id = join(&mut shard, 1);
     shard.set_budget(1 << 20);
     shard.receive(id, b"CONNECT {\"proxy_sig\":\"AAAA\"}\r\n");
-    assert!(shard.budget().used_out_of(1 << 20) >= (KEYS * price::SIGNATURE) as u64);
+    assert!(shard.budget().used_out_of(1 << 20) >= (KEYS * cost::SIGNATURE) as u64);
 }
 
 #[test]

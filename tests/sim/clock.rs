@@ -5,7 +5,7 @@ use super::chance::chance;
 use super::mutants::Mutant;
 use super::world::World;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 impl World {
     pub(crate) fn begin_turn(&mut self, index: usize) {
@@ -58,7 +58,7 @@ impl World {
         self.last_tick = Some(self.now);
     }
 
-    fn clock(&mut self, index: usize) -> Now {
+    fn clock(&mut self, index: usize) -> MonoTime {
         if let Some(reading) = self.last_tick {
             if chance(&mut self.rngs.clock, 5) {
                 self.tick_coarsely();
@@ -73,7 +73,7 @@ impl World {
 }
 
 /// Reads the clock that all shards share. No two readings are equal.
-pub(crate) fn read_clock(now: &mut Now) -> Now {
+pub(crate) fn read_clock(now: &mut MonoTime) -> MonoTime {
     *now = now.after(Duration::from_nanos(1));
     *now
 }

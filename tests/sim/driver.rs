@@ -14,7 +14,7 @@ use super::sockets::{some_of, transfer};
 use super::world::World;
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::{ClientNumber, ConnectionId};
 use trunkline::router::SendBatch;
 use trunkline::session::close::CloseReason;
@@ -79,7 +79,7 @@ pub(crate) struct Core {
     /// The next step, as a place in `turn`.
     next: usize,
     /// When its turn began.
-    pub(crate) turn_began: Now,
+    pub(crate) turn_began: MonoTime,
     /// Whether this turn goes on with the drain of an earlier one.
     pub(crate) was_draining: bool,
     /// The same, or the last drain waited for a parcel that was owed.
@@ -128,7 +128,7 @@ impl Core {
             shard,
             turn: turn(mutant),
             next: 0,
-            turn_began: Now::ZERO,
+            turn_began: MonoTime::ZERO,
             was_draining: false,
             defers_input: false,
             has_noted_all: false,

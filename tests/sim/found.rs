@@ -4,7 +4,7 @@ use super::geography;
 use super::room::Room;
 use super::settings::settings_with_streams;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::histogram::Histogram;
 use trunkline::session::close::CloseReason;
 
@@ -143,7 +143,7 @@ fn the_time_of_a_parcel_on_its_lane_is_from_the_push_to_the_drain() {
     room.at(1, 130);
     room.drain(1);
     let mut expected = Histogram::default();
-    let micros = |micros| Now::ZERO.after(Duration::from_micros(micros));
+    let micros = |micros| MonoTime::ZERO.after(Duration::from_micros(micros));
     expected.record(micros(0), micros(30));
     assert_eq!(room.lane_times(1), expected, "an announcement is a parcel");
     // The lane holds eight parcels. The time in which the other four wait for room counts too.

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline::base::clock::{Now, WallClock};
+use trunkline::base::clock::{MonoTime, WallClock};
 use trunkline::base::ids::{ClientNumber, ConnectionId, ShardId};
 use trunkline::base::rng::Rng;
 use trunkline::base::secrets::Secrets;
@@ -155,7 +155,13 @@ fn is_idle(shard: &Shard) -> bool {
 
 impl Host {
     /// Begins with new shards. What the kernel has of the sockets stays.
-    pub(crate) fn begin(&mut self, settings: &Settings, shards: u8, now: Now, rngs: &mut Rngs) {
+    pub(crate) fn begin(
+        &mut self,
+        settings: &Settings,
+        shards: u8,
+        now: MonoTime,
+        rngs: &mut Rngs,
+    ) {
         self.is_stopping = false;
         self.wal_work.clear();
         let parcels = range(&mut rngs.faults, 1, 6) as usize;
@@ -175,7 +181,7 @@ impl Host {
     }
 
     /// Closes all connections. The shards go on while they have work on files.
-    pub(crate) fn shut_down(&mut self, now: Now) {
+    pub(crate) fn shut_down(&mut self, now: MonoTime) {
         self.is_stopping = true;
         for socket in &mut self.sockets {
             socket.to_server.clear();
@@ -316,12 +322,12 @@ impl Host {
         rngs.schedule.below(count) as usize
     }
 
-    pub(crate) fn some_turn(&mut self, now: Now, rngs: &mut Rngs) {
+    pub(crate) fn some_turn(&mut self, now: MonoTime, rngs: &mut Rngs) {
         let shard = self.some_shard(rngs);
         self.turn(shard, now, rngs);
     }
 
-    pub(crate) fn all_turns(&mut self, now: Now, rngs: &mut Rngs) {
+    pub(crate) fn all_turns(&mut self, now: MonoTime, rngs: &mut Rngs) {
         (0..self.shards.len()).for_each(|shard| self.turn(shard, now, rngs));
     }
 
@@ -359,7 +365,7 @@ impl Host {
     }
 
     /// Whether a shard has something to do at this time.
-    pub(crate) fn is_due(&self, now: Now) -> bool {
+    pub(crate) fn is_due(&self, now: MonoTime) -> bool {
         let mut deadlines = self.shards.iter().filter_map(Shard::deadline);
         deadlines.any(|deadline| deadline <= now)
     }
@@ -402,7 +408,7 @@ impl Host {
     }
 
     /// One turn, as docs/internals/architecture.md has it.
-    pub(crate) fn turn(&mut self, index: usize, now: Now, rngs: &mut Rngs) {
+    pub(crate) fn turn(&mut self, index: usize, now: MonoTime, rngs: &mut Rngs) {
         self.shards[index].set_now(now);
         self.shards[index].set_send_budget(SEND_BYTES);
         self.grant(index, rngs);
@@ -462,7 +468,7 @@ impl Host {
         }
     }
 
-    fn hand_in(&mut self, client: usize, now: Now, rngs: &mut Rngs) {
+    fn hand_in(&mut self, client: usize, now: MonoTime, rngs: &mut Rngs) {
         let Socket {
             shard,
             id,

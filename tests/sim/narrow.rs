@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 const PACKET_BYTES: usize = 1400;
 
@@ -14,9 +14,9 @@ pub(crate) struct Narrow {
     bytes_per_second: u32,
     delay: Duration,
     /// When it has sent what it has been given.
-    busy_until: Now,
+    busy_until: MonoTime,
     /// When each packet arrives, and its bytes.
-    under_way: VecDeque<(Now, usize)>,
+    under_way: VecDeque<(MonoTime, usize)>,
     /// Their sum.
     seen: usize,
 }
@@ -31,7 +31,7 @@ impl Narrow {
         Narrow {
             bytes_per_second,
             delay,
-            busy_until: Now::ZERO,
+            busy_until: MonoTime::ZERO,
             under_way: VecDeque::new(),
             seen: 0,
         }
@@ -43,7 +43,7 @@ impl Narrow {
     }
 
     /// Takes the bytes that have arrived out of the sender's socket.
-    pub(crate) fn carry(&mut self, socket: &mut Vec<u8>, now: Now) -> Vec<u8> {
+    pub(crate) fn carry(&mut self, socket: &mut Vec<u8>, now: MonoTime) -> Vec<u8> {
         if socket.len() < self.seen {
             // The sender has closed it.
             *self = self.again();
@@ -66,7 +66,9 @@ impl Narrow {
         socket.drain(..arrived).collect()
     }
 
-    pub(crate) fn next_arrival(&self) -> Now {
-        self.under_way.front().map_or(Now::NEVER, |(at, _)| *at)
+    pub(crate) fn next_arrival(&self) -> MonoTime {
+        self.under_way
+            .front()
+            .map_or(MonoTime::NEVER, |(at, _)| *at)
     }
 }

@@ -4,7 +4,7 @@ use super::settings::settings_of;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use trunkline::auth::{Check, CheckResult, PasswordCheck};
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::{ClientNumber, ConnectionId};
 use trunkline::base::limits::UNAUTHENTICATED_BYTES_MAX;
 use trunkline::base::secrets::Secrets;
@@ -31,11 +31,11 @@ impl Room {
         };
         let lanes = lanes::build(1, 8).into_iter().next().expect("one");
         let mut shard = Shard::new(settings_of(&options), lanes, Secrets::from_seed(1));
-        shard.set_now(Now::ZERO);
+        shard.set_now(MonoTime::ZERO);
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
         let id = shard.connect(ClientNumber(1), address);
         // The authentication timeout has begun with the connection.
-        shard.set_now(Now::ZERO.after(Duration::from_secs(1)));
+        shard.set_now(MonoTime::ZERO.after(Duration::from_secs(1)));
         let json = format!("CONNECT {{\"verbose\":false,\"auth_token\":\"token\"}}\r\n{more}");
         shard.receive(id, json.as_bytes());
         let effects = effects(&mut shard);
@@ -125,7 +125,7 @@ fn operations_behind_a_wrong_password_are_not_handled() {
 #[test]
 fn the_authentication_timeout_goes_on() {
     let mut room = Room::new(PUBLISH);
-    room.shard.set_now(Now::ZERO.after(TIME));
+    room.shard.set_now(MonoTime::ZERO.after(TIME));
     room.shard.run_timers();
     assert!(!room.is_open() && !room.check.has_waiter());
     assert!(room.heard().ends_with("-ERR 'Authentication Timeout'\r\n"));

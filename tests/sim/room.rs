@@ -5,7 +5,7 @@ use super::geography;
 use super::settings::{plain_settings, settings_of};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::histogram::Histogram;
 use trunkline::base::ids::{ClientNumber, ConnectionId};
 use trunkline::base::secrets::Secrets;
@@ -17,7 +17,7 @@ use trunkline::shard::survey::{StatsPage, StatsQuery};
 pub(crate) struct Room {
     pub(crate) shards: Vec<Shard>,
     joined: u64,
-    pub(crate) now: Now,
+    pub(crate) now: MonoTime,
 }
 
 impl Room {
@@ -36,7 +36,7 @@ impl Room {
         Room {
             shards: ends.map(shard).collect(),
             joined: 0,
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
         }
     }
 
@@ -97,7 +97,7 @@ impl Room {
     }
 
     pub(crate) fn at(&mut self, shard: usize, micros: u64) {
-        self.now = Now::ZERO.after(Duration::from_micros(micros));
+        self.now = MonoTime::ZERO.after(Duration::from_micros(micros));
         self.shards[shard].set_now(self.now);
     }
 

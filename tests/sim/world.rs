@@ -16,7 +16,7 @@ use super::sockets::{Wire, some_of};
 use super::work::Work;
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::ShardId;
 use trunkline::base::keyed;
 use trunkline::base::secrets::Secrets;
@@ -29,9 +29,9 @@ pub(crate) struct World {
     pub(crate) knobs: Knobs,
     pub(crate) mutant: Mutant,
     pub(crate) rngs: Rngs,
-    pub(crate) now: Now,
+    pub(crate) now: MonoTime,
     /// The reading of a coarse clock, in the runs whose lanes have one.
-    pub(crate) last_tick: Option<Now>,
+    pub(crate) last_tick: Option<MonoTime>,
     pub(crate) steps: u64,
     /// The last step in which a client or the server took a byte from a socket.
     pub(crate) moved_at: u64,
@@ -81,8 +81,8 @@ impl World {
             knobs,
             mutant,
             rngs,
-            now: Now::ZERO,
-            last_tick: has_coarse_clock.then_some(Now::ZERO),
+            now: MonoTime::ZERO,
+            last_tick: has_coarse_clock.then_some(MonoTime::ZERO),
             steps: 0,
             moved_at: 0,
             clients: Vec::new(),

@@ -70,7 +70,7 @@ const FENCES: &[Fence] = &[
         words: &["Instant::now", "SystemTime::now"],
         inside: CRATES_WITH_IO,
         but_not: &[],
-        why: "time is an argument (`base::clock::Now`), so that the simulator can own it",
+        why: "time is an argument (`base::clock::MonoTime`), so that the simulator can own it",
     },
     Fence {
         words: &["foldhash"],

@@ -34,7 +34,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use streams::{Outcome, Streams, UploadInputs};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::rng::Rng;
 use trunkline_log::Sequence;
@@ -74,12 +74,12 @@ pub struct Archiver {
     jobs_in_flight: usize,
     manifests_in_flight: usize,
     has_bundle_in_flight: bool,
-    /// `claim_check_at` and `collect_at` are [`Now::NEVER`] while their job is in flight.
-    claim_check_at: Now,
-    collect_at: Now,
-    claim_renewal_at: Now,
+    /// `claim_check_at` and `collect_at` are [`MonoTime::NEVER`] while their job is in flight.
+    claim_check_at: MonoTime,
+    collect_at: MonoTime,
+    claim_renewal_at: MonoTime,
     /// After a bucket failure, no job starts before this time.
-    retry_at: Now,
+    retry_at: MonoTime,
     retry_millis: u32,
     rng: Rng,
     pub alerts: ArchiveAlerts,
@@ -112,17 +112,17 @@ impl Archiver {
             jobs_in_flight: 0,
             manifests_in_flight: 0,
             has_bundle_in_flight: false,
-            claim_check_at: Now::NEVER,
-            collect_at: Now::NEVER,
-            claim_renewal_at: Now::NEVER,
-            retry_at: Now::ZERO,
+            claim_check_at: MonoTime::NEVER,
+            collect_at: MonoTime::NEVER,
+            claim_renewal_at: MonoTime::NEVER,
+            retry_at: MonoTime::ZERO,
             retry_millis: 0,
             alerts: ArchiveAlerts::default(),
             log_records: Vec::new(),
         }
     }
 
-    pub fn start_round(&mut self, listing: StreamListing, now: Now) {
+    pub fn start_round(&mut self, listing: StreamListing, now: MonoTime) {
         self.apply_stream_list(listing, true);
         self.streams.start_round(self.upload_inputs(now));
         // The checkpoint normally waits for `finish_round`. Request it now if there is no work, or
@@ -184,7 +184,7 @@ impl Archiver {
 
     /// Restores the deletions that the previous run left pending. Call it before the first stream
     /// list.
-    pub fn restore_deletions(&mut self, deletions: &Deletions, now: Now) {
+    pub fn restore_deletions(&mut self, deletions: &Deletions, now: MonoTime) {
         let streams = deletions
             .iter()
             .map(|(number, erasures)| TappedStream::deleted(*number, erasures.clone()));
@@ -192,7 +192,7 @@ impl Archiver {
         self.streams.start_round(self.upload_inputs(now));
     }
 
-    pub fn take_job(&mut self, now: Now) -> Option<Job> {
+    pub fn take_job(&mut self, now: MonoTime) -> Option<Job> {
         let kind = self.next_job_kind(now)?;
         self.jobs_in_flight += 1;
         Some(Job {
@@ -207,7 +207,7 @@ impl Archiver {
         })
     }
 
-    pub fn finish(&mut self, job: Job, now: Now) {
+    pub fn finish(&mut self, job: Job, now: MonoTime) {
         self.jobs_in_flight -= 1;
         let is_probe = matches!(
             job.kind,
@@ -292,12 +292,12 @@ impl Archiver {
     }
 
     /// When the bucket is retried after a failure.
-    pub fn retry_at(&self) -> Now {
+    pub fn retry_at(&self) -> MonoTime {
         self.retry_at
     }
 
     /// When the oldest change that is not yet in the bucket was detected.
-    pub fn behind_since(&self) -> Option<Now> {
+    pub fn behind_since(&self) -> Option<MonoTime> {
         self.streams
             .entries()
             .filter_map(|entry| entry.behind_since)
@@ -305,7 +305,7 @@ impl Archiver {
     }
 
     /// Returns the account, name and reason for each stream that lags for a stream-specific reason.
-    pub fn failed_streams(&self, now: Now) -> impl Iterator<Item = [String; 3]> {
+    pub fn failed_streams(&self, now: MonoTime) -> impl Iterator<Item = [String; 3]> {
         let local_failures = self.streams.entries().filter_map(move |entry| {
             let reason = entry.failure.as_ref()?;
             let is_persistent = now.since(entry.behind_since?) >= FAILURE_REPORT_DELAY;
@@ -329,7 +329,7 @@ impl Archiver {
         }))
     }
 
-    fn next_job_kind(&mut self, now: Now) -> Option<JobKind> {
+    fn next_job_kind(&mut self, now: MonoTime) -> Option<JobKind> {
         if now < self.retry_at {
             return None;
         }
@@ -337,7 +337,7 @@ impl Archiver {
             return (self.jobs_in_flight == 0).then(|| self.reopen_deployment(now));
         };
         if self.claim_check_at <= now {
-            self.claim_check_at = Now::NEVER;
+            self.claim_check_at = MonoTime::NEVER;
             return Some(JobKind::CheckClaims(ClaimCheck {
                 claim: Some(claim),
                 should_renew: self.claim_renewal_at <= now,
@@ -345,7 +345,7 @@ impl Archiver {
             }));
         }
         if self.collect_at <= now {
-            self.collect_at = Now::NEVER;
+            self.collect_at = MonoTime::NEVER;
             return Some(JobKind::Collect(claim, None));
         }
         if let Some(pending) = self.checkpoint_builder.poll_checkpoint(
@@ -387,7 +387,7 @@ impl Archiver {
 
     /// Reopens the deployment. Runs at startup, and when the server's claim has disappeared because
     /// an operator resolved a fork or emptied the bucket.
-    fn reopen_deployment(&mut self, now: Now) -> JobKind {
+    fn reopen_deployment(&mut self, now: MonoTime) -> JobKind {
         if let Some(bundle) = &mut self.unsent_bundle {
             for number in bundle.release_streams() {
                 self.streams.return_uploader(
@@ -406,7 +406,7 @@ impl Archiver {
         &mut self,
         deployment: Option<Arc<Deployment>>,
         check: &ClaimCheck,
-        now: Now,
+        now: MonoTime,
     ) {
         self.opened = deployment.zip(check.claim);
         if check.is_emptied {
@@ -437,7 +437,7 @@ impl Archiver {
         }
     }
 
-    fn finish_audit(&mut self, audit: Audit, now: Now) {
+    fn finish_audit(&mut self, audit: Audit, now: MonoTime) {
         self.audit_skips = audit.skips;
         if audit.base.is_none() {
             self.checkpoint_builder.clear_base();
@@ -460,7 +460,7 @@ impl Archiver {
         }
     }
 
-    fn finish_collection(&mut self, result: Result<Option<GcReport>, Error>, now: Now) {
+    fn finish_collection(&mut self, result: Result<Option<GcReport>, Error>, now: MonoTime) {
         self.alerts.gc_error = result.as_ref().err().map(Error::to_string);
         self.alerts.damaged = None;
         self.collect_at = now.after(HOUR);
@@ -498,7 +498,7 @@ impl Archiver {
         }
     }
 
-    fn record_failure(&mut self, error: &Error, now: Now) {
+    fn record_failure(&mut self, error: &Error, now: MonoTime) {
         self.checkpoint_builder.record_failure();
         if self.alerts.unreachable.replace(error.to_string()).is_none() {
             self.log(Level::Error, format!("cannot be written: {error}"));
@@ -522,7 +522,7 @@ impl Archiver {
             .push(Record::new(level, format!("The archive {text}")));
     }
 
-    fn upload_inputs(&self, now: Now) -> UploadInputs {
+    fn upload_inputs(&self, now: MonoTime) -> UploadInputs {
         UploadInputs {
             next_bundle: self.next_bundle,
             settings: self.config.settings,

@@ -13,7 +13,7 @@ use crate::host::Settings;
 use crate::survey::HEARTBEAT_INTERVALS;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::tap::{Catalog, CatalogStream};
 
 /// Checkpoints up to this size are always written in full.
@@ -32,7 +32,7 @@ pub(super) struct CheckpointBuilder {
     last_name: CheckpointName,
     attempts: u64,
     /// The records and time of this writer's last checkpoint. `None` before the first.
-    last_written: Option<(EncodedRecords, Now)>,
+    last_written: Option<(EncodedRecords, MonoTime)>,
     base: Option<BaseCheckpoint>,
     /// When the bucket first failed since the last stored checkpoint.
     failed_since: Option<u64>,
@@ -43,7 +43,7 @@ pub(super) struct CheckpointBuilder {
 #[derive(Debug)]
 struct BaseCheckpoint {
     content: (CheckpointName, EncodedRecords),
-    written_at: Now,
+    written_at: MonoTime,
     /// Bytes that incremental checkpoints on this base may still use before a full one is cheaper.
     incremental_bytes_left: usize,
 }
@@ -63,7 +63,7 @@ pub(super) struct PendingCheckpoint {
     pub(super) name: CheckpointName,
     pub(super) content: Vec<u8>,
     records: EncodedRecords,
-    started_at: Now,
+    started_at: MonoTime,
 }
 
 impl CheckpointBuilder {
@@ -132,7 +132,7 @@ impl CheckpointBuilder {
         writer: u64,
         next_bundle: u64,
         settings: &Settings,
-        now: Now,
+        now: MonoTime,
     ) -> Option<PendingCheckpoint> {
         if self.is_in_flight || self.due == CheckpointDue::No {
             return None;

@@ -9,7 +9,7 @@ use crate::format::checkpoints::Upload;
 use crate::host::Settings;
 use crate::upload::{Bundle, NextPoint, Uploader};
 use std::collections::{BTreeMap, VecDeque};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::tap::{Catalog, CatalogStream, TapState, TappedStream};
 
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(super) struct StreamEntry {
     /// Number of consecutive lists that omitted the stream. A single list can miss a stream that is
     /// moving between shards.
     absences: u32,
-    pub(super) behind_since: Option<Now>,
+    pub(super) behind_since: Option<MonoTime>,
     /// Why the stream's last job failed, unless the bucket was the cause.
     pub(super) failure: Option<String>,
     /// Whether an object of the latest point is missing, so that the stream must be compared with
@@ -53,7 +53,7 @@ pub(super) enum Outcome {
 pub(super) struct UploadInputs {
     pub(super) next_bundle: u64,
     pub(super) settings: Settings,
-    pub(super) now: Now,
+    pub(super) now: MonoTime,
 }
 
 impl StreamEntry {

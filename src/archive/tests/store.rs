@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::rng::Rng;
 use trunkline_log::tap::{
     Catalog, CatalogStream, ERASED_STATE, TapChunk, TapError, TapRequest, TapState, TappedStream,
@@ -246,8 +246,8 @@ impl Host for Store {
         self.bucket.pass(SECOND / 3);
     }
 
-    fn now(&self) -> Now {
-        Now::from_duration(Duration::from_nanos(self.bucket.state().now))
+    fn now(&self) -> MonoTime {
+        MonoTime::from_duration(Duration::from_nanos(self.bucket.state().now))
     }
 
     fn wall_clock(&self) -> u64 {

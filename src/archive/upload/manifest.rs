@@ -15,7 +15,7 @@ use crate::format::names::{ManifestKind, ManifestName, SegmentName};
 use crate::format::points::{Segment, encoded_messages};
 use roaring::RoaringTreemap;
 use std::ops::RangeInclusive;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::tap::{Cut, TapChunk, TapError, TapRequest};
 use trunkline_log::{Change, Sequence};
 
@@ -117,7 +117,7 @@ impl TapFollower {
     }
 
     /// Chooses the segments to rewrite.
-    fn plan_rewrites(&mut self, is_active: bool, now: Now) {
+    fn plan_rewrites(&mut self, is_active: bool, now: MonoTime) {
         self.drop_empty_segments();
         let inventory = &self.inventory;
         let segments = &self.inventory.segments;

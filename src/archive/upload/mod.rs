@@ -23,7 +23,7 @@ use crate::format::points::Inventory;
 use crate::host::{Host, Settings};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::codec::Encode;
 use trunkline_log::Sequence;
 use trunkline_log::tap::{Archived, Cut, TapChunk, TapError, TapRequest, TapState, TappedStream};
@@ -86,7 +86,7 @@ pub(crate) struct TapFollower {
     erasures: Vec<Sequence>,
     /// When the erased bytes must be purged from the segments. Until then, restores already omit
     /// them.
-    erasures_due_at: Option<Now>,
+    erasures_due_at: Option<MonoTime>,
     /// The last point that this uploader stored.
     last_upload: Option<Upload>,
     /// How many of `erasures` the next manifest purges. `None` until that manifest is planned.
@@ -98,7 +98,7 @@ pub(crate) struct TapFollower {
 /// The deltas that follow a manifest.
 #[derive(Debug)]
 struct DeltaChain {
-    started_at: Now,
+    started_at: MonoTime,
     deltas: u64,
     bytes: usize,
     /// The first sequence that is not in any point.
@@ -135,7 +135,7 @@ impl Uploader {
         stream: &TappedStream,
         next_bundle: u64,
         settings: &Settings,
-        now: Now,
+        now: MonoTime,
     ) -> Option<NextPoint> {
         let (follower, new_bytes) = match (self, stream.state) {
             (_, TapState::Deleted | TapState::Excluded) if self.has_ended(stream) => return None,
@@ -330,7 +330,7 @@ impl TapFollower {
         self.has_unsaved_changes = false;
     }
 
-    fn are_erasures_due(&self, now: Now) -> bool {
+    fn are_erasures_due(&self, now: MonoTime) -> bool {
         self.erasures.len() >= ERASURES_MAX || self.erasures_due_at.is_some_and(|due| due <= now)
     }
 

@@ -10,7 +10,7 @@
 //! - Expected failures (those that healthy applications cause) cannot crowd out all other rows.
 
 use super::{Failure, FailureScope, Reason, truncate_text};
-use crate::clock::Now;
+use crate::clock::MonoTime;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Bound;
@@ -71,8 +71,8 @@ struct FailureRow {
     /// Counts, indexed by bucket number modulo `BUCKETS`.
     buckets: [u64; BUCKETS],
     /// The time of the first failure after a whole window without any.
-    first_at: Now,
-    last_at: Now,
+    first_at: MonoTime,
+    last_at: MonoTime,
 }
 
 /// The part of a row that lies within the window.
@@ -80,14 +80,14 @@ struct FailureRow {
 pub struct RecentFailure {
     /// The latest failure, with `count` set to the total in the window.
     pub failure: Failure,
-    pub first_at: Now,
-    pub last_at: Now,
+    pub first_at: MonoTime,
+    pub last_at: MonoTime,
     /// Number of 30-second buckets in the window that had a failure.
     pub active_buckets: usize,
 }
 
-fn bucket_of(at: Now) -> u64 {
-    at.since(Now::ZERO).as_secs() / BUCKET_SECONDS
+fn bucket_of(at: MonoTime) -> u64 {
+    at.since(MonoTime::ZERO).as_secs() / BUCKET_SECONDS
 }
 
 fn slot_of(bucket: u64) -> usize {
@@ -95,16 +95,16 @@ fn slot_of(bucket: u64) -> usize {
 }
 
 /// The first bucket of the window that ends now.
-fn first_bucket(now: Now) -> u64 {
+fn first_bucket(now: MonoTime) -> u64 {
     (bucket_of(now) + 1).saturating_sub(BUCKETS as u64)
 }
 
 impl FailureRow {
-    fn is_recent(&self, now: Now) -> bool {
+    fn is_recent(&self, now: MonoTime) -> bool {
         bucket_of(self.last_at) >= first_bucket(now)
     }
 
-    fn add(&mut self, failure: Failure, now: Now) {
+    fn add(&mut self, failure: Failure, now: MonoTime) {
         if !self.is_recent(now) {
             self.first_at = now;
         }
@@ -128,7 +128,7 @@ impl FailureRow {
         self.first_at = self.first_at.min(other.first_at);
     }
 
-    fn recent(&self, scope: &FailureScope, now: Now) -> RecentFailure {
+    fn recent(&self, scope: &FailureScope, now: MonoTime) -> RecentFailure {
         let buckets = first_bucket(now)..=bucket_of(self.last_at);
         let counts = buckets.map(|bucket| self.buckets[slot_of(bucket)]);
         let window_start = Duration::from_secs(first_bucket(now) * BUCKET_SECONDS);
@@ -138,7 +138,7 @@ impl FailureRow {
                 scope: scope.clone(),
                 ..self.last.clone()
             },
-            first_at: self.first_at.max(Now::from_duration(window_start)),
+            first_at: self.first_at.max(MonoTime::from_duration(window_start)),
             last_at: self.last_at,
             active_buckets: counts.filter(|count| *count > 0).count(),
         }
@@ -147,7 +147,7 @@ impl FailureRow {
 
 impl FailureTable {
     #[cold]
-    pub fn add(&mut self, mut failure: Failure, now: Now) {
+    pub fn add(&mut self, mut failure: Failure, now: MonoTime) {
         *self.totals.entry(failure.reason).or_default() += failure.count;
         if std::mem::replace(&mut self.swept_bucket, bucket_of(now)) != bucket_of(now) {
             self.remove_old_rows(now);
@@ -174,7 +174,7 @@ impl FailureTable {
         row.add(failure, now);
     }
 
-    fn remove_old_rows(&mut self, now: Now) {
+    fn remove_old_rows(&mut self, now: MonoTime) {
         self.rows.retain(|_, row| row.is_recent(now));
         self.detailed_row_counts.clear();
         for key in self.rows.keys().filter(|key| key.is_detailed()) {
@@ -258,7 +258,7 @@ impl FailureTable {
     pub fn recent(
         &self,
         after: Option<&RowKey>,
-        now: Now,
+        now: MonoTime,
     ) -> impl Iterator<Item = (&RowKey, RecentFailure)> + use<'_> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let rows = self.rows.range((from, Bound::Unbounded));
@@ -274,8 +274,8 @@ mod tests {
 
     const FULL: Reason = Reason::new(Outcome::RejectedPublish, "full");
 
-    fn at(seconds: u64) -> Now {
-        Now::from_duration(Duration::from_secs(seconds))
+    fn at(seconds: u64) -> MonoTime {
+        MonoTime::from_duration(Duration::from_secs(seconds))
     }
 
     fn rows(table: &FailureTable, seconds: u64) -> Vec<RecentFailure> {

@@ -6,7 +6,7 @@
 
 mod repeats;
 
-use crate::clock::Now;
+use crate::clock::MonoTime;
 use crate::ids::ClientNumber;
 use crate::peer_address::PeerAddress;
 use repeats::RateLimiter;
@@ -186,7 +186,13 @@ impl Log {
     /// Adds a rate-limited line, for events that a client can trigger a million times per second.
     /// Only the first line per key is logged in each second. When the second ends, another line
     /// reports the key and the number of suppressed lines.
-    pub fn add_rate_limited(&mut self, now: Now, level: Level, key: &str, line: impl Into<Line>) {
+    pub fn add_rate_limited(
+        &mut self,
+        now: MonoTime,
+        level: Level,
+        key: &str,
+        line: impl Into<Line>,
+    ) {
         self.flush_repeats(now);
         if self.rate_limiter.try_admit(now, level, key) {
             self.add(level, line);
@@ -195,7 +201,7 @@ impl Log {
 
     /// Like `add_rate_limited`, for a line about one client. The text is the key, and the number of
     /// keys per client is limited.
-    pub fn add_rate_limited_for_client(&mut self, now: Now, level: Level, line: Line) {
+    pub fn add_rate_limited_for_client(&mut self, now: MonoTime, level: Level, line: Line) {
         self.flush_repeats(now);
         if self.rate_limiter.try_admit_for_client(now, level, &line) {
             self.add(level, line);
@@ -203,12 +209,12 @@ impl Log {
     }
 
     /// When [`Log::flush_repeats`] will have lines to add, if ever.
-    pub fn deadline(&self) -> Option<Now> {
+    pub fn deadline(&self) -> Option<MonoTime> {
         self.rate_limiter.deadline()
     }
 
     /// Logs the numbers of suppressed lines, if the current second has ended.
-    pub fn flush_repeats(&mut self, now: Now) {
+    pub fn flush_repeats(&mut self, now: MonoTime) {
         self.rate_limiter.finish_period(now, &mut self.records);
     }
 

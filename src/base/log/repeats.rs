@@ -11,7 +11,7 @@
 //! - Each one-second period starts with its first line, so no timer runs while the log is quiet.
 
 use super::{ConnectionInfo, Level, Line, Record};
-use crate::clock::Now;
+use crate::clock::MonoTime;
 use crate::ids::ClientNumber;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +27,7 @@ const LINES_PER_CLIENT_MAX: usize = 32;
 #[derive(Debug, Default)]
 pub(super) struct RateLimiter {
     /// When the second ends; `None` before its first line.
-    period_end: Option<Now>,
+    period_end: Option<MonoTime>,
     /// Lines about clients, keyed by text. `server_lines` has the other lines, by key.
     client_lines: BTreeMap<Box<str>, SeenLine>,
     server_lines: BTreeMap<Box<str>, SeenLine>,
@@ -58,7 +58,7 @@ struct ClientLines {
 impl RateLimiter {
     /// Counts a line with this key, and returns whether it may be logged now. Call
     /// [`RateLimiter::finish_period`] first.
-    pub(super) fn try_admit(&mut self, now: Now, level: Level, key: &str) -> bool {
+    pub(super) fn try_admit(&mut self, now: MonoTime, level: Level, key: &str) -> bool {
         self.period_end.get_or_insert_with(|| now.after(PERIOD));
         if let Some(seen) = self.server_lines.get_mut(key) {
             seen.suppressed += 1;
@@ -75,7 +75,12 @@ impl RateLimiter {
 
     /// Counts a line about a client, and returns whether it may be logged now. Call
     /// [`RateLimiter::finish_period`] first.
-    pub(super) fn try_admit_for_client(&mut self, now: Now, level: Level, line: &Line) -> bool {
+    pub(super) fn try_admit_for_client(
+        &mut self,
+        now: MonoTime,
+        level: Level,
+        line: &Line,
+    ) -> bool {
         let Some(connection) = &line.connection else {
             return self.try_admit(now, level, line.text());
         };
@@ -103,12 +108,12 @@ impl RateLimiter {
         false
     }
 
-    pub(super) fn deadline(&self) -> Option<Now> {
+    pub(super) fn deadline(&self) -> Option<MonoTime> {
         self.period_end.filter(|_| self.has_suppressed)
     }
 
     /// If the second has ended, logs how many lines were suppressed.
-    pub(super) fn finish_period(&mut self, now: Now, out: &mut Vec<Record>) {
+    pub(super) fn finish_period(&mut self, now: MonoTime, out: &mut Vec<Record>) {
         if self.period_end.is_none_or(|period_end| now < period_end) {
             return;
         }
@@ -182,8 +187,8 @@ mod tests {
         log.take().into_iter().map(|record| record.text).collect()
     }
 
-    fn at(millis: u64) -> Now {
-        Now::ZERO.after(Duration::from_millis(millis))
+    fn at(millis: u64) -> MonoTime {
+        MonoTime::ZERO.after(Duration::from_millis(millis))
     }
 
     #[test]

@@ -13,7 +13,7 @@
 
 use super::transform::{SPACE, Source, Transform, TransformError, number_wildcards};
 use super::{Pattern, is_short_enough, tokens};
-use crate::budget::price;
+use crate::budget::cost;
 use crate::keyed::KeyedHasher;
 use hashbrown::HashMap;
 use std::fmt;
@@ -106,7 +106,7 @@ impl Mappings {
     /// An upper bound on the steps needed to find and apply the mapping for `subject`.
     pub fn cost(&self, subject: &[u8]) -> usize {
         let units = subject.len().div_ceil(COST_UNIT_BYTES);
-        self.pattern_bytes / price::SUBJECT_BYTES + self.cost_max * units
+        self.pattern_bytes / cost::SUBJECT_BYTES + self.cost_max * units
     }
 
     /// The mapping for this subject.

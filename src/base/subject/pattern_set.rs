@@ -12,7 +12,7 @@
 //! A set does not know whether its members (its patterns) allow or deny.
 
 use super::covers;
-use crate::budget::price;
+use crate::budget::cost;
 use crate::keyed::KeyedHasher;
 use hashbrown::HashTable;
 use std::hash::BuildHasher;
@@ -133,7 +133,7 @@ impl PatternSet {
     /// An upper bound on the steps that one query takes.
     pub fn cost(&self) -> usize {
         let visits = self.nodes.len().min((1 + self.forks) * self.depth);
-        (visits + self.queue_name_count) * price::NODE
+        (visits + self.queue_name_count) * cost::NODE
     }
 
     /// Adds a pattern. A non-empty `queue` restricts it to that queue group.

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_os::clock::Clock;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -15,7 +15,7 @@ pub(super) struct Progress {
     pub(super) count: u64,
     bytes: u64,
     clock: Clock,
-    last_report: Now,
+    last_report: MonoTime,
 }
 
 impl Progress {
@@ -26,7 +26,7 @@ impl Progress {
             count: 0,
             bytes: 0,
             clock: Clock::start(),
-            last_report: Now::ZERO,
+            last_report: MonoTime::ZERO,
         }
     }
 

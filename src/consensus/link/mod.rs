@@ -25,7 +25,7 @@ use queue::Queue;
 use raft::eraftpb::MessageType;
 use records::{Reader, Record, Writer};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// The destination of a frame: a stream, and the id of its JetStream cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,7 +68,7 @@ pub struct Channel {
     received: u64,
     acked: u64,
     /// From this time on, the lower threshold `TRICKLE_BYTES` triggers an acknowledgement.
-    trickle_at: Now,
+    trickle_at: MonoTime,
 }
 
 /// Decodes the frames in one direction of a link, for an observer of both ends.
@@ -100,7 +100,7 @@ const BYTES_BETWEEN_SNAPSHOT_PARTS_MAX: usize = 7 * PART_BYTES;
 
 impl Channel {
     /// `round_trip` is the round-trip time of the handshake.
-    pub fn new(round_trip: Duration, now: Now) -> Channel {
+    pub fn new(round_trip: Duration, now: MonoTime) -> Channel {
         Channel {
             reader: Reader::default(),
             pacing: Pacing::new(round_trip, now),
@@ -126,7 +126,7 @@ impl Channel {
     }
 
     /// When the peer last acknowledged part of a backlog.
-    pub fn last_progress_at(&self) -> Now {
+    pub fn last_progress_at(&self) -> MonoTime {
         self.pacing.last_progress_at
     }
 
@@ -135,7 +135,7 @@ impl Channel {
     }
 
     /// Sends or queues a frame. Returns `false` if the queue or the sink is full.
-    pub fn send(&mut self, to: Address, frame: Frame, sink: &mut impl Sink, now: Now) -> bool {
+    pub fn send(&mut self, to: Address, frame: Frame, sink: &mut impl Sink, now: MonoTime) -> bool {
         let queue = match &frame.body {
             Body::Snapshot(_, SnapshotStep::Chunk { .. })
             | Body::Repair(_, RepairStep::Chunk { .. }) => Some(&mut self.snapshots),
@@ -191,7 +191,7 @@ impl Channel {
         &mut self,
         bytes: &mut &[u8],
         sink: &mut impl Sink,
-        now: Now,
+        now: MonoTime,
     ) -> Result<Option<Incoming>, Malformed> {
         loop {
             let len_before = bytes.len();
@@ -215,7 +215,7 @@ impl Channel {
 
     /// Acknowledges the received bytes, and sends queued frames if the peer's acknowledgements have
     /// freed capacity.
-    pub fn finish_reading(&mut self, sink: &mut impl Sink, now: Now) {
+    pub fn finish_reading(&mut self, sink: &mut impl Sink, now: MonoTime) {
         let threshold = if self.trickle_at <= now {
             TRICKLE_BYTES
         } else {
@@ -236,7 +236,7 @@ impl Channel {
         }
     }
 
-    fn send_queued(&mut self, sink: &mut impl Sink, now: Now) {
+    fn send_queued(&mut self, sink: &mut impl Sink, now: MonoTime) {
         while !(self.entries.is_empty() && self.snapshots.is_empty()) {
             if self.pacing.poll_probe(now) {
                 self.writer(sink).probe(true);

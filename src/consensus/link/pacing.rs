@@ -10,7 +10,7 @@
 
 use super::{ACK_BYTES, Malformed};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 #[derive(Debug)]
 pub(super) struct Pacing {
@@ -18,11 +18,11 @@ pub(super) struct Pacing {
     pub(super) sent: u64,
     acked: u64,
     /// When part of a backlog was last acknowledged. Heartbeats alone do not count as a backlog.
-    pub(super) last_progress_at: Now,
+    pub(super) last_progress_at: MonoTime,
     limit: u64,
     period: Duration,
     /// The start of the current period, and the bytes acknowledged during it.
-    period_start: Now,
+    period_start: MonoTime,
     acked_in_period: u64,
     /// Whether the limit delayed a frame in the current period.
     was_limited: bool,
@@ -34,10 +34,10 @@ pub(super) struct Pacing {
 
 #[derive(Clone, Copy, Debug)]
 enum Probe {
-    DueAt(Now),
+    DueAt(MonoTime),
     /// Queued frames are held back until the bytes up to this offset have arrived.
     Draining(u64),
-    SentAt(Now),
+    SentAt(MonoTime),
 }
 
 const TARGET_DELAY: Duration = Duration::from_millis(50);
@@ -49,12 +49,12 @@ const ROUND_TRIPS_PER_PROBE: u32 = 32;
 const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 impl Pacing {
-    pub(super) fn new(round_trip: Duration, now: Now) -> Pacing {
+    pub(super) fn new(round_trip: Duration, now: MonoTime) -> Pacing {
         let round_trip = round_trip.min(ROUND_TRIP_MAX);
         Pacing {
             sent: 0,
             acked: 0,
-            last_progress_at: Now::ZERO,
+            last_progress_at: MonoTime::ZERO,
             limit: LIMIT_MIN,
             period: period_for(round_trip),
             period_start: now,
@@ -67,7 +67,7 @@ impl Pacing {
 
     /// Whether more entries may be sent.
     #[inline]
-    pub(super) fn has_capacity(&mut self, now: Now) -> bool {
+    pub(super) fn has_capacity(&mut self, now: MonoTime) -> bool {
         let in_flight = self.sent - self.acked;
         if in_flight >= LIMIT_MIN {
             self.end_period_if_due(now);
@@ -76,7 +76,7 @@ impl Pacing {
         in_flight < self.limit && !matches!(self.probe, Probe::Draining(_))
     }
 
-    pub(super) fn handle_ack(&mut self, total: u64, now: Now) -> Result<(), Malformed> {
+    pub(super) fn handle_ack(&mut self, total: u64, now: MonoTime) -> Result<(), Malformed> {
         if !(self.acked..=self.sent).contains(&total) {
             return Err(Malformed);
         }
@@ -89,7 +89,7 @@ impl Pacing {
         Ok(())
     }
 
-    fn end_period_if_due(&mut self, now: Now) {
+    fn end_period_if_due(&mut self, now: MonoTime) {
         let elapsed = now.since(self.period_start);
         let period = self.period;
         if elapsed < period {
@@ -111,7 +111,7 @@ impl Pacing {
     }
 
     /// Returns whether to send a timed probe now.
-    pub(super) fn poll_probe(&mut self, now: Now) -> bool {
+    pub(super) fn poll_probe(&mut self, now: MonoTime) -> bool {
         let end = match self.probe {
             Probe::DueAt(at) if at <= now => self.sent,
             Probe::Draining(end) => end,
@@ -127,7 +127,7 @@ impl Pacing {
         is_drained
     }
 
-    pub(super) fn handle_echo(&mut self, now: Now) {
+    pub(super) fn handle_echo(&mut self, now: MonoTime) {
         let Probe::SentAt(at) = self.probe else {
             return;
         };

@@ -24,16 +24,16 @@ impl Sink for Vec<u8> {
 struct Wire {
     ends: [(Channel, Vec<u8>); 2],
     /// Per sender: packets with their arrival times, and the time until which the wire is busy.
-    packets: [VecDeque<(Now, Vec<u8>)>; 2],
-    busy_until: [Now; 2],
+    packets: [VecDeque<(MonoTime, Vec<u8>)>; 2],
+    busy_until: [MonoTime; 2],
     bytes_a_milli: u64,
     delay: Duration,
-    now: Now,
+    now: MonoTime,
     rng: Rng,
     /// Total number of frames sent by `flood`.
     flooded: u64,
     /// The frames that the second end has received.
-    arrived: Vec<(Now, u64, Frame)>,
+    arrived: Vec<(MonoTime, u64, Frame)>,
 }
 
 const MILLI: Duration = Duration::from_millis(1);
@@ -42,12 +42,12 @@ impl Wire {
     fn new(bytes_a_milli: u64, delay_millis: u32, seed: u64) -> Wire {
         let delay = MILLI * delay_millis;
         Wire {
-            ends: [(); 2].map(|()| (Channel::new(2 * delay, Now::ZERO), Vec::new())),
+            ends: [(); 2].map(|()| (Channel::new(2 * delay, MonoTime::ZERO), Vec::new())),
             packets: Default::default(),
-            busy_until: [Now::ZERO; 2],
+            busy_until: [MonoTime::ZERO; 2],
             bytes_a_milli,
             delay,
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
             rng: Rng::from_seed(seed),
             flooded: 0,
             arrived: Vec::new(),
@@ -282,12 +282,13 @@ fn damaged_bytes_end_the_link_or_are_passed_over() {
         let mut damaged = wire.ends[0].1.clone();
         let from = [0, damaged.len() - 80][wire.rng.below(2) as usize];
         damaged[from + wire.rng.below(80) as usize] = wire.rng.next_u64().to_le_bytes()[0];
-        let mut channel = Channel::new(MILLI, Now::ZERO);
+        let mut channel = Channel::new(MILLI, MonoTime::ZERO);
         let mut bytes = &damaged[..];
-        while let Ok(Some(_)) = channel.read(&mut bytes, &mut Vec::new(), Now::ZERO) {}
+        while let Ok(Some(_)) = channel.read(&mut bytes, &mut Vec::new(), MonoTime::ZERO) {}
     }
     let mut unsent = &[2, 8, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0][..];
-    let read = Channel::new(MILLI, Now::ZERO).read(&mut unsent, &mut Vec::new(), Now::ZERO);
+    let read =
+        Channel::new(MILLI, MonoTime::ZERO).read(&mut unsent, &mut Vec::new(), MonoTime::ZERO);
     assert_eq!(
         read.err(),
         Some(Malformed),
@@ -297,12 +298,12 @@ fn damaged_bytes_end_the_link_or_are_passed_over() {
 
 #[test]
 fn a_very_narrow_link_is_heard_each_second() {
-    let mut sender = Channel::new(MILLI, Now::ZERO);
+    let mut sender = Channel::new(MILLI, MonoTime::ZERO);
     let mut sent = Vec::new();
     let frame = append(1, &[data(60_000)]);
-    assert!(sender.send(Address::default(), frame, &mut sent, Now::ZERO));
-    let mut receiver = Channel::new(MILLI, Now::ZERO);
-    let mut now = Now::ZERO;
+    assert!(sender.send(Address::default(), frame, &mut sent, MonoTime::ZERO));
+    let mut receiver = Channel::new(MILLI, MonoTime::ZERO);
+    let mut now = MonoTime::ZERO;
     for mut bytes in sent.chunks_exact(5000) {
         now = now.after(1000 * MILLI);
         let mut answer = Vec::new();

@@ -22,8 +22,8 @@ use bytes::{Buf, Bytes};
 use snapshot_receiver::SnapshotReceiver;
 use snapshot_sender::SnapshotSender;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::rng::Rng;
 use trunkline_log::{Applied, Change, EntryParts, Log, RemovalProgress, Sequence, SliceStatus};
 
@@ -58,12 +58,12 @@ pub struct Replica {
     senders: Vec<SnapshotSender>,
     receiver: Option<SnapshotReceiver>,
     /// When to propose open changes that no client is waiting for.
-    propose_at: Now,
+    propose_at: MonoTime,
     /// Since when proposed entries have been waiting without a commit or any other progress.
-    stalled_since: Now,
+    stalled_since: MonoTime,
     /// The last index of the slowest follower that lacks stored entries, and since when it has been
     /// at that index.
-    slowest_follower: Option<(u64, Now)>,
+    slowest_follower: Option<(u64, MonoTime)>,
     rng: Rng,
 }
 
@@ -88,8 +88,8 @@ impl Replica {
             applying: None,
             senders: Vec::new(),
             receiver: None,
-            propose_at: Now::NEVER,
-            stalled_since: Now::NEVER,
+            propose_at: MonoTime::NEVER,
+            stalled_since: MonoTime::NEVER,
             slowest_follower: None,
             rng: Rng::from_seed(seed),
         }
@@ -101,7 +101,7 @@ impl Replica {
         &mut self,
         frame: Frame,
         log: Option<&Log>,
-        now: Now,
+        now: MonoTime,
     ) -> Option<Vec<(Sequence, Sequence)>> {
         let Some(Frame {
             from,
@@ -156,7 +156,7 @@ impl Replica {
     }
 
     /// Runs one slice (a bounded amount) of a follower's work.
-    pub fn run_follower(&mut self, machine: &mut impl StateMachine, now: Now) -> SliceStatus {
+    pub fn run_follower(&mut self, machine: &mut impl StateMachine, now: MonoTime) -> SliceStatus {
         let log = machine.log();
         // No commit batch (a write to the stream's files) can start in the middle of an entry, so a
         // started entry must be applied to its end.
@@ -235,7 +235,7 @@ impl Replica {
         log: &mut Log,
         is_awaited: bool,
         has_change_in_progress: bool,
-        now: Now,
+        now: MonoTime,
     ) -> bool {
         let mut has_advanced = self.commit(log, now);
         let open_bytes = log
@@ -243,7 +243,7 @@ impl Replica {
             .and_then(|replication| replication.open_bytes())
             .filter(|_| self.group.can_propose());
         match open_bytes {
-            None => self.propose_at = Now::NEVER,
+            None => self.propose_at = MonoTime::NEVER,
             Some(bytes) => {
                 self.propose_at = self.propose_at.min(now.after(PROPOSE_DELAY));
                 let is_needed =
@@ -267,11 +267,11 @@ impl Replica {
 
     /// Proposes the open changes, or requests a read if there are none. [`Group::can_propose`] must
     /// be true.
-    pub fn close_entry(&mut self, log: &mut Log, now: Now) {
+    pub fn close_entry(&mut self, log: &mut Log, now: MonoTime) {
         let open_bytes = log
             .replication()
             .and_then(|replication| replication.open_bytes());
-        let steps = price::LOOKUP + 3 * open_bytes.unwrap_or(0) / price::COPIED_BYTES_PER_STEP;
+        let steps = cost::LOOKUP + 3 * open_bytes.unwrap_or(0) / cost::COPIED_BYTES_PER_STEP;
         log.meter.count(steps);
         self.group.request_write_reports(log.allows_early_ack());
         log.replicator().close_entry(|changes| {
@@ -281,12 +281,12 @@ impl Replica {
                 self.group.propose_parts(changes, now)
             }
         });
-        self.propose_at = Now::NEVER;
+        self.propose_at = MonoTime::NEVER;
     }
 
     /// Passes the committed and written indexes to a leader's log. Returns whether either has
     /// advanced.
-    pub fn commit(&mut self, log: &mut Log, now: Now) -> bool {
+    pub fn commit(&mut self, log: &mut Log, now: MonoTime) -> bool {
         self.group.advance(now);
         let has_advanced = log
             .replicator()
@@ -299,7 +299,7 @@ impl Replica {
                 .map_or(0, |replication| replication.closed_count()),
             has_advanced,
         ) {
-            (0, _) => Now::NEVER,
+            (0, _) => MonoTime::NEVER,
             (_, true) => now,
             (_, false) => self.stalled_since.min(now),
         };
@@ -315,8 +315,8 @@ impl Replica {
         self.applying = None;
         self.receiver = None;
         self.senders = Vec::new();
-        self.propose_at = Now::NEVER;
-        self.stalled_since = Now::NEVER;
+        self.propose_at = MonoTime::NEVER;
+        self.stalled_since = MonoTime::NEVER;
     }
 
     /// Runs the timers, processes ready messages and writes, and releases the entries that the log
@@ -326,7 +326,7 @@ impl Replica {
         log: Option<&Log>,
         known_peers: &Peers,
         others: &[Peer],
-        now: Now,
+        now: MonoTime,
     ) {
         let has_fault = self.has_fault(log);
         let is_complete = log.is_some_and(|log| !log.awaits_messages());
@@ -368,7 +368,7 @@ impl Replica {
         &mut self,
         stored_index: Option<u64>,
         known_peers: &Peers,
-        now: Now,
+        now: MonoTime,
     ) -> Option<u64> {
         let group = &self.group;
         let slowest = stored_index.and_then(|end| {
@@ -405,7 +405,7 @@ impl Replica {
     }
 
     /// The next time at which the replica has work, unless an event arrives first.
-    pub fn next_deadline(&self) -> Now {
+    pub fn next_deadline(&self) -> MonoTime {
         self.group.next_deadline().min(self.propose_at)
     }
 
@@ -469,10 +469,10 @@ fn apply_changes(
         }
     };
     let consumed = bytes.len() - remaining.len();
-    let extra_cost = usize::from(status == Some(SliceStatus::More)) * price::SLICE;
+    let extra_cost = usize::from(status == Some(SliceStatus::More)) * cost::SLICE;
     machine.log().meter.count(
-        (*count - count_before) * price::STORE_MESSAGE / 2
-            + consumed / price::COPIED_BYTES_PER_STEP
+        (*count - count_before) * cost::STORE_MESSAGE / 2
+            + consumed / cost::COPIED_BYTES_PER_STEP
             + extra_cost,
     );
     bytes.advance(consumed);

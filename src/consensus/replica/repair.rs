@@ -15,7 +15,7 @@ use crate::peers::{Peer, Peers};
 use crate::raft_node::Group;
 use bytes::Bytes;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{Change, CopyStatus, Log, Position, Sequence};
 
 /// One replica's repair state, both for its own requests and for those that it serves.
@@ -26,7 +26,7 @@ pub struct Repair {
     /// server.
     requests: Vec<RepairRequest>,
     /// The servers that have not responded, and since when.
-    silent_servers: Vec<(Peer, Now)>,
+    silent_servers: Vec<(Peer, MonoTime)>,
     /// Number of messages repaired since the last call of `take_repaired`.
     repaired_count: u64,
 }
@@ -35,8 +35,8 @@ pub struct Repair {
 #[derive(Debug)]
 struct Fetch {
     sequence: Sequence,
-    since: Now,
-    request_at: Now,
+    since: MonoTime,
+    request_at: MonoTime,
     /// The servers that lack the message, each with the end of the range that it lacks.
     missing_on: Vec<(Peer, Sequence)>,
     /// The server that is sending the message in chunks, and the bytes received so far.
@@ -78,7 +78,7 @@ const CHANGE_BYTES_MAX: u64 = trunkline_log::MESSAGE_BYTES_MAX as u64 + (1 << 17
 impl Repair {
     /// Handles a frame that contains a [`RepairStep`]. `log` is `None` while the files are not
     /// open.
-    pub fn handle_frame(&mut self, frame: Frame, log: Option<&mut Log>, now: Now) {
+    pub fn handle_frame(&mut self, frame: Frame, log: Option<&mut Log>, now: MonoTime) {
         let Body::Repair(sequence, step) = frame.body else {
             unreachable!("the owner has looked at it");
         };
@@ -155,7 +155,7 @@ impl Repair {
         log: &mut Log,
         group: &mut Group,
         donors: Donors<'_>,
-        now: Now,
+        now: MonoTime,
     ) {
         while let Some(sequence) = log.poll_missing_message() {
             self.fetch.take_if(|fetch| fetch.sequence != sequence);
@@ -181,7 +181,7 @@ impl Repair {
                     self.silent_servers.push((*peer, now));
                 }
             }
-            let has_timed_out = |(peer, since): &(Peer, Now)| {
+            let has_timed_out = |(peer, since): &(Peer, MonoTime)| {
                 !pending_servers.contains(peer)
                     || donors.timeout.is_some_and(|it| now.since(*since) >= it)
             };
@@ -262,7 +262,7 @@ impl Repair {
     }
 
     /// If the repair is stalled, returns the message's sequence and the servers that may have it.
-    pub fn stalled_at(&self, now: Now) -> Option<(Sequence, Vec<Peer>)> {
+    pub fn stalled_at(&self, now: MonoTime) -> Option<(Sequence, Vec<Peer>)> {
         let fetch = self
             .fetch
             .as_ref()
@@ -284,10 +284,10 @@ impl Repair {
     }
 
     /// The next time at which [`Repair::send_requests`] has work, unless a frame arrives first.
-    pub fn next_deadline(&self) -> Now {
+    pub fn next_deadline(&self) -> MonoTime {
         self.fetch
             .as_ref()
-            .map_or(Now::NEVER, |fetch| fetch.request_at)
+            .map_or(MonoTime::NEVER, |fetch| fetch.request_at)
     }
 }
 
@@ -310,7 +310,7 @@ impl Fetch {
         offset: u64,
         length: u64,
         bytes: &[u8],
-        now: Now,
+        now: MonoTime,
     ) -> Option<Vec<u8>> {
         let (sender, chunks) = self.partial.get_or_insert_with(|| (peer, Vec::new()));
         if *sender != peer || offset != chunks.len() as u64 || length > CHANGE_BYTES_MAX {
@@ -331,7 +331,7 @@ impl Fetch {
         files_group: u64,
         group: &mut Group,
         known_peers: &Peers,
-        now: Now,
+        now: MonoTime,
     ) {
         self.request_at = now.after(REQUEST_INTERVAL);
         let is_urgent = now.since(self.since) >= URGENT_AFTER;

@@ -14,8 +14,8 @@ use super::{Replica, StateMachine, apply_changes};
 use crate::{Body, Members, SnapshotStep};
 use bytes::{Buf, Bytes};
 use std::collections::{BTreeSet, VecDeque};
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::codec::Decode;
 use trunkline_log::{APPLIED_STATE, Applied, Change, Log, RemovalProgress, SliceStatus};
 
@@ -32,7 +32,7 @@ pub(super) struct SnapshotReceiver {
     slices: VecDeque<(u8, Bytes)>,
     /// The index, term and membership of the snapshot point, while the log is making it durable.
     point: Option<((u64, u64), Members)>,
-    last_chunk_at: Now,
+    last_chunk_at: MonoTime,
 }
 
 /// Maximum size of a slice, which may hold one message or the states of all consumers.
@@ -51,7 +51,13 @@ impl SnapshotReceiver {
 }
 
 impl Replica {
-    pub(super) fn accept_snapshot(&mut self, leader: (u64, u64), number: u64, log: &Log, now: Now) {
+    pub(super) fn accept_snapshot(
+        &mut self,
+        leader: (u64, u64),
+        number: u64,
+        log: &Log,
+        now: MonoTime,
+    ) {
         let is_same =
             |receiver: &SnapshotReceiver| (receiver.leader, receiver.number) == (leader, number);
         let has_started = self
@@ -94,7 +100,7 @@ impl Replica {
         chunk: u64,
         is_last: bool,
         bytes: &[u8],
-        now: Now,
+        now: MonoTime,
     ) {
         let Some(receiver) = self
             .receiver
@@ -122,7 +128,7 @@ impl Replica {
     pub(super) fn run_receiver(
         &mut self,
         machine: &mut impl StateMachine,
-        now: Now,
+        now: MonoTime,
     ) -> Option<SliceStatus> {
         // Any early return from here on aborts or ends the snapshot, by dropping the receiver.
         let mut receiver = self.receiver.take()?;
@@ -184,7 +190,7 @@ impl Replica {
 
 /// Applies the removals in `bytes` as erasures, and consumes them.
 fn apply_erasures(bytes: &mut Bytes, machine: &mut impl StateMachine) -> Option<SliceStatus> {
-    machine.log().meter.count(price::SLICE);
+    machine.log().meter.count(cost::SLICE);
     for _ in 0..ERASURES_PER_RUN_MAX {
         if bytes.is_empty() {
             return Some(SliceStatus::Idle);
@@ -210,7 +216,7 @@ fn apply_end(mut rest: &[u8], machine: &mut impl StateMachine) -> Option<((u64, 
     machine
         .log()
         .meter
-        .count(rest.len() / price::COPIED_BYTES_PER_STEP);
+        .count(rest.len() / cost::COPIED_BYTES_PER_STEP);
     let mut changes = Vec::new();
     let mut kept_names = BTreeSet::from([APPLIED_STATE]);
     while !rest.is_empty() {

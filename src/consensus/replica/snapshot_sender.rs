@@ -30,7 +30,7 @@ use crate::{Body, Group, Peers, SnapshotStep};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::codec::Encode;
 use trunkline_log::{CopyStatus, Log, PENDING_LOSS_STATE, Position, Sequence, SliceStatus};
 
@@ -63,8 +63,8 @@ pub(super) struct SnapshotSender {
     acked_chunks: u64,
     /// An upper bound on the bytes of the chunks that are sent but not applied.
     in_flight_bytes: u64,
-    last_progress_at: Now,
-    offer_at: Now,
+    last_progress_at: MonoTime,
+    offer_at: MonoTime,
     commit_dependency: CommitDependency,
 }
 
@@ -116,7 +116,7 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl SnapshotSender {
-    pub(super) fn handle_step(&mut self, step: &SnapshotStep, now: Now) {
+    pub(super) fn handle_step(&mut self, step: &SnapshotStep, now: MonoTime) {
         match (step, &self.phase) {
             (
                 &SnapshotStep::Accept {
@@ -282,7 +282,7 @@ impl SnapshotSender {
     }
 
     /// Sends committed slices, up to the limit on chunks in flight.
-    fn send(&mut self, log: &Log, group: &mut Group, now: Now) {
+    fn send(&mut self, log: &Log, group: &mut Group, now: MonoTime) {
         while self.sent_chunks < self.acked_chunks + CHUNKS_IN_FLIGHT_MAX
             && let Some((position, index, slice)) = self.slices.front_mut()
             && log
@@ -383,7 +383,7 @@ impl Replica {
 
     /// Whether the log must give up leadership, so that a snapshot can be built from committed
     /// state.
-    pub fn is_deadlocked(&self, now: Now) -> bool {
+    pub fn is_deadlocked(&self, now: MonoTime) -> bool {
         let since = self.stalled_since;
         let has_timed_out = |sender: &SnapshotSender| match sender.commit_dependency {
             CommitDependency::None => false,
@@ -401,7 +401,7 @@ impl Replica {
         &mut self,
         machine: &mut impl StateMachine,
         known_peers: &Peers,
-        now: Now,
+        now: MonoTime,
     ) -> SliceStatus {
         let group = &mut self.group;
         let log = machine.log();

@@ -6,7 +6,7 @@ use super::{founder, members};
 use raft::eraftpb::{Entry, MessageType};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 use trunkline_base::rng::Rng;
 use trunkline_log::testing::seeds;
@@ -42,7 +42,7 @@ struct Net {
     nodes: Vec<Node>,
     frames: VecDeque<(Peer, Vec<u8>)>,
     rng: Rng,
-    now: Now,
+    now: MonoTime,
     /// Frames are mutated in transit, so members need not agree.
     mutates: bool,
     /// The latest term with a leader, and that leader's entries by index.
@@ -116,7 +116,7 @@ impl Net {
             nodes: PEERS.map(node).into(),
             frames: VecDeque::new(),
             rng: Rng::from_seed(seed),
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
             mutates,
             latest: Default::default(),
             committed: BTreeMap::new(),

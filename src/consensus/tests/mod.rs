@@ -5,7 +5,7 @@ mod groups;
 use super::entry_cache::{LAST_PART, MEMBERS, NUMBER_MAX};
 use super::*;
 use raft::eraftpb::{ConfChangeType, Entry, Message, MessageType};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::codec::Encode;
 
 const GROUP: u64 = 7;
@@ -72,9 +72,9 @@ fn bytes_of(frame: &Frame) -> Vec<u8> {
 
 fn give(group: &mut Group, bytes: &[u8]) {
     if let Some(frame) = Frame::read(bytes) {
-        group.handle_frame(frame, Now::ZERO);
+        group.handle_frame(frame, MonoTime::ZERO);
     }
-    group.advance(Now::ZERO);
+    group.advance(MonoTime::ZERO);
 }
 
 #[test]

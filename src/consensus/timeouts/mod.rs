@@ -16,7 +16,7 @@ use super::raft_node::ELECTION_TICKS;
 use super::timers::TICK;
 use super::{Group, Member, Peers, majority};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// How much of its timeouts a member has used up.
 #[derive(Debug, Default)]
@@ -74,7 +74,7 @@ impl WaitTime {
 
 impl Group {
     /// Runs one tick of a follower. Returns whether it gives up on its leader.
-    pub(super) fn tick_follower(&mut self, known_peers: &Peers, now: Now) -> bool {
+    pub(super) fn tick_follower(&mut self, known_peers: &Peers, now: MonoTime) -> bool {
         // raft-rs resets `election_elapsed` to 0 on every frame from the leader, so 0 means that a
         // frame has arrived since the last tick. Keeping the value low also stops the member from
         // voting for anyone else.
@@ -97,7 +97,7 @@ impl Group {
 
     /// Runs one tick of a leader. Every [`ELECTION_TICKS`], raft-rs makes the leader step down
     /// unless a majority has responded. That check is skipped while there is a reason to wait.
-    pub(super) fn tick_leader(&mut self, known_peers: &Peers, now: Now) {
+    pub(super) fn tick_leader(&mut self, known_peers: &Peers, now: MonoTime) {
         self.track_disk_lag(known_peers, now);
         let is_due = self.node.raft.election_elapsed + 1 >= ELECTION_TICKS;
         let keep_waiting = is_due && self.waits_for_majority(known_peers, now);
@@ -112,7 +112,7 @@ impl Group {
     /// A restarted member learns the commit index from an append or when the group quiesces, but
     /// not from a heartbeat. So if a lagging member keeps the group from quiescing, the leader
     /// resends the commit index.
-    fn resend_commit(&mut self, known_peers: &Peers, now: Now) {
+    fn resend_commit(&mut self, known_peers: &Peers, now: MonoTime) {
         let last = self.last().0;
         let others = self.members().0.iter();
         let up = others.filter(|it| it.peer != self.local_peer && known_peers.is_up(it.peer));
@@ -126,7 +126,7 @@ impl Group {
         }
     }
 
-    fn waits_for_majority(&mut self, known_peers: &Peers, now: Now) -> bool {
+    fn waits_for_majority(&mut self, known_peers: &Peers, now: MonoTime) -> bool {
         let raft = &self.node.raft;
         let has_responded = |voter: &Member| {
             voter.id == raft.id || raft.prs().get(voter.id).is_some_and(|it| it.recent_active)
@@ -137,7 +137,8 @@ impl Group {
         }
         let is_delayed = |peer| known_peers.is_up(peer) && known_peers.is_slow(peer, now);
         let period = TICK * u32::try_from(ELECTION_TICKS).expect("ELECTION_TICKS fits in a u32");
-        let period_start = Now::from_duration(now.since(Now::ZERO).saturating_sub(period));
+        let period_start =
+            MonoTime::from_duration(now.since(MonoTime::ZERO).saturating_sub(period));
         // Heartbeats cannot overtake the bytes in flight, and a link may slow down while those are
         // in flight.
         let is_slow = self.is_majority(|voter| has_responded(voter) || is_delayed(voter.peer))
@@ -152,7 +153,7 @@ impl Group {
         voters().filter(|voter| predicate(voter)).count() >= majority(voters().count())
     }
 
-    fn track_disk_lag(&mut self, known_peers: &Peers, now: Now) {
+    fn track_disk_lag(&mut self, known_peers: &Peers, now: MonoTime) {
         if self.node.raft.raft_log.persisted < self.timeouts.disk_lag.index {
             return self.timeouts.disk_lag.lagging_for.add(TICK, false);
         }
@@ -163,7 +164,7 @@ impl Group {
     }
 
     /// The highest index written by another voter that could take over immediately.
-    fn written_elsewhere(&self, known_peers: &Peers, now: Now) -> u64 {
+    fn written_elsewhere(&self, known_peers: &Peers, now: MonoTime) -> u64 {
         let eligible = self.members().voters().filter(|voter| {
             voter.peer != self.local_peer
                 && known_peers.can_lead(voter.peer)
@@ -176,7 +177,7 @@ impl Group {
     /// Whether this member is leader, and has long failed to write entries that another voter has
     /// written. [`Group::successor`] then finds such a voter.
     #[inline]
-    pub fn has_slower_disk(&self, known_peers: &Peers, now: Now) -> bool {
+    pub fn has_slower_disk(&self, known_peers: &Peers, now: MonoTime) -> bool {
         let DiskLag { index, lagging_for } = self.timeouts.disk_lag;
         self.node.raft.raft_log.persisted < index
             && self.is_leader()

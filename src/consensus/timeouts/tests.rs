@@ -3,7 +3,7 @@
 use crate::{Frame, Group, Identity, Liveness, Member, Members, Peer, PeerInfo, Peers};
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::rng::Rng;
 
 const PEERS: [Peer; 3] = [Peer(1), Peer(2), Peer(3)];
@@ -12,7 +12,7 @@ struct Node {
     group: Group,
     known_peers: Peers,
     /// Incoming frames, each with its arrival time.
-    inbox: VecDeque<(Now, Vec<u8>)>,
+    inbox: VecDeque<(MonoTime, Vec<u8>)>,
     runs: bool,
     heartbeats: bool,
     is_deaf: bool,
@@ -22,7 +22,7 @@ struct Net {
     nodes: [Node; 3],
     delay_max: u32,
     rng: Rng,
-    now: Now,
+    now: MonoTime,
 }
 
 impl Net {
@@ -63,7 +63,7 @@ impl Net {
             nodes: PEERS.map(node),
             delay_max,
             rng: Rng::from_seed(seed),
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
         }
     }
 

@@ -9,7 +9,7 @@ use super::{accounts, copies, failures, flow, history as events, pairs};
 use crate::summaries::edges::Link;
 use serde_json::{Value, json};
 use std::collections::{HashMap, HashSet};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::cluster::report::StrandedReport;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::go_json::uptime;
@@ -456,7 +456,7 @@ async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Rejecti
         "id": state.info.server_id,
         "cluster": state.info.topology.cluster,
         "version": state.info.trunkline,
-        "uptime": uptime(context.clock().since(Now::ZERO)),
+        "uptime": uptime(context.clock().since(MonoTime::ZERO)),
         "streams": totals.streams,
         "stores": stores,
         "descriptors": [usage::open_descriptors() as u64, usage::descriptors_max()],

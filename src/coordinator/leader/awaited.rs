@@ -10,7 +10,7 @@ use crate::decision_queue::QUEUE_TIMEOUT;
 use crate::requests::{ELECTION_WAIT_TIMEOUT, PendingRequests};
 use std::collections::BTreeMap;
 use trunkline_api::errors::{self, ApiError};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::majority;
 use trunkline_jetstream::cluster::messages::ClientRequest;
 use trunkline_jetstream::cluster::{Assignment, Phase};
@@ -26,7 +26,7 @@ pub(super) struct PendingResponses {
 struct PendingResponse {
     request: ClientRequest,
     outcome: Outcome,
-    deadline: Now,
+    deadline: MonoTime,
 }
 
 impl PendingResponses {

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_api::config::{AccountLimits, Storage};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::fair_queue::is_within_share;
 use trunkline_jetstream::api::{self, AccountInfo, AccountStats, Call, List, Page, Server, Tier};
 use trunkline_jetstream::cluster::messages::{self, ClientRequest, StreamUsage, ToReplica};
@@ -37,7 +37,7 @@ pub(super) struct StatsQuery {
     /// The responses so far, by stream number. They contain a stream info only for a list request.
     infos: BTreeMap<u64, Option<Value>>,
     expected_responses: usize,
-    deadline: Option<Now>,
+    deadline: Option<MonoTime>,
 }
 
 #[derive(Debug, Default, Serialize)]

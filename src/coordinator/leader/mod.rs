@@ -68,7 +68,7 @@ use round::RoundContext;
 use trunkline_api::advisory::ClusterEvent;
 use trunkline_api::errors;
 use trunkline_api::json::Time;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::Group;
 use trunkline_jetstream::api::{Call, Kind};
 use trunkline_jetstream::cluster::messages::ClientRequest;
@@ -79,7 +79,7 @@ pub(super) struct MetaLeader {
     term: u64,
     since: Time,
     /// When the term began, on the monotonic clock. `since` is the same moment on the wall clock.
-    started_at: Now,
+    started_at: MonoTime,
     pub(super) queue: DecisionQueue,
     pub(super) upkeep: Upkeep,
     pub(super) stats_queries: StatsQueries,

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::Assignment;
 
@@ -19,9 +19,9 @@ pub(super) const OFFER_TTL: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct Offers {
     /// Keyed by account and name: each copy's last sequence, and when it was last offered.
-    copies: BTreeMap<(String, String), BTreeMap<Peer, (u64, Now)>>,
+    copies: BTreeMap<(String, String), BTreeMap<Peer, (u64, MonoTime)>>,
     /// When the first offer arrived.
-    first_offer_at: Option<Now>,
+    first_offer_at: Option<MonoTime>,
     is_wait_over: bool,
 }
 
@@ -38,7 +38,7 @@ impl Offers {
         !self.is_empty() && self.copies.contains_key(&key(account, name))
     }
 
-    pub(super) fn add(&mut self, from: Peer, stream: &Assignment, now: Now) {
+    pub(super) fn add(&mut self, from: Peer, stream: &Assignment, now: MonoTime) {
         if self.is_empty() {
             self.first_offer_at = Some(now);
             self.is_wait_over = false;
@@ -51,7 +51,12 @@ impl Offers {
     /// Expires old offers, and ends the wait if all `expected` servers have made theirs or the
     /// timeout has passed. `live_servers` lists each live server with the number of streams that it
     /// offers.
-    pub(super) fn update(&mut self, live_servers: &[(Peer, usize)], expected: usize, now: Now) {
+    pub(super) fn update(
+        &mut self,
+        live_servers: &[(Peer, usize)],
+        expected: usize,
+        now: MonoTime,
+    ) {
         let mut counts = BTreeMap::<Peer, usize>::new();
         self.copies.retain(|_, copies| {
             copies.retain(|_, (_, at)| now.since(*at) < OFFER_TTL);
@@ -104,7 +109,7 @@ mod tests {
     #[test]
     fn the_newest_copy_wins_when_all_have_offered() {
         let mut offers = Offers::default();
-        let now = Now::ZERO;
+        let now = MonoTime::ZERO;
         let all = [(Peer(1), 1), (Peer(2), 0), (Peer(3), 1)];
         offers.add(Peer(1), &copy(10), now);
         for live_servers in [&all[..2], &all] {
@@ -120,9 +125,9 @@ mod tests {
     #[test]
     fn neither_a_missing_server_nor_a_withdrawn_offer_is_awaited_for_ever() {
         let mut offers = Offers::default();
-        offers.add(Peer(2), &copy(20), Now::ZERO);
+        offers.add(Peer(2), &copy(20), MonoTime::ZERO);
         let taken_at = (0..100).map(Duration::from_secs).find(|waited| {
-            let now = Now::ZERO.after(*waited);
+            let now = MonoTime::ZERO.after(*waited);
             offers.add(Peer(1), &copy(10), now);
             offers.update(&[(Peer(1), 1)], 3, now);
             offers.try_accept(Peer(1), &copy(10))

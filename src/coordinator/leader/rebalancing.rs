@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_api::json::is_default;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::{Assignment, Phase};
@@ -29,11 +29,11 @@ use trunkline_jetstream::cluster::{Assignment, Phase};
 pub(crate) struct Rebalancing {
     run: Option<Run>,
     /// Nothing is due before this time.
-    next_check_at: Option<Now>,
+    next_check_at: Option<MonoTime>,
     /// Whether the last check found the servers unbalanced.
     was_uneven: bool,
     /// When a stream's replica or leadership was moved to a server.
-    recent_moves: BTreeMap<(u64, MoveKind, Peer), Now>,
+    recent_moves: BTreeMap<(u64, MoveKind, Peer), MonoTime>,
     /// Leadership transfers, as `(from, stream number, to)`, that the coordinator has yet to send
     /// to the streams' leaders.
     pub(crate) leader_transfers: Vec<(Peer, u64, Peer)>,
@@ -44,9 +44,9 @@ struct Run {
     is_requested: bool,
     steps: VecDeque<Step>,
     /// The streams whose replicas are moving, each with the time until which the run waits for it.
-    moving: BTreeMap<u64, Now>,
+    moving: BTreeMap<u64, MonoTime>,
     /// The start time and size of the last replica move.
-    last_move: Option<(Now, u64)>,
+    last_move: Option<(MonoTime, u64)>,
     /// Whether the stream leaders have had time to report the results of the last steps.
     has_settled: bool,
     replicas_moved: usize,
@@ -375,7 +375,7 @@ impl Rebalancing {
 }
 
 /// The time after which a move that starts now is considered stuck.
-fn move_deadline_for(number: u64, round: &RoundContext<'_>) -> Now {
+fn move_deadline_for(number: u64, round: &RoundContext<'_>) -> MonoTime {
     let bytes = round.view.usage.get(number).map_or(0, |(it, _)| it.bytes);
     let copy_time = Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
     let context = &round.context;

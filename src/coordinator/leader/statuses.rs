@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_api::config::Storage;
 use trunkline_base::backoff::Backoff;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
 use trunkline_consensus::{ABSENT_WAIT, Peer, Peers};
 use trunkline_jetstream::cluster::messages::ReplicaStatus;
@@ -30,11 +30,11 @@ pub(super) struct ReplicaStatuses {
 #[derive(Debug, Default)]
 struct LeaderlessStream {
     /// Each status with its arrival time.
-    statuses: BTreeMap<Peer, (ReplicaStatus, Now)>,
+    statuses: BTreeMap<Peer, (ReplicaStatus, MonoTime)>,
     /// What the stream is waiting for, and since when.
-    wait: Option<(Wait, Now)>,
+    wait: Option<(Wait, MonoTime)>,
     /// Since when the stream has been waiting for any absent replicas.
-    absent_since: Option<Now>,
+    absent_since: Option<MonoTime>,
     /// The report on the wait, once it has lasted long enough to be logged.
     reported_wait: Option<LeaderlessReport>,
 }
@@ -56,7 +56,7 @@ impl ReplicaStatuses {
         self.streams.remove(&number);
     }
 
-    pub(super) fn expire(&mut self, now: Now) {
+    pub(super) fn expire(&mut self, now: MonoTime) {
         self.restarts.retain(|_, it| !it.has_expired(now));
         self.streams.retain(|_, stream| {
             stream

@@ -12,7 +12,7 @@ use super::{adoption, servers};
 use crate::catalog::CatalogChangeSet;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::{ABSENT_WAIT, Peer};
 use trunkline_jetstream::cluster::messages::StatusUpdate;
 use trunkline_jetstream::cluster::report::LeaderlessReport;
@@ -26,7 +26,7 @@ pub(crate) struct Upkeep {
     pub(crate) redefinitions: Redefinitions,
     /// For each stream that is waiting for its founder (the server that creates the stream, or its
     /// new Raft group), when the wait was first observed.
-    founder_wait_since: BTreeMap<u64, Now>,
+    founder_wait_since: BTreeMap<u64, MonoTime>,
     /// Servers have joined, left or changed, so any stream may need repair.
     needs_repair: bool,
 }

@@ -10,7 +10,7 @@ use crate::context::Context;
 use crate::removals::Removals;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::Level;
 use trunkline_consensus::{Group, Identity, Members, RaftLog, SavedMember};
@@ -131,8 +131,8 @@ impl StaleCatalog {
 /// When to flush the catalog's log, and when to retry failed operations.
 #[derive(Debug)]
 pub(super) struct WriteTimers {
-    flush_at: Now,
-    retry_at: Now,
+    flush_at: MonoTime,
+    retry_at: MonoTime,
 }
 
 /// The coordinator runs on the first shard.
@@ -248,30 +248,30 @@ fn recorded_voters(log: &Log) -> Members {
 
 impl WriteTimers {
     pub(super) const IDLE: WriteTimers = WriteTimers {
-        flush_at: Now::NEVER,
-        retry_at: Now::NEVER,
+        flush_at: MonoTime::NEVER,
+        retry_at: MonoTime::NEVER,
     };
 
-    /// Submits the catalog's pending file operations and WAL updates. `now` is [`Now::NEVER`]
+    /// Submits the catalog's pending file operations and WAL updates. `now` is [`MonoTime::NEVER`]
     /// during shutdown.
     pub(super) fn submit_file_ops(
         &mut self,
         catalog_replica: &mut CatalogReplica,
-        now: Now,
+        now: MonoTime,
         context: &mut Context,
     ) {
         let CatalogReplica { catalog, replica } = catalog_replica;
         let log = &mut catalog.log;
         let mut ops = Vec::new();
-        if self.retry_at <= now && self.retry_at < Now::NEVER {
-            self.retry_at = Now::NEVER;
+        if self.retry_at <= now && self.retry_at < MonoTime::NEVER {
+            self.retry_at = MonoTime::NEVER;
             log.retry();
         }
-        if now == Now::NEVER {
+        if now == MonoTime::NEVER {
             log.maintenance().request_end_mark();
         }
         if self.flush_at <= now {
-            self.flush_at = Now::NEVER;
+            self.flush_at = MonoTime::NEVER;
             log.flush();
             log.cache().evict(EvictionReason::Periodic);
         }

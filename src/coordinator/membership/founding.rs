@@ -20,7 +20,7 @@ use crate::outbox::Outbox;
 use crate::setup::Network;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::codec::Encode;
 use trunkline_base::cold::SortCold;
 use trunkline_base::fnv::fnv_1a_64;
@@ -34,15 +34,15 @@ pub(crate) struct Founding {
     next_member_id: u64,
     /// A hash of the proposed founders, and when it last changed. The hash is 0 while waiting for
     /// more servers.
-    proposal: (u64, Now),
+    proposal: (u64, MonoTime),
     /// For each configured cluster with a gateway link, when the link came up.
-    gateway_linked_at: BTreeMap<String, Now>,
+    gateway_linked_at: BTreeMap<String, MonoTime>,
     /// Set while there are enough founders but other servers are absent: the number of founders,
     /// and a description of the absent servers.
     waiting: Option<(usize, String)>,
     /// When the wait started, and when the last warning was logged.
-    waiting_since: Option<Now>,
-    warned_at: Option<Now>,
+    waiting_since: Option<MonoTime>,
+    warned_at: Option<MonoTime>,
     /// The wait is over, regardless of which servers are absent.
     is_wait_over: bool,
 }

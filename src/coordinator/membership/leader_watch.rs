@@ -4,13 +4,13 @@
 
 use crate::context::Context;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
 use trunkline_consensus::{Group, Peer};
 
 #[derive(Debug)]
 pub(super) struct LeaderWatch {
-    leaderless_since: Now,
+    leaderless_since: MonoTime,
     /// The leader that was logged last.
     logged_leader: Option<Peer>,
     /// Whether the absence of a leader has been logged.
@@ -21,7 +21,7 @@ pub(super) struct LeaderWatch {
 const LOG_DELAY: Duration = Duration::from_secs(10);
 
 impl LeaderWatch {
-    pub(super) fn new(now: Now) -> LeaderWatch {
+    pub(super) fn new(now: MonoTime) -> LeaderWatch {
         LeaderWatch {
             leaderless_since: now,
             logged_leader: None,
@@ -30,16 +30,16 @@ impl LeaderWatch {
     }
 
     /// Restarts the timer, because this server has a new replica of the meta group.
-    pub(super) fn restart(&mut self, now: Now) {
+    pub(super) fn restart(&mut self, now: MonoTime) {
         self.leaderless_since = now;
     }
 
-    pub(super) fn is_leaderless_for(&self, duration: Duration, now: Now) -> bool {
+    pub(super) fn is_leaderless_for(&self, duration: Duration, now: MonoTime) -> bool {
         self.leaderless_since.after(duration) <= now
     }
 
     /// Whether the server has been leaderless for long enough to log the reason.
-    pub(super) fn is_overdue(&self, now: Now) -> bool {
+    pub(super) fn is_overdue(&self, now: MonoTime) -> bool {
         self.is_leaderless_for(LOG_DELAY, now)
     }
 

@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::detector::FailureDetector;
 use crate::heartbeat::Heartbeat;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::{ABSENT_WAIT, Member, Members, Peer, is_vote_won, majority};
 
 /// The state of this server's own catalog.
@@ -41,7 +41,7 @@ impl LocalCatalog<'_> {
 #[derive(Debug, Default)]
 pub(super) struct LostMajority {
     /// Since when enough servers have been running for a vote.
-    since: Option<Now>,
+    since: Option<MonoTime>,
     /// Why no vote has started yet, for the log and the monitor.
     wait_reason: Option<String>,
 }

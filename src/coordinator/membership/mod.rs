@@ -57,7 +57,7 @@ use std::time::Duration;
 use trunkline_api::advisory::ClusterEvent;
 use trunkline_api::errors::{self, ApiError};
 use trunkline_api::json;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
 use trunkline_consensus::{Identity, Members, Peer, Peers, majority};
 use trunkline_jetstream::catalog::read;
@@ -77,7 +77,7 @@ pub(super) struct Membership {
     /// The cluster id of a server whose replica is being removed, or else 0.
     former_cluster: u64,
     /// When the replica was created or opened.
-    joined_at: Now,
+    joined_at: MonoTime,
     /// The subscription for Raft frames, and the cluster that it is for.
     inbox: (InterestId, u64),
     rescue: Rescue,
@@ -211,11 +211,11 @@ impl Membership {
         self.alert.as_deref()
     }
 
-    pub(super) fn rescued_at(&self) -> Option<Now> {
+    pub(super) fn rescued_at(&self) -> Option<MonoTime> {
         self.rescue.rescued_at
     }
 
-    pub(super) fn is_rescuing(&self, now: Now) -> bool {
+    pub(super) fn is_rescuing(&self, now: MonoTime) -> bool {
         self.rescue.is_requested(now)
     }
 
@@ -616,8 +616,8 @@ impl Membership {
         }
     }
 
-    /// Submits the replica's pending file operations. `now` is [`Now::NEVER`] during shutdown.
-    pub(super) fn submit_file_ops(&mut self, now: Now, context: &mut Context) {
+    /// Submits the replica's pending file operations. `now` is [`MonoTime::NEVER`] during shutdown.
+    pub(super) fn submit_file_ops(&mut self, now: MonoTime, context: &mut Context) {
         if let Some(catalog_replica) = &mut self.replica {
             self.write_timers
                 .submit_file_ops(catalog_replica, now, context);

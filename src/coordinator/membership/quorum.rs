@@ -14,13 +14,13 @@ use crate::detector::FailureDetector;
 use crate::heartbeat::Heartbeat;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::{Peer, majority};
 
 /// Counts the configured servers and clusters, according to this server's current knowledge.
 pub(crate) struct FoundingQuorum<'a> {
     /// For each configured cluster with a gateway link, when the link came up.
-    pub(super) gateway_linked_at: &'a BTreeMap<String, Now>,
+    pub(super) gateway_linked_at: &'a BTreeMap<String, MonoTime>,
     pub(super) detector: &'a FailureDetector,
     pub(super) context: &'a Context,
 }

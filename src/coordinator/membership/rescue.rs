@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::detector::FailureDetector;
 use crate::heartbeat::Heartbeat;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Group, Identity, Member, Members, Peer};
@@ -22,23 +22,23 @@ use trunkline_log::Applied;
 #[derive(Debug, Default)]
 pub(super) struct Rescue {
     /// An operator's request: when it expires, and how many servers it requires.
-    request: Option<(Now, usize)>,
+    request: Option<(MonoTime, usize)>,
     /// The group to start once the catalog's log has persisted that number.
     next_group: Option<u64>,
     /// The replica is applying its entries, and will then leave its group.
     is_leaving_group: bool,
     /// When the catalog was last rescued from this server.
-    pub(super) rescued_at: Option<Now>,
+    pub(super) rescued_at: Option<MonoTime>,
 }
 
 const REQUEST_TTL: Duration = Duration::from_secs(300);
 
 impl Rescue {
-    pub(super) fn request(&mut self, needed: usize, now: Now) {
+    pub(super) fn request(&mut self, needed: usize, now: MonoTime) {
         self.request = Some((now.after(REQUEST_TTL), needed));
     }
 
-    pub(super) fn is_requested(&self, now: Now) -> bool {
+    pub(super) fn is_requested(&self, now: MonoTime) -> bool {
         self.request.is_some_and(|(expires_at, _)| expires_at > now)
     }
 

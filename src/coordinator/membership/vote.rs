@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::detector::FailureDetector;
 use crate::heartbeat::Heartbeat;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::messages;
@@ -23,7 +23,7 @@ use trunkline_wal::{Member, MemberChange, MemberEvent, MemberState, MemberUpdate
 pub(super) struct Vote {
     ballot: Ballot,
     /// When the open ballot is abandoned, or else when the next ballot may open.
-    due_at: Now,
+    due_at: MonoTime,
     /// The number of updates submitted to the WAL, and how many of them are durable.
     submitted_count: u64,
     durable_count: u64,

@@ -8,7 +8,7 @@ use crate::recovery::recover;
 use crate::workers::{Completion, StoreWorkers};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ConnectionId, ShardId, Slot};
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::jetstream::SyncInterval;
@@ -24,7 +24,7 @@ use trunkline_wal::{
 
 const SHARD: ShardId = ShardId(0);
 const STREAM: u64 = 7;
-const NOW: Now = Now::ZERO;
+const NOW: MonoTime = MonoTime::ZERO;
 
 /// A shard with one stream. Dropping it simulates a crash.
 struct Stage {

@@ -15,7 +15,7 @@ use crate::workers::{Completion, Shared, Task};
 use std::collections::BTreeMap;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 use trunkline_log::{FileError, StreamDirectory};
 use trunkline_wal::{BatchWrite, FileName, WalJob, WalJobId};
@@ -32,7 +32,7 @@ pub struct WalWriter {
     early_log_queue: Arc<WriterQueue>,
     has_durable_batch: bool,
     /// When the in-flight write started.
-    write_started_at: Now,
+    write_started_at: MonoTime,
     /// The statistics last published to the monitor.
     metrics: trunkline_wal::WalMetrics,
     write_error: Option<FileError>,
@@ -47,21 +47,21 @@ impl WalWriter {
             writer_queue: Arc::default(),
             early_log_queue: Arc::default(),
             has_durable_batch: false,
-            write_started_at: Now::ZERO,
+            write_started_at: MonoTime::ZERO,
             metrics: trunkline_wal::WalMetrics::default(),
             write_error: None,
         }
     }
 
     /// Counts a batch as waiting for the disk until [`WalWriter::record_write_end`].
-    pub fn record_write_start(&mut self, write: &BatchWrite, now: Now) {
+    pub fn record_write_start(&mut self, write: &BatchWrite, now: MonoTime) {
         let disk = &self.shared.disk;
         disk.stats.record_queued(write.bytes().len() as u64);
         disk.space.begin_commit_batch();
         self.write_started_at = now;
     }
 
-    pub fn record_write_end(&mut self, write: &BatchWrite, is_durable: bool, now: Now) {
+    pub fn record_write_end(&mut self, write: &BatchWrite, is_durable: bool, now: MonoTime) {
         self.has_durable_batch |= is_durable;
         let disk = &self.shared.disk;
         let bytes = write.bytes().len() as u64;

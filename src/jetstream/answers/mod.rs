@@ -8,7 +8,7 @@
 mod acks;
 
 use std::collections::VecDeque;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_log::Position;
 use trunkline_log::buffers::{IDLE_CAPACITY_BYTES, shrink};
 
@@ -42,7 +42,7 @@ impl Response<'_> {
     /// charged. A response with headers is a status or a copy of a message, so it has none.
     pub(super) fn cost(&self) -> usize {
         if self.headers.is_empty() {
-            self.payload.len() * price::JSON_BYTE
+            self.payload.len() * cost::JSON_BYTE
         } else {
             0
         }

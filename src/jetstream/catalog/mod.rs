@@ -26,7 +26,7 @@ pub use claims::Claims;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use trunkline_base::budget::{Meter, price};
+use trunkline_base::budget::{Meter, cost};
 use trunkline_log::SavedState;
 
 pub(crate) use placement::{Placement, StreamLocation};
@@ -399,7 +399,7 @@ impl Catalog {
         let subject = &options.subject;
         let matches_filter = |entry: &Entry| {
             let mut subjects = entry.config.subjects.iter();
-            self.meter.count(subjects.len() * price::NODE);
+            self.meter.count(subjects.len() * cost::NODE);
             subject.is_empty()
                 || subjects.any(|stream_subject| config::overlap(stream_subject, subject))
         };

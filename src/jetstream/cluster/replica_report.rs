@@ -3,7 +3,7 @@
 use crate::api::{Cluster, PeerInfo};
 use crate::cluster::report::{GroupReport, MemberReport};
 use crate::json::{Nanos, Time};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::cold::SortCold;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Peer, Peers};
@@ -27,7 +27,7 @@ impl ReplicaView<'_> {
         group_name: String,
         servers: &[Peer],
         known_peers: &Peers,
-        now: Now,
+        now: MonoTime,
     ) -> Cluster {
         self.describe_with_leader(self.0.group.leader(), group_name, servers, known_peers, now)
     }
@@ -40,7 +40,7 @@ impl ReplicaView<'_> {
         group_name: String,
         servers: &[Peer],
         known_peers: &Peers,
-        now: Now,
+        now: MonoTime,
     ) -> Cluster {
         let group = &self.0.group;
         let other_peers = servers.iter().filter(|peer| Some(**peer) != leader);
@@ -71,7 +71,7 @@ impl ReplicaView<'_> {
         peer: Peer,
         has_leader: bool,
         known_peers: &Peers,
-        now: Now,
+        now: MonoTime,
     ) -> PeerInfo {
         let group = &self.0.group;
         let is_up = known_peers.is_up(peer);
@@ -139,7 +139,7 @@ impl ReplicaView<'_> {
         applied: u64,
         leader_since: Option<Time>,
         known_peers: &Peers,
-        now: Now,
+        now: MonoTime,
     ) -> GroupReport {
         let group = &self.0.group;
         let (last_index, last_term) = group.last();

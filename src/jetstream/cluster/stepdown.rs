@@ -6,7 +6,7 @@ use crate::config::Placement;
 use crate::errors::{ApiError, CLUSTER_NO_PEERS};
 use crate::json;
 use serde::Deserialize;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::{Group, Peer, Peers};
 
 #[derive(Debug, Default, Deserialize)]
@@ -25,7 +25,7 @@ pub fn successor(
     body: &[u8],
     known_peers: &Peers,
     server: &Server,
-    now: Now,
+    now: MonoTime,
 ) -> Result<Option<u64>, ApiError> {
     let mut request = StepdownRequest::default();
     if json::has_options(body) {

@@ -9,7 +9,7 @@
 use super::config::AckPolicy;
 use super::progress::AckedRange;
 use super::{ClientAck, Consumer, Interest, Moment, Output, PlainAck};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Log;
 
 impl Consumer {
@@ -64,7 +64,7 @@ impl Consumer {
         &mut self,
         range: Option<AckedRange>,
         is_last: bool,
-        now: Now,
+        now: MonoTime,
         outputs: &mut Vec<Output>,
     ) {
         if let Some(range) = range {

@@ -17,7 +17,7 @@ use super::{Action, Consumer, DeliveryMetadata, Interest, Moment, push_output};
 use crate::advisory::Event;
 use std::time::Duration;
 use trunkline_api::ledger;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Sequence;
 
 /// Maximum number of messages that one ack removes from the pending set immediately.
@@ -137,7 +137,7 @@ impl Consumer {
     }
 
     /// Shortens the ack wait of a delivery whose worker has disconnected.
-    fn shorten_ack_wait(&mut self, numbers: &DeliveryMetadata, now: Now) {
+    fn shorten_ack_wait(&mut self, numbers: &DeliveryMetadata, now: MonoTime) {
         let sequence = numbers.stream_sequence;
         if let Some(deadline) = self.redelivery.grace.map(|grace| now.after(grace))
             && let Some(entry) = self.progress.pending().get(sequence)
@@ -154,7 +154,7 @@ impl Consumer {
         &mut self,
         numbers: &DeliveryMetadata,
         disposition: Disposition,
-        now: Now,
+        now: MonoTime,
         outputs: &mut Vec<Output>,
     ) {
         let sequence = numbers.stream_sequence;
@@ -202,7 +202,7 @@ impl Consumer {
         &mut self,
         sequence: Sequence,
         consumer_sequence: u64,
-        now: Now,
+        now: MonoTime,
         outputs: &mut Vec<Output>,
     ) {
         if sequence >= self.cursor.next() {
@@ -236,7 +236,7 @@ impl Consumer {
     pub(super) fn queue_redelivery(
         &mut self,
         sequence: Sequence,
-        now: Now,
+        now: MonoTime,
         outputs: &mut Vec<Output>,
     ) {
         let deliveries = self
@@ -254,7 +254,7 @@ impl Consumer {
     }
 
     /// Gives up on a message that has reached `max_deliver` or is already a dead letter.
-    pub(super) fn give_up(&mut self, sequence: Sequence, now: Now, outputs: &mut Vec<Output>) {
+    pub(super) fn give_up(&mut self, sequence: Sequence, now: MonoTime, outputs: &mut Vec<Output>) {
         if !self.make_dead_letter(sequence, Cause::MaxDeliver, now, outputs)
             && let Some(deliveries) = self.give_up_without_dead_letter(sequence, now)
         {
@@ -270,7 +270,7 @@ impl Consumer {
     pub(super) fn give_up_without_dead_letter(
         &mut self,
         sequence: Sequence,
-        now: Now,
+        now: MonoTime,
     ) -> Option<u64> {
         let deliveries = self.progress.give_up(sequence, now)?;
         self.count_unacknowledged(
@@ -293,7 +293,7 @@ impl Consumer {
     }
 
     /// Emits an ack metric for the configured percentage of acks.
-    pub(super) fn sample(&mut self, entry: &Unacked, now: Now, outputs: &mut Vec<Output>) {
+    pub(super) fn sample(&mut self, entry: &Unacked, now: MonoTime, outputs: &mut Vec<Output>) {
         let (percent, accumulator) = &mut self.sampling;
         *accumulator += (*percent).min(100);
         if *accumulator >= 100 {

@@ -5,7 +5,7 @@
 
 use super::Moment;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Activity {
@@ -14,18 +14,18 @@ pub(super) struct Activity {
     /// Jitter, so that consumers do not all expire at once.
     jitter: Duration,
     /// The end of the latest use.
-    last_used: Now,
+    last_used: MonoTime,
     /// While pull requests are waiting: when to next check that their clients are still subscribed.
-    next_interest_check: Option<Now>,
-    last_delivery: Now,
+    next_interest_check: Option<MonoTime>,
+    last_delivery: MonoTime,
     has_delivered: bool,
-    last_ack: Option<Now>,
+    last_ack: Option<MonoTime>,
     /// When a client last sent an in-progress ack. Initially, when the consumer started.
-    last_progress: Now,
+    last_progress: MonoTime,
     /// The cause of the latest redelivery.
     last_retry: Option<RetryCause>,
     /// When a client last sent a nak.
-    last_nak: Now,
+    last_nak: MonoTime,
     last_pull: Option<LastPull>,
     /// The activity under previous leaders of the stream.
     pub(super) inherited: LastActive,
@@ -33,7 +33,7 @@ pub(super) struct Activity {
 
 #[derive(Clone, Copy, Debug)]
 struct LastPull {
-    at: Now,
+    at: MonoTime,
     /// Whether the consumer had messages to deliver at that time.
     had_backlog: bool,
 }
@@ -64,7 +64,7 @@ impl Activity {
             last_ack: None,
             last_progress: created.now,
             last_retry: None,
-            last_nak: Now::ZERO,
+            last_nak: MonoTime::ZERO,
             last_pull: None,
             inherited: [None; 2],
         }
@@ -82,16 +82,16 @@ impl Activity {
 
     /// Sets the time until which the consumer is expected to be in use, which may be in the future.
     /// Only a delivery, or the end of a pull request, moves that time earlier.
-    pub(super) fn set_expected_end(&mut self, until: Now) {
+    pub(super) fn set_expected_end(&mut self, until: MonoTime) {
         self.last_used = until;
     }
 
-    pub(super) fn record_use(&mut self, at: Now) {
+    pub(super) fn record_use(&mut self, at: MonoTime) {
         self.last_used = at.max(self.last_used);
     }
 
     /// Records whether any pull requests are waiting.
-    pub(super) fn set_waiting(&mut self, is_waiting: bool, now: Now) {
+    pub(super) fn set_waiting(&mut self, is_waiting: bool, now: MonoTime) {
         match (is_waiting, self.next_interest_check) {
             (true, Some(next)) if next > now => {}
             (true, _) if self.threshold.is_zero() => {}
@@ -105,23 +105,23 @@ impl Activity {
     }
 
     /// Returns when to check that the clients of waiting requests are still subscribed.
-    pub(super) fn next_interest_check(&self) -> Now {
-        self.next_interest_check.unwrap_or(Now::NEVER)
+    pub(super) fn next_interest_check(&self) -> MonoTime {
+        self.next_interest_check.unwrap_or(MonoTime::NEVER)
     }
 
-    pub(super) fn record_delivery(&mut self, now: Now) {
+    pub(super) fn record_delivery(&mut self, now: MonoTime) {
         self.last_used = now;
         self.last_delivery = now;
         self.has_delivered = true;
     }
 
-    pub(super) fn record_pull(&mut self, at: Now, had_backlog: bool) {
+    pub(super) fn record_pull(&mut self, at: MonoTime, had_backlog: bool) {
         self.last_pull = Some(LastPull { at, had_backlog });
     }
 
     /// When a client last pulled successfully, which includes finding no messages. `None` if the
     /// consumer has never had a client, or if the last pull got nothing despite a backlog.
-    pub(super) fn last_successful_pull(&self, has_ever_delivered: bool) -> Option<Now> {
+    pub(super) fn last_successful_pull(&self, has_ever_delivered: bool) -> Option<MonoTime> {
         match self.last_pull {
             Some(pull) if pull.had_backlog && pull.at > self.last_delivery => None,
             Some(pull) if !pull.had_backlog => Some(pull.at.max(self.last_delivery)),
@@ -130,16 +130,16 @@ impl Activity {
     }
 
     /// Records that a client settled a message.
-    pub(super) fn record_ack(&mut self, now: Now) {
+    pub(super) fn record_ack(&mut self, now: MonoTime) {
         self.last_ack = Some(now);
     }
 
     /// Records an in-progress ack.
-    pub(super) fn record_progress(&mut self, now: Now) {
+    pub(super) fn record_progress(&mut self, now: MonoTime) {
         self.last_progress = now;
     }
 
-    pub(super) fn record_retry(&mut self, retry: RetryCause, now: Now) {
+    pub(super) fn record_retry(&mut self, retry: RetryCause, now: MonoTime) {
         self.last_retry = Some(retry);
         if retry != RetryCause::AckWait {
             self.last_nak = now;
@@ -150,33 +150,39 @@ impl Activity {
         self.last_retry
     }
 
-    pub(super) fn last_nak(&self) -> Now {
+    pub(super) fn last_nak(&self) -> MonoTime {
         self.last_nak
     }
 
     /// Returns the time of the last delivery, and the time of the last ack, counting in-progress
     /// acks. Both default to the time when the consumer started.
-    pub(super) fn idle_since(&self) -> [Now; 2] {
+    pub(super) fn idle_since(&self) -> [MonoTime; 2] {
         [
             self.last_delivery,
-            self.last_progress.max(self.last_ack.unwrap_or(Now::ZERO)),
+            self.last_progress
+                .max(self.last_ack.unwrap_or(MonoTime::ZERO)),
         ]
     }
 
     /// Returns the times of the last delivery and the last ack, if any happened since the consumer
     /// started.
-    pub(super) fn last_times(&self) -> [Option<Now>; 2] {
+    pub(super) fn last_times(&self) -> [Option<MonoTime>; 2] {
         let delivery = self.has_delivered.then_some(self.last_delivery);
         [delivery, self.last_ack]
     }
 
     /// Returns when the consumer expires unless it is used before then. `last_ack_deadline` gives
     /// the latest ack deadline of its pending messages.
-    pub(super) fn expires_at(&self, last_ack_deadline: impl FnOnce() -> Option<Now>) -> Now {
+    pub(super) fn expires_at(
+        &self,
+        last_ack_deadline: impl FnOnce() -> Option<MonoTime>,
+    ) -> MonoTime {
         if self.threshold.is_zero() || self.next_interest_check.is_some() {
-            return Now::NEVER;
+            return MonoTime::NEVER;
         }
-        let last = self.last_used.max(last_ack_deadline().unwrap_or(Now::ZERO));
+        let last = self
+            .last_used
+            .max(last_ack_deadline().unwrap_or(MonoTime::ZERO));
         last.after(self.threshold)
     }
 }

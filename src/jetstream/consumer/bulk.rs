@@ -4,7 +4,7 @@
 use super::output::Output;
 use super::progress::Disposition;
 use super::{Consumer, DeliveryMetadata, DeliveryMode};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Sequence;
 
 /// The prefix of the adapter's reply subjects.
@@ -56,7 +56,7 @@ impl Consumer {
         kind: BulkAck,
         sequences: &[[u8; 8]],
         mut numbers: DeliveryMetadata,
-        now: Now,
+        now: MonoTime,
         outputs: &mut Vec<Output>,
     ) {
         let sequences = sequences.iter().map(|it| Sequence::from_le_bytes(*it));

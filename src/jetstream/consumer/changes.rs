@@ -10,7 +10,7 @@ use crate::advisory::Event;
 use crate::advisory::REMOVED_UNACKED;
 use crate::errors::{ApiError, CONSUMER_INVALID_RESET};
 use trunkline_api::ledger::Cause;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{LeadingSegment, Log, Sequence};
 
 /// How a message was removed.
@@ -199,7 +199,7 @@ impl Consumer {
 
     /// Treats the consumer as in use until `until`. `inactive_threshold` counts from then, or from
     /// the client's actual use if that comes earlier.
-    pub(crate) fn expect_client_until(&mut self, until: Now) {
+    pub(crate) fn expect_client_until(&mut self, until: MonoTime) {
         self.activity.set_expected_end(until);
     }
 
@@ -218,7 +218,7 @@ impl Consumer {
         self.paused_until = self.end_of_pause(time).filter(|end| *end > time.now);
     }
 
-    fn end_of_pause(&self, time: Moment) -> Option<Now> {
+    fn end_of_pause(&self, time: Moment) -> Option<MonoTime> {
         let wall_ns = u64::try_from(self.config.pause_until?.time.nanos()).unwrap_or(0);
         Some(time.to_monotonic(wall_ns))
     }

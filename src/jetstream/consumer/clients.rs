@@ -9,7 +9,7 @@ use super::pull_request::PullRequest;
 use super::requests::Requests;
 use super::{Action, Consumer, DeliveryMode, Interest, Moment, Status, push_output, send_status};
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Sequence;
 
 impl Consumer {
@@ -165,7 +165,7 @@ impl Consumer {
 
     /// Handles a delivery that reached no client. The message is redelivered immediately, or is
     /// lost if the consumer uses no acks.
-    pub fn handle_undelivered(&mut self, subject: &[u8], sequence: Sequence, now: Now) {
+    pub fn handle_undelivered(&mut self, subject: &[u8], sequence: Sequence, now: MonoTime) {
         match &mut self.mode {
             DeliveryMode::Pull(requests) => requests.drop_request(subject),
             DeliveryMode::Push(receiver) => receiver.is_listening = false,

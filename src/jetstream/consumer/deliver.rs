@@ -19,7 +19,7 @@ use super::{
 use std::ops::AddAssign;
 use std::sync::Arc;
 use trunkline_api::ledger::Cause;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{Log, Lookup, Sequence};
 use trunkline_protocols::protocol::route::delivery::tracked_len;
 
@@ -427,7 +427,7 @@ impl Consumer {
         numbers: DeliveryMetadata,
         body_len: usize,
         copy: Option<Arc<MessageCopy>>,
-        now: Now,
+        now: MonoTime,
     ) -> Result<Candidate, StopReason> {
         let size = (body_len + numbers.subject_len(&self.ack_tokens, &self.name)) as u64;
         let replay_at = self
@@ -472,7 +472,7 @@ impl Consumer {
     }
 
     /// Returns the next message that has not been delivered yet.
-    fn next_new(&mut self, now: Now, log: &Log) -> Result<Sequence, StopReason> {
+    fn next_new(&mut self, now: MonoTime, log: &Log) -> Result<Sequence, StopReason> {
         match self.orders_keys() {
             _ if self.is_full() => Err(StopReason::MaxAckPending),
             true => self.next_in_order(now, log),
@@ -502,7 +502,7 @@ impl Consumer {
         }
     }
 
-    fn record_delivery(&mut self, candidate: &Candidate, now: Now, log: &Log) {
+    fn record_delivery(&mut self, candidate: &Candidate, now: MonoTime, log: &Log) {
         let DeliveryMetadata {
             deliveries,
             stream_sequence: sequence,
@@ -529,7 +529,7 @@ impl Consumer {
     pub(super) fn request_flow_control_if_half_full(
         &mut self,
         size: u64,
-        now: Now,
+        now: MonoTime,
         outputs: &mut Vec<Output>,
     ) {
         if let DeliveryMode::Push(receiver) = &mut self.mode

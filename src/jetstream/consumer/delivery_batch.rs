@@ -17,7 +17,7 @@ use super::{
     Action, Consumer, DeliveryMetadata, DeliveryMode, Interest, Output, push_output,
     send_end_statuses,
 };
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{Log, Sequence, Stored};
 
 /// Whether a recipient accepts a message.
@@ -77,7 +77,7 @@ impl<'a> BatchBuilder<'a> {
         &mut self,
         source: &mut impl MessageSource<'a>,
         mode: &mut DeliveryMode,
-        now: Now,
+        now: MonoTime,
         interest: &mut dyn Interest,
         ended: &mut Vec<EndedRequest>,
     ) -> Option<(DeliveryBatch, Recipients)> {
@@ -153,7 +153,7 @@ impl Consumer {
     pub(super) fn deliver_batch(
         &mut self,
         limit: BatchSize,
-        now: Now,
+        now: MonoTime,
         log: &Log,
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,

@@ -28,7 +28,7 @@ use super::ack::Ack;
 use super::ack_subject::DeliveryMetadata;
 use super::deliver::{RunState, StopReason};
 use super::{Consumer, Moment};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{Log, Sequence};
 
 /// Maximum number of blocked keys listed in a response.
@@ -128,7 +128,11 @@ impl Consumer {
     }
 
     /// Returns the next undelivered message whose key is free.
-    pub(super) fn next_in_order(&mut self, now: Now, log: &Log) -> Result<Sequence, StopReason> {
+    pub(super) fn next_in_order(
+        &mut self,
+        now: MonoTime,
+        log: &Log,
+    ) -> Result<Sequence, StopReason> {
         let slice_end = log.slice_end();
         loop {
             if let Some(sequence) = self.progress.keys().and_then(|keys| keys.first_ready()) {
@@ -150,13 +154,18 @@ impl Consumer {
     /// from the stream while a client was still processing it. Only an ack for the message's last
     /// delivery counts.
     #[inline]
-    pub(super) fn ack_lingering(&mut self, numbers: &DeliveryMetadata, ack: &Ack<'_>, now: Now) {
+    pub(super) fn ack_lingering(
+        &mut self,
+        numbers: &DeliveryMetadata,
+        ack: &Ack<'_>,
+        now: MonoTime,
+    ) {
         let Some(keys) = self.progress.keys() else {
             return;
         };
         let sequence = numbers.stream_sequence;
         let is_last_delivery =
-            |(deliveries, _): &(u32, Now)| numbers.deliveries >= u64::from(*deliveries);
+            |(deliveries, _): &(u32, MonoTime)| numbers.deliveries >= u64::from(*deliveries);
         // A deadline keeps the message lingering until then. `None` frees its key.
         let deadline = match (keys.lingering(sequence).filter(is_last_delivery), ack) {
             (None, _) | (_, Ack::Other) => return,

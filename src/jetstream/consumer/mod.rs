@@ -146,7 +146,7 @@ use requests::Requests;
 use restart::EarlyAcks;
 use std::cell::Cell;
 use std::time::Duration;
-use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::clock::{MonoTime, WallClock};
 use trunkline_base::subject::Pattern;
 use trunkline_log::{Filter, Log, Position, Sequence};
 
@@ -154,14 +154,14 @@ use trunkline_log::{Filter, Log, Position, Sequence};
 /// monotonic `now`, and timestamps use `wall`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moment {
-    pub now: Now,
+    pub now: MonoTime,
     /// Nanoseconds since the Unix epoch.
     pub wall: u64,
 }
 
 impl Moment {
     #[inline]
-    pub fn from_clock(clock: WallClock, now: Now) -> Moment {
+    pub fn from_clock(clock: WallClock, now: MonoTime) -> Moment {
         let wall = u64::try_from(clock.at(now).as_nanos()).unwrap_or(u64::MAX);
         Moment { now, wall }
     }
@@ -175,7 +175,7 @@ impl Moment {
     /// Converts a wall-clock time to monotonic time, assuming that the clock is not stepped. A past
     /// time maps to now.
     #[inline]
-    pub fn to_monotonic(self, wall_ns: u64) -> Now {
+    pub fn to_monotonic(self, wall_ns: u64) -> MonoTime {
         self.now
             .after(Duration::from_nanos(wall_ns.saturating_sub(self.wall)))
     }
@@ -255,14 +255,14 @@ pub struct Consumer {
     activity: Activity,
     /// The first pending message at the latest [`Stall`] check, and the time of the first check
     /// that saw it.
-    first_pending_seen: Cell<(Sequence, Now)>,
-    paused_until: Option<Now>,
+    first_pending_seen: Cell<(Sequence, MonoTime)>,
+    paused_until: Option<MonoTime>,
     /// Whether the owner's grants (permissions) allow this consumer, or why not. Nothing is
     /// delivered after a rejection. `None` until the stream checks, which it does before the
     /// consumer next runs.
     pub(crate) owner_authorization: Option<Result<(), Box<str>>>,
     /// The earliest time at which the rate limit and the replay policy allow the next delivery.
-    not_before: Option<Now>,
+    not_before: Option<MonoTime>,
 }
 
 /// The pull-specific or push-specific state.
@@ -536,7 +536,8 @@ impl Consumer {
     }
 
     pub fn last_active(&self, time: Moment) -> LastActive {
-        let age_ns = |at: Now| u64::try_from(time.now.since(at).as_nanos()).unwrap_or(u64::MAX);
+        let age_ns =
+            |at: MonoTime| u64::try_from(time.now.since(at).as_nanos()).unwrap_or(u64::MAX);
         let to_wall_ns = |at| time.wall.saturating_sub(age_ns(at));
         let [delivered, acked] = self.activity.last_times().map(|at| at.map(to_wall_ns));
         let inherited = self.activity.inherited;
@@ -573,7 +574,7 @@ impl Consumer {
 
     /// Removes the pull requests that another leader can continue, and returns their reply subjects
     /// and bodies.
-    pub fn take_transferable_pulls(&mut self, now: Now) -> Vec<(ReplySubject, String)> {
+    pub fn take_transferable_pulls(&mut self, now: MonoTime) -> Vec<(ReplySubject, String)> {
         match &mut self.mode {
             DeliveryMode::Pull(requests) => {
                 requests.take_for_transfer(self.config.priority_groups.first(), now)

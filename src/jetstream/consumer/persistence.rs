@@ -6,13 +6,13 @@ use super::lost_work_state_name;
 use super::output::{Action, Output};
 use super::progress::Record;
 use crate::config::Retention;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{Log, Position};
 
 impl Consumer {
     /// Returns the deadline for calling [`Consumer::save_progress`]. It may be called earlier, if
     /// the log is about to write anyway.
-    pub fn save_deadline(&self) -> Option<Now> {
+    pub fn save_deadline(&self) -> Option<MonoTime> {
         let progress_due = self.progress.record_due(&self.cursor);
         match self.progress.ledger().save_due() {
             None => progress_due,
@@ -54,7 +54,7 @@ impl Consumer {
     }
 
     /// Like `save_progress`, but writes the full state, for a log that may have none of it.
-    pub fn save_full_state(&mut self, log: &mut Log, now: Now, outputs: &mut Vec<Output>) {
+    pub fn save_full_state(&mut self, log: &mut Log, now: MonoTime, outputs: &mut Vec<Output>) {
         self.progress.request_full_record(now);
         self.save_progress(log, outputs);
     }
@@ -65,7 +65,7 @@ impl Consumer {
     /// This only applies if nats-server would give this consumer a single replica. In nats-server,
     /// such a consumer is unaffected by a stepdown of its stream. A replicated consumer instead
     /// waits for these messages' acks again.
-    pub fn record_due_for_next_leader(&mut self, retention: Retention, now: Now) {
+    pub fn record_due_for_next_leader(&mut self, retention: Retention, now: MonoTime) {
         let is_single_replica = match self.config.num_replicas {
             0 => !self.config.is_durable() && retention == Retention::Limits,
             count => count == 1,

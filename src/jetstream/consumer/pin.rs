@@ -9,7 +9,7 @@ use crate::advisory::Event;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::secrets::Secrets;
 
@@ -28,7 +28,7 @@ struct Pin {
     id: Arc<str>,
     /// Nanoseconds since the epoch.
     pinned_at: u64,
-    expires_at: Now,
+    expires_at: MonoTime,
 }
 
 impl Pins {
@@ -45,7 +45,7 @@ impl Pins {
     }
 
     /// Applies the group and timeout of a new configuration. The pinned client keeps its pin.
-    pub(super) fn update(&mut self, config: &ConsumerConfig, now: Now) {
+    pub(super) fn update(&mut self, config: &ConsumerConfig, now: MonoTime) {
         let Pins { group, timeout, .. } = Pins::new(config);
         if let Some(pin) = self.current.as_mut().filter(|_| timeout != self.timeout) {
             pin.expires_at = now.after(timeout);
@@ -68,10 +68,10 @@ impl Pins {
     }
 
     /// Returns when the pin expires, unless its client pulls again.
-    pub(super) fn expires_at(&self) -> Now {
+    pub(super) fn expires_at(&self) -> MonoTime {
         self.current
             .as_ref()
-            .map_or(Now::NEVER, |pin| pin.expires_at)
+            .map_or(MonoTime::NEVER, |pin| pin.expires_at)
     }
 
     /// Issues a pin to a new client.
@@ -89,7 +89,7 @@ impl Pins {
     }
 
     /// Extends the pin if `id` is the current one, and returns whether it is.
-    pub(super) fn renew(&mut self, id: &str, now: Now) -> bool {
+    pub(super) fn renew(&mut self, id: &str, now: MonoTime) -> bool {
         let expires_at = now.after(self.timeout);
         let current = self.current.as_mut().filter(|pin| *pin.id == *id);
         current.map(|pin| pin.expires_at = expires_at).is_some()

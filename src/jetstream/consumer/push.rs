@@ -4,7 +4,7 @@
 use super::config::ConsumerConfig;
 use super::delivery::ReplySubject;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// A push consumer's view of its subscriber.
 #[derive(Debug)]
@@ -14,7 +14,7 @@ pub(super) struct Receiver {
     pub(super) is_listening: bool,
     /// The heartbeat interval. Zero disables heartbeats.
     heartbeat_interval: Duration,
-    pub(super) next_heartbeat: Now,
+    pub(super) next_heartbeat: MonoTime,
     pub(super) window: Option<FlowWindow>,
     rate: Option<RateLimiter>,
 }
@@ -51,7 +51,7 @@ struct RateLimiter {
     bytes_per_second: u64,
     burst: Duration,
     /// The time at which everything sent so far would have been sent at a steady rate.
-    steady_time: Now,
+    steady_time: MonoTime,
 }
 
 /// The window starts small and doubles with each response, as in nats-server.
@@ -61,7 +61,7 @@ const WINDOW_BYTES_MAX: u64 = 32 << 20;
 impl Receiver {
     /// `burst` is the size of the largest message, in bytes. The rate limit lets that much be sent
     /// at once.
-    pub(super) fn new(config: &ConsumerConfig, burst: u64, now: Now) -> Receiver {
+    pub(super) fn new(config: &ConsumerConfig, burst: u64, now: MonoTime) -> Receiver {
         let heartbeat_interval = config.idle_heartbeat.duration();
         Receiver {
             subject: config.deliver_subject.as_bytes().into(),
@@ -79,7 +79,7 @@ impl Receiver {
         }
     }
 
-    pub(super) fn set_rate(&mut self, bits_per_second: u64, burst_bytes: u64, now: Now) {
+    pub(super) fn set_rate(&mut self, bits_per_second: u64, burst_bytes: u64, now: MonoTime) {
         self.rate = RateLimiter::new(bits_per_second, burst_bytes, now);
     }
 
@@ -99,7 +99,7 @@ impl Receiver {
     }
 
     /// Returns when a message of this size may be sent.
-    pub(super) fn ready_at(&self, size: u64, now: Now) -> Now {
+    pub(super) fn ready_at(&self, size: u64, now: MonoTime) -> MonoTime {
         self.rate
             .as_ref()
             .map_or(now, |rate| rate.ready_at(size, now))
@@ -107,7 +107,7 @@ impl Receiver {
 
     /// Records that `size` bytes were sent. Returns the number of a new flow control request, if
     /// one is due.
-    pub(super) fn record_sent(&mut self, size: u64, now: Now) -> Option<u32> {
+    pub(super) fn record_sent(&mut self, size: u64, now: MonoTime) -> Option<u32> {
         self.next_heartbeat = period_end(now, self.heartbeat_interval);
         if let Some(rate) = &mut self.rate {
             rate.record_sent(size, now);
@@ -116,7 +116,7 @@ impl Receiver {
     }
 
     /// Records that a heartbeat was sent.
-    pub(super) fn record_heartbeat(&mut self, now: Now) {
+    pub(super) fn record_heartbeat(&mut self, now: MonoTime) {
         self.next_heartbeat = period_end(now, self.heartbeat_interval);
         if let Some(window) = &mut self.window
             && let Some(request) = &mut window.request
@@ -178,7 +178,7 @@ impl FlowWindow {
 }
 
 impl RateLimiter {
-    fn new(bits_per_second: u64, burst: u64, now: Now) -> Option<RateLimiter> {
+    fn new(bits_per_second: u64, burst: u64, now: MonoTime) -> Option<RateLimiter> {
         let bytes_per_second = bits_per_second / 8;
         (bits_per_second > 0).then(|| RateLimiter {
             bytes_per_second: bytes_per_second.max(1),
@@ -187,14 +187,14 @@ impl RateLimiter {
         })
     }
 
-    fn ready_at(&self, size: u64, now: Now) -> Now {
+    fn ready_at(&self, size: u64, now: MonoTime) -> MonoTime {
         // A message that is larger than the burst would never fit, so cap its cost at the burst.
         let send_time = transfer_time(size, self.bytes_per_second).min(self.burst);
         let backlog_time = self.steady_time.since(now) + send_time;
         now.after(backlog_time.saturating_sub(self.burst))
     }
 
-    fn record_sent(&mut self, size: u64, now: Now) {
+    fn record_sent(&mut self, size: u64, now: MonoTime) {
         self.steady_time = self
             .steady_time
             .max(now)
@@ -209,9 +209,9 @@ fn transfer_time(bytes: u64, bytes_per_second: u64) -> Duration {
 }
 
 /// Returns the end of a period. A period of zero never ends.
-fn period_end(now: Now, period: Duration) -> Now {
+fn period_end(now: MonoTime, period: Duration) -> MonoTime {
     if period.is_zero() {
-        Now::NEVER
+        MonoTime::NEVER
     } else {
         now.after(period)
     }
@@ -222,8 +222,8 @@ mod tests {
     use super::*;
     use crate::json::Nanos;
 
-    fn at(millis: u64) -> Now {
-        Now::from_duration(Duration::from_millis(millis))
+    fn at(millis: u64) -> MonoTime {
+        MonoTime::from_duration(Duration::from_millis(millis))
     }
 
     fn receiver(change: impl FnOnce(&mut ConsumerConfig)) -> Receiver {

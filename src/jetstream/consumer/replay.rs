@@ -2,7 +2,7 @@
 //! delivered no faster than they were published. *Off the hot path.*
 
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Sequence;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -10,7 +10,7 @@ pub(super) struct Replay {
     /// The first sequence that is not paced.
     end_seq: Sequence,
     /// The timestamp of the last delivered message, and the time of its delivery.
-    last_delivery: Option<(u64, Now)>,
+    last_delivery: Option<(u64, MonoTime)>,
 }
 
 /// Intervals up to this length cause no delay, as in nats-server.
@@ -30,7 +30,7 @@ impl Replay {
     }
 
     /// Returns when a message with this `timestamp` may be delivered.
-    pub(super) fn ready_at(&self, sequence: Sequence, timestamp: u64, now: Now) -> Now {
+    pub(super) fn ready_at(&self, sequence: Sequence, timestamp: u64, now: MonoTime) -> MonoTime {
         let Some((last_time, delivered_at)) =
             self.last_delivery.filter(|_| self.is_paced(sequence))
         else {
@@ -44,7 +44,7 @@ impl Replay {
         }
     }
 
-    pub(super) fn record_delivery(&mut self, sequence: Sequence, timestamp: u64, now: Now) {
+    pub(super) fn record_delivery(&mut self, sequence: Sequence, timestamp: u64, now: MonoTime) {
         if self.is_paced(sequence) {
             self.last_delivery = Some((timestamp, now));
         }

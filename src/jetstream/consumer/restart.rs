@@ -5,8 +5,8 @@ use super::cursor::PeekResult;
 use super::{Consumer, DeliveryMetadata, Interest, Moment, Output, RunState};
 use std::collections::VecDeque;
 use trunkline_api::progress::state::ConsumerState;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{Filter, Log, Sequence};
 
 /// Maximum number of deliveries that one ack can recover. A client that gets no confirmation
@@ -84,7 +84,7 @@ impl EarlyAcks {
 
 impl Consumer {
     /// Restores a saved state, omitting messages that no longer exist.
-    pub(super) fn restore(&mut self, state: &ConsumerState, log: &Log, now: Now) {
+    pub(super) fn restore(&mut self, state: &ConsumerState, log: &Log, now: MonoTime) {
         let filter = self.cursor.filter();
         let mut subject_buffer = Vec::new();
         let is_stored = |sequence| {
@@ -148,8 +148,7 @@ impl Consumer {
                 state => return state,
             }
             let EarlyAck { body, reply, .. } = self.early_acks.pop();
-            log.meter
-                .count(price::LOOKUP + body.len() * price::JSON_BYTE);
+            log.meter.count(cost::LOOKUP + body.len() * cost::JSON_BYTE);
             self.ack(&numbers, &body, &reply, time, interest, outputs);
         }
         RunState::Idle

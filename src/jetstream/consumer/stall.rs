@@ -6,7 +6,7 @@ use super::{Consumer, DeliveryMode, Moment};
 use serde::Serialize;
 use std::time::Duration;
 use trunkline_api::requests::Stall;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{Log, Sequence};
 
 /// A consumer that lacks clients or acks for less than this is considered busy, not stalled,
@@ -34,7 +34,7 @@ pub struct PendingMessage {
 
 impl Consumer {
     /// Returns why the consumer is stalled, if it is.
-    pub fn stall(&self, now: Now) -> Option<Stall> {
+    pub fn stall(&self, now: MonoTime) -> Option<Stall> {
         if let Some(Err(reason)) = &self.owner_authorization {
             return Some(Stall::Forbidden(reason.clone()));
         }
@@ -98,7 +98,7 @@ impl Consumer {
     }
 
     /// Whether a pull consumer's last client left recently, with all its messages acknowledged.
-    fn is_between_batches(&self, now: Now) -> bool {
+    fn is_between_batches(&self, now: MonoTime) -> bool {
         let has_ever_delivered = self.progress.delivered().consumer_sequence > 0;
         let last_pull = self.activity.last_successful_pull(has_ever_delivered);
         matches!(self.mode, DeliveryMode::Pull(_))
@@ -114,7 +114,7 @@ impl Consumer {
 
     /// Detects a stuck ack floor. To keep acks cheap, the floor has no timestamp. Instead, its age
     /// counts from the first call that found the same first pending message.
-    fn floor_stall(&self, now: Now) -> Option<Stall> {
+    fn floor_stall(&self, now: MonoTime) -> Option<Stall> {
         let first = self.progress.pending().first()?;
         if self.first_pending_seen.get().0 != first.sequence {
             self.first_pending_seen.set((first.sequence, now));
@@ -132,7 +132,7 @@ impl Consumer {
     }
 
     /// Iterates over the pending messages in stream order.
-    pub fn pending_messages(&self, now: Now) -> impl Iterator<Item = PendingMessage> {
+    pub fn pending_messages(&self, now: MonoTime) -> impl Iterator<Item = PendingMessage> {
         let awaits = |entry: &Unacked| match entry.ack_deadline(self.progress.ack_waits()) {
             _ if self.is_dead_letter(entry.sequence) => "dead_letter",
             Some(_) => "ack",

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::advisory::Event;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Sequence;
 
 /// Maximum number of expired ack waits that one slice (bounded unit of work) handles.
@@ -22,46 +22,46 @@ const MIN_RENEW_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Consumer {
     /// Returns when [`Consumer::run`] next has work to do, unless an event arrives first.
-    pub fn next_deadline(&self) -> Now {
+    pub fn next_deadline(&self) -> MonoTime {
         let client_deadline = match &self.mode {
             DeliveryMode::Pull(requests) => requests.next_wake(),
             DeliveryMode::Push(receiver) if receiver.is_listening => receiver.next_heartbeat,
-            DeliveryMode::Push(_) => Now::NEVER,
+            DeliveryMode::Push(_) => MonoTime::NEVER,
         };
-        let paused_until = self.paused_until.unwrap_or(Now::NEVER);
-        let save_deadline = self.save_deadline().unwrap_or(Now::NEVER);
+        let paused_until = self.paused_until.unwrap_or(MonoTime::NEVER);
+        let save_deadline = self.save_deadline().unwrap_or(MonoTime::NEVER);
         let deadlines = [
             self.progress.pending().next_due(self.progress.ack_waits()),
             client_deadline,
-            self.not_before.unwrap_or(Now::NEVER),
+            self.not_before.unwrap_or(MonoTime::NEVER),
             paused_until,
             save_deadline,
             self.progress.ledger().next_deadline(),
             self.activity.next_interest_check(),
             self.inactive_at(),
             (self.progress.keys().and_then(|keys| keys.first_lingering()))
-                .map_or(Now::NEVER, |it| it.0),
+                .map_or(MonoTime::NEVER, |it| it.0),
             self.dead_letters
                 .as_ref()
-                .map_or(Now::NEVER, |queue| queue.next_deadline()),
+                .map_or(MonoTime::NEVER, |queue| queue.next_deadline()),
         ];
-        deadlines.into_iter().fold(Now::NEVER, Now::min)
+        deadlines.into_iter().fold(MonoTime::NEVER, MonoTime::min)
     }
 
     /// Restarts the ack wait of a message whose delivery has not left the server yet.
-    pub fn renew_ack_wait(&mut self, sequence: Sequence, now: Now) {
+    pub fn renew_ack_wait(&mut self, sequence: Sequence, now: MonoTime) {
         self.progress.renew_ack_wait(sequence, now);
     }
 
     /// Returns when to call [`Consumer::renew_ack_wait`] for deliveries that are being held back
     /// now, if they still have not been sent by then.
-    pub fn next_renewal(&self, now: Now) -> Now {
+    pub fn next_renewal(&self, now: MonoTime) -> MonoTime {
         let waits = self.progress.ack_waits();
         let shortest = waits.backoff.iter().min().unwrap_or(&waits.ack_wait);
         if self.awaits_acks() && !waits.ack_wait.is_zero() {
             now.after((*shortest / RENEW_DIVISOR).max(MIN_RENEW_INTERVAL))
         } else {
-            Now::NEVER
+            MonoTime::NEVER
         }
     }
 
@@ -118,14 +118,14 @@ impl Consumer {
     }
 
     /// Updates the inactivity timer with whether any pull requests are waiting.
-    pub(super) fn update_waiting(&mut self, now: Now) {
+    pub(super) fn update_waiting(&mut self, now: MonoTime) {
         let is_waiting = matches!(&self.mode, DeliveryMode::Pull(requests) if !requests.is_empty());
         self.activity.set_waiting(is_waiting, now);
     }
 
     fn handle_client_timeouts(
         &mut self,
-        now: Now,
+        now: MonoTime,
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
     ) {
@@ -188,9 +188,9 @@ impl Consumer {
     }
 
     /// Returns when the consumer is deleted, unless a client uses it before then.
-    fn inactive_at(&self) -> Now {
+    fn inactive_at(&self) -> MonoTime {
         match &self.mode {
-            DeliveryMode::Push(receiver) if receiver.is_listening => Now::NEVER,
+            DeliveryMode::Push(receiver) if receiver.is_listening => MonoTime::NEVER,
             DeliveryMode::Push(_) => self.activity.expires_at(|| None),
             DeliveryMode::Pull(_) => self
                 .activity

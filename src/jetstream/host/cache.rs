@@ -19,7 +19,7 @@ use super::table::StreamTable;
 use crate::capacity::Share;
 use crate::host::open_stream::OpenStream;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::EvictionReason;
 
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(super) struct HostCache {
     /// Number of laps remaining in the current round.
     round_laps_left: usize,
     /// When the last round started, or when the first stream joined the queue.
-    round_started_at: Now,
+    round_started_at: MonoTime,
 }
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(10);
@@ -66,7 +66,7 @@ impl HostCache {
             excess_bytes: 0,
             fruitless_laps: 0,
             round_laps_left: 0,
-            round_started_at: Now::NEVER,
+            round_started_at: MonoTime::NEVER,
         }
     }
 
@@ -107,7 +107,7 @@ impl HostCache {
     }
 
     /// Runs one slice of the eviction that is due.
-    pub(super) fn run(&mut self, streams: &mut StreamTable, now: Now) {
+    pub(super) fn run(&mut self, streams: &mut StreamTable, now: MonoTime) {
         self.sync_share();
         if self.round_laps_left == 0 && self.next_round_at() <= now {
             self.round_laps_left = self.eviction_queue.len();
@@ -125,7 +125,7 @@ impl HostCache {
         }
         self.sync_share();
         self.round_started_at = if self.eviction_queue.is_empty() {
-            Now::NEVER
+            MonoTime::NEVER
         } else {
             self.round_started_at.min(now)
         };
@@ -165,21 +165,21 @@ impl HostCache {
         self.excess_bytes > 0 && self.fruitless_laps < LAPS_TO_FREE * self.eviction_queue.len()
     }
 
-    fn next_round_at(&self) -> Now {
+    fn next_round_at(&self) -> MonoTime {
         match (
             self.round_started_at,
             self.excess_bytes > 0 && !self.can_free(),
         ) {
-            (Now::NEVER, _) => Now::NEVER,
+            (MonoTime::NEVER, _) => MonoTime::NEVER,
             (last, true) => last.after(ROUND_INTERVAL_WHEN_FULL),
             (last, false) => last.after(ROUND_INTERVAL),
         }
     }
 
     /// The next time at which [`HostCache::run`] has work.
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         if self.round_laps_left > 0 || self.can_free() || self.bytes != self.share.bytes() {
-            Now::ZERO
+            MonoTime::ZERO
         } else {
             self.next_round_at()
         }

@@ -11,7 +11,7 @@ use super::stream_host::StreamHost;
 use super::view::StreamView;
 use crate::consumer::{AckPrefix, ClientAck, Interest, parse_ack, parse_flow_control};
 use crate::stream::{MessageBatch, Publication};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_protocols::protocol::headers;
 
 /// The header in a flow control response that says how far the client has processed.
@@ -82,7 +82,7 @@ impl StreamView<'_> {
         {
             // Anything other than a plain ack may contain JSON, or be a pull request.
             if payload_len > b"+ACK".len() {
-                let cost = price::STREAM_REQUEST + payload_len * price::JSON_BYTE;
+                let cost = cost::STREAM_REQUEST + payload_len * cost::JSON_BYTE;
                 self.context.responder.meter.count(cost);
             }
             let ack = ClientAck {

@@ -23,7 +23,7 @@
 
 use crate::ids::StreamId;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Position;
 
 const MAX_DELAY: Duration = Duration::from_millis(20);
@@ -53,18 +53,18 @@ pub(super) struct CommitDelay {
     has_delayed: bool,
     /// The streams in the round being synced, each with its end position.
     syncing: Vec<(StreamId, Position)>,
-    round_started_at: Now,
+    round_started_at: MonoTime,
     /// Number of acks that the last round sent.
     acks_sent: usize,
     /// Number of those acks that no new message has followed yet.
     missing_clients: usize,
     /// The time by which the next round must start.
-    deadline: Now,
+    deadline: MonoTime,
     /// Moving average of a round's duration.
     sync_time: Duration,
     /// The next wasted wait disables the delay for about 2 to the power of `penalty` fsync times.
     penalty: u32,
-    disabled_until: Now,
+    disabled_until: MonoTime,
     /// The next round is the first after the delay was disabled, so the clients still alternate in
     /// two sets.
     is_probing: bool,
@@ -74,7 +74,7 @@ impl CommitDelay {
     /// Records that a stream has accepted `count` messages whose acknowledgements wait for an
     /// fsync.
     #[inline]
-    pub(super) fn record_messages(&mut self, stream: StreamId, count: usize, now: Now) {
+    pub(super) fn record_messages(&mut self, stream: StreamId, count: usize, now: MonoTime) {
         if now < self.disabled_until || self.is_oversized() {
             return;
         }
@@ -101,9 +101,9 @@ impl CommitDelay {
     }
 
     #[inline]
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         if self.held_streams.is_empty() {
-            Now::NEVER
+            MonoTime::NEVER
         } else {
             self.deadline
         }
@@ -114,7 +114,7 @@ impl CommitDelay {
     #[inline]
     pub(super) fn start_round(
         &mut self,
-        now: Now,
+        now: MonoTime,
         mut release: impl FnMut(StreamId) -> Option<Position>,
     ) {
         if self.held_streams.is_empty() {
@@ -176,7 +176,7 @@ impl CommitDelay {
     #[inline]
     pub(super) fn finish_round(
         &mut self,
-        now: Now,
+        now: MonoTime,
         is_durable: impl Fn(StreamId, Position) -> bool,
     ) {
         if self.syncing.is_empty() {
@@ -227,7 +227,7 @@ mod tests {
         let mut done_at = 0;
         times.reverse();
         for step in 0..FLUSHES * flush {
-            let now = Now::from_duration(Duration::from_micros(10 * step));
+            let now = MonoTime::from_duration(Duration::from_micros(10 * step));
             while times.pop_if(|at| *at <= step).is_some() {
                 log.skip_one();
                 open.push(step);
@@ -268,7 +268,7 @@ mod tests {
             ..CommitDelay::default()
         };
         let end = Log::in_memory(1, 1).end();
-        let mut now = Now::ZERO;
+        let mut now = MonoTime::ZERO;
         for round in 0..100 {
             for client in 0..8 {
                 now = now.after(Duration::from_micros(25));

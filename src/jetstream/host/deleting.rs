@@ -16,7 +16,7 @@ use super::view::StreamView;
 use crate::answers::ResponseQueue;
 use crate::consumer::Status;
 use crate::ids::StreamId;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{FileResult, Log, Storage, Ticket};
 
 /// Maximum number of deletions that one step of an account purge processes. The others follow when
@@ -48,7 +48,7 @@ impl StreamView<'_> {
 
         self.context
             .scheduler
-            .set_timer(self.key, &mut slot.wake_at, Now::NEVER);
+            .set_timer(self.key, &mut slot.wake_at, MonoTime::NEVER);
         let (log, responses) = match slot.take_state() {
             SlotState::Unloaded(closed)
             | SlotState::Loading(closed, _)

@@ -6,7 +6,7 @@ use crate::answers::ResponseQueue;
 use crate::stream::{Consumers, MAX_STALL_CHECKS, replace_with_error, write_failure_error};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{FileError, FileOp, Log};
 
 /// A stream whose files are being removed.
@@ -17,7 +17,7 @@ pub(super) struct Deleting {
     pub(super) responses: [ResponseQueue; 2],
     pub(super) deletion_reply: DeletionReply,
     /// When to retry the removal, if it has failed.
-    pub(super) retry_at: Option<Now>,
+    pub(super) retry_at: Option<MonoTime>,
     /// The number of failed removal attempts.
     pub(super) failure_count: u8,
 }

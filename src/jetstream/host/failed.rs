@@ -23,14 +23,14 @@ use crate::failures;
 use crate::ids::StreamId;
 use crate::restored::Outage;
 use crate::stream::{Publication, publish_error_ack};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// The response to a pull request or a direct get for an offline stream.
 pub(super) const OFFLINE_STATUS: &[u8] = b"NATS/1.0 503 Stream Is Offline\r\n\r\n";
 
 impl ClosedStream {
     /// Whether a client's message should wait while the files are being opened.
-    pub(super) fn should_queue_messages(&self, now: Now) -> bool {
+    pub(super) fn should_queue_messages(&self, now: MonoTime) -> bool {
         match &self.reason {
             ClosedReason::Unloaded(_) | ClosedReason::RolledBack => true,
             ClosedReason::Failed(failure) => {

@@ -4,7 +4,7 @@ use super::stream_host::StreamHost;
 use super::view::StreamView;
 use crate::consumer::Interest;
 use crate::stream::{MessageBatch, Publication};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 impl StreamHost {
     /// Passes the get `first` to the stream, along with as many gets from `rest` as the stream
@@ -48,7 +48,7 @@ impl StreamView<'_> {
         let Some((batched_count, must_run)) = outcome else {
             return self.handle_request(first, None, clients);
         };
-        self.slot.steps += (batched_count * price::BATCHED_MESSAGE) as u64;
+        self.slot.steps += (batched_count * cost::BATCHED_MESSAGE) as u64;
         if must_run {
             self.touch()
         } else {

@@ -10,7 +10,7 @@
 
 use crate::stream::Stream;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// Maximum time before a change is written to the segments.
 const MAX_FLUSH_DELAY: Duration = Duration::from_secs(10);
@@ -25,16 +25,16 @@ const QUIESCENT_FLUSH_BURST: u32 = 8;
 #[derive(Debug)]
 pub(super) struct FlushRateLimiter {
     /// The time at which a full burst of [`QUIESCENT_FLUSH_BURST`] is available again.
-    refilled_at: Now,
+    refilled_at: MonoTime,
 }
 
 impl FlushRateLimiter {
     pub(super) const FULL: FlushRateLimiter = FlushRateLimiter {
-        refilled_at: Now::ZERO,
+        refilled_at: MonoTime::ZERO,
     };
 
     /// Takes a permit for one flush. Returns `false` if none is available.
-    pub(super) fn try_acquire(&mut self, now: Now) -> bool {
+    pub(super) fn try_acquire(&mut self, now: MonoTime) -> bool {
         let is_allowed = self.refilled_at < now.after(MAX_FLUSH_DELAY * QUIESCENT_FLUSH_BURST);
         if is_allowed {
             self.refilled_at = self.refilled_at.max(now).after(MAX_FLUSH_DELAY);
@@ -63,7 +63,7 @@ mod tests {
     fn a_group_that_rests_every_second_flushes_once_in_ten() {
         let mut flushes = FlushRateLimiter::FULL;
         let mut count = |seconds: std::ops::Range<u64>| {
-            let times = seconds.map(|second| Now::ZERO.after(Duration::from_secs(second)));
+            let times = seconds.map(|second| MonoTime::ZERO.after(Duration::from_secs(second)));
             times.filter(|now| flushes.try_acquire(*now)).count()
         };
         assert_eq!(count(0..8), 8);

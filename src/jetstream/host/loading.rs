@@ -14,7 +14,7 @@ use crate::restored::Outage;
 use crate::stream::Stream;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_log::{Applied, DamageReport, Log, LogOpener, OpenStep, OpenedLog, SavedState};
 
 /// Maximum number of an account's streams on this shard that load concurrently at startup. Loads
@@ -94,7 +94,7 @@ impl StreamView<'_> {
         match step {
             OpenStep::Waiting => {}
             OpenStep::More => {
-                self.context.responder.meter.count(price::SLICE);
+                self.context.responder.meter.count(cost::SLICE);
                 self.context.scheduler.busy.push(self.key);
             }
             OpenStep::Failed(_) => self.handle_open_failure(Outage::Unreadable, None),

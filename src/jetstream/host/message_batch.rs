@@ -18,7 +18,7 @@ impl JetStreamAccount {
     /// following messages may come from other publishers of the same kind, so `clients` only
     /// identifies the publisher of `first`.
     ///
-    /// The caller charges `price::BATCHED_MESSAGE` for each further message that is consumed, and
+    /// The caller charges `cost::BATCHED_MESSAGE` for each further message that is consumed, and
     /// for its bytes. [`JetStreamAccount::take_steps`] reports any work beyond that.
     #[inline]
     pub fn handle_batch<'a>(

@@ -151,7 +151,7 @@ use startup::Part;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use stream_host::StreamHost;
-use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::clock::{MonoTime, WallClock};
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::rng::Rng;
 use trunkline_log::{FileOp, FileResult, Ticket};
@@ -507,7 +507,7 @@ impl JetStreamAccount {
     /// The time to pass to the other methods. In a cluster, the cluster's clock overrides
     /// `server_clock`.
     #[inline]
-    pub fn time(&self, server_clock: WallClock, now: Now) -> Moment {
+    pub fn time(&self, server_clock: WallClock, now: MonoTime) -> Moment {
         let context = &self.host.context;
         let cluster_clock = context
             .cluster
@@ -553,13 +553,13 @@ impl JetStreamAccount {
     }
 
     /// The next time at which [`JetStreamAccount::run`] has work.
-    pub fn poll_timeout(&self) -> Now {
+    pub fn poll_timeout(&self) -> MonoTime {
         let has_requests = self
             .frontend
             .as_ref()
             .is_some_and(|frontend| frontend.has_work());
         if has_requests || !self.host.context.outbox.is_empty() {
-            Now::ZERO
+            MonoTime::ZERO
         } else {
             match &self.founding {
                 Some(founding) => self
@@ -621,7 +621,7 @@ impl JetStreamAccount {
 
     /// Whether this server leads a stream that another server could take over, or still owes
     /// responses for a stream that it used to lead.
-    pub fn needs_leader_transfer(&self, now: Now) -> bool {
+    pub fn needs_leader_transfer(&self, now: MonoTime) -> bool {
         let replicas = self.host.replicas.as_ref();
         replicas.is_some_and(|all| all.any_needs_leader_transfer(self.host.context.cluster(), now))
     }

@@ -3,7 +3,7 @@
 use crate::errors::{ApiError, STREAM_OFFLINE};
 use crate::restored::Outage;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Log;
 
 /// The retry state of an offline stream.
@@ -11,9 +11,9 @@ use trunkline_log::Log;
 pub(super) struct OpenFailure {
     pub(super) outage: Outage,
     pub(super) attempts: u32,
-    pub(super) failed_at: Now,
+    pub(super) failed_at: MonoTime,
     /// The time of the next attempt.
-    pub(super) retry_at: Now,
+    pub(super) retry_at: MonoTime,
     pub(super) salvage: Salvage,
 }
 
@@ -50,7 +50,12 @@ impl OpenFailure {
     }
 
     /// Records a failed attempt that follows `prior_attempts` others, for a stream of size `bytes`.
-    pub(super) fn new(outage: Outage, prior_attempts: u32, bytes: u64, now: Now) -> OpenFailure {
+    pub(super) fn new(
+        outage: Outage,
+        prior_attempts: u32,
+        bytes: u64,
+        now: MonoTime,
+    ) -> OpenFailure {
         let max_backoff = MAX_BACKOFF + Duration::from_secs(bytes / SMALL_STREAM_BYTES);
         let backoff = MIN_BACKOFF.saturating_mul(2_u32.saturating_pow(prior_attempts));
         OpenFailure {

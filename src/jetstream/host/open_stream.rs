@@ -6,7 +6,7 @@ use crate::host::late_flush::{self, FlushRateLimiter};
 use crate::room::SpaceClaim;
 use crate::stream::{Quota, SliceStatus, Stream};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{FileError, FileOp};
 
 /// A stream, with the host's bookkeeping for it.
@@ -14,17 +14,17 @@ use trunkline_log::{FileError, FileOp};
 pub(super) struct OpenStream {
     pub(super) stream: Stream,
     /// When to write the changes that no client is waiting for.
-    flush_at: Now,
+    flush_at: MonoTime,
     /// `flush_at` has passed, or there is another reason to write.
     is_flush_due: bool,
     quiescent_flushes: FlushRateLimiter,
     /// When the log retries failed operations.
-    retry_at: Now,
+    retry_at: MonoTime,
     /// When to check whether the replies that a disk error is blocking should fail, and that error.
-    reply_review: Option<(Now, FileError)>,
+    reply_review: Option<(MonoTime, FileError)>,
     /// Since when a change that affects many messages, such as a purge, has kept the log from
     /// starting a commit batch (a group commit).
-    commits_blocked_since: Now,
+    commits_blocked_since: MonoTime,
     pub(super) accounted: AccountedBytes,
     /// In a cluster: the stream's claim on the servers' free space.
     pub(super) claim: Option<Box<SpaceClaim>>,
@@ -62,12 +62,12 @@ impl OpenStream {
     pub(super) fn new(stream: Stream) -> OpenStream {
         OpenStream {
             stream,
-            flush_at: Now::NEVER,
+            flush_at: MonoTime::NEVER,
             is_flush_due: false,
             quiescent_flushes: FlushRateLimiter::FULL,
-            retry_at: Now::NEVER,
+            retry_at: MonoTime::NEVER,
             reply_review: None,
-            commits_blocked_since: Now::NEVER,
+            commits_blocked_since: MonoTime::NEVER,
             accounted: AccountedBytes::default(),
             claim: None,
             cached_bytes: 0,
@@ -83,7 +83,7 @@ impl OpenStream {
             self.flush_soon();
         }
         if self.retry_at <= time.now {
-            self.retry_at = Now::NEVER;
+            self.retry_at = MonoTime::NEVER;
             self.stream.log_mut().retry();
         }
         self.stream.update_segment_sizing(quota);
@@ -92,7 +92,7 @@ impl OpenStream {
         self.commits_blocked_since = if self.stream.has_change_in_progress() {
             self.commits_blocked_since.min(time.now)
         } else {
-            Now::NEVER
+            MonoTime::NEVER
         };
         if self.commits_blocked_since.after(MAX_COMMIT_HOLD) <= time.now {
             return did_renew_state || has_more || self.stream.can_continue_change();
@@ -121,27 +121,27 @@ impl OpenStream {
     }
 
     /// The next time at which the stream has work, unless an event arrives first.
-    pub(super) fn next_deadline(&self, time: Moment) -> Now {
+    pub(super) fn next_deadline(&self, time: Moment) -> MonoTime {
         let stream_deadline = self
             .stream
             .next_deadline()
-            .map_or(Now::NEVER, |wall_ns| time.to_monotonic(wall_ns));
+            .map_or(MonoTime::NEVER, |wall_ns| time.to_monotonic(wall_ns));
         let consumer_deadline = if self.stream.is_active() {
             self.stream.consumers().next_deadline()
         } else {
-            Now::NEVER
+            MonoTime::NEVER
         };
         let other_deadline = self.flush_at.min(self.retry_at);
         let earliest = if self.stream.log().files().has_failed_reads() {
             time.now.after(READ_RETRY_DELAY)
         } else {
-            Now::ZERO
+            MonoTime::ZERO
         };
         let other_deadline = other_deadline
-            .min(self.reply_review.map_or(Now::NEVER, |(at, _)| at))
+            .min(self.reply_review.map_or(MonoTime::NEVER, |(at, _)| at))
             .min(self.stream.feeds_deadline())
             .min(self.stream.transfers_deadline())
-            .min((self.stream.service()).map_or(Now::NEVER, |it| it.next_deadline(time)));
+            .min((self.stream.service()).map_or(MonoTime::NEVER, |it| it.next_deadline(time)));
         // While reads are failing, `earliest` keeps the stream and its consumers from retrying in a
         // busy loop.
         stream_deadline
@@ -152,18 +152,18 @@ impl OpenStream {
 
     /// Cancels the flush timer. [`OpenStream::take_file_ops`] may set it again.
     pub(super) fn cancel_flush_timer(&mut self) {
-        self.flush_at = Now::NEVER;
+        self.flush_at = MonoTime::NEVER;
     }
 
     /// Makes the next [`OpenStream::take_file_ops`] write all changes.
     pub(super) fn flush_soon(&mut self) {
-        self.flush_at = Now::NEVER;
+        self.flush_at = MonoTime::NEVER;
         self.is_flush_due = true;
     }
 
     /// Flushes because this replica's group has quiesced, subject to a rate limit.
-    pub(super) fn flush_on_quiesce(&mut self, now: Now) {
-        if self.flush_at < Now::NEVER
+    pub(super) fn flush_on_quiesce(&mut self, now: MonoTime) {
+        if self.flush_at < MonoTime::NEVER
             && !self.stream.log().files().has_batch_in_flight()
             && self.quiescent_flushes.try_acquire(now)
         {
@@ -172,15 +172,15 @@ impl OpenStream {
     }
 
     /// Collects the file operations that are due. Returns when the stream must run again for the
-    /// remaining ones. `now` is [`Now::NEVER`] during shutdown. `is_delayed` means that the commit
-    /// is being delayed so that more clients can share its fsync.
+    /// remaining ones. `now` is [`MonoTime::NEVER`] during shutdown. `is_delayed` means that the
+    /// commit is being delayed so that more clients can share its fsync.
     pub(super) fn take_file_ops(
         &mut self,
-        now: Now,
+        now: MonoTime,
         is_delayed: bool,
         ops: &mut Vec<FileOp>,
-    ) -> Option<Now> {
-        if now == Now::NEVER {
+    ) -> Option<MonoTime> {
+        if now == MonoTime::NEVER {
             self.stream.finish_changes();
             self.stream.save_pending_state();
             self.stream.log_mut().maintenance().request_end_mark();
@@ -216,14 +216,14 @@ impl OpenStream {
         }
         self.stream.continue_checkpoint(ops);
         let log = self.stream.log_mut();
-        let mut wake_at = Now::NEVER;
+        let mut wake_at = MonoTime::NEVER;
         if is_due || log.local_durable() == log.local_end() {
-            self.flush_at = Now::NEVER;
+            self.flush_at = MonoTime::NEVER;
         } else if now.after(flush_delay) < self.flush_at {
             self.flush_at = now.after(flush_delay);
             wake_at = self.flush_at;
         }
-        if self.retry_at == Now::NEVER && log.needs_retry() {
+        if self.retry_at == MonoTime::NEVER && log.needs_retry() {
             self.retry_at = now.after(RETRY_DELAY);
             wake_at = wake_at.min(self.retry_at);
         }
@@ -234,6 +234,6 @@ impl OpenStream {
             self.reply_review = Some((at, error));
             wake_at = wake_at.min(at);
         }
-        (wake_at < Now::NEVER).then_some(wake_at)
+        (wake_at < MonoTime::NEVER).then_some(wake_at)
     }
 }

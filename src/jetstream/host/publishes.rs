@@ -7,7 +7,7 @@
 use super::stream_host::StreamHost;
 use crate::consumer::Interest;
 use crate::stream::{MessageBatch, Publication};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_consensus::replica::ENTRY_BYTES;
 
 /// Upper bound on the index memory that one byte of a message can need. A two-byte subject token
@@ -46,7 +46,7 @@ impl StreamHost {
         let time = view.context.responder.time;
         let batched_count =
             (open.stream.intake()).publish_plain(first, rest, max_bytes, &quota, time);
-        view.slot.steps += (batched_count * price::BATCHED_MESSAGE) as u64;
+        view.slot.steps += (batched_count * cost::BATCHED_MESSAGE) as u64;
         view.record_awaiting_ack(first.reply, 1 + batched_count);
         view.touch();
         if let Some(replicas) = &mut self.replicas {

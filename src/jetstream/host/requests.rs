@@ -29,7 +29,7 @@ use crate::history::{Actor, changed_fields};
 use crate::ids::StreamId;
 use crate::stream::{Publication, Request, Stream};
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_log::{Log, StreamDirectory};
 use trunkline_protocols::events::client_info::ClientInfo;
 
@@ -277,7 +277,7 @@ impl StreamView<'_> {
         }
         responder
             .meter
-            .count(message.payload.len() * price::JSON_BYTE);
+            .count(message.payload.len() * cost::JSON_BYTE);
         let request = Request {
             call,
             reply: &responder.response_subject(message, audit_client),

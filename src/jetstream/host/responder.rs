@@ -15,7 +15,7 @@ use crate::stream::{Outlet, Publication, error_response};
 use std::borrow::Cow;
 use std::sync::Arc;
 use trunkline_base::budget::Meter;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::secrets::Secrets;
 use trunkline_log::Position;
 use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
@@ -57,7 +57,7 @@ impl Responder {
             account: account.into(),
             server: for_account(server, account),
             time: Moment {
-                now: Now::ZERO,
+                now: MonoTime::ZERO,
                 wall: 0,
             },
             name_generator: Secrets::from_seed(seed),

@@ -5,7 +5,7 @@ use crate::file_work::WalRequest;
 use crate::ids::LogId;
 use crate::interest_waiters::InterestWaiters;
 use std::collections::{BTreeSet, VecDeque};
-use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::clock::{MonoTime, WallClock};
 use trunkline_log::FileOp;
 
 #[derive(Debug, Default)]
@@ -13,7 +13,7 @@ pub(super) struct Scheduler {
     /// Streams with work to do.
     pub(super) busy: ReadyQueue,
     /// The wake-up times of the other streams.
-    timers: BTreeSet<(Now, u32)>,
+    timers: BTreeSet<(MonoTime, u32)>,
     /// The wall clock with which `timers` was computed. A change shows that the clock was stepped.
     pub(super) clock: Option<WallClock>,
     /// Streams that may have messages to send.
@@ -38,18 +38,18 @@ impl Scheduler {
     /// Moves a stream's timer to `at`. `stored_wake_at` is the timer's current time, as stored in
     /// the stream's slot, and is updated too.
     #[inline]
-    pub(super) fn set_timer(&mut self, key: u32, stored_wake_at: &mut Now, at: Now) {
-        if *stored_wake_at < Now::NEVER {
+    pub(super) fn set_timer(&mut self, key: u32, stored_wake_at: &mut MonoTime, at: MonoTime) {
+        if *stored_wake_at < MonoTime::NEVER {
             self.timers.remove(&(*stored_wake_at, key));
         }
         *stored_wake_at = at;
-        if at < Now::NEVER {
+        if at < MonoTime::NEVER {
             self.timers.insert((at, key));
         }
     }
 
     /// Marks the streams whose timers are due as busy.
-    pub(super) fn wake_due(&mut self, now: Now) {
+    pub(super) fn wake_due(&mut self, now: MonoTime) {
         while let Some((wake_at, key)) = self.timers.first().copied()
             && wake_at <= now
         {
@@ -59,16 +59,18 @@ impl Scheduler {
     }
 
     /// The next time at which any stream has work.
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         if self.busy.is_empty() {
-            self.timers.first().map_or(Now::NEVER, |(wake, _)| *wake)
+            self.timers
+                .first()
+                .map_or(MonoTime::NEVER, |(wake, _)| *wake)
         } else {
-            Now::ZERO
+            MonoTime::ZERO
         }
     }
 
     /// Forgets a removed stream, whose key may be reused.
-    pub(super) fn remove(&mut self, key: u32, wake_at: Now) {
+    pub(super) fn remove(&mut self, key: u32, wake_at: MonoTime) {
         self.timers.remove(&(wake_at, key));
         self.awaiting_subscriber.remove(key);
         for queue in [

@@ -21,7 +21,7 @@ use crate::config::StreamConfig;
 use crate::ids::StreamId;
 use crate::interest::InterestId;
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{LogOpener, StreamDirectory};
 
 /// A stream in any state.
@@ -32,7 +32,7 @@ pub(super) struct StreamSlot {
     pub(super) state: SlotState,
     pub(super) backlog: Backlog<BacklogItem>,
     /// The stream's timer.
-    pub(super) wake_at: Now,
+    pub(super) wake_at: MonoTime,
     /// Number of file operations in flight for the last [`LogOpener`] or its [`Salvage`]. No other
     /// operation starts until they are done.
     pub(super) opening_ops_in_flight: usize,
@@ -137,7 +137,7 @@ impl StreamSlot {
             name,
             state,
             backlog: Backlog::default(),
-            wake_at: Now::NEVER,
+            wake_at: MonoTime::NEVER,
             opening_ops_in_flight: 0,
             ops_in_flight: 0,
             is_leaving: false,

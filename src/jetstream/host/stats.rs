@@ -14,7 +14,7 @@ use crate::json::Time;
 use crate::stream::Role;
 use std::iter::Sum;
 use std::ops::Bound;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 /// Totals over all streams of one or more accounts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -182,7 +182,7 @@ impl StreamHost {
         self.context
             .responder
             .meter
-            .count(self.streams.len() * price::NODE);
+            .count(self.streams.len() * cost::NODE);
         let message = ToFrontend::Stats(request.number, Box::new(stats));
         self.context.send_to_frontend(message);
     }

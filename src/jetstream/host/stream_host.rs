@@ -23,8 +23,8 @@ use crate::ids::{LogId, StreamId};
 use crate::interest::InterestId;
 use crate::stream::{NO_RESPONDERS, Publication};
 use std::sync::Arc;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_log::{FileOp, FileResult, Ticket};
 use trunkline_wal::Deferral;
@@ -242,7 +242,7 @@ impl StreamHost {
 
     /// Handles up to `max` messages from a stream's backlog.
     fn run_backlog(&mut self, key: u32, max: usize, clients: &mut dyn Interest) {
-        let slice_end = self.context.responder.meter.limit_after(price::SLICE);
+        let slice_end = self.context.responder.meter.limit_after(cost::SLICE);
         for _ in 0..max {
             let Some((queued, bytes)) = self.streams[key].backlog.pop() else {
                 break;
@@ -251,7 +251,7 @@ impl StreamHost {
             self.context
                 .responder
                 .meter
-                .count(price::STORE_MESSAGE + bytes / price::COPIED_BYTES_PER_STEP);
+                .count(cost::STORE_MESSAGE + bytes / cost::COPIED_BYTES_PER_STEP);
             match queued {
                 BacklogItem::Message(id, message) => match self.context.interests.get(id) {
                     Some((_, role)) if role.is_cluster_only() => {
@@ -293,7 +293,7 @@ impl StreamHost {
         if let Some(replicas) = &mut self.replicas {
             replicas.run(&mut self.streams, &mut self.context, clients);
         }
-        let slice_end = self.context.responder.meter.limit_after(price::SLICE);
+        let slice_end = self.context.responder.meter.limit_after(cost::SLICE);
         for _ in 0..STREAMS_PER_SLICE {
             let Some(key) = self.context.scheduler.busy.pop() else {
                 break;
@@ -310,7 +310,7 @@ impl StreamHost {
         self.context.usage.settle();
         self.context.usage.cache.run(&mut self.streams, now);
         if self.next_host_deadline() <= now {
-            self.context.responder.meter.count(price::SLICE);
+            self.context.responder.meter.count(cost::SLICE);
         }
     }
 
@@ -357,9 +357,9 @@ impl StreamHost {
     }
 
     /// The next time at which [`StreamHost::run`] has work.
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         match self.context.scheduler.next_deadline() {
-            Now::ZERO => Now::ZERO,
+            MonoTime::ZERO => MonoTime::ZERO,
             wake_at => wake_at
                 .min(self.next_host_deadline())
                 .min(self.context.commit_delay.next_deadline()),
@@ -367,11 +367,11 @@ impl StreamHost {
     }
 
     /// Like `next_deadline`, but excluding the streams' own work.
-    fn next_host_deadline(&self) -> Now {
+    fn next_host_deadline(&self) -> MonoTime {
         if self.context.can_start_next_load() || !self.context.deletions.is_freed() {
-            Now::ZERO
+            MonoTime::ZERO
         } else {
-            let cluster_deadline = self.replicas.as_ref().map_or(Now::NEVER, |replicas| {
+            let cluster_deadline = self.replicas.as_ref().map_or(MonoTime::NEVER, |replicas| {
                 replicas.next_deadline(self.context.cluster())
             });
             self.context
@@ -388,7 +388,7 @@ impl StreamHost {
     pub(super) fn poll_file_op(&mut self, shard: ShardId) -> Option<(LogId, FileOp)> {
         let mut ops = Vec::new();
         let now = if self.context.scheduler.is_stopping {
-            Now::NEVER
+            MonoTime::NEVER
         } else {
             self.context.responder.time.now
         };
@@ -396,7 +396,7 @@ impl StreamHost {
             let key = self.context.scheduler.dirty.pop()?;
             let slot = &mut self.streams[key];
             if let Some(replicas) = &mut self.replicas
-                && !(slot.is_leaving && now < Now::NEVER && self.moves.holds_updates(key))
+                && !(slot.is_leaving && now < MonoTime::NEVER && self.moves.holds_updates(key))
             {
                 let requests = &mut self.context.scheduler.wal_requests;
                 replicas[key]
@@ -409,7 +409,7 @@ impl StreamHost {
                         && !open.stream.log().files().has_unsynced_acks() => {}
                 SlotState::Open(open) | SlotState::Recovering(open) => {
                     let is_delayed =
-                        now < Now::NEVER && self.context.commit_delay.is_holding(slot.id);
+                        now < MonoTime::NEVER && self.context.commit_delay.is_holding(slot.id);
                     let wake_at = open.take_file_ops(now, is_delayed, &mut ops);
                     slot.ops_in_flight += ops.len();
                     self.context.usage.cache.update(key, open);
@@ -496,7 +496,7 @@ impl StreamHost {
     pub(super) fn shut_down(&mut self, clients: &mut dyn Interest) {
         self.context.scheduler.is_closing = true;
         self.moves
-            .run(&mut self.streams, &mut self.context, Now::NEVER);
+            .run(&mut self.streams, &mut self.context, MonoTime::NEVER);
         for key in self.streams.keys_by_name() {
             self.view(key).stop_background(false);
             let open = self.streams[key].as_open_mut();

@@ -6,7 +6,7 @@ use super::responder::Responder;
 use super::stream_host::StreamHost;
 use crate::history::Event;
 use crate::stream::{Outgoing, Outlet};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::failures::{Failure, truncate_text};
 
 /// The outlet for one stream. It counts the messages, and intercepts the responses to audited
@@ -74,7 +74,7 @@ impl StreamHost {
             if open.stream.after_drain() || must_run {
                 scheduler.busy.push(key);
             }
-            slot.steps += stream_outlet.sent_count * price::STORE_MESSAGE as u64;
+            slot.steps += stream_outlet.sent_count * cost::STORE_MESSAGE as u64;
         }
     }
 }

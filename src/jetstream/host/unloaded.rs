@@ -7,7 +7,7 @@ use crate::consumer::{BATCH_INTERVAL_MAX, Moment, Stall};
 use crate::stream::{Stream, UnloadedStream};
 use std::cell::Cell;
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::tap::{Archived, TapChunk};
 use trunkline_log::{Checkpoint, CheckpointMatch, Log, LogOpener, StreamDirectory};
 
@@ -89,7 +89,7 @@ impl Unloaded {
             // started. Shortly after startup, a batch worker may simply not have returned yet.
             let may_be_between_batches = !info.config.is_push()
                 && info.delivered.consumer_seq > 0
-                && time.now.since(Now::ZERO) < BATCH_INTERVAL_MAX;
+                && time.now.since(MonoTime::ZERO) < BATCH_INTERVAL_MAX;
             let is_stalled = info.num_pending > 0 && !may_be_between_batches;
             info.stall = is_stalled.then_some(Stall::NoClient);
             Some(info)

@@ -10,7 +10,7 @@
 use super::context::HostContext;
 use super::slot::{SlotState, StreamSlot};
 use crate::consumer::Interest;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_log::Storage;
 
 #[derive(Debug)]
@@ -65,7 +65,7 @@ impl StreamView<'_> {
         let storage = stream.config().storage;
         let rejected_count = stream.intake().take_busy_rejections();
         let may_have_effects = stream.may_have_effects();
-        slot.steps += (price::STORE_MESSAGE + steps) as u64;
+        slot.steps += (cost::STORE_MESSAGE + steps) as u64;
         self.context.scheduler.active.push(self.key);
         if rejected_count > 0 {
             self.record_backlog_rejections(rejected_count);

@@ -14,7 +14,7 @@ use super::{SliceStatus, Stream};
 use crate::api::FILL_RESPONSE_TYPE;
 use std::collections::VecDeque;
 use std::fmt::Debug;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_log::DroppedIndex;
 use trunkline_log::buffers::shrink;
 
@@ -182,7 +182,7 @@ impl Stream {
                 .expect("the budget does not exceed the number of queued jobs");
             let job_status = self.run_job(&mut job);
             self.jobs.adopt_dropped(&mut self.core);
-            self.core.log.meter.count(price::LOOKUP);
+            self.core.log.meter.count(cost::LOOKUP);
             if job_status != SliceStatus::Idle {
                 self.jobs.round_robin.push_back(job);
             }

@@ -94,8 +94,8 @@ use sourcing::{NoticeSender, Sourcing};
 use std::fmt::Debug;
 use std::sync::Arc;
 use timers::Schedules;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Log;
 
 #[doc(hidden)]
@@ -391,7 +391,7 @@ impl Stream {
         }
         let status = self.run_slice(quota).or(self.core.count_removals());
         if status == SliceStatus::More {
-            self.core.log.meter.count(price::SLICE);
+            self.core.log.meter.count(cost::SLICE);
         } else if status == SliceStatus::Idle {
             self.core.finish_trim();
         }
@@ -464,12 +464,12 @@ impl Stream {
 
     /// Returns when [`Feeds::run_feeds`] next has work to do, unless an event arrives first.
     #[inline]
-    pub fn feeds_deadline(&self) -> Now {
+    pub fn feeds_deadline(&self) -> MonoTime {
         let sourcing = self
             .sourcing
             .as_ref()
             .filter(|_| self.core.role == Role::Leading);
-        sourcing.map_or(Now::NEVER, |sourcing| sourcing.next_deadline())
+        sourcing.map_or(MonoTime::NEVER, |sourcing| sourcing.next_deadline())
     }
 
     /// Panics if the stream's state is inconsistent. The simulators call this after each step.

@@ -6,7 +6,7 @@ use super::follower::Follower;
 use super::{Quota, SliceStatus, Stream};
 use crate::consumer::{Interest, Moment};
 use crate::errors::ApiError;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 impl Stream {
     /// Whether a backup, restore or fill session is in progress.
@@ -49,10 +49,10 @@ impl Stream {
 
     /// Returns when [`Stream::run_transfers`] next has work to do, unless an event arrives first.
     #[inline]
-    pub fn transfers_deadline(&self) -> Now {
+    pub fn transfers_deadline(&self) -> MonoTime {
         self.backups
             .as_ref()
-            .map_or(Now::NEVER, |transfers| transfers.next_deadline())
+            .map_or(MonoTime::NEVER, |transfers| transfers.next_deadline())
     }
 
     /// Whether the stream is being restored, and is still incomplete.

@@ -29,7 +29,7 @@ use crate::report::DamageReport;
 use crate::states::{CONFIG_STATE, StateValues};
 use bytes::Bytes;
 use std::collections::VecDeque;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 /// A log's checkpoint state.
 #[derive(Debug, Default)]
@@ -321,7 +321,7 @@ impl Checkpointer<'_> {
         if has_more || is_finished {
             self.messages
                 .meter
-                .count(draft.writer.buffered_bytes() / price::COPIED_BYTES_PER_STEP);
+                .count(draft.writer.buffered_bytes() / cost::COPIED_BYTES_PER_STEP);
             self.submit_slice(&mut draft, is_finished);
         }
         if let Some(files) = self.files.as_mut().filter(|_| !is_finished) {

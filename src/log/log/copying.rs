@@ -6,7 +6,7 @@ use super::tapping::encode_state;
 use crate::format::changes::Change;
 use crate::replication::APPLIED_STATE;
 use crate::{Lookup, Sequence};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 /// Why [`Log::copy_messages`] returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl Log {
                 Lookup::Damaged => return CopyStatus::Damaged,
                 Lookup::NotFound => {}
             }
-            self.messages.meter.count(price::LOOKUP);
+            self.messages.meter.count(cost::LOOKUP);
             *from += 1;
         }
         CopyStatus::More
@@ -83,7 +83,7 @@ impl Log {
                 _ => next + 1,
             };
         }
-        self.messages.meter.count(price::SLICE);
+        self.messages.meter.count(cost::SLICE);
     }
 
     /// Appends the log's next sequence, and all replicated states (named values).
@@ -98,6 +98,6 @@ impl Log {
         }
         self.messages
             .meter
-            .count(out.len() / price::COPIED_BYTES_PER_STEP);
+            .count(out.len() / cost::COPIED_BYTES_PER_STEP);
     }
 }

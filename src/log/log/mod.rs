@@ -49,7 +49,7 @@ use crate::tap::Tap;
 use crate::{LogMemory, Lookup, NewMessage, RemovalMode, Removed, Sequence};
 use std::ops::Deref;
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 /// The messages of one stream. Dereferences to [`Messages`] for searches and counts.
 #[derive(Debug)]
@@ -204,7 +204,7 @@ impl Log {
     pub(crate) fn unindex(&mut self, sequence: Sequence) -> Option<Removed> {
         let index = self.messages.segments.index_of(sequence)?;
         if !self.views.is_empty() {
-            self.messages.meter.count(self.views.len() * price::NODE);
+            self.messages.meter.count(self.views.len() * cost::NODE);
             self.views
                 .retain_message(&self.messages.segments[index], sequence);
         }

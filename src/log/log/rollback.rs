@@ -10,7 +10,7 @@ use crate::format::record::Record;
 use crate::replication::{Boundary, Undo};
 use crate::{Lookup, Sequence};
 use std::collections::BTreeMap;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 /// A rollback in progress, which builds a new log from the old one.
 #[derive(Debug)]
@@ -99,7 +99,7 @@ impl Rollback {
                 .apply(&change.expect("a log in memory has all its records"));
             let bytes = usize::try_from(self.new_log.bytes() - old_bytes).unwrap_or(0);
             old.meter
-                .count(price::STORE_MESSAGE + bytes / price::COPIED_BYTES_PER_STEP);
+                .count(cost::STORE_MESSAGE + bytes / cost::COPIED_BYTES_PER_STEP);
         }
         false
     }

@@ -10,7 +10,7 @@ use crate::tap::{
     Cut, ERASED_STATE, Tap, TapChunk, TapError, TapRequest, TapState, add_range, is_tapped,
 };
 use crate::{Lookup, Sequence};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 impl Log {
     pub fn tap(&self) -> Option<&Tap> {
@@ -151,7 +151,7 @@ impl Log {
         tap.first_unsent = tap.first_unsent.max(chunk.next);
         chunk.removed = std::mem::take(&mut tap.removed);
         self.meter
-            .count((chunk.messages.len() + chunk.states.len()) / price::COPIED_BYTES_PER_STEP);
+            .count((chunk.messages.len() + chunk.states.len()) / cost::COPIED_BYTES_PER_STEP);
         Ok(chunk)
     }
 

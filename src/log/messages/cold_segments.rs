@@ -28,7 +28,7 @@ use super::segment::{Entry, Segment};
 use super::subjects::{SubjectEnd, SubjectId, SubjectState};
 use crate::Sequence;
 use std::ops::Range;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject::Subject;
 
 /// A segment with more subjects than this becomes cold, provided that the log averages at least
@@ -58,7 +58,7 @@ impl Messages {
                 .first;
             self.cold.add(id, state, first);
         }
-        self.meter.count(subjects.len() * price::NODE);
+        self.meter.count(subjects.len() * cost::NODE);
     }
 
     /// The first message of a subject, which must have some. `None` while the index is being
@@ -131,7 +131,7 @@ impl Messages {
         range: Range<Sequence>,
         end: SubjectEnd,
     ) -> Result<Option<Sequence>, IndexPending> {
-        self.meter.count(price::LOOKUP);
+        self.meter.count(cost::LOOKUP);
         if let Some(rows) = segment.rows() {
             return Ok(rows.get(subject.id).map(|state| state.end(end)));
         }

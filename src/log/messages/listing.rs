@@ -10,13 +10,13 @@ use super::Messages;
 use super::filter::Filter;
 use super::search::{self, SubjectMatcher};
 use super::subjects::{Bookmark, SubjectId};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject;
 
 /// Number of trie nodes that one slice visits.
 const NODES_PER_SLICE: u32 = 4096;
 /// The work charged to the meter for each node of a walk that spans several slices.
-const VISIT_COST: usize = price::SLICE / NODES_PER_SLICE as usize;
+const VISIT_COST: usize = cost::SLICE / NODES_PER_SLICE as usize;
 
 /// Number of nodes sampled to estimate the share of matching subjects.
 const SAMPLES: u32 = 128;
@@ -75,7 +75,7 @@ impl Messages {
     /// Finds all matching subjects at once, if that visits few nodes. Returns whether it succeeded.
     pub(super) fn try_list_at_once(&self, filter: &Filter, found: &mut Vec<SubjectId>) -> bool {
         if let Some(subject) = filter.literal() {
-            self.meter.count(price::NODE + subject.len());
+            self.meter.count(cost::NODE + subject.len());
             found.extend(self.subjects.find(subject));
             return true;
         }
@@ -84,7 +84,7 @@ impl Messages {
         let visits_max = NODES_PER_SLICE as usize + filter.pattern_bytes();
         let mut visits_left = visits_max;
         let is_complete = search::find_matching(&self.subjects, filter, &mut visits_left, found);
-        self.meter.count((visits_max - visits_left) * price::NODE);
+        self.meter.count((visits_max - visits_left) * cost::NODE);
         is_complete
     }
 
@@ -126,7 +126,7 @@ impl Messages {
             let add = |id, visits_left: &mut usize| {
                 if patterns_done > 0 {
                     self.subjects.name(id, &mut name);
-                    let cost_per_pattern = VISIT_COST + name.len() / price::SUBJECT_BYTES;
+                    let cost_per_pattern = VISIT_COST + name.len() / cost::SUBJECT_BYTES;
                     // Charge the comparisons with the earlier patterns, converted from work steps
                     // to node visits.
                     *visits_left =
@@ -145,7 +145,7 @@ impl Messages {
             }
             walk.patterns_done += 1;
             visits_left =
-                visits_left.saturating_sub(1 + pattern.len() / price::SUBJECT_BYTES / VISIT_COST);
+                visits_left.saturating_sub(1 + pattern.len() / cost::SUBJECT_BYTES / VISIT_COST);
             if visits_left == 0 {
                 break;
             }

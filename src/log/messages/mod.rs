@@ -49,7 +49,7 @@ use segment::{Entry, EvictableTotals, Segment};
 use segments::Segments;
 use std::ops::Range;
 use subjects::{SubjectId, SubjectState, Subjects};
-use trunkline_base::budget::{Meter, MeterLimit, price};
+use trunkline_base::budget::{Meter, MeterLimit, cost};
 use trunkline_base::subject::Subject;
 
 /// The index of one log's messages. It serves all queries that need no record.
@@ -100,7 +100,7 @@ impl Messages {
     /// The meter reading at which a slice (a bounded amount of work) that starts now ends. A single
     /// search takes at most one slice, so a loop over searches must stop at this limit.
     pub fn slice_end(&self) -> MeterLimit {
-        self.meter.limit_after(price::SLICE)
+        self.meter.limit_after(cost::SLICE)
     }
 
     /// The sequence of the next message.

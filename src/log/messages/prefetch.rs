@@ -12,7 +12,7 @@ use super::Messages;
 use super::segment::{Entry, Segment};
 use crate::Sequence;
 use std::hint::black_box;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 /// Minimum number of subjects for prefetching. With fewer, the index stays in the CPU cache anyway.
 const SUBJECTS_MIN: usize = 1024;
@@ -71,7 +71,7 @@ impl Messages {
             *slot = name;
             count += 1;
         }
-        self.meter.count(count * price::NODE);
+        self.meter.count(count * cost::NODE);
         // With one or two keys, there are too few cache misses to overlap.
         (count > 2).then_some(group)
     }

@@ -8,7 +8,7 @@ use super::segment::Segment;
 use super::segments::Segments;
 use super::subjects::{SubjectEnd, SubjectId, SubjectState, Subjects};
 use crate::{Removed, Sequence};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 /// The oldest segment that has messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -169,7 +169,7 @@ impl Messages {
         for (id, removed_run) in subjects {
             self.subjects.name(id, &mut name);
             on_subject(&name, removed_run.count);
-            self.meter.count(price::LOOKUP);
+            self.meter.count(cost::LOOKUP);
             if self.cold.get(id).is_some() {
                 self.remove_from_cold_subject(index, id, removed_run);
                 continue;
@@ -189,7 +189,7 @@ impl Messages {
     /// Resets the counts and subjects after all segments were cleared or replaced. `segments` holds
     /// the replaced ones.
     pub(crate) fn reset(&mut self, segments: Option<Segments>) -> DroppedIndex {
-        self.meter.count(self.segments.len() * price::LOOKUP);
+        self.meter.count(self.segments.len() * cost::LOOKUP);
         (self.bytes, self.cold) = Default::default();
         DroppedIndex {
             messages: std::mem::take(&mut self.count),

@@ -4,7 +4,7 @@ use super::filter::Filter;
 use super::segment::Summary;
 use super::subjects::{SubjectId, SubjectState, Subjects};
 use crate::Sequence;
-use trunkline_base::budget::{Meter, price};
+use trunkline_base::budget::{Meter, cost};
 
 /// A count in progress of the messages from some sequence on. `Messages::count` advances it in
 /// slices, which are bounded amounts of work.
@@ -136,7 +136,7 @@ pub(crate) const VISITS_PER_STEP: usize = 4;
 pub(super) const NAME_COST: usize = 16;
 
 /// The work of one slice, in message visits.
-pub(super) const SLICE_WORK: usize = price::SLICE * VISITS_PER_STEP;
+pub(super) const SLICE_WORK: usize = cost::SLICE * VISITS_PER_STEP;
 
 impl<'a> SubjectMatcher<'a> {
     pub(crate) fn new(
@@ -271,7 +271,7 @@ impl<'a> SubjectMatcher<'a> {
         self.matching_ids =
             find_matching(self.subjects, self.filter, &mut visits, &mut found).then_some(found);
         self.names_compared = NAMES_BEFORE_TRIE;
-        self.work += (NAMES_BEFORE_TRIE - visits) * price::NODE * VISITS_PER_STEP;
+        self.work += (NAMES_BEFORE_TRIE - visits) * cost::NODE * VISITS_PER_STEP;
     }
 }
 

@@ -9,7 +9,7 @@ use crate::go_json::{Float, Time};
 use crate::reply::Rejection;
 use crate::totals::{ByKind, Totals};
 use serde::Serialize;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_os::machine::usage;
 use trunkline_routing::account::Account;
@@ -111,7 +111,7 @@ pub(crate) async fn statistics(context: &MonitorContext) -> Result<Statistics, R
     let gateways = context.gateways().await?;
     let outbound = gateways.iter().filter(|link| is_outbound(link));
     Ok(Statistics {
-        start: Time(context.time_of_day(Now::ZERO)),
+        start: Time(context.time_of_day(MonoTime::ZERO)),
         mem: usage::resident_bytes(),
         cores: std::thread::available_parallelism().map_or(1, usize::from),
         cpu: Float(context.cpu_percent()),

@@ -22,7 +22,7 @@ pub(super) use streaming::Adapter;
 pub(super) use streams::AccountStreams;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::{RecentFailure, RowKey};
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::limits::{
@@ -462,7 +462,7 @@ impl Scan<'_> {
     /// The recent failures on all shards. The same key may occur once per shard.
     pub(super) async fn failures(
         &self,
-        now: Now,
+        now: MonoTime,
     ) -> Result<Vec<(RowKey, RecentFailure)>, Rejection> {
         let mut results = Vec::new();
         for shard in self.collector.shards() {

@@ -20,7 +20,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::cold::SortCold;
 use trunkline_base::failures::FailureScope;
 use trunkline_jetstream::api::{ConsumerInfo, SourceInfo, StreamInfo};
@@ -52,7 +52,7 @@ pub enum Freshness {
 
 #[derive(Debug, Default)]
 pub struct Snapshot {
-    pub taken_at: Option<Now>,
+    pub taken_at: Option<MonoTime>,
     pub streams: Vec<Row<Stream>>,
     pub consumers: Vec<Row<Consumer>>,
     pub dead_letters: Vec<DeadLetters>,
@@ -62,7 +62,7 @@ pub struct Snapshot {
     /// The row keys of the consumers whose ledgers record lost work.
     consumers_with_losses: BTreeSet<String>,
     /// When the last sample was added to the trends.
-    trend_sampled_at: Option<Now>,
+    trend_sampled_at: Option<MonoTime>,
 }
 
 #[derive(Debug)]

@@ -23,7 +23,7 @@ use crate::reply::Rejection;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::{FailureScope, Outcome, Reason, RecentFailure, RowKey};
 use trunkline_jetstream::failures::{attempt_of, is_existence_error, is_unavailability};
 use trunkline_jetstream::ledger::Attempt;
@@ -79,7 +79,7 @@ fn is_persistent(row: &RecentFailure) -> bool {
 }
 
 /// Failures per second since the first one.
-fn rate(row: &RecentFailure, now: Now) -> f64 {
+fn rate(row: &RecentFailure, now: MonoTime) -> f64 {
     let count = u32::try_from(row.failure.count).unwrap_or(u32::MAX);
     f64::from(count) / now.since(row.first_at).as_secs_f64().max(1.0)
 }
@@ -101,7 +101,7 @@ pub(super) fn alerts(
     rows: &[RecentFailure],
     is_failing: impl Fn(&FailureScope, Attempt) -> bool,
     server_name: &str,
-    now: Now,
+    now: MonoTime,
 ) -> Vec<Alert> {
     let mut groups: BTreeMap<(Reason, [&str; 3]), RecentFailure> = BTreeMap::new();
     for row in rows {
@@ -144,9 +144,9 @@ fn is_repeatedly_not_found(merged: &RecentFailure) -> bool {
 /// the number of connections opened since a given time.
 pub(super) fn login_alerts(
     rows: &[RecentFailure],
-    attempts_since: impl Fn(Now) -> u64,
+    attempts_since: impl Fn(MonoTime) -> u64,
     server_name: &str,
-    now: Now,
+    now: MonoTime,
 ) -> Vec<Alert> {
     let mut groups: BTreeMap<(Reason, &str), RecentFailure> = BTreeMap::new();
     for row in rows {
@@ -173,7 +173,7 @@ pub(super) fn login_alerts(
         .collect()
 }
 
-fn alert(merged: &RecentFailure, server_name: &str, now: Now) -> Option<Alert> {
+fn alert(merged: &RecentFailure, server_name: &str, now: MonoTime) -> Option<Alert> {
     let failure = &merged.failure;
     let scope = &merged.failure.scope;
     let quiet_for = now.since(merged.last_at);
@@ -231,7 +231,7 @@ fn alert(merged: &RecentFailure, server_name: &str, now: Now) -> Option<Alert> {
 
 /// The reason why each consumer's pulls are currently rejected, keyed by `[consumer, stream,
 /// account]`.
-pub(super) fn rejected_pulls(rows: &[RecentFailure], now: Now) -> BTreeMap<[&str; 3], &str> {
+pub(super) fn rejected_pulls(rows: &[RecentFailure], now: MonoTime) -> BTreeMap<[&str; 3], &str> {
     let pull_rejections = rows.iter().filter(|row| {
         let failure = &row.failure;
         failure.reason.outcome == Outcome::RejectedRequest
@@ -342,8 +342,8 @@ mod tests {
     use super::*;
     use trunkline_base::failures::{Failure, FailureTable};
 
-    fn at(seconds: u64) -> Now {
-        Now::from_duration(Duration::from_secs(seconds))
+    fn at(seconds: u64) -> MonoTime {
+        MonoTime::from_duration(Duration::from_secs(seconds))
     }
 
     /// The alerts at second `now`, after failures given as `(client, second, count)`.

@@ -5,7 +5,7 @@ use super::rules::Alert;
 use serde::Serialize;
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_disk::figures::{STALL_THRESHOLD, StoreMetrics};
 
 /// The number of recent samples with a stall that raises an alert. A single stall raises none.
@@ -19,7 +19,7 @@ pub struct WriteLatency {
     last_totals: (u64, Duration),
     /// Since when data has been waiting to be written without any write completing. `None` if no
     /// data is waiting.
-    waiting_since: Option<Now>,
+    waiting_since: Option<MonoTime>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,7 @@ pub struct WriteTimes {
 
 impl WriteLatency {
     /// Records a sample. `longest` is the longest write that has completed since the previous call.
-    pub(super) fn record(&mut self, stats: &StoreMetrics, longest: Duration, now: Now) {
+    pub(super) fn record(&mut self, stats: &StoreMetrics, longest: Duration, now: MonoTime) {
         let histogram = &stats.commit_batches;
         let totals = (histogram.counts().iter().sum::<u64>(), histogram.sum());
         let previous = std::mem::replace(&mut self.last_totals, totals);
@@ -95,7 +95,7 @@ mod tests {
     fn after(samples: &[u64]) -> WriteLatency {
         let mut flushes = WriteLatency::default();
         let mut stats = StoreMetrics::default();
-        let mut now = Now::ZERO;
+        let mut now = MonoTime::ZERO;
         for millis in samples {
             let took = Duration::from_millis(*millis);
             stats.waiting_bytes = u64::from(took.is_zero());

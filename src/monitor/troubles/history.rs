@@ -11,7 +11,7 @@ use crate::totals::Totals;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::{Failure, FailureTable, Outcome, Reason, RecentFailure, RowKey};
 use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_os::machine::usage;
@@ -31,7 +31,7 @@ const MISSING_RETENTION: Duration = Duration::from_secs(3600);
 pub struct History {
     samples: VecDeque<Sample>,
     /// The cumulative number of connections at each recent sample.
-    connection_totals: VecDeque<(Now, u64)>,
+    connection_totals: VecDeque<(MonoTime, u64)>,
     pub write_latency: WriteLatency,
     /// Dropped messages, taken from the counters of the shards' routers. Their subjects are not
     /// recorded, because these drops happen in the middle of a delivery.
@@ -40,9 +40,9 @@ pub struct History {
     /// those that have left.
     server_ids: BTreeSet<String>,
     server_names: BTreeSet<String>,
-    departed: VecDeque<(Now, String)>,
+    departed: VecDeque<(MonoTime, String)>,
     /// The meta group's servers that are down, each with the time at which it was first seen down.
-    down_since: BTreeMap<String, Now>,
+    down_since: BTreeMap<String, MonoTime>,
 }
 
 /// One sample of the server's counters, which are cumulative since startup.
@@ -193,7 +193,7 @@ fn drop_counters(
 }
 
 impl History {
-    fn record_connection_total(&mut self, count: u64, now: Now) {
+    fn record_connection_total(&mut self, count: u64, now: MonoTime) {
         if self.connection_totals.len() > RECENT_SAMPLES {
             self.connection_totals.pop_front();
         }
@@ -201,12 +201,12 @@ impl History {
     }
 
     /// The cumulative number of connections at the last sample before `time`, which must be recent.
-    pub(super) fn connection_total_at(&self, time: Now) -> u64 {
+    pub(super) fn connection_total_at(&self, time: MonoTime) -> u64 {
         let before = self.connection_totals.iter().rfind(|(at, _)| *at <= time);
         before.map_or(0, |(_, count)| *count)
     }
 
-    fn record_drops(&mut self, shards: &[ShardCounts], now: Now) {
+    fn record_drops(&mut self, shards: &[ShardCounts], now: MonoTime) {
         let mut sums: BTreeMap<_, u64> = BTreeMap::new();
         for (count, name, text) in shards.iter().flat_map(|shard| {
             drop_counters(
@@ -227,7 +227,10 @@ impl History {
         }
     }
 
-    pub(super) fn recent_drops(&self, now: Now) -> impl Iterator<Item = (RowKey, RecentFailure)> {
+    pub(super) fn recent_drops(
+        &self,
+        now: MonoTime,
+    ) -> impl Iterator<Item = (RowKey, RecentFailure)> {
         self.drops
             .recent(None, now)
             .map(|(key, row)| (key.clone(), row))
@@ -266,7 +269,7 @@ impl History {
 
     /// Updates the set of other servers. A server with a new name is assumed to replace a departed
     /// one, because a server without `server_name` gets a new name on every start.
-    fn update_servers(&mut self, names: BTreeSet<String>, now: Now) {
+    fn update_servers(&mut self, names: BTreeSet<String>, now: MonoTime) {
         self.departed
             .retain(|(at, _)| now.since(*at) < MISSING_RETENTION);
         self.departed.extend(
@@ -290,8 +293,8 @@ impl History {
     pub(super) fn record_down_servers(
         &mut self,
         meta: &CatalogReport,
-        now: Now,
-    ) -> Vec<(String, Now)> {
+        now: MonoTime,
+    ) -> Vec<(String, MonoTime)> {
         let since = |name: &String| self.down_since.get(name).copied().unwrap_or(now);
         let down = meta.servers.iter().filter(|server| !server.is_up);
         let down: Vec<_> = down
@@ -302,7 +305,7 @@ impl History {
     }
 
     /// The servers still reported as missing, each with the time at which it left.
-    pub(super) fn departed(&self, now: Now) -> Vec<(String, Now)> {
+    pub(super) fn departed(&self, now: MonoTime) -> Vec<(String, MonoTime)> {
         let missing = self
             .departed
             .iter()
@@ -319,15 +322,17 @@ mod tests {
     fn a_server_is_missed_until_it_or_another_one_comes() {
         let mut history = History::default();
         let mut meet = |names: &str| {
-            history.update_servers(names.chars().map(String::from).collect(), Now::ZERO);
+            history.update_servers(names.chars().map(String::from).collect(), MonoTime::ZERO);
             (
                 String::from_iter(
                     history
-                        .departed(Now::ZERO)
+                        .departed(MonoTime::ZERO)
                         .into_iter()
                         .map(|(name, _)| name),
                 ),
-                history.departed(Now::ZERO.after(MISSING_RETENTION)).len(),
+                history
+                    .departed(MonoTime::ZERO.after(MISSING_RETENTION))
+                    .len(),
             )
         };
         for (names, missing) in [("abc", ""), ("a", "bc"), ("ac", "b"), ("acd", "")] {

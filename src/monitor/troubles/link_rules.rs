@@ -14,7 +14,7 @@ use crate::reply::Rejection;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::cluster::report::{CatalogReport, StrandedReport};
 use trunkline_routing::links::RouteFailure;
 
@@ -136,7 +136,7 @@ fn duplicate_name_alerts(context: &MonitorContext) -> Vec<Alert> {
 /// first found missing.
 async fn missing_server_alerts(
     context: &MonitorContext,
-    missing: Vec<(String, Now)>,
+    missing: Vec<(String, MonoTime)>,
     stranded: &[StrandedReport],
 ) -> Result<Vec<Alert>, Rejection> {
     if missing.is_empty() {

@@ -42,7 +42,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{FileError, StreamDirectory};
 
 /// Number of history samples between background evaluations of the rules. These evaluations give an
@@ -57,7 +57,7 @@ pub struct AlertState {
     pub restarts: RefCell<restarts::Restarts>,
     pub silences: RefCell<silences::Silences>,
     /// When each active alert was first seen, by its key.
-    first_seen: RefCell<HashMap<String, Now>>,
+    first_seen: RefCell<HashMap<String, MonoTime>>,
 }
 
 /// The background task that records the history and trends, so that a page has them as soon as it

@@ -3,7 +3,7 @@
 
 use super::rules::Alert;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 use trunkline_jetstream::config::Retention;
 use trunkline_jetstream::config::extensions::{EXPECTED_LOSSES_KEY, is_enabled};
@@ -36,7 +36,7 @@ struct Window<const N: usize> {
     counts: [u64; N],
     /// The counters at the start of the previous step and of the current one.
     earlier: [[u64; N]; 2],
-    step_started_at: Option<Now>,
+    step_started_at: Option<MonoTime>,
 }
 
 impl<const N: usize> Default for Window<N> {
@@ -56,7 +56,7 @@ impl<const N: usize> Window<N> {
     }
 
     /// Carries the earlier counters over from the previous snapshot.
-    fn carry_over(&mut self, previous: Option<&Self>, now: Now) {
+    fn carry_over(&mut self, previous: Option<&Self>, now: MonoTime) {
         if let Some(previous) = previous.filter(|previous| previous.since == self.since) {
             self.earlier = previous.earlier;
             self.step_started_at = previous.step_started_at;
@@ -100,7 +100,7 @@ impl StreamRatios {
         }
     }
 
-    pub(super) fn carry_over(&mut self, previous: Option<&StreamRatios>, now: Now) {
+    pub(super) fn carry_over(&mut self, previous: Option<&StreamRatios>, now: MonoTime) {
         self.published
             .carry_over(previous.map(|ratios| &ratios.published), now);
         self.succeeded
@@ -152,7 +152,7 @@ impl ConsumerRatios {
         ConsumerRatios(Window::new(ledger.since, counts))
     }
 
-    pub(super) fn carry_over(&mut self, previous: Option<&ConsumerRatios>, now: Now) {
+    pub(super) fn carry_over(&mut self, previous: Option<&ConsumerRatios>, now: MonoTime) {
         self.0.carry_over(previous.map(|ratios| &ratios.0), now);
     }
 
@@ -212,7 +212,7 @@ mod tests {
             shares.published = Window::new(Time::default(), [published, unwanted, 0]);
             shares.carry_over(
                 Some(&previous),
-                Now::from_duration(Duration::from_secs(second)),
+                MonoTime::from_duration(Duration::from_secs(second)),
             );
             shares.nothing_kept_alert().map(|alert| alert.text)
         };

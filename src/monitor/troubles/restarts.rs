@@ -19,7 +19,7 @@ use super::rules::{Alert, Level};
 use crate::events::pluralize;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_routing::links::Departure;
 
 /// The kind of the notice, and the `cause` of the alerts that it covers.
@@ -41,25 +41,25 @@ const TRACKED_SERVERS_MAX: usize = 256;
 pub struct Restarts {
     servers: BTreeMap<String, Restart>,
     /// When the first of a series of overlapping restarts began.
-    series_started_at: Now,
+    series_started_at: MonoTime,
 }
 
 #[derive(Debug)]
 struct Restart {
     /// The ID of the process that stopped.
     server_id: String,
-    stopped_at: Now,
+    stopped_at: MonoTime,
     /// The time of the first stop, if the server stopped again before it had settled.
-    first_stopped_at: Now,
-    returned_at: Option<Now>,
+    first_stopped_at: MonoTime,
+    returned_at: Option<MonoTime>,
 }
 
 impl Restart {
-    fn changed_at(&self) -> Now {
+    fn changed_at(&self) -> MonoTime {
         self.returned_at.unwrap_or(self.stopped_at)
     }
 
-    fn is_in_progress(&self, now: Now) -> bool {
+    fn is_in_progress(&self, now: MonoTime) -> bool {
         match self.returned_at {
             Some(returned_at) => now.since(returned_at) < SETTLE_TIME,
             None => now.since(self.first_stopped_at) < RETURN_TIMEOUT,
@@ -67,7 +67,7 @@ impl Restart {
     }
 
     /// Whether this restart explains a client being rejected at `at`.
-    fn explains_rejection(&self, at: Now) -> bool {
+    fn explains_rejection(&self, at: MonoTime) -> bool {
         let is_after_return = self
             .returned_at
             .is_some_and(|returned_at| at.since(returned_at) >= ELECTION_TIME);
@@ -76,7 +76,7 @@ impl Restart {
 }
 
 impl Restarts {
-    pub fn record_stop(&mut self, name: &str, server_id: &str, now: Now) {
+    pub fn record_stop(&mut self, name: &str, server_id: &str, now: MonoTime) {
         self.servers.retain(|_, entry| entry.is_in_progress(now));
         if self.servers.is_empty() {
             self.series_started_at = now;
@@ -99,7 +99,7 @@ impl Restarts {
     }
 
     /// Records that a server has sent its statistics. If they carry a new ID, the server is back.
-    pub fn record_running(&mut self, name: &str, server_id: &str, now: Now) {
+    pub fn record_running(&mut self, name: &str, server_id: &str, now: MonoTime) {
         if let Some(restart) = self.servers.get_mut(name)
             && restart.server_id != server_id
         {
@@ -108,19 +108,19 @@ impl Restarts {
     }
 
     /// Records that, according to another server, this server's previous shutdown was planned.
-    pub fn record_own_return(&mut self, server_name: &str, now: Now) {
+    pub fn record_own_return(&mut self, server_name: &str, now: MonoTime) {
         self.servers
             .entry(server_name.to_owned())
             .or_insert_with(|| Restart {
                 server_id: String::new(),
-                stopped_at: Now::ZERO,
-                first_stopped_at: Now::ZERO,
+                stopped_at: MonoTime::ZERO,
+                first_stopped_at: MonoTime::ZERO,
                 returned_at: Some(now),
             });
     }
 
     /// The servers that have just come back.
-    pub fn returned(&self, now: Now) -> Vec<String> {
+    pub fn returned(&self, now: MonoTime) -> Vec<String> {
         let is_back = |entry: &Restart| {
             entry
                 .returned_at
@@ -148,8 +148,8 @@ impl Restarts {
         &self,
         alerts: &mut Vec<Alert>,
         joining: Option<&str>,
-        snapshot_at: Now,
-        now: Now,
+        snapshot_at: MonoTime,
+        now: MonoTime,
     ) {
         let in_progress = self
             .servers
@@ -158,7 +158,7 @@ impl Restarts {
         let in_progress: BTreeMap<&str, _> =
             in_progress.map(|(name, item)| (&**name, item)).collect();
         let latest = in_progress.iter().max_by_key(|(_, item)| item.changed_at());
-        let joining = joining.filter(|_| now.since(Now::ZERO) < ELECTION_TIME);
+        let joining = joining.filter(|_| now.since(MonoTime::ZERO) < ELECTION_TIME);
         let mut text = match (latest, joining) {
             (
                 Some((
@@ -180,7 +180,7 @@ impl Restarts {
             (None, None) => return,
         };
 
-        let changed_at = latest.map_or(Now::ZERO, |(_, item)| item.changed_at());
+        let changed_at = latest.map_or(MonoTime::ZERO, |(_, item)| item.changed_at());
         let is_planned = |name: &str| joining.is_some() || in_progress.contains_key(name);
         let is_explained = |item: &&mut Alert| {
             let seen_at = if item.stream.is_empty() {
@@ -227,8 +227,8 @@ impl Restarts {
 mod tests {
     use super::*;
 
-    fn at(seconds: u64) -> Now {
-        Now::from_duration(Duration::from_secs(seconds))
+    fn at(seconds: u64) -> MonoTime {
+        MonoTime::from_duration(Duration::from_secs(seconds))
     }
 
     /// The texts of the alerts above notice level, while servers b and c are missing.

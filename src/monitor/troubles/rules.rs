@@ -17,7 +17,7 @@ use crate::surveyor::ShardCounts;
 use crate::totals::Totals;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::cold::SortCold;
 use trunkline_base::failures::FailureScope;
 use trunkline_configuration::config::Options;
@@ -97,7 +97,7 @@ pub struct Alert {
     pub(crate) silenced_until: Option<Time>,
     /// The times of the first and last rejection, if a restart could have caused them.
     #[serde(skip)]
-    pub(super) unavailable: Option<[Now; 2]>,
+    pub(super) unavailable: Option<[MonoTime; 2]>,
 }
 
 impl Alert {

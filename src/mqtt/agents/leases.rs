@@ -21,8 +21,8 @@ use crate::store_protocol::lease::LEASE_DURATION;
 use crate::store_protocol::records::{AgentUpdate, QueuedFilter, Record};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_protocols::protocol::mqtt::Reason;
 
 /// With several servers, no lease is granted while the stream is younger than this. A session store
@@ -48,19 +48,19 @@ pub(crate) struct Leases {
     created: u64,
     holders: BTreeMap<u64, LeaseHolder>,
     /// When the leases of an earlier run will have expired.
-    inherited_until: Now,
+    inherited_until: MonoTime,
     /// Until when other JetStreams need all messages.
-    peers_until: Option<Now>,
+    peers_until: Option<MonoTime>,
     pub(crate) barriers: Barriers,
     held: BTreeMap<SessionKey, HeldResponses>,
     /// The earliest expiry of a lease that a held-back response waits for.
-    check_at: Option<Now>,
+    check_at: Option<MonoTime>,
 }
 
 /// An agent that has requested the filters. The entry outlives its channel until the lease expires.
 #[derive(Debug, Default)]
 struct LeaseHolder {
-    expires_at: Now,
+    expires_at: MonoTime,
     confirmed_version: u64,
     /// The version at the last grant on this channel. The agent must confirm it to get the next
     /// grant, so a backlogged agent delays a response by at most two lease durations.
@@ -87,8 +87,8 @@ impl Leases {
         }
     }
 
-    pub(crate) fn next_deadline(&self) -> Now {
-        self.check_at.unwrap_or(Now::NEVER)
+    pub(crate) fn next_deadline(&self) -> MonoTime {
+        self.check_at.unwrap_or(MonoTime::NEVER)
     }
 
     /// Holds a response back if an earlier one for the same connection is held. Returns whether it
@@ -116,7 +116,7 @@ impl Leases {
         }
     }
 
-    pub(crate) fn remove_expired(&mut self, now: Now) {
+    pub(crate) fn remove_expired(&mut self, now: MonoTime) {
         self.holders
             .retain(|_, it| it.has_filters || it.expires_at > now);
     }
@@ -158,7 +158,7 @@ impl Leases {
 
     /// The version that all lease holders have confirmed. `None` while unknown agents may hold a
     /// lease.
-    fn confirmed_version(&self, now: Now) -> Option<u64> {
+    fn confirmed_version(&self, now: MonoTime) -> Option<u64> {
         let active = self.holders.values().filter(|it| it.expires_at > now);
         let lowest = active.map(|it| it.confirmed_version).min();
         (self.inherited_until <= now).then(|| lowest.unwrap_or(self.version))
@@ -233,7 +233,7 @@ impl Leases {
     fn broadcast_update(&mut self, agents: &mut Agents, update: &AgentUpdate<'_>, io: &Io<'_>) {
         let mut holders = std::mem::take(&mut self.holders);
         for (agent, holder) in holders.iter_mut().filter(|(_, it)| it.has_filters) {
-            io.log.meter.count(price::OPERATION);
+            io.log.meter.count(cost::OPERATION);
             holder.has_filters = agents.by_id[agent].unconfirmed_bytes() <= BACKLOG_BYTES_MAX;
             if holder.has_filters {
                 agents.send(*agent, update);

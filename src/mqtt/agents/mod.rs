@@ -17,7 +17,7 @@ use crate::store_protocol::lease::PARTITION_TIMEOUT;
 use crate::store_protocol::records::{AgentUpdate, ConnectionEvent, Record};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::MESSAGE_BYTES_MAX;
 
 /// An agent is considered lost after this much silence. While it has connections, it sends a frame
@@ -33,13 +33,13 @@ pub(crate) struct Agents {
     /// The agents with pending output.
     pub(crate) with_output: BTreeSet<u64>,
     /// When to next check for silent agents.
-    pub(crate) check_at: Now,
+    pub(crate) check_at: MonoTime,
 }
 
 #[derive(Debug)]
 pub(crate) struct Agent {
     pub(crate) channel: Channel,
-    last_seen: Now,
+    last_seen: MonoTime,
     pub(crate) has_input: bool,
     reply_due: bool,
     welcome_sent: bool,
@@ -53,7 +53,7 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
-    pub(crate) fn may_be_partitioned(&self, now: Now) -> bool {
+    pub(crate) fn may_be_partitioned(&self, now: MonoTime) -> bool {
         now.since(self.last_seen) >= PARTITION_TIMEOUT
     }
 
@@ -77,7 +77,7 @@ impl Agents {
         Agents {
             by_id: BTreeMap::new(),
             with_output: BTreeSet::new(),
-            check_at: Now::NEVER,
+            check_at: MonoTime::NEVER,
         }
     }
 
@@ -86,7 +86,7 @@ impl Agents {
         Some(self.by_id.get(&id)?.channel.generation)
     }
 
-    pub(crate) fn open(&mut self, id: u64, generation: u64, now: Now) {
+    pub(crate) fn open(&mut self, id: u64, generation: u64, now: MonoTime) {
         let agent = Agent {
             channel: Channel::new(id, generation),
             last_seen: now,
@@ -107,7 +107,7 @@ impl Agents {
         &mut self,
         frame: &Frame<'_>,
         welcome: &AgentUpdate<'_>,
-        now: Now,
+        now: MonoTime,
     ) -> Option<BTreeSet<SessionKey>> {
         let agent = self
             .by_id
@@ -151,7 +151,7 @@ impl Agents {
         }
     }
 
-    pub(crate) fn timed_out(&self, now: Now) -> Vec<u64> {
+    pub(crate) fn timed_out(&self, now: MonoTime) -> Vec<u64> {
         let idle = (self.by_id.iter()).filter(|(_, it)| now.since(it.last_seen) >= IDLE_TIMEOUT);
         idle.map(|(id, _)| *id).collect()
     }

@@ -8,8 +8,8 @@ use crate::core::Core;
 use crate::retained::LateRequest;
 use crate::sessions::{RENEWAL_TIMEOUT, SessionKey};
 use crate::store_protocol::records::{Note, Record, SessionSettings, Will};
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::stream::SliceStatus;
 
@@ -54,7 +54,7 @@ impl Connections {
         will: Option<Will<'_>>,
         io: &mut Io<'_>,
     ) {
-        io.log.meter.count(price::SESSION);
+        io.log.meter.count(cost::SESSION);
         self.detach(core, key);
         let id = core.sessions[key].id.clone();
         let token = core.sessions[key].token;
@@ -154,7 +154,7 @@ impl Connections {
             if io.log.meter.has_reached(slice_end) {
                 return SliceStatus::More;
             }
-            io.log.meter.count(price::LOOKUP);
+            io.log.meter.count(cost::LOOKUP);
             core.sessions.set_timer(key, None);
             let session = &core.sessions[key];
             if session.as_group().is_some() {
@@ -189,9 +189,9 @@ impl Connections {
             self.drop_agent(core, id, io);
         }
         core.leases.remove_expired(now);
-        io.log.meter.count(core.agents.by_id.len() * price::NODE);
+        io.log.meter.count(core.agents.by_id.len() * cost::NODE);
         core.agents.check_at = if core.agents.by_id.is_empty() {
-            Now::NEVER
+            MonoTime::NEVER
         } else {
             now.after(IDLE_TIMEOUT / 4)
         };
@@ -216,7 +216,7 @@ impl Connections {
             .into_iter()
             .flat_map(|agent| agent.sessions)
         {
-            io.log.meter.count(price::LOOKUP);
+            io.log.meter.count(cost::LOOKUP);
             core.sessions[key].address = None;
             self.await_renewal(core, key, io.time);
         }

@@ -37,7 +37,7 @@ use crate::wills::Wills;
 use pending_takeovers::Takeovers;
 use session_epochs::{Stamps, reject_join};
 use spreading_backlog::LaggingSessions;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_jetstream::stream::SliceStatus;
 use trunkline_protocols::protocol::mqtt::Reason;
 
@@ -77,7 +77,7 @@ impl Connections {
         claim
             .will
             .take_if(|will| !core.partition.owns(will.content.subject));
-        io.log.meter.count(price::SESSION);
+        io.log.meter.count(cost::SESSION);
         let handle = claim.handle;
         let is_persistent = claim.settings.expiry_seconds > 0;
         let mut existing = core.sessions.find_by_id(claim.id);
@@ -246,7 +246,7 @@ impl Connections {
             if io.log.meter.has_reached(slice_end) {
                 return SliceStatus::More;
             }
-            io.log.meter.count(price::LOOKUP);
+            io.log.meter.count(cost::LOOKUP);
             self.finish_takeover(core, &id.clone(), io);
         }
         SliceStatus::Idle

@@ -15,7 +15,7 @@ use crate::sessions::SessionKey;
 use crate::store_protocol::records::{Claim, ConnectionEvent, Join, Record, to_bytes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_protocols::protocol::mqtt::Reason;
 
 /// How long a claim waits for the old connection, whose server may be gone. After this time, the
@@ -26,7 +26,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct Takeovers {
     by_id: BTreeMap<Box<[u8]>, Takeover>,
     /// The client ids, ordered by deadline.
-    pub(super) deadlines: BTreeSet<(Now, Box<[u8]>)>,
+    pub(super) deadlines: BTreeSet<(MonoTime, Box<[u8]>)>,
 }
 
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(super) struct Takeover {
     pub(super) agent: u64,
     claim: Box<[u8]>,
     pub(super) join: Option<Box<[u8]>>,
-    deadline: Now,
+    deadline: MonoTime,
 }
 
 impl Takeover {
@@ -44,8 +44,10 @@ impl Takeover {
 }
 
 impl Takeovers {
-    pub(crate) fn next_deadline(&self) -> Now {
-        self.deadlines.first().map_or(Now::NEVER, |(at, _)| *at)
+    pub(crate) fn next_deadline(&self) -> MonoTime {
+        self.deadlines
+            .first()
+            .map_or(MonoTime::NEVER, |(at, _)| *at)
     }
 
     pub(super) fn remove(&mut self, id: &[u8]) -> Option<Takeover> {
@@ -69,7 +71,7 @@ impl Takeovers {
         agent: u64,
         claim: &Claim<'_>,
         join: Option<&Join<'_>>,
-        now: Now,
+        now: MonoTime,
     ) -> bool {
         let session = &core.sessions[key];
         let reason = Reason::TAKEN_OVER.0;

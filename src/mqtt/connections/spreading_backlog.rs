@@ -15,8 +15,8 @@ use crate::store_protocol::layout::packet_id_range;
 use crate::store_protocol::records::{ConnectionEvent, Grant, Lag, Record};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 
 /// Polling interval for lagging sessions. Other members may drain a shared subscription's queue
 /// without waking the lagging session.
@@ -25,14 +25,14 @@ const LAG_POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub(crate) struct LaggingSessions {
     pub(super) keys: BTreeSet<SessionKey>,
-    pub(crate) poll_at: Now,
+    pub(crate) poll_at: MonoTime,
 }
 
 impl Default for LaggingSessions {
     fn default() -> LaggingSessions {
         LaggingSessions {
             keys: BTreeSet::new(),
-            poll_at: Now::NEVER,
+            poll_at: MonoTime::NEVER,
         }
     }
 }
@@ -45,7 +45,7 @@ impl LaggingSessions {
         core: &mut Core,
         key: SessionKey,
         accepted: &'a mut Vec<u8>,
-        now: Now,
+        now: MonoTime,
     ) -> Option<Grant<'a>> {
         let store = core
             .partition
@@ -78,7 +78,7 @@ impl LaggingSessions {
         if !self.keys.contains(&key) {
             return;
         }
-        (io.log.meter).count(price::LOOKUP + core.sessions[key].in_flight().count());
+        (io.log.meter).count(cost::LOOKUP + core.sessions[key].in_flight().count());
         if lag_of(core, key) == Lag::None {
             self.keys.remove(&key);
             core.notify(key, |handle| ConnectionEvent::CaughtUp { handle });
@@ -90,12 +90,12 @@ impl LaggingSessions {
         if self.poll_at > io.time.now {
             return;
         }
-        io.log.meter.count(self.keys.len() * price::NODE);
+        io.log.meter.count(self.keys.len() * cost::NODE);
         for key in self.keys.iter().copied().collect::<Vec<_>>() {
             core.sessions.wake(key);
         }
         self.poll_at = if self.keys.is_empty() {
-            Now::NEVER
+            MonoTime::NEVER
         } else {
             io.time.now.after(LAG_POLL_INTERVAL)
         };

@@ -4,7 +4,7 @@ use crate::call_context::Io;
 use crate::core::Core;
 use crate::sessions::SessionKey;
 use crate::store_protocol::records::{ConnectionEvent, Note, Sent};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 pub(crate) fn handle_pubrec(core: &mut Core, key: SessionKey, id: u16, io: &mut Io<'_>) {
     if let Some(sent) = find_in_flight(core, key, id, io).filter(|sent| !sent.is_released) {
@@ -22,7 +22,7 @@ pub(crate) fn complete_delivery(core: &mut Core, key: SessionKey, id: u16, io: &
     }
 }
 
-fn release_acked(core: &mut Core, key: SessionKey, sent: &Sent, now: Now) {
+fn release_acked(core: &mut Core, key: SessionKey, sent: &Sent, now: MonoTime) {
     core.messages.release_delivered(sent);
     // A responsive client needs no resend yet. The resend timer is pushed back only once half of it
     // has elapsed, which is precise enough.

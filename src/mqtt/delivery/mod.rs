@@ -19,7 +19,7 @@ use crate::core::Core;
 use crate::sessions::SessionKey;
 use sends::{SendOutcome, send_next, send_queued};
 use shared_queue_transfer::Handovers;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_jetstream::stream::SliceStatus;
 
 /// Maximum number of messages that a session sends before it yields to the next session.
@@ -53,7 +53,7 @@ impl Dispatcher {
             session.is_ready = false;
             let is_group = session.as_group().is_some();
             let mut outcomes = (0..SEND_BATCH_MAX).map_while(|_| {
-                io.log.meter.count(price::STORE_MESSAGE);
+                io.log.meter.count(cost::STORE_MESSAGE);
                 let has_time = !io.log.meter.has_reached(slice_end);
                 has_time.then(|| {
                     if is_group {
@@ -103,7 +103,7 @@ impl Dispatcher {
             return SendOutcome::Idle;
         };
         for _ in 0..durable.partners.len() {
-            io.log.meter.count(price::NODE);
+            io.log.meter.count(cost::NODE);
             let members = &mut core.sessions[group_key]
                 .durable
                 .as_mut()

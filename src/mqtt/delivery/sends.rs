@@ -18,8 +18,8 @@ use crate::sessions::{Session, SessionKey, Subscribed};
 use crate::store_protocol::records::{Addition, ConnectionEvent, Delivery, Note, Retain, Sent};
 use crate::store_protocol::stream_schema::RETAINED;
 use crate::subscriptions::scan_lifecycle::end_scan;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::fnv;
 use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::stream::SliceStatus;
@@ -190,12 +190,18 @@ pub(super) fn send_queued(
     };
     io.log
         .meter
-        .count(subscription_count * price::NODE + bytes / price::COPIED_BYTES_PER_STEP);
+        .count(subscription_count * cost::NODE + bytes / cost::COPIED_BYTES_PER_STEP);
     SendOutcome::Done
 }
 
 /// Sends a message for the first time. Returns its size in bytes.
-fn send(core: &mut Core, key: SessionKey, sent: Sent, delivery: Delivery<'_>, now: Now) -> usize {
+fn send(
+    core: &mut Core,
+    key: SessionKey,
+    sent: Sent,
+    delivery: Delivery<'_>,
+    now: MonoTime,
+) -> usize {
     let bytes = delivery.content.bytes();
     let qos = delivery.qos;
     let mut id = 0;
@@ -280,7 +286,7 @@ fn resend(core: &mut Core, key: SessionKey, sent: Sent, io: &mut Io<'_>) -> Send
     };
     core.notify(key, |handle| ConnectionEvent::Deliver { handle, delivery });
     let bytes = message.content.bytes();
-    io.log.meter.count(bytes / price::COPIED_BYTES_PER_STEP);
+    io.log.meter.count(bytes / cost::COPIED_BYTES_PER_STEP);
     count_unmarked(core, key, bytes);
     SendOutcome::Done
 }
@@ -351,7 +357,7 @@ fn send_retained(core: &mut Core, key: SessionKey, io: &mut Io<'_>) -> SendOutco
     };
     let bytes = send(core, key, sent, delivery, now);
     let qos = delivery.qos;
-    io.log.meter.count(bytes / price::COPIED_BYTES_PER_STEP);
+    io.log.meter.count(bytes / cost::COPIED_BYTES_PER_STEP);
     if qos == 0 {
         count_unmarked(core, key, bytes);
     }

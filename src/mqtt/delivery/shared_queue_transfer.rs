@@ -39,7 +39,7 @@ use crate::store_protocol::share_header::{GROUPS_HEADER, group_hash};
 use crate::store_protocol::stream_schema::QUEUED;
 use crate::subscriptions::Subscriptions;
 use std::collections::VecDeque;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_log::{Lookup, MESSAGE_BYTES_MAX, Sequence};
@@ -119,7 +119,7 @@ impl Handovers {
     ) {
         io.log
             .meter
-            .count(price::LOOKUP + message.len() / price::COPIED_BYTES_PER_STEP);
+            .count(cost::LOOKUP + message.len() / cost::COPIED_BYTES_PER_STEP);
         match PeerMessage::read(&mut message) {
             Some(PeerMessage::UnqueuedMembers { group, pattern }) => {
                 if let Some(group_key) = core.sessions.find_with_members(&group_id(group, pattern))
@@ -200,7 +200,7 @@ impl Handovers {
         let mut sequences = core.sessions.still_offered(group_key);
         let is_repeat = is_same_recipient && !sequences.is_empty();
         if is_repeat {
-            io.log.meter.count(sequences.len() * price::NODE);
+            io.log.meter.count(sequences.len() * cost::NODE);
         } else {
             sequences = core
                 .sessions
@@ -221,7 +221,7 @@ impl Handovers {
         let mut offered = Vec::new();
         let mut messages = Vec::new();
         for sequence in sequences {
-            io.log.meter.count(price::STORE_MESSAGE);
+            io.log.meter.count(cost::STORE_MESSAGE);
             let message = match io.log.get(sequence) {
                 // A message omitted from a repeated offer would be offered again later, and stored
                 // twice.

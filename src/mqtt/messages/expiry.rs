@@ -15,7 +15,7 @@ use crate::sessions::table::SessionTable;
 use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_jetstream::failures::Failures;
 use trunkline_jetstream::patterns::Patterns;
 use trunkline_jetstream::stream::SliceStatus;
@@ -108,7 +108,7 @@ impl Expiries {
                 Lookup::NotFound | Lookup::Damaged => {}
             }
             log.meter
-                .count(price::STORE_MESSAGE + bytes / price::COPIED_BYTES_PER_STEP);
+                .count(cost::STORE_MESSAGE + bytes / cost::COPIED_BYTES_PER_STEP);
             self.unscanned.start = sequence + 1;
         }
         self.unscanned = 0..0;
@@ -140,7 +140,7 @@ impl Messages {
             if io.log.meter.has_reached(slice_end) {
                 return SliceStatus::More;
             }
-            io.log.meter.count(price::STORE_MESSAGE);
+            io.log.meter.count(cost::STORE_MESSAGE);
             name.clear();
             if io.log.contains(sequence) {
                 let Some((_, subject, _)) = io.log.sizes(sequence).next() else {
@@ -174,14 +174,14 @@ impl Messages {
         io: &Io<'_>,
     ) {
         for key in patterns.matching(subject, &io.log.meter) {
-            io.log.meter.count(price::NODE);
+            io.log.meter.count(cost::NODE);
             let durable = sessions[key].durable.as_mut();
             let durable = durable.expect("only durable sessions have patterns");
             if let Ok(index) = durable.queue.binary_search(&sequence) {
                 let moved_bytes = index.min(durable.queue.len() - index) * size_of::<Sequence>();
                 io.log
                     .meter
-                    .count(moved_bytes / price::COPIED_BYTES_PER_STEP);
+                    .count(moved_bytes / cost::COPIED_BYTES_PER_STEP);
                 durable.queue.remove(index);
                 durable.queue_bytes -= u64::from(self.refs[&sequence].bytes);
                 self.queued -= 1;

@@ -17,7 +17,7 @@ use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
 use expiry::Expiries;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::subject::Subject;
 use trunkline_jetstream::stream::SliceStatus;
@@ -191,7 +191,7 @@ impl Messages {
             if io.log.meter.has_reached(slice_end) {
                 return SliceStatus::More;
             }
-            io.log.meter.count(price::TLS_RECORD);
+            io.log.meter.count(cost::TLS_RECORD);
             let to_remove = match removal {
                 Removal::Message(sequence) => Some(*sequence).filter(|it| io.log.contains(*it)),
                 Removal::Retained(name, end) => {

@@ -3,16 +3,16 @@
 use super::table::SessionTable;
 use super::{Outgoing, Session, SessionKey};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::consumer::Moment;
 
 impl SessionTable {
-    pub(crate) fn next_deadline(&self) -> Option<Now> {
+    pub(crate) fn next_deadline(&self) -> Option<MonoTime> {
         let (at, _) = self.timers.first()?;
-        Some(Now::from_duration(Duration::from_nanos(*at)))
+        Some(MonoTime::from_duration(Duration::from_nanos(*at)))
     }
 
-    pub(crate) fn first_due(&self, now: Now) -> Option<SessionKey> {
+    pub(crate) fn first_due(&self, now: MonoTime) -> Option<SessionKey> {
         let (at, key) = self.timers.first()?;
         (*at <= now.nanos()).then_some(*key)
     }
@@ -81,7 +81,7 @@ impl SessionTable {
         );
     }
 
-    pub(crate) fn schedule_resend(&mut self, key: SessionKey, now: Now) {
+    pub(crate) fn schedule_resend(&mut self, key: SessionKey, now: MonoTime) {
         let session = &self[key];
         let delay = u64::from(session.settings.resend_millis) * 1_000_000;
         if session.timer_at == 0 && delay > 0 && session.in_flight().next().is_some() {

@@ -7,7 +7,7 @@ use super::{Outgoing, Subscribed};
 use crate::store_protocol::records::{Addition, Subscription};
 use crate::store_protocol::stream_schema::RETAINED;
 use std::cmp::Reverse;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject::Pattern;
 use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::{Filter, ListingCursor, Log, SearchResult, Sequence, SubjectId};
@@ -109,7 +109,7 @@ impl RetainedScan {
                 SearchState::Messages { from, end: None }
             }
         };
-        log.meter.count(subjects.len() * price::NODE);
+        log.meter.count(subjects.len() * cost::NODE);
         let first = self.next.unwrap_or(0);
         let last_messages = subjects
             .into_iter()

@@ -26,7 +26,7 @@ use crate::store_protocol::records::{PartitionState, Plan, Report, Sibling};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
 use trunkline_jetstream::errors;
 
@@ -48,9 +48,9 @@ const NOT_AVAILABLE: u16 = 10_008;
 pub(crate) struct SpreadLeader {
     request: Option<SpreadRequest>,
     /// Each store's last report, and when it arrived.
-    reports: BTreeMap<u8, (Report, Now)>,
+    reports: BTreeMap<u8, (Report, MonoTime)>,
     sender: Option<u8>,
-    may_create_at: Now,
+    may_create_at: MonoTime,
     /// The streams that the service should create.
     to_create: StoreSet,
     /// Whether the service should request the account's limits.
@@ -60,12 +60,12 @@ pub(crate) struct SpreadLeader {
 #[derive(Debug)]
 struct SpreadRequest {
     count: u8,
-    renewed_at: Now,
-    blocks_agents_until: Now,
-    paused_until: Now,
+    renewed_at: MonoTime,
+    blocks_agents_until: MonoTime,
+    paused_until: MonoTime,
     /// When stream creation may start. `None` until this attempt has requested the account's
     /// limits.
-    create_at: Option<Now>,
+    create_at: Option<MonoTime>,
     /// JetStream has accepted an additional store's stream, so all its servers support them.
     is_allowed: bool,
 }
@@ -75,14 +75,14 @@ impl SpreadLeader {
         self.request.is_some()
     }
 
-    pub(super) fn blocks_agents(&self, now: Now) -> bool {
+    pub(super) fn blocks_agents(&self, now: MonoTime) -> bool {
         self.request
             .as_ref()
             .is_some_and(|it| now < it.blocks_agents_until)
     }
 
     /// The additional stores below `count` that have not reported recently.
-    fn silent_stores(&self, count: u8, now: Now) -> StoreSet {
+    fn silent_stores(&self, count: u8, now: MonoTime) -> StoreSet {
         let reports = self.reports.iter();
         let recent = reports.filter(|(_, (_, at))| now.since(*at) < REPORT_TTL);
         // A `StoreSet` is a bitmask. `& !1` excludes the first store.
@@ -104,7 +104,13 @@ impl SpreadLeader {
 
 impl Spreading {
     /// Handles an agent's request for `count` stores, which comes from its server's configuration.
-    pub(crate) fn handle_spread_request(&mut self, core: &Core, agent: u64, count: u8, now: Now) {
+    pub(crate) fn handle_spread_request(
+        &mut self,
+        core: &Core,
+        agent: u64,
+        count: u8,
+        now: MonoTime,
+    ) {
         let partition = &core.partition;
         let is_increase = (partition.state.count + 1..=SESSION_STORES_MAX).contains(&count);
         if partition.index > 0 || !partition.is_serving() || !is_increase {
@@ -144,7 +150,7 @@ impl Spreading {
         core: &mut Core,
         response: &[u8],
         replicas: i64,
-        now: Now,
+        now: MonoTime,
     ) {
         let response: Value = serde_json::from_slice(response).unwrap_or_default();
         let error = &response["error"];
@@ -172,7 +178,7 @@ impl Spreading {
 
     /// Checks the account's limits. No stream is created unless all fit, because a partial set
     /// would only waste quota.
-    fn check_limits(&mut self, core: &mut Core, tier: &Value, now: Now) {
+    fn check_limits(&mut self, core: &mut Core, tier: &Value, now: MonoTime) {
         let count = core.partition.state.count;
         let leader = &mut self.leader;
         let Some(request) = leader.request.as_mut().filter(|it| it.create_at.is_some()) else {
@@ -189,7 +195,7 @@ impl Spreading {
         }
     }
 
-    fn postpone_spread(&mut self, core: &mut Core, reason: &str, now: Now) {
+    fn postpone_spread(&mut self, core: &mut Core, reason: &str, now: MonoTime) {
         let request = self.leader.request.as_mut();
         if let Some(request) = request.filter(|it| it.paused_until <= now) {
             request.blocks_agents_until = now;
@@ -355,7 +361,7 @@ impl Spreading {
         Some(RETRY_INTERVAL)
     }
 
-    fn schedule_creation(&mut self, streams: StoreSet, now: Now) {
+    fn schedule_creation(&mut self, streams: StoreSet, now: MonoTime) {
         let leader = &mut self.leader;
         if streams != 0 && leader.may_create_at <= now {
             leader.to_create = streams;

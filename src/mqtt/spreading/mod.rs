@@ -43,8 +43,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use transfer_receiver::send_report;
 use transfer_sender::Transfer;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::cold::SortCold;
 use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
 use trunkline_jetstream::stream::SliceStatus;
@@ -67,10 +67,10 @@ pub(crate) struct Spreading {
     plan: Option<Plan>,
     /// Whether a message has arrived that the next run must process.
     has_input: bool,
-    pub(crate) retry_at: Now,
+    pub(crate) retry_at: MonoTime,
     reassembly: Reassembly,
     /// The agents that were sent the layout, each with the time of the next warning about it.
-    stale_agents: BTreeMap<u64, Now>,
+    stale_agents: BTreeMap<u64, MonoTime>,
     /// Used only by the first store.
     pub(crate) leader: SpreadLeader,
     transfer: Option<Transfer>,
@@ -84,7 +84,7 @@ impl Spreading {
         Spreading {
             plan: None,
             has_input: true,
-            retry_at: Now::NEVER,
+            retry_at: MonoTime::NEVER,
             reassembly: Reassembly::default(),
             stale_agents: BTreeMap::new(),
             leader: SpreadLeader::default(),
@@ -158,7 +158,7 @@ impl Spreading {
         };
         io.log
             .meter
-            .count(price::LOOKUP + bytes.len() / price::COPIED_BYTES_PER_STEP);
+            .count(cost::LOOKUP + bytes.len() / cost::COPIED_BYTES_PER_STEP);
         match Sibling::read(&mut &bytes[..]) {
             Some(Sibling::Plan { plan }) if core.partition.index > 0 => {
                 self.plan = Some(plan);
@@ -186,7 +186,7 @@ impl Spreading {
                 0 => self.step_leader(core, connections, is_retry, io),
                 _ => self.step_follower(core, connections, is_retry, io),
             };
-            let next = delay.map_or(Now::NEVER, |delay| io.time.now.after(delay));
+            let next = delay.map_or(MonoTime::NEVER, |delay| io.time.now.after(delay));
             self.retry_at = if is_retry || delay.is_none() {
                 next
             } else {
@@ -209,7 +209,7 @@ impl Spreading {
         is_retry: bool,
         io: &mut Io<'_>,
     ) -> Option<Duration> {
-        let is_first_run = self.retry_at == Now::NEVER;
+        let is_first_run = self.retry_at == MonoTime::NEVER;
         let plan = self.plan.take();
         if let Some(plan) = &plan {
             self.apply_plan(core, connections, plan, io);
@@ -321,7 +321,7 @@ impl Spreading {
 /// have.
 fn finish_spreading(core: &mut Core, connections: &mut Connections, io: &mut Io<'_>) {
     for key in core.sessions.keys() {
-        io.log.meter.count(price::LOOKUP);
+        io.log.meter.count(cost::LOOKUP);
         let will = core.sessions[key].will();
         if will.is_some_and(|will| !core.partition.owns(will.content.subject)) {
             core.sessions[key].will = None;

@@ -11,7 +11,7 @@ use crate::store_protocol::records::{
     Addition, Content, Note, Record, Report, Sibling, TransferredSession, to_bytes,
 };
 use crate::subscriptions::Subscriptions;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
@@ -28,7 +28,7 @@ pub(crate) fn receive_session(
     {
         return;
     }
-    io.log.meter.count(price::SESSION);
+    io.log.meter.count(cost::SESSION);
     // The stamp identifies a session's incarnation. Also match by the connection's token, because a
     // store other than the first has no stamp for a clean session that connected to it directly.
     let is_same_session = |local: &Session| {

@@ -24,8 +24,8 @@ use crate::store_protocol::records::{
 };
 use crate::store_protocol::stream_schema::RETAINED;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::subject::Pattern;
 use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::{Filter, Lookup, SearchResult, Sequence};
@@ -48,7 +48,7 @@ struct Receiver {
     channel: Channel,
     open_sent: bool,
     is_open: bool,
-    last_seen: Now,
+    last_seen: MonoTime,
 }
 
 impl Transfer {
@@ -81,7 +81,7 @@ impl Spreading {
     }
 
     /// Handles a frame from a new store. The store must run afterwards.
-    pub(crate) fn handle_receiver_frame(&mut self, bytes: &[u8], now: Now) {
+    pub(crate) fn handle_receiver_frame(&mut self, bytes: &[u8], now: MonoTime) {
         let (Some(transfer), Some(frame)) = (&mut self.transfer, Frame::read(bytes)) else {
             return;
         };
@@ -128,7 +128,7 @@ impl Spreading {
                 .iter()
                 .any(|it| it.channel.is_congested())
         {
-            io.log.meter.count(price::STORE_MESSAGE);
+            io.log.meter.count(cost::STORE_MESSAGE);
             if io.log.meter.has_reached(slice_end) {
                 status = SliceStatus::More;
             } else if let Some(key) = transfer.sessions.pop() {
@@ -169,7 +169,7 @@ impl Spreading {
             if io.log.meter.has_reached(slice_end) {
                 return SliceStatus::More;
             }
-            io.log.meter.count(price::STORE_MESSAGE);
+            io.log.meter.count(cost::STORE_MESSAGE);
             self.sweep_from = match io.log.next(from, &filter) {
                 SearchResult::Message(sequence) if sequence < core.partition.state.since => {
                     let Some((_, subject, _)) = io.log.sizes(sequence).next() else {
@@ -234,7 +234,7 @@ fn transfer_session(core: &Core, key: SessionKey, transfer: &mut Transfer, io: &
         let bytes = usize::try_from(channel.end_offset() - start_offset).expect("it is in memory");
         io.log
             .meter
-            .count(price::LOOKUP + bytes / price::COPIED_BYTES_PER_STEP);
+            .count(cost::LOOKUP + bytes / cost::COPIED_BYTES_PER_STEP);
     }
 }
 
@@ -287,7 +287,7 @@ fn transfer_retained(
         });
         bytes = content.bytes();
     }
-    io.log.meter.count(bytes / price::COPIED_BYTES_PER_STEP);
+    io.log.meter.count(bytes / cost::COPIED_BYTES_PER_STEP);
     SliceStatus::Idle
 }
 

@@ -19,7 +19,7 @@ use crate::sessions::Session;
 use crate::spreading::Spreading;
 use crate::store_protocol::records::{Content, PartitionState};
 use crate::store_protocol::stream_schema::{is_state_name, state_number};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::{Log, SavedState, Sequence};
@@ -124,7 +124,7 @@ impl SessionStore {
     }
 
     /// The deadline for the next [`SessionStore::run`], unless an event arrives first.
-    pub fn next_deadline(&self, time: Moment) -> Now {
+    pub fn next_deadline(&self, time: Moment) -> MonoTime {
         let base_deadline = self.core.agents.check_at.min(self.spreading.retry_at);
         if !self.core.partition.is_serving() {
             return base_deadline;

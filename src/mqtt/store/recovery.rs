@@ -8,7 +8,7 @@ use crate::call_context::Io;
 use crate::messages::Removal;
 use crate::sessions::{Session, SessionKey, Text};
 use crate::store_protocol::stream_schema::{QUEUED, state_number};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject::Pattern;
 use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::{Filter, SearchResult, Sequence};
@@ -60,7 +60,7 @@ impl SessionStore {
         let number = state_number(name).unwrap_or(0);
         let saved = io.log.states().get(name);
         let session = saved.and_then(|saved| Session::read(number, saved));
-        io.log.meter.count(price::SESSION);
+        io.log.meter.count(cost::SESSION);
         self.core.sessions.last_number = self.core.sessions.last_number.max(number);
         let Some(session) = session.filter(|it| self.core.sessions.find_by_id(&it.id).is_none())
         else {
@@ -93,7 +93,7 @@ impl SessionStore {
         patterns.extend(queued_filters(&session, false).into_iter().map(|it| it.1));
         let key = self.core.sessions.insert(session);
         for pattern in patterns {
-            io.log.meter.count(price::SUBSCRIPTION);
+            io.log.meter.count(cost::SUBSCRIPTION);
             self.connections
                 .subscriptions
                 .start_queueing(&mut self.core, key, b"", &pattern, io);
@@ -146,7 +146,7 @@ impl SessionStore {
             let mut recipients = self.core.patterns.matching(subject, &io.log.meter);
             io.log
                 .meter
-                .count(price::STORE_MESSAGE + recipients.len() * price::LOOKUP);
+                .count(cost::STORE_MESSAGE + recipients.len() * cost::LOOKUP);
             recipients.retain(|key| self.core.sessions.wants(*key, subject, sequence));
             // An unreadable session may want any message, so keep them all.
             if self.core.sessions.has_unreadable {

@@ -11,7 +11,7 @@ use crate::retained::LateRequest;
 use crate::spreading::transfer_receiver::{finish_transfer, receive_retained, receive_session};
 use crate::store_protocol::channel::{Frame, FrameKind};
 use crate::store_protocol::records::{AgentUpdate, Record, Request};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_jetstream::stream::SliceStatus;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
@@ -102,7 +102,7 @@ impl SessionStore {
                 let bytes = record.map_or(0, <[u8]>::len);
                 io.log
                     .meter
-                    .count(price::STORE_MESSAGE + bytes / price::COPIED_BYTES_PER_STEP);
+                    .count(cost::STORE_MESSAGE + bytes / cost::COPIED_BYTES_PER_STEP);
                 // `Some(None)` is a record that cannot be parsed, and `None` is the end of the
                 // input.
                 match record.map(|mut bytes| Request::read(&mut bytes)) {

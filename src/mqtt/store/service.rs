@@ -13,7 +13,7 @@ use crate::store_protocol::records::Content;
 use crate::store_protocol::stream_schema::{indexed_stream_config, is_state_name};
 use serde_json::json;
 use std::collections::VecDeque;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::mqtt::COPY_PREFIXES;
 use trunkline_jetstream::api::SPREAD_SESSIONS_LEVEL;
 use trunkline_jetstream::config::StreamConfig;
@@ -251,8 +251,8 @@ impl Service for MqttService {
         Some(&mut self.store.as_mut()?.core.output.failures)
     }
 
-    fn next_deadline(&self, time: Moment) -> Now {
-        (self.store.as_ref()).map_or(Now::NEVER, |store| store.next_deadline(time))
+    fn next_deadline(&self, time: Moment) -> MonoTime {
+        (self.store.as_ref()).map_or(MonoTime::NEVER, |store| store.next_deadline(time))
     }
 
     fn asset_bytes(&self) -> u64 {

@@ -13,7 +13,7 @@ use super::records::{AgentUpdate, QueuedFilter, Record, Request};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::budget::Meter;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::patterns::{Patterns, Search};
 
 /// The duration of a lease. An agent renews it every second.
@@ -36,7 +36,7 @@ pub struct Lease {
     /// The subject to which this run of the session store subscribes, to show that it is alive.
     /// Empty unless the store grants leases on the current channel.
     liveness_subject: String,
-    expires_at: Now,
+    expires_at: MonoTime,
     version: u64,
     owes_confirmation: bool,
     /// `None` until the filters have arrived. They outlive the channel.
@@ -119,7 +119,7 @@ impl Lease {
                     .for_each(|filters| filters.remove(filter));
             }
             AgentUpdate::Granted { requested_at } => {
-                self.expires_at = Now::from_duration(Duration::from_nanos(requested_at))
+                self.expires_at = MonoTime::from_duration(Duration::from_nanos(requested_at))
                     .after(LEASE_DURATION - DRIFT_MARGIN);
             }
             AgentUpdate::Barrier {} => {}
@@ -128,7 +128,7 @@ impl Lease {
 
     /// Ends the lease, because its channel has ended.
     pub fn end(&mut self) {
-        self.expires_at = Now::ZERO;
+        self.expires_at = MonoTime::ZERO;
         self.version = 0;
         self.owes_confirmation = false;
         self.liveness_subject.clear();
@@ -145,11 +145,11 @@ impl Lease {
     }
 
     /// Builds the request that confirms the filters. With `now`, it also requests a new lease.
-    pub fn renew_request(&mut self, now: Option<Now>) -> Request<'static> {
+    pub fn renew_request(&mut self, now: Option<MonoTime>) -> Request<'static> {
         self.owes_confirmation = false;
         Request::Renew {
             version: self.version,
-            requested_at: now.map(Now::nanos),
+            requested_at: now.map(MonoTime::nanos),
         }
     }
 
@@ -157,7 +157,7 @@ impl Lease {
     /// only if that subject also has a subscriber. A stopping session store removes its
     /// subscription, so its successor on the same server need not wait for the lease to expire.
     #[inline]
-    pub fn liveness_subject_at(&self, now: Now) -> Option<&[u8]> {
+    pub fn liveness_subject_at(&self, now: MonoTime) -> Option<&[u8]> {
         (now < self.expires_at).then_some(self.liveness_subject.as_bytes())
     }
 

@@ -19,7 +19,7 @@ use crate::sessions::{SessionKey, Subscribed, group_id};
 use crate::store_protocol::records::{NEVER, Note, Record, Subscription};
 use scan_lifecycle::start_scan;
 use std::collections::BTreeSet;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::mqtt::Reason;
 use unqueued_members::UnqueuedMembers;
@@ -44,7 +44,7 @@ impl Subscriptions {
     ) -> Reason {
         let Subscription { group, pattern, .. } = subscription;
         let requested = Subscribed::from_subscription(&subscription, io.log.next_sequence());
-        io.log.meter.count(price::SUBSCRIPTION + pattern.len());
+        io.log.meter.count(cost::SUBSCRIPTION + pattern.len());
         let session = &core.sessions[key];
         let durable = session.durable.as_ref();
         let previous = durable
@@ -144,7 +144,7 @@ impl Subscriptions {
         pattern: &[u8],
         io: &mut Io<'_>,
     ) -> Reason {
-        io.log.meter.count(price::SUBSCRIPTION + pattern.len());
+        io.log.meter.count(cost::SUBSCRIPTION + pattern.len());
         self.unqueued.remove(key, group, pattern);
         let durable = core.sessions[key].durable.as_ref();
         let existing = durable
@@ -176,7 +176,7 @@ impl Subscriptions {
         {
             io.log
                 .meter
-                .count(price::SUBSCRIPTION + subscription.pattern.len());
+                .count(cost::SUBSCRIPTION + subscription.pattern.len());
             let index = durable.find(subscription.group, subscription.pattern).ok();
             let previous = index.map(|at| durable.subscriptions[at].2);
             if Pattern::new(subscription.pattern).is_some() {
@@ -202,7 +202,7 @@ impl Subscriptions {
             .as_mut()
             .map(|durable| std::mem::take(&mut durable.subscriptions));
         for (group, pattern, subscribed) in subscriptions.into_iter().flatten() {
-            io.log.meter.count(price::SUBSCRIPTION);
+            io.log.meter.count(cost::SUBSCRIPTION);
             self.count -= 1;
             if subscribed.has_queue(&group) {
                 self.stop_queueing(core, key, &group, &pattern, io);

@@ -15,7 +15,7 @@ use crate::sessions::table::SessionTable;
 use crate::sessions::{SessionKey, Text, group_id};
 use crate::store_protocol::records::{ConnectionEvent, PeerMessage, to_bytes};
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 /// Memory used by one entry, excluding its two copies of the id.
 const ENTRY_BYTES: u64 = 128;
@@ -100,7 +100,7 @@ impl UnqueuedMembers {
     ) {
         let keys = self.by_group.get(&group_id(group, pattern)[..]);
         for key in keys.cloned().unwrap_or_default() {
-            io.log.meter.count(price::LOOKUP);
+            io.log.meter.count(cost::LOOKUP);
             self.remove(key, group, pattern);
             invite(core, key, group, pattern);
         }

@@ -5,7 +5,7 @@ use super::export::ExportId;
 use super::stream::{no_random, reversed};
 use hashbrown::HashMap;
 use std::borrow::Cow;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::AccountId;
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::subject::{
@@ -76,7 +76,7 @@ impl ServiceImports {
 
     /// The cost of [`ServiceImports::for_each_match`], in budget steps.
     pub fn cost(&self) -> usize {
-        self.wildcards.len() * price::NODE
+        self.wildcards.len() * cost::NODE
     }
 
     /// Calls `on_match` for each import that matches `subject`, with the index of the import and

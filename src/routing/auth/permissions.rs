@@ -2,7 +2,7 @@
 
 use super::grants::{USER_INFO, authorize_subscription, find_write_pattern, is_jetstream_subject};
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject::{INBOX_PREFIX, Pattern, PatternSet, intersection};
 use trunkline_configuration::model;
 use trunkline_configuration::model::{AllowResponses, Grants, SubjectRules};
@@ -142,7 +142,7 @@ impl Permissions {
 
     /// The maximum cost of [`Permissions::overlaps_denied`], in budget steps.
     pub fn overlap_check_cost(&self) -> usize {
-        self.definition.subscribe.deny.len() * price::NODE
+        self.definition.subscribe.deny.len() * cost::NODE
     }
 
     /// The total size of the compiled pattern sets.

@@ -14,7 +14,7 @@ use super::Interest;
 use super::patterns::{Key, PatternText};
 use super::prefixed::PrefixPattern;
 use super::space::{Layer, Scope};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::bytes::bytes_eq;
 use trunkline_base::ids::AccountId;
 use trunkline_base::keyed::KeyedHasher;
@@ -155,7 +155,7 @@ impl Interest {
         }
         let visited = usize::try_from(walk.visited - visited_before).unwrap_or(usize::MAX);
         self.budget
-            .charge(price::LOOKUP + price::LOOKUP_PER_MATCH * visited);
+            .charge(cost::LOOKUP + cost::LOOKUP_PER_MATCH * visited);
         let mut dots = memchr::memchr_iter(b'.', subject);
         let prefix = &subject[..=dots.nth(depth.literal_tokens - 1)?];
         if self.routed_replies.has_any(account) || self.may_import(account, prefix) {
@@ -182,7 +182,7 @@ impl Interest {
         };
         let prefix_tokens = &prefix[..prefix.len() - 1];
         account.services.iter().zip(0..).any(|(import, index)| {
-            self.budget.charge(price::DELIVERY);
+            self.budget.charge(cost::DELIVERY);
             let mut pairs = tokens(import.local_pattern()).zip(tokens(prefix_tokens));
             index >= IMPORTS_MAX
                 || pairs.all(|(import_token, token)| {

@@ -20,7 +20,7 @@ use super::subscription_counts::announced_weight;
 use super::{Interest, NONE, PatternId, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
 use std::sync::Arc;
-use trunkline_base::budget::{Budget, price};
+use trunkline_base::budget::{Budget, cost};
 use trunkline_base::ids::{AccountId, ShardId, Slot};
 use trunkline_base::limits::{IDENTICAL_SUBSCRIPTIONS_MAX, QUEUE_GROUPS_MAX, WALK_NODES_MAX};
 use trunkline_base::slab::Slab;
@@ -237,7 +237,7 @@ impl Interest {
     fn handle_hashed_change(&mut self, key: Key<'_>) {
         self.hashed_depths.record(key, &self.hasher);
         self.budget
-            .charge(price::LOOKUP + key.bytes().len() / price::SUBJECT_BYTES);
+            .charge(cost::LOOKUP + key.bytes().len() / cost::SUBJECT_BYTES);
         self.watches.record_change(key.layer.account(), key.bytes());
         invalidate(&mut self.cache, &mut self.epochs, key);
     }
@@ -531,9 +531,9 @@ fn invalidate(cache: &mut Cache, epochs: &mut Epochs, key: Key<'_>) {
 /// wildcard patterns token by token.
 fn change_cost(key: Key<'_>) -> usize {
     match key.text {
-        PatternText::Literal { .. } => price::SUBSCRIPTION,
+        PatternText::Literal { .. } => cost::SUBSCRIPTION,
         PatternText::Wildcard(pattern) => {
-            price::SUBSCRIPTION + price::WILDCARD_TOKEN * pattern.token_count()
+            cost::SUBSCRIPTION + cost::WILDCARD_TOKEN * pattern.token_count()
         }
     }
 }
@@ -569,7 +569,7 @@ fn overlapping_imports<'a, 'w>(
         .get(request.account)
         .map(|account| &account.stream_imports);
     let pattern = request.pattern;
-    let cost_per_import = price::NODE + pattern.as_bytes().len() / price::COPIED_BYTES_PER_STEP;
+    let cost_per_import = cost::NODE + pattern.as_bytes().len() / cost::COPIED_BYTES_PER_STEP;
     budget.charge(streams.map_or(0, Vec::len) * cost_per_import);
     let imports = streams.into_iter().flatten();
     imports.filter_map(move |import| {

@@ -21,7 +21,7 @@ use super::subscription_counts::SCAN_THRESHOLD;
 use super::{LinkLocation, SubscriptionId};
 use std::ops::Range;
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{ShardId, ShardSet, Slot};
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
@@ -259,7 +259,7 @@ impl Answer {
     /// The cost of a delivery to [`Recipients::One`]. The head may be much longer than the message.
     #[inline]
     pub fn single_delivery_cost(&self) -> usize {
-        price::DELIVERY + self.single_head().len() / price::COPIED_BYTES_PER_STEP
+        cost::DELIVERY + self.single_head().len() / cost::COPIED_BYTES_PER_STEP
     }
 
     /// The number of local plain subscriptions, queue groups and links in the answer.
@@ -337,12 +337,12 @@ impl Fanout {
     pub(super) fn set_peer_load(&mut self, peer_load: usize, subject: &[u8]) {
         self.busiest_shard_subscriptions = peer_load;
         self.other_shards_cost =
-            peer_load * (price::DELIVERY + subject.len() / price::COPIED_BYTES_PER_STEP);
+            peer_load * (cost::DELIVERY + subject.len() / cost::COPIED_BYTES_PER_STEP);
         let has_peer_members = |group: &&GroupFanout| !group.peer_weights.is_empty();
         let picks = self.groups.iter().filter(has_peer_members).count();
         // With few such groups, the work is already bounded by the size of the messages.
         if picks > SCAN_THRESHOLD as usize {
-            self.other_shards_cost += picks * price::QUEUE_PICK;
+            self.other_shards_cost += picks * cost::QUEUE_PICK;
         }
     }
 
@@ -441,7 +441,7 @@ impl Target {
 /// The cost of copying a tail once, on top of the cost of the delivery.
 #[inline]
 fn tail_cost(len: usize) -> usize {
-    len.min(SHARED_TAIL_BYTES) / price::COPIED_BYTES_PER_STEP
+    len.min(SHARED_TAIL_BYTES) / cost::COPIED_BYTES_PER_STEP
 }
 
 /// A delivery head, usually small enough to be stored inline in a cache entry.

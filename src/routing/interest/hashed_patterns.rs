@@ -25,7 +25,7 @@ use super::patterns::{Key, PatternText};
 use super::space::Layer;
 use super::subscription_counts::SCAN_THRESHOLD;
 use super::{Interest, InterestUpdate, NONE, PatternId};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{ShardId, ShardSet};
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::subject::INBOX_PREFIX;
@@ -62,7 +62,7 @@ impl Interest {
         id: PatternId,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> Option<PatternId> {
-        self.budget.charge(price::NODE);
+        self.budget.charge(cost::NODE);
         let local_entry = self.patterns.get(id).filter(|entry| {
             let layer = entry.layer();
             layer == Layer::clients(layer.account()) && entry.first_plain != NONE
@@ -70,7 +70,7 @@ impl Interest {
         if let Some(entry) =
             local_entry.filter(|_| self.subscription_counts.local_count(id) <= SCAN_THRESHOLD)
         {
-            self.budget.charge(price::SUBSCRIPTION);
+            self.budget.charge(cost::SUBSCRIPTION);
             announce(&InterestUpdate {
                 is_first: false,
                 ..InterestUpdate::new(entry.layer(), entry.text(), b"", 1)

@@ -17,7 +17,7 @@ use super::trie::Walk;
 use super::{CacheHint, Interest, NONE, PatternId, SYSTEM_QUEUE, SubscriptionId};
 use crate::account::Accounts;
 use std::sync::Arc;
-use trunkline_base::budget::{Budget, price};
+use trunkline_base::budget::{Budget, cost};
 use trunkline_base::ids::{ShardSet, Slot};
 use trunkline_base::limits::{SCRATCH_CAPACITY, SHARDS_MAX};
 use trunkline_base::subject::Subject;
@@ -108,7 +108,7 @@ impl Interest {
                 denied = std::mem::take(&mut self.scratch.denied);
             }
         }
-        self.budget.charge(denied.len() * price::DELIVERY);
+        self.budget.charge(denied.len() * cost::DELIVERY);
         (denied, &mut self.delivery_counts, &self.local)
     }
 
@@ -129,7 +129,7 @@ impl Interest {
         miss: CacheLookup,
     ) -> Option<AnswerLocation> {
         self.stats.misses += 1;
-        self.budget.charge(subject.len() / price::SUBJECT_BYTES);
+        self.budget.charge(subject.len() / cost::SUBJECT_BYTES);
         let subject = Subject::new(subject)?;
         let hash = self.hasher.hash_bytes(subject.as_bytes());
         let is_absent = matches!(miss, CacheLookup::Absent);
@@ -254,7 +254,7 @@ impl Interest {
         }
         let work_units = visited + recipients;
         self.budget
-            .charge(price::LOOKUP + price::LOOKUP_PER_MATCH * work_units);
+            .charge(cost::LOOKUP + cost::LOOKUP_PER_MATCH * work_units);
         scratch.walk.visited += recipients as u64;
         let mut kind = match (
             scratch.walk.depends_on_last_token,

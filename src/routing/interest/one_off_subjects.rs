@@ -27,7 +27,7 @@ use super::fanout::{AnswerKind, Recipients};
 use super::matching::hops;
 use super::space::{Layer, Scope};
 use super::{CacheHint, Interest};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject::{INBOX_PREFIX, Subject};
 
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
@@ -118,7 +118,7 @@ impl Interest {
             }
             _ => b"",
         };
-        self.budget.charge(price::LOOKUP / 4);
+        self.budget.charge(cost::LOOKUP / 4);
         self.uncached.reuse_for(subject, sid, recipients);
     }
 
@@ -203,7 +203,7 @@ impl Interest {
         general: &[u8],
         miss: CacheLookup,
     ) -> Option<CacheHint> {
-        self.budget.charge(general.len() / price::SUBJECT_BYTES);
+        self.budget.charge(general.len() / cost::SUBJECT_BYTES);
         let hash = self.hasher.hash_bytes(general);
         self.resolve_and_cache(scope, Subject::new(general)?, hash, miss)?
             .ok()

@@ -12,7 +12,7 @@ use super::{Interest, InterestUpdate, NewSubscription, SubscriptionId};
 use crate::account::Accounts;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::Pattern;
 
@@ -42,7 +42,7 @@ impl Interest {
         id: SubscriptionId,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
-        self.budget.charge(price::SUBSCRIPTION);
+        self.budget.charge(cost::SUBSCRIPTION);
         if self.local.subscriptions.get(id).is_some() && !self.local.imported.contains(id) {
             self.rebuild_imported(id, announce);
         }

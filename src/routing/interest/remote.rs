@@ -18,7 +18,7 @@ use super::patterns::Key;
 use super::stream_leaders::Leaders;
 use super::{Interest, InterestUpdate, Layer, LimitExceeded, LinkLayer, NONE, PatternId};
 use std::hash::BuildHasher;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_base::key_table::KeyTable;
@@ -364,7 +364,7 @@ impl LinkInterest {
                 .get(pattern)
                 .filter(|entry| entry.layer().is_links());
             let first = record.map_or(NONE, |entry| entry.first_plain);
-            interest.budget.charge(price::NODE);
+            interest.budget.charge(cost::NODE);
             if interest.remote.links(first).any(|link| link == self.link) {
                 self.sweep.remaining -= 1;
                 count_removal(interest, pattern);

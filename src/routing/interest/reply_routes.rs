@@ -9,7 +9,7 @@
 use super::Interest;
 use super::space::{Audience, Scope};
 use std::collections::BTreeMap;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{AccountId, ShardSet, Slot};
 
 /// The links that get the messages of a subject.
@@ -51,7 +51,7 @@ impl Interest {
         subject: &[u8],
         route: Option<ReplyRoute>,
     ) {
-        self.budget.charge(price::SUBSCRIPTION);
+        self.budget.charge(cost::SUBSCRIPTION);
         let routes = self.routed_replies.0.entry(account).or_default();
         match route {
             Some(route) => routes.insert(subject.into(), route),

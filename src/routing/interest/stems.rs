@@ -10,7 +10,7 @@ use super::Interest;
 use super::fanout::{AnswerKind, Recipients};
 use super::matching::hops;
 use super::space::Scope;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 impl Interest {
     /// Whether any connection has denied subjects. If so, a stem cannot stand in for its subjects.
@@ -22,7 +22,7 @@ impl Interest {
     /// Whether a subject's recipients may differ from those of its stem.
     #[inline]
     pub fn has_specific_recipients(&mut self, scope: Scope, subject: &[u8]) -> bool {
-        self.budget.charge(price::NODE);
+        self.budget.charge(cost::NODE);
         self.has_literal(scope, subject, self.hasher.hash_bytes(subject))
             || hops(&self.local.accounts, &self.response_prefix, scope, subject).is_some()
     }
@@ -37,7 +37,7 @@ impl Interest {
         stem: &[u8],
         is_repeated: bool,
     ) -> Option<&Recipients> {
-        self.budget.charge(price::NODE);
+        self.budget.charge(cost::NODE);
         let hint = self.general_answer(scope, stem, is_repeated || !self.cache.is_selective())?;
         let answer = self.cache.answer(hint);
         matches!(answer.kind, AnswerKind::General | AnswerKind::OpenEnded)

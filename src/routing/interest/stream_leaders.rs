@@ -6,7 +6,7 @@
 
 use super::{Interest, Layer, SYSTEM_QUEUE};
 use hashbrown::HashMap;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_base::keyed::KeyedHasher;
@@ -74,7 +74,7 @@ impl Leaders {
 impl Interest {
     /// Records whether the server behind `link` leads a stream with this subject.
     pub fn set_leader(&mut self, account: AccountId, pattern: &[u8], link: Slot, is_leader: bool) {
-        self.budget.charge(price::SUBSCRIPTION);
+        self.budget.charge(cost::SUBSCRIPTION);
         let by_account = &mut self.remote.leaders.0;
         if !by_account.contains(account) {
             by_account.insert(account, LeaderMarkers::with_hasher(self.hasher.clone()));

@@ -12,7 +12,7 @@ use crate::account::{Accounts, StreamImport};
 use hashbrown::HashMap;
 use std::borrow::Cow;
 use std::sync::Arc;
-use trunkline_base::budget::{Meter, price};
+use trunkline_base::budget::{Meter, cost};
 use trunkline_base::ids::{AccountId, ShardSet, Slot};
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::KeyedHasher;
@@ -314,7 +314,7 @@ impl Subscribers {
             let index = index.unwrap_or_else(|| self.add_group(&mut fanout, &group.name));
             let merged = &mut fanout.groups[index];
             self.meter
-                .count(price::NODE + group.name.len() / price::SUBJECT_BYTES);
+                .count(cost::NODE + group.name.len() / cost::SUBJECT_BYTES);
             merged.parts.push((id, merged.local_count));
             merged.local_count = merged.local_count.saturating_add(group.weight());
             merge_weights(&mut merged.peer_weights, group.peer_weights.iter().copied());
@@ -352,9 +352,9 @@ impl Subscribers {
             fanout.group_index = self.build_group_index(&groups);
         }
         fanout.groups = groups;
-        fanout.heads_cost = (fanout.targets.len() + fanout.links.len()) * price::DELIVERY
-            + fanout.groups.len() * price::QUEUE_PICK
-            + head_bytes / price::COPIED_BYTES_PER_STEP;
+        fanout.heads_cost = (fanout.targets.len() + fanout.links.len()) * cost::DELIVERY
+            + fanout.groups.len() * cost::QUEUE_PICK
+            + head_bytes / cost::COPIED_BYTES_PER_STEP;
         fanout.heads.shrink_to_fit();
         fanout
     }

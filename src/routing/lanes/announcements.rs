@@ -11,7 +11,7 @@ use crate::interest::InterestUpdate;
 use hashbrown::HashTable;
 use std::hash::BuildHasher;
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::keyed::KeyedHasher;
 
 /// After a push, the index is freed if its capacity exceeds twice this many entries.
@@ -30,7 +30,7 @@ pub(super) struct Announcements {
 #[derive(Debug)]
 pub(super) struct SharedAnnouncements {
     packed: Vec<u8>,
-    stamp: Now,
+    stamp: MonoTime,
 }
 
 impl SharedAnnouncements {
@@ -71,7 +71,7 @@ impl Announcements {
     }
 
     /// Takes the announcements for the next push. `None` if there are none.
-    pub(super) fn take(&mut self, stamp: Now) -> Option<Arc<SharedAnnouncements>> {
+    pub(super) fn take(&mut self, stamp: MonoTime) -> Option<Arc<SharedAnnouncements>> {
         if self.is_empty() {
             return None;
         }

@@ -8,29 +8,29 @@
 
 use super::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
-/// The stamp of the oldest parcel that is owed, or [`Now::NEVER`].
+/// The stamp of the oldest parcel that is owed, or [`MonoTime::NEVER`].
 #[derive(Debug)]
 #[repr(align(64))]
 pub(super) struct Debt(AtomicU64);
 
 impl Default for Debt {
     fn default() -> Debt {
-        Debt(AtomicU64::new(Now::NEVER.nanos()))
+        Debt(AtomicU64::new(MonoTime::NEVER.nanos()))
     }
 }
 
 impl Debt {
     #[inline]
-    pub(super) fn oldest(&self) -> Now {
-        Now::from_duration(Duration::from_nanos(self.0.load(Ordering::Acquire)))
+    pub(super) fn oldest(&self) -> MonoTime {
+        MonoTime::from_duration(Duration::from_nanos(self.0.load(Ordering::Acquire)))
     }
 
     /// Only the sender calls this. A receiver that reads the new value also sees every parcel that
     /// the sender pushed before.
     #[inline]
-    pub(super) fn set(&self, oldest: Now) {
+    pub(super) fn set(&self, oldest: MonoTime) {
         self.0.store(oldest.nanos(), Ordering::Release);
     }
 
@@ -39,8 +39,8 @@ impl Debt {
     pub(super) fn clear(&self) {
         // Usually nothing was owed, and a needless store would steal the cache line from the
         // receiver.
-        if self.0.load(Ordering::Relaxed) != Now::NEVER.nanos() {
-            self.set(Now::NEVER);
+        if self.0.load(Ordering::Relaxed) != MonoTime::NEVER.nanos() {
+            self.set(MonoTime::NEVER);
         }
     }
 }

@@ -14,13 +14,13 @@
 //!   cannot hold it back again.
 
 use super::{Board, Incoming, Lanes, Parcel};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ShardId, ShardSet};
 
 /// A snapshot of the parcels that the current drain has yet to consume.
 #[derive(Debug)]
 pub(super) struct Drain {
-    started_at: Now,
+    started_at: MonoTime,
     /// The peers whose lanes may be non-empty, in addition to those on the board.
     watched: ShardSet,
     /// With exactly two shards, there is no board, and this set holds the only peer. Otherwise it
@@ -31,10 +31,10 @@ pub(super) struct Drain {
     /// Lanes with messages that may be taken.
     ready_lanes: Vec<ReadyLane>,
     /// Only parcels that were stamped before this time are taken.
-    stamp_limit: Now,
+    stamp_limit: MonoTime,
     /// The shard with the oldest debt, and the stamp of that debt. Parcels that are on other lanes
     /// may have to wait for it.
-    blocked_by: Option<(ShardId, Now)>,
+    blocked_by: Option<(ShardId, MonoTime)>,
     /// Per shard, the number of parcels on the lane that a debt holds back.
     held_back: Vec<usize>,
     /// The shard that most recently sent messages to this one.
@@ -57,7 +57,7 @@ struct ReadyLane {
     from: ShardId,
     parcels: usize,
     /// The stamp of the first parcel.
-    stamp: Now,
+    stamp: MonoTime,
 }
 
 impl Drain {
@@ -67,12 +67,12 @@ impl Drain {
             always_watched.insert(ShardId(1 - local_shard.0));
         }
         Drain {
-            started_at: Now::ZERO,
+            started_at: MonoTime::ZERO,
             watched: always_watched,
             always_watched,
             announcements: Vec::new(),
             ready_lanes: Vec::new(),
-            stamp_limit: Now::ZERO,
+            stamp_limit: MonoTime::ZERO,
             blocked_by: None,
             held_back: vec![0; usize::from(shards)],
             last_sender: None,
@@ -94,7 +94,7 @@ impl Incoming {
     /// Reads the debt first, because it is cleared only after its parcel is on the lane.
     #[inline]
     fn is_idle(&self) -> bool {
-        self.debt.oldest() == Now::NEVER
+        self.debt.oldest() == MonoTime::NEVER
             && self.messages.is_empty()
             && self.announcements.is_empty()
     }
@@ -105,7 +105,7 @@ impl Lanes {
     /// drain. Otherwise a busy peer could keep this shard from ever sending.
     ///
     /// `clock` must be the same clock that the other shards pass to [`Lanes::push`].
-    pub fn start_drain(&mut self, clock: impl FnOnce() -> Now) {
+    pub fn start_drain(&mut self, clock: impl FnOnce() -> MonoTime) {
         if self.update_watched_is_idle() {
             self.drain.clear();
             return;
@@ -130,7 +130,7 @@ impl Lanes {
     }
 
     /// The first step of [`Lanes::start_drain`].
-    pub fn snapshot_messages(&mut self, clock: impl FnOnce() -> Now) {
+    pub fn snapshot_messages(&mut self, clock: impl FnOnce() -> MonoTime) {
         let Lanes { peers, drain, .. } = self;
         if drain.blocked_by.is_none() {
             drain.started_at = clock();
@@ -189,7 +189,7 @@ impl Lanes {
     }
 
     /// When the drain began.
-    pub fn drain_started_at(&self) -> Now {
+    pub fn drain_started_at(&self) -> MonoTime {
         self.drain.started_at
     }
 

@@ -88,7 +88,7 @@ use drain::Drain;
 use peers::{Incoming, Mesh, Outgoing, Peer, Peers};
 use std::any::Any;
 use std::sync::{Arc, atomic};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, ShardSet};
 use trunkline_base::limits::{LANE_PARCELS, PARCEL_BYTES};
 use trunkline_protocols::protocol::message::UniformBatch;
@@ -133,7 +133,7 @@ pub struct Lanes {
     context: Vec<u8>,
     /// The peers that may not have the current value of `context`.
     context_stale: ShardSet,
-    last_stamp: Now,
+    last_stamp: MonoTime,
     drain: Drain,
 }
 
@@ -164,7 +164,7 @@ fn build_with(shards: u8, parcels: usize, announcements: usize) -> Vec<Lanes> {
         announcements: Announcements::default(),
         context: Vec::new(),
         context_stale: ShardSet::EMPTY,
-        last_stamp: Now::ZERO,
+        last_stamp: MonoTime::ZERO,
         drain: Drain::new(ShardId(shard), shards),
     };
     (0..shards).map(new_lanes).collect()

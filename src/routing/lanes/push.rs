@@ -9,7 +9,7 @@ use super::{Incoming, Lanes, Outgoing, Parcel, Peer, SharedAnnouncements};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ShardId, ShardSet};
 use trunkline_base::limits::{PARCEL_BYTES, PARCEL_STEPS};
 
@@ -21,7 +21,7 @@ impl Lanes {
     ///
     /// The parcels are stamped with `clock`, which is read at most once. All shards must use the
     /// same clock.
-    pub fn push(&mut self, clock: impl FnOnce() -> Now) -> ShardSet {
+    pub fn push(&mut self, clock: impl FnOnce() -> MonoTime) -> ShardSet {
         let mut pushed = if self.is_congested() {
             self.push_backlog()
         } else {
@@ -78,7 +78,7 @@ impl Lanes {
     /// Starts pushing the pending announcements. Returns `pushed` plus the shards that received
     /// them.
     #[inline(never)]
-    fn announce_to_all(&mut self, stamp: Now, pushed: ShardSet) -> ShardSet {
+    fn announce_to_all(&mut self, stamp: MonoTime, pushed: ShardSet) -> ShardSet {
         self.pending_announcements = self.announcements.take(stamp);
         self.peers()
             .for_each(|shard| self.announce_blocked.insert(shard));
@@ -112,7 +112,7 @@ impl Lanes {
     /// Records the debts of this push before its first parcel is visible. A single parcel needs no
     /// debt, because the receiver sees the parcel itself.
     #[inline]
-    pub(super) fn record_debts(&mut self, stamp: Now) {
+    pub(super) fn record_debts(&mut self, stamp: MonoTime) {
         if self.with_open_parcel.iter().nth(1).is_some() {
             for shard in self.with_open_parcel.iter() {
                 self.peers[shard].record_debt(stamp);
@@ -122,7 +122,7 @@ impl Lanes {
 
     /// Pushes the open parcel for a shard. Returns `false` if it went to the backlog.
     #[inline]
-    pub(super) fn push_messages(&mut self, shard: ShardId, stamp: Now) -> bool {
+    pub(super) fn push_messages(&mut self, shard: ShardId, stamp: MonoTime) -> bool {
         self.with_open_parcel.remove(shard);
         let peer = &mut self.peers[shard];
         if peer.queued_steps > 0 || peer.open_parcel_steps > 0 {
@@ -227,13 +227,13 @@ impl Peer {
         if pushed {
             let oldest = self.backlog.front();
             let oldest = oldest.map(Parcel::sealed_at);
-            self.outgoing.debt.set(oldest.unwrap_or(Now::NEVER));
+            self.outgoing.debt.set(oldest.unwrap_or(MonoTime::NEVER));
         }
         pushed
     }
 
     /// Records a debt for a newly stamped parcel, unless an older parcel is already owed.
-    fn record_debt(&mut self, stamp: Now) {
+    fn record_debt(&mut self, stamp: MonoTime) {
         if self.backlog.is_empty() {
             self.outgoing.debt.set(stamp);
             self.outgoing.post_to_board();
@@ -242,7 +242,7 @@ impl Peer {
 
     /// Pushes the open parcel. Returns `false` if it went to the backlog.
     #[inline]
-    fn push_messages(&mut self, stamp: Now) -> bool {
+    fn push_messages(&mut self, stamp: MonoTime) -> bool {
         let mut parcel = std::mem::take(&mut self.open_parcel);
         parcel.seal(stamp);
         if !self.backlog.is_empty() {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use trunkline_base::ids::Slot;
 use trunkline_protocols::protocol::message::Message;
 
-fn at(nanos: u64) -> Now {
-    Now::ZERO.after(Duration::from_nanos(nanos))
+fn at(nanos: u64) -> MonoTime {
+    MonoTime::ZERO.after(Duration::from_nanos(nanos))
 }
 
 fn wants_of(pattern: &u8, weight: u32) -> InterestUpdate<'_> {

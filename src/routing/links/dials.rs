@@ -14,7 +14,7 @@
 use super::link::RouteSlot;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::rng::Rng;
 use trunkline_configuration::config::cluster::{Cluster, Login, RouteUrl};
@@ -104,7 +104,7 @@ pub(super) struct Target {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Idle,
-    Due(Now),
+    Due(MonoTime),
     /// In flight, with the slot that the dial requested, once it has chosen one.
     Dialling(Option<RouteSlot>),
 }
@@ -113,8 +113,8 @@ pub(super) enum State {
 #[derive(Clone, Copy, Debug)]
 struct Failures {
     count: u32,
-    since: Now,
-    logged_at: Option<Now>,
+    since: MonoTime,
+    logged_at: Option<MonoTime>,
     delay: Duration,
 }
 
@@ -135,7 +135,7 @@ impl Dials {
     }
 
     /// Adds a configured target unless it exists. A target that is backing off is dialled at once.
-    pub(super) fn configure(&mut self, url: &RouteUrl, now: Now) {
+    pub(super) fn configure(&mut self, url: &RouteUrl, now: MonoTime) {
         let is_match = |candidate: &&mut Target| {
             candidate.origin == TargetOrigin::Configured && candidate.url == *url
         };
@@ -148,7 +148,13 @@ impl Dials {
 
     /// Records a server's address. Gossip implies that the server is alive, so it is dialled at
     /// once.
-    pub(super) fn learn(&mut self, server: &str, url: RouteUrl, origin: TargetOrigin, now: Now) {
+    pub(super) fn learn(
+        &mut self,
+        server: &str,
+        url: RouteUrl,
+        origin: TargetOrigin,
+        now: MonoTime,
+    ) {
         let state = match origin {
             TargetOrigin::Inbound => State::Idle,
             TargetOrigin::Configured | TargetOrigin::Gossip(_) => State::Due(now),
@@ -167,7 +173,7 @@ impl Dials {
     }
 
     /// Replaces the login of the learnt targets. Those that are backing off are dialled at once.
-    pub(super) fn set_login(&mut self, login: Option<&Login>, now: Now) {
+    pub(super) fn set_login(&mut self, login: Option<&Login>, now: MonoTime) {
         let targets = self.targets.iter_mut();
         for target in targets.filter(|target| target.origin != TargetOrigin::Configured) {
             target.url.login = login.cloned();
@@ -237,7 +243,11 @@ impl Dials {
     }
 
     /// Schedules a dial for each target whose server is missing a link, and cancels the others.
-    pub(super) fn schedule(&mut self, connectivity_of: impl Fn(&str) -> Connectivity, now: Now) {
+    pub(super) fn schedule(
+        &mut self,
+        connectivity_of: impl Fn(&str) -> Connectivity,
+        now: MonoTime,
+    ) {
         for target in &mut self.targets {
             let connectivity = target.server_id.as_deref().map(&connectivity_of);
             match (&target.state, connectivity) {
@@ -263,7 +273,7 @@ impl Dials {
     }
 
     /// The targets that are eligible to be dialled, with their due times.
-    fn eligible(&self) -> impl Iterator<Item = (Now, usize)> {
+    fn eligible(&self) -> impl Iterator<Item = (MonoTime, usize)> {
         let is_dialling = |target: &&Target| matches!(target.state, State::Dialling(_));
         let dialling: Vec<&Target> = self.targets.iter().filter(is_dialling).collect();
         let targets = self.targets.iter().enumerate();
@@ -278,12 +288,12 @@ impl Dials {
         })
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Now> {
+    pub(super) fn next_deadline(&self) -> Option<MonoTime> {
         self.eligible().min().map(|(at, _)| at)
     }
 
     /// Starts the most overdue dial.
-    pub(super) fn start_next(&mut self, now: Now) -> Option<Dial> {
+    pub(super) fn start_next(&mut self, now: MonoTime) -> Option<Dial> {
         let (_, index) = self.eligible().min().filter(|(at, _)| *at <= now)?;
         let target = &mut self.targets[index];
         target.state = State::Dialling(None);
@@ -295,7 +305,7 @@ impl Dials {
     }
 
     /// Records a successful dial. The dial for the server's next link is due at once.
-    pub(super) fn record_success(&mut self, id: DialId, address: SocketAddr, now: Now) {
+    pub(super) fn record_success(&mut self, id: DialId, address: SocketAddr, now: MonoTime) {
         if let Some(target) = self.get_mut(id) {
             target.address = Some(address);
             target.failures = None;
@@ -309,7 +319,7 @@ impl Dials {
         id: DialId,
         failure: &DialFailure,
         options: &Cluster,
-        now: Now,
+        now: MonoTime,
     ) -> Option<Record> {
         let index = self.targets.iter().position(|target| target.id == id)?;
         let target = &mut self.targets[index];

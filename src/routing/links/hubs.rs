@@ -23,7 +23,7 @@ use super::{LinkKind, shuffle};
 use crate::auth::ServerCredentials;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::ClientNumber;
 use trunkline_base::log::{Level, Record};
@@ -61,7 +61,7 @@ pub struct HubDial {
     skipped_candidates: usize,
     /// Whether the chosen candidate accepted the connection.
     pub has_connected: bool,
-    started_at: Now,
+    started_at: MonoTime,
     /// The name of this server's cluster.
     pub cluster: String,
 }
@@ -119,7 +119,7 @@ impl Hubs {
 
     /// Applies the options, at startup and after a reload. A link stays open if its settings are
     /// unchanged.
-    pub fn configure(&mut self, options: &Leafnodes, now: Now) {
+    pub fn configure(&mut self, options: &Leafnodes, now: MonoTime) {
         self.backoff_min = options.reconnect;
         let mut previous = std::mem::take(&mut self.remotes);
         for configured in &options.remotes {
@@ -146,7 +146,7 @@ impl Hubs {
 
     /// Updates the cluster name. Hubs identify this server by it, so a change closes and redials
     /// all links.
-    pub fn set_cluster_name(&mut self, name: &str, now: Now) {
+    pub fn set_cluster_name(&mut self, name: &str, now: MonoTime) {
         if self.cluster == name {
             return;
         }
@@ -185,14 +185,14 @@ impl Hubs {
     }
 
     /// When the next dial is due ([`Hubs::next_dial`]).
-    pub fn deadline(&self) -> Option<Now> {
+    pub fn deadline(&self) -> Option<MonoTime> {
         let remotes = self.remotes.iter().filter(|_| !self.is_lame_duck);
         remotes.filter_map(|remote| remote.retries.due_at()).min()
     }
 
     /// Takes a dial that is due. The caller must follow up with [`Hubs::handle_dialled`],
     /// [`Hubs::handle_dial_failure`] or [`Hubs::handle_dial_unreachable`].
-    pub fn next_dial(&mut self, now: Now) -> Option<HubDial> {
+    pub fn next_dial(&mut self, now: MonoTime) -> Option<HubDial> {
         let at = self.deadline().filter(|at| *at <= now)?;
         let mut remotes = self.remotes.iter_mut().enumerate();
         let (index, remote) = remotes.find(|(_, entry)| entry.retries.due_at() == Some(at))?;
@@ -219,7 +219,7 @@ impl Hubs {
         &mut self,
         dial: &HubDial,
         handshake: Handshake,
-        now: Now,
+        now: MonoTime,
     ) -> Option<LinkInfo> {
         let remote = find_dialling(&mut self.remotes, dial)?;
         let link = Link::with_number(FIRST_HUB_NUMBER + dial.id);
@@ -264,7 +264,7 @@ impl Hubs {
     }
 
     /// Handles a failed dial that may have cost a server some work.
-    pub fn handle_dial_failure(&mut self, dial: &HubDial, reason: &str, now: Now) {
+    pub fn handle_dial_failure(&mut self, dial: &HubDial, reason: &str, now: MonoTime) {
         let Some(remote) = find_dialling(&mut self.remotes, dial) else {
             return;
         };
@@ -285,7 +285,7 @@ impl Hubs {
     }
 
     /// Handles a dial that reached no server.
-    pub fn handle_dial_unreachable(&mut self, dial: &HubDial, reason: &str, now: Now) {
+    pub fn handle_dial_unreachable(&mut self, dial: &HubDial, reason: &str, now: MonoTime) {
         let Some(remote) = find_dialling(&mut self.remotes, dial) else {
             return;
         };
@@ -316,7 +316,7 @@ impl Hubs {
     }
 
     /// Handles an event that a shard reported for a link.
-    pub fn handle_link_event(&mut self, number: ClientNumber, event: &LinkEvent, now: Now) {
+    pub fn handle_link_event(&mut self, number: ClientNumber, event: &LinkEvent, now: MonoTime) {
         let mut remotes = self.remotes.iter_mut();
         let Some(remote) = remotes.find(|entry| entry.retries.has_link(number)) else {
             return;
@@ -356,7 +356,7 @@ impl Hubs {
 }
 
 impl Remote {
-    fn new(options: Arc<LeafRemote>, rng: &mut Rng, now: Now) -> Remote {
+    fn new(options: Arc<LeafRemote>, rng: &mut Rng, now: MonoTime) -> Remote {
         let mut urls = options.urls.clone();
         if !options.no_randomize {
             shuffle(&mut urls, rng);
@@ -448,7 +448,7 @@ impl Remote {
     }
 
     /// Builds the log record for a failed dial.
-    fn failure_log(&self, dial: &HubDial, level: Level, reason: &str, now: Now) -> Effect {
+    fn failure_log(&self, dial: &HubDial, level: Level, reason: &str, now: MonoTime) -> Effect {
         let url = &dial.url;
         let attempts = self.retries.attempts;
         let delay = self.retries.due_at().unwrap_or(now).since(now);
@@ -462,7 +462,7 @@ impl Remote {
 
     /// Schedules the next dial after a server responded. The backoff grows at the start of each
     /// round.
-    fn schedule_dial(&mut self, min: Duration, rng: &mut Rng, now: Now) {
+    fn schedule_dial(&mut self, min: Duration, rng: &mut Rng, now: MonoTime) {
         let retries = &mut self.retries;
         let max = min
             .saturating_mul(BACKOFF_FACTOR_MAX)
@@ -520,17 +520,17 @@ mod tests {
 
     fn hubs(urls: &[&str]) -> Hubs {
         let mut hubs = Hubs::new("shop".to_owned(), 7);
-        hubs.configure(&block(urls, |_| {}), Now::ZERO);
+        hubs.configure(&block(urls, |_| {}), MonoTime::ZERO);
         hubs
     }
 
     /// Advances to the next dial's due time and takes it.
-    fn next(hubs: &mut Hubs) -> (HubDial, Now) {
+    fn next(hubs: &mut Hubs) -> (HubDial, MonoTime) {
         let at = hubs.deadline().expect("a planned dial");
         (hubs.next_dial(at).expect("a dial"), at)
     }
 
-    fn link(hubs: &mut Hubs, info: RouteInfo) -> (ClientNumber, Now) {
+    fn link(hubs: &mut Hubs, info: RouteInfo) -> (ClientNumber, MonoTime) {
         let (dial, at) = next(hubs);
         let facts = hubs.handle_dialled(&dial, met(info), at).expect("a link");
         (facts.link.number, at)
@@ -578,7 +578,7 @@ mod tests {
                 reconnect,
                 ..block(&["nats://a"], |_| {})
             };
-            hubs.configure(&options, Now::ZERO);
+            hubs.configure(&options, MonoTime::ZERO);
             let gaps = outage(&mut hubs, waited);
             assert!(
                 gaps.iter()
@@ -700,7 +700,7 @@ mod tests {
         let mut hubs = hubs(&["nats://a"]);
         let logged = ["timeout", "timeout", "untrusted", "timeout"].map(|reason| {
             let (dial, _) = next(&mut hubs);
-            hubs.handle_dial_failure(&dial, reason, Now::ZERO);
+            hubs.handle_dial_failure(&dial, reason, MonoTime::ZERO);
             matches!(&hubs.take_effects()[..], [Effect::Log(it)] if it.level == Level::Error)
         });
         assert_eq!(logged, [true, false, true, false]);
@@ -710,6 +710,6 @@ mod tests {
     fn a_lame_duck_dials_no_more() {
         let mut hubs = hubs(&["nats://a"]);
         hubs.enter_lame_duck();
-        assert!(hubs.next_dial(Now::ZERO).is_none());
+        assert!(hubs.next_dial(MonoTime::ZERO).is_none());
     }
 }

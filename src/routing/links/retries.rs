@@ -2,7 +2,7 @@
 
 use super::link::Link;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ClientNumber;
 use trunkline_base::log::Level;
 
@@ -35,18 +35,18 @@ pub struct DialStatus {
     pub last_error: Option<String>,
     /// When the next dial is due. `None` while the link is up, during a dial, and if no dial is
     /// planned.
-    pub next_dial_at: Option<Now>,
+    pub next_dial_at: Option<MonoTime>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Idle,
-    Due(Now),
+    Due(MonoTime),
     /// In flight, with the dial's number.
     Dialling(u64),
     Up {
         link: Link,
-        since: Now,
+        since: MonoTime,
     },
 }
 
@@ -56,9 +56,9 @@ pub(super) struct Retries {
     pub(super) attempts: u32,
     /// The last backoff between two dials. Zero after a stable link.
     pub(super) backoff: Duration,
-    dial_not_before: Now,
+    dial_not_before: MonoTime,
     last_error: Option<String>,
-    logged_at: Option<Now>,
+    logged_at: Option<MonoTime>,
     /// The reasons logged since `logged_at`.
     logged_reasons: Vec<String>,
 }
@@ -69,14 +69,14 @@ impl Retries {
             phase,
             attempts: 0,
             backoff: Duration::ZERO,
-            dial_not_before: Now::ZERO,
+            dial_not_before: MonoTime::ZERO,
             last_error: None,
             logged_at: None,
             logged_reasons: Vec::new(),
         }
     }
 
-    pub(super) fn due_at(&self) -> Option<Now> {
+    pub(super) fn due_at(&self) -> Option<MonoTime> {
         match self.phase {
             Phase::Due(at) => Some(at),
             _ => None,
@@ -94,7 +94,7 @@ impl Retries {
         self.link().is_some_and(|link| link.number == number)
     }
 
-    pub(super) fn mark_up(&mut self, link: Link, now: Now) {
+    pub(super) fn mark_up(&mut self, link: Link, now: MonoTime) {
         self.phase = Phase::Up { link, since: now };
         self.attempts = 0;
         self.last_error = None;
@@ -102,7 +102,7 @@ impl Retries {
     }
 
     /// Records why there is no link, and prevents dialling for `wait`.
-    pub(super) fn mark_rejected(&mut self, reason: &str, wait: Duration, now: Now) {
+    pub(super) fn mark_rejected(&mut self, reason: &str, wait: Duration, now: MonoTime) {
         let printable = reason.chars().filter(|ch| !ch.is_control());
         self.last_error = Some(printable.take(ERROR_CHARS_MAX).collect());
         self.dial_not_before = now.after(wait);
@@ -114,7 +114,7 @@ impl Retries {
         &mut self,
         reason: &str,
         wait: Duration,
-        now: Now,
+        now: MonoTime,
     ) -> (Level, String) {
         self.mark_rejected(reason, wait, now);
         self.attempts = self.attempts.saturating_add(1);
@@ -137,7 +137,7 @@ impl Retries {
     }
 
     /// Records that the link closed. The caller must follow up with [`Retries::schedule`].
-    pub(super) fn mark_ended(&mut self, was_silent: bool, now: Now) {
+    pub(super) fn mark_ended(&mut self, was_silent: bool, now: MonoTime) {
         if matches!(self.phase, Phase::Up { since, .. } if now.since(since) >= STABLE_AFTER) {
             self.backoff = Duration::ZERO;
         }
@@ -149,12 +149,12 @@ impl Retries {
         self.last_error.get_or_insert_with(|| reason.to_owned());
     }
 
-    pub(super) fn schedule(&mut self, delay: Duration, now: Now) {
+    pub(super) fn schedule(&mut self, delay: Duration, now: MonoTime) {
         self.phase = Phase::Due(now.after(delay).max(self.dial_not_before));
     }
 
     /// Makes a scheduled dial due now, after a change that may let it succeed.
-    pub(super) fn retry_now(&mut self, now: Now) {
+    pub(super) fn retry_now(&mut self, now: MonoTime) {
         if self.due_at().is_some() {
             self.phase = Phase::Due(now);
             self.logged_at = None;

@@ -6,7 +6,7 @@ use super::membership::{REMOTES_MAX, REPLACE_MIN_AGE};
 use super::*;
 use crate::auth::ServerCredentials;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::cluster::{Cluster, Compression, RouteUrl};
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
@@ -37,7 +37,7 @@ fn server(id: &str, routes: &[&str]) -> Membership {
         options,
         pinned: [].into(),
     };
-    Membership::new(setup, 7, Now::ZERO)
+    Membership::new(setup, 7, MonoTime::ZERO)
 }
 
 pub(super) fn met(info: RouteInfo) -> Handshake {
@@ -52,8 +52,10 @@ pub(super) fn met(info: RouteInfo) -> Handshake {
 
 /// Takes the next dial as far as its request for a slot.
 fn ask(server: &mut Membership, other: &RouteInfo) -> DialId {
-    let dial = server.next_dial(Now::ZERO).unwrap().id;
-    server.handle_first_info(dial, other, Now::ZERO).unwrap();
+    let dial = server.next_dial(MonoTime::ZERO).unwrap().id;
+    server
+        .handle_first_info(dial, other, MonoTime::ZERO)
+        .unwrap();
     server.request_slot(dial, other).unwrap();
     dial
 }
@@ -61,16 +63,23 @@ fn ask(server: &mut Membership, other: &RouteInfo) -> DialId {
 /// Lets all dials fail until `end`. Returns their times.
 fn fail_until(server: &mut Membership, end: Duration) -> Vec<Duration> {
     let mut times = Vec::new();
-    while let Some(now) = server.deadline().filter(|at| at.since(Now::ZERO) < end) {
+    while let Some(now) = server
+        .deadline()
+        .filter(|at| at.since(MonoTime::ZERO) < end)
+    {
         let dial = server.next_dial(now).unwrap();
         server.handle_dial_failure(dial.id, &DialFailure::Failed("refused".to_owned()), now);
-        times.push(now.since(Now::ZERO));
+        times.push(now.since(MonoTime::ZERO));
     }
     times
 }
 
 fn gossip(server: &mut Membership, link: Link, id: &str) {
-    server.handle_link_event(link.number, LinkEvent::Info(Box::new(info(id))), Now::ZERO);
+    server.handle_link_event(
+        link.number,
+        LinkEvent::Info(Box::new(info(id))),
+        MonoTime::ZERO,
+    );
 }
 
 /// The number of errors that have been logged since the last call.
@@ -93,20 +102,24 @@ fn a_route_is_an_error_only_when_its_server_stays_away() {
 #[test]
 fn a_refusal_and_a_lost_server_are_errors_at_once() {
     let mut ours = server("a", &["b"]);
-    let dial = ours.next_dial(Now::ZERO).unwrap().id;
-    ours.handle_dial_failure(dial, &DialFailure::Rejected("no".to_owned()), Now::ZERO);
+    let dial = ours.next_dial(MonoTime::ZERO).unwrap().id;
+    ours.handle_dial_failure(
+        dial,
+        &DialFailure::Rejected("no".to_owned()),
+        MonoTime::ZERO,
+    );
     assert_eq!(errors(&mut ours), 1);
 
     let mut ours = server("a", &["b"]);
     let dial = ask(&mut ours, &info("b"));
     let link = ours
-        .handle_dialled(dial, met(info("b")), Now::ZERO)
+        .handle_dialled(dial, met(info("b")), MonoTime::ZERO)
         .unwrap()
         .link;
     ours.handle_link_event(
         link.number,
         LinkEvent::Ended { was_silent: false },
-        Now::ZERO,
+        MonoTime::ZERO,
     );
     fail_until(&mut ours, Duration::from_secs(1));
     assert_eq!(errors(&mut ours), 1);
@@ -119,19 +132,19 @@ fn of_two_crossing_dials_that_of_the_lower_id_wins() {
     let of_low = ask(&mut low, &info("b"));
     let of_high = ask(&mut high, &info("a"));
     assert_eq!(
-        low.handle_inbound(met(info("b")), Now::ZERO),
+        low.handle_inbound(met(info("b")), MonoTime::ZERO),
         Err(Rejection::Duplicate)
     );
-    assert!(high.handle_inbound(met(info("a")), Now::ZERO).is_ok());
+    assert!(high.handle_inbound(met(info("a")), MonoTime::ZERO).is_ok());
     assert!(
-        low.handle_dialled(of_low, met(info("b")), Now::ZERO)
+        low.handle_dialled(of_low, met(info("b")), MonoTime::ZERO)
             .is_ok()
     );
     assert_eq!(
-        high.handle_dialled(of_high, met(info("a")), Now::ZERO),
+        high.handle_dialled(of_high, met(info("a")), MonoTime::ZERO),
         Err(DialFailure::NotNeeded)
     );
-    high.handle_dial_failure(of_high, &DialFailure::NotNeeded, Now::ZERO);
+    high.handle_dial_failure(of_high, &DialFailure::NotNeeded, MonoTime::ZERO);
     assert_eq!([low.deadline(), high.deadline()], [None, None]);
 }
 
@@ -143,9 +156,12 @@ fn a_crossing_dial_of_nats_server_always_wins() {
     };
     let mut ours = server("a", &["z"]);
     let dial = ask(&mut ours, &nats);
-    assert!(ours.handle_inbound(met(nats.clone()), Now::ZERO).is_ok());
+    assert!(
+        ours.handle_inbound(met(nats.clone()), MonoTime::ZERO)
+            .is_ok()
+    );
     assert_eq!(
-        ours.handle_dialled(dial, met(nats), Now::ZERO),
+        ours.handle_dialled(dial, met(nats), MonoTime::ZERO),
         Err(DialFailure::NotNeeded)
     );
 }
@@ -154,15 +170,15 @@ fn a_crossing_dial_of_nats_server_always_wins() {
 fn a_request_for_the_slot_of_an_old_link_replaces_it() {
     let mut server = server("a", &[]);
     let old = server
-        .handle_inbound(met(info("b")), Now::ZERO)
+        .handle_inbound(met(info("b")), MonoTime::ZERO)
         .unwrap()
         .link;
-    let early = Now::ZERO.after(REPLACE_MIN_AGE - Duration::from_nanos(1));
+    let early = MonoTime::ZERO.after(REPLACE_MIN_AGE - Duration::from_nanos(1));
     assert_eq!(
         server.handle_inbound(met(info("b")), early),
         Err(Rejection::Duplicate)
     );
-    let late = Now::ZERO.after(REPLACE_MIN_AGE);
+    let late = MonoTime::ZERO.after(REPLACE_MIN_AGE);
     server.handle_inbound(met(info("b")), late).unwrap();
     let effects = server.take_effects();
     assert!(
@@ -179,11 +195,11 @@ fn a_server_that_does_not_complete_its_pool_is_dialled() {
         route_pool_size: 2,
         ..info("b")
     };
-    server.handle_inbound(met(other), Now::ZERO).unwrap();
+    server.handle_inbound(met(other), MonoTime::ZERO).unwrap();
     assert_eq!(server.status().links_missing, 1);
     assert_eq!(
         server.deadline(),
-        Some(Now::ZERO.after(INBOUND_LINKS_GRACE))
+        Some(MonoTime::ZERO.after(INBOUND_LINKS_GRACE))
     );
 }
 
@@ -205,13 +221,13 @@ fn a_configured_route_is_dialled_for_ever_and_at_least_each_second() {
 fn a_server_that_has_left_is_known_with_its_route_until_it_is_back() {
     let mut server = server("a", &["b"]);
     let link = server
-        .handle_inbound(met(info("b")), Now::ZERO)
+        .handle_inbound(met(info("b")), MonoTime::ZERO)
         .unwrap()
         .link;
     server.handle_link_event(
         link.number,
         LinkEvent::Ended { was_silent: true },
-        Now::ZERO,
+        MonoTime::ZERO,
     );
     fail_until(&mut server, Duration::from_secs(1));
     let status = server.status();
@@ -221,7 +237,9 @@ fn a_server_that_has_left_is_known_with_its_route_until_it_is_back() {
         (&*fault.reason, fault.departed.as_deref()),
         ("refused", Some("b"))
     );
-    server.handle_inbound(met(info("b")), Now::ZERO).unwrap();
+    server
+        .handle_inbound(met(info("b")), MonoTime::ZERO)
+        .unwrap();
     assert_eq!(server.status().departures, []);
 }
 
@@ -232,14 +250,14 @@ fn servers_with_one_name_are_reported_with_their_addresses() {
         server_name: name.to_owned(),
         ..info(id)
     };
-    let dial = server.next_dial(Now::ZERO).unwrap().id;
+    let dial = server.next_dial(MonoTime::ZERO).unwrap().id;
     let failure = server
-        .handle_first_info(dial, &named("x", "a"), Now::ZERO)
+        .handle_first_info(dial, &named("x", "a"), MonoTime::ZERO)
         .unwrap_err();
-    server.handle_dial_failure(dial, &failure, Now::ZERO);
+    server.handle_dial_failure(dial, &failure, MonoTime::ZERO);
     for id in ["b", "c"] {
         server
-            .handle_inbound(met(named(id, "b")), Now::ZERO)
+            .handle_inbound(met(named(id, "b")), MonoTime::ZERO)
             .unwrap();
     }
     let status = server.status();
@@ -255,7 +273,7 @@ fn servers_with_one_name_are_reported_with_their_addresses() {
 fn a_learnt_server_is_given_up() {
     let mut server = server("a", &[]);
     let link = server
-        .handle_inbound(met(info("b")), Now::ZERO)
+        .handle_inbound(met(info("b")), MonoTime::ZERO)
         .unwrap()
         .link;
     gossip(&mut server, link, "c");
@@ -269,10 +287,10 @@ fn a_server_that_has_dialled_is_dialled_back_only_after_silence() {
     for was_silent in [false, true] {
         let mut server = server("a", &[]);
         let link = server
-            .handle_inbound(met(info("b")), Now::ZERO)
+            .handle_inbound(met(info("b")), MonoTime::ZERO)
             .unwrap()
             .link;
-        server.handle_link_event(link.number, LinkEvent::Ended { was_silent }, Now::ZERO);
+        server.handle_link_event(link.number, LinkEvent::Ended { was_silent }, MonoTime::ZERO);
         assert_eq!(server.deadline().is_some(), was_silent);
     }
 }
@@ -281,7 +299,7 @@ fn a_server_that_has_dialled_is_dialled_back_only_after_silence() {
 fn gossip_causes_a_limited_number_of_dials() {
     let mut server = server("a", &[]);
     let link = server
-        .handle_inbound(met(info("b")), Now::ZERO)
+        .handle_inbound(met(info("b")), MonoTime::ZERO)
         .unwrap()
         .link;
     for number in 0..LEARNT_MAX + 10 {
@@ -289,12 +307,12 @@ fn gossip_causes_a_limited_number_of_dials() {
     }
     let mut counts = Vec::new();
     loop {
-        let dials: Vec<_> = std::iter::from_fn(|| server.next_dial(Now::ZERO)).collect();
+        let dials: Vec<_> = std::iter::from_fn(|| server.next_dial(MonoTime::ZERO)).collect();
         if dials.is_empty() {
             break;
         }
         for dial in &dials {
-            server.handle_dial_failure(dial.id, &DialFailure::WrongServer, Now::ZERO);
+            server.handle_dial_failure(dial.id, &DialFailure::WrongServer, MonoTime::ZERO);
         }
         counts.push(dials.len());
     }
@@ -313,7 +331,7 @@ fn the_number_of_remotes_is_limited() {
             ..info(&format!("n{number}"))
         };
         assert_eq!(
-            server.handle_inbound(met(other), Now::ZERO).is_ok(),
+            server.handle_inbound(met(other), MonoTime::ZERO).is_ok(),
             number < REMOTES_MAX
         );
     }
@@ -330,7 +348,7 @@ fn clients_get_a_limited_list_of_addresses_with_the_own_ones_first() {
                 connect_urls,
                 ..info("b")
             }),
-            Now::ZERO,
+            MonoTime::ZERO,
         )
         .unwrap();
     let urls = server.topology().connect_urls;
@@ -347,22 +365,22 @@ fn a_server_is_synced_when_its_routes_have_answered_or_lead_to_itself() {
     let mut server = server("a", &["b", "a"]);
     let dial = ask(&mut server, &info("b"));
     let link = server
-        .handle_dialled(dial, met(info("b")), Now::ZERO)
+        .handle_dialled(dial, met(info("b")), MonoTime::ZERO)
         .unwrap()
         .link;
-    let own = server.next_dial(Now::ZERO).unwrap().id;
+    let own = server.next_dial(MonoTime::ZERO).unwrap().id;
     assert_eq!(
-        server.handle_first_info(own, &info("a"), Now::ZERO),
+        server.handle_first_info(own, &info("a"), MonoTime::ZERO),
         Err(DialFailure::SelfConnect)
     );
-    server.handle_dial_failure(own, &DialFailure::SelfConnect, Now::ZERO);
+    server.handle_dial_failure(own, &DialFailure::SelfConnect, MonoTime::ZERO);
     assert!(!server.status().is_synced);
-    server.handle_link_event(link.number, LinkEvent::Synced, Now::ZERO);
+    server.handle_link_event(link.number, LinkEvent::Synced, MonoTime::ZERO);
     assert!(server.status().is_synced);
     server.handle_link_event(
         link.number,
         LinkEvent::Ended { was_silent: false },
-        Now::ZERO,
+        MonoTime::ZERO,
     );
     assert!(!server.status().is_synced);
 }
@@ -374,7 +392,11 @@ fn ask_to_pin(server: &mut Membership, link: Link, account: &str) -> Vec<Effect>
         ..RouteInfo::default()
     };
     server.take_effects();
-    server.handle_link_event(link.number, LinkEvent::Info(Box::new(request)), Now::ZERO);
+    server.handle_link_event(
+        link.number,
+        LinkEvent::Info(Box::new(request)),
+        MonoTime::ZERO,
+    );
     server.take_effects()
 }
 
@@ -384,7 +406,7 @@ fn other_servers_pin_a_limited_number_of_accounts() {
     for number in 0..=ADOPTED_MAX {
         // Each new pin closes the only pooled link.
         let link = server
-            .handle_inbound(met(info("b")), Now::ZERO)
+            .handle_inbound(met(info("b")), MonoTime::ZERO)
             .unwrap()
             .link;
         let effects = ask_to_pin(&mut server, link, &format!("A{number}"));
@@ -408,20 +430,23 @@ fn with_replicas(shards: [u8; 2]) -> [(Membership, Link); 2] {
         let mut server = server(id, &["b"][..1 - place]);
         let mut setup = server.setup().clone();
         setup.local_info.trunkline_shards = shards[place];
-        server.reload(setup, Now::ZERO);
+        server.reload(setup, MonoTime::ZERO);
         let own = server.local_info();
         (server, own)
     });
     let dial = ask(&mut a, &of_b);
-    let at_a = a.handle_dialled(dial, met(of_b), Now::ZERO).unwrap().link;
-    let at_b = b.handle_inbound(met(of_a), Now::ZERO).unwrap().link;
+    let at_a = a
+        .handle_dialled(dial, met(of_b), MonoTime::ZERO)
+        .unwrap()
+        .link;
+    let at_b = b.handle_inbound(met(of_a), MonoTime::ZERO).unwrap().link;
     [(a, at_a), (b, at_b)]
 }
 
 fn want(server: &mut Membership, other: &str, shards: [u8; 2]) {
     let name = trunkline_base::fnv::fnv_1a_64(other.as_bytes());
     let news = LinkEvent::ReplicaLinkRequested(name, shards.map(trunkline_base::ids::ShardId));
-    server.handle_link_event(trunkline_base::ids::ClientNumber(0), news, Now::ZERO);
+    server.handle_link_event(trunkline_base::ids::ClientNumber(0), news, MonoTime::ZERO);
 }
 
 #[test]
@@ -433,11 +458,11 @@ fn the_dialler_of_the_route_dials_a_replica_link_which_ends_with_the_route() {
         panic!("it asks the other server");
     };
     let request: Box<RouteInfo> = serde_json::from_slice(&line[5..]).unwrap();
-    a.handle_link_event(route.number, LinkEvent::Info(request), Now::ZERO);
+    a.handle_link_event(route.number, LinkEvent::Info(request), MonoTime::ZERO);
     want(&mut a, "b", [1, 3]);
     let dial = a.next_replica_dial().unwrap();
     assert_eq!((dial.shards, a.next_replica_dial()), ([1, 3], None));
-    let mut make = |shards| a.register_replica_link(met(b.local_info()), shards, Now::ZERO);
+    let mut make = |shards| a.register_replica_link(met(b.local_info()), shards, MonoTime::ZERO);
     assert!(make([2, 0]).is_err() && make([0, 4]).is_err());
     let made = make(dial.shards).unwrap().link;
     a.handle_replica_dial_end(&dial, None);
@@ -447,7 +472,7 @@ fn the_dialler_of_the_route_dials_a_replica_link_which_ends_with_the_route() {
     a.handle_link_event(
         route.number,
         LinkEvent::Ended { was_silent: false },
-        Now::ZERO,
+        MonoTime::ZERO,
     );
     assert!(
         matches!(a.take_effects()[..], [Effect::Command(it, LinkCommand::Close(_))] if it == made)

@@ -15,7 +15,7 @@ use super::{LinkPolicy, Router};
 use crate::interest::{InterestUpdate, LedgerCursor, LedgerEntry};
 use crate::router::relay::interest_updates;
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{AccountId, Slot};
 
 /// Maximum number of withdrawals deferred to the end of a drain. Beyond it, each new one forces out
@@ -163,9 +163,9 @@ pub fn send_next_interest(
     let Some(link) = links.get(slot) else {
         return false;
     };
-    let mut steps = price::OPERATION;
+    let mut steps = cost::OPERATION;
     let has_more = interest.walk_ledger(cursor, |entry, weight| {
-        steps += price::LOOKUP + entry.pattern.len() / price::COPIED_BYTES_PER_STEP;
+        steps += cost::LOOKUP + entry.pattern.len() / cost::COPIED_BYTES_PER_STEP;
         if link.policy.imports(entry.account, entry.pattern) {
             if !is_skipped(entry) {
                 link.send_interest(entry, b"", weight, interest.accounts(), outboxes);
@@ -208,7 +208,7 @@ fn propagate_local_change(router: &mut Router, change: &Change, has_ended: bool)
     let entry = change.entry();
     router.links.moving.record_client_change(entry);
     let total_weight = router.interest.ledger_weight(entry);
-    router.interest.budget.charge(price::SUBSCRIPTION);
+    router.interest.budget.charge(cost::SUBSCRIPTION);
     let weight = to_link_weight(entry, total_weight);
     let should_send = match router.links.take_deferred_withdrawal(change) {
         Some(sent_weight) => sent_weight != weight,
@@ -266,7 +266,7 @@ pub(super) fn propagate_peer_change(
 
 #[inline(never)]
 pub(super) fn weight_on_links(router: &mut Router, entry: LedgerEntry<'_>) -> u32 {
-    router.interest.budget.charge(price::SUBSCRIPTION / 2);
+    router.interest.budget.charge(cost::SUBSCRIPTION / 2);
     to_link_weight(entry, router.interest.ledger_weight(entry))
 }
 
@@ -284,7 +284,7 @@ pub(super) fn send_interest_to_links(router: &mut Router, entry: LedgerEntry<'_>
     {
         link.send_interest(entry, b"", weight, interest.accounts(), outboxes);
     }
-    let cost_per_link = price::OPERATION + entry.pattern.len() / price::COPIED_BYTES_PER_STEP;
+    let cost_per_link = cost::OPERATION + entry.pattern.len() / cost::COPIED_BYTES_PER_STEP;
     interest.budget.charge(cost_per_link * links.routes.len());
     if router.links.has_interest_tables() {
         interest_updates::relay_client_entry(router, entry, weight);

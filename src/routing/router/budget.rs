@@ -8,7 +8,7 @@ use super::Router;
 use super::delivery::{Delivering, Envelope};
 use super::delivery_hooks::Watch;
 use crate::interest::{Answer, Fanout, Recipients};
-use trunkline_base::budget::{Budget, price};
+use trunkline_base::budget::{Budget, cost};
 use trunkline_protocols::protocol::message::UniformBatch;
 
 impl Router {
@@ -88,7 +88,7 @@ impl<W: Watch> Delivering<'_, W> {
     pub(super) fn member_retry_cost(&self, fanout: &Fanout) -> usize {
         let may_reject = || self.no_echo.is_some() || self.subscribers.has_denied_subjects();
         if fanout.unlisted_members > 0 && may_reject() {
-            fanout.unlisted_members as usize * price::DELIVERY
+            fanout.unlisted_members as usize * cost::DELIVERY
         } else {
             0
         }
@@ -155,7 +155,7 @@ impl<W: Watch> Delivering<'_, W> {
             };
             reached += usize::from(deliver(self, &envelope, answer));
             done += 1;
-            budget.charge(price::OPERATION);
+            budget.charge(cost::OPERATION);
             if budget.is_spent() {
                 break;
             }

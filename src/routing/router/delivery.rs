@@ -22,7 +22,7 @@ use crate::interest::{
 };
 use crate::lanes::{Lanes, Routing};
 use bytes::Bytes;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{ShardId, ShardSet, Slot};
 use trunkline_base::limits::{BATCH_BYTES, SHARED_TAIL_BYTES};
 use trunkline_base::rng::Rng;
@@ -724,14 +724,14 @@ impl<W: Watch> Delivering<'_, W> {
                 .iter()
                 .map(|(_, index)| &*fanout.groups[*index].name);
             let plain = fanout.shards.contains(shard);
-            let mut steps = count * price::QUEUE_PICK;
+            let mut steps = count * cost::QUEUE_PICK;
             if plain && fanout.is_costly_for_peers() {
                 let uniform = envelope.uniform;
                 steps += fanout.remote_shard_cost(uniform.first.tail.len()) * uniform.count;
             }
             // A single pick need not be counted, because the size of the parcel (the batch for that
             // shard) already bounds that work.
-            if steps > price::QUEUE_PICK {
+            if steps > cost::QUEUE_PICK {
                 self.lanes.add_load(shard, steps);
             }
             let routing = Routing {

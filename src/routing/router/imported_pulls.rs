@@ -12,7 +12,7 @@ use super::Router;
 use crate::interest::{CacheHint, Hop, InterestUpdate, Layer, Recipients, Scope};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::{IMPORTED_REPLY_PREFIX, has_white_space, tokens};
 
@@ -155,7 +155,7 @@ fn announce_pull(router: &mut Router, update: &InterestUpdate<'_>) {
 
 #[inline(never)]
 pub(super) fn apply_pull_update(router: &mut Router, update: &InterestUpdate<'_>) {
-    router.interest.budget.charge(price::SUBSCRIPTION);
+    router.interest.budget.charge(cost::SUBSCRIPTION);
     let name =
         pull_name(update.pattern).expect("an announced pull's reply subject has the pull suffix");
     if update.weight > 0 {

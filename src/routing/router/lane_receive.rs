@@ -9,7 +9,7 @@ use super::delivery_hooks::{Unwatched, Watch};
 use super::{Origin, Router};
 use crate::interest::{Answer, CacheHint, Fanout, GroupFanout, Hop, Recipients, Resolved};
 use crate::lanes::{ForwardedMessages, Routing};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 /// The outcome of delivering messages from another shard.
 struct Received {
@@ -141,7 +141,7 @@ impl Router {
                     _ => 0,
                 };
                 affordable =
-                    affordable_prefix(&forwarded.uniform, price::QUEUE_PICK + retry_cost, budget);
+                    affordable_prefix(&forwarded.uniform, cost::QUEUE_PICK + retry_cost, budget);
                 // Only a single message has several picks, so the count is the same for all.
                 count = affordable.count;
             }

@@ -29,7 +29,7 @@ use crate::interest::{
 };
 use crate::lanes::{ForwardedMessages, Routing};
 use bytes::Bytes;
-use trunkline_base::budget::{Budget, price};
+use trunkline_base::budget::{Budget, cost};
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::QUEUE_HOPS_MAX;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
@@ -104,7 +104,7 @@ impl Router {
         let mut matched = Vec::new();
         let mut unserved_names = Vec::new();
         for name in groups.names() {
-            budget.charge(price::QUEUE_PICK);
+            budget.charge(cost::QUEUE_PICK);
             match subscribers.index_of_group_in(answer, name) {
                 Some(index) => matched.push((index, name)),
                 None if name.starts_with(API_GROUP_PREFIX) && !envelope.is_routed() => {}
@@ -220,7 +220,7 @@ impl Router {
             routing,
             ..envelope
         };
-        resolved.budget.charge(names.len() * price::QUEUE_PICK);
+        resolved.budget.charge(names.len() * cost::QUEUE_PICK);
         let mut delivering = delivering!(
             self,
             resolved.delivery_counts,

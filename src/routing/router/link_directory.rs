@@ -15,7 +15,7 @@ use crate::router::relay::reply_routes;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_base::slab::Slab;
@@ -219,14 +219,14 @@ pub fn close_link(router: &mut Router, slot: Slot) {
 
 /// Handles [`LinkControl::Open`].
 pub fn handle_link_opened(router: &mut Router, shard: ShardId, link: Arc<OpenLink>) {
-    router.interest.budget.charge(price::SUBSCRIPTION);
+    router.interest.budget.charge(cost::SUBSCRIPTION);
     router.links.directory.set(shard, Arc::clone(&link));
     handle_directory_change(router, shard, &link);
 }
 
 /// Handles [`LinkControl::Closed`].
 pub fn handle_link_closed(router: &mut Router, location: LinkLocation) {
-    router.interest.budget.charge(price::SUBSCRIPTION);
+    router.interest.budget.charge(cost::SUBSCRIPTION);
     if let Some(link) = router.links.directory.remove(location) {
         handle_directory_change(router, location.shard, &link);
     }

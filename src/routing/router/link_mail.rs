@@ -4,7 +4,7 @@
 use super::{LinkMove, MarkedReply, OpenLink, Router};
 use crate::links::LinkCommand;
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{AccountId, ClientNumber, ShardId, Slot};
 
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub enum LinkControl {
 }
 
 pub fn send_control(router: &mut Router, to: ShardId, control: LinkControl) {
-    router.interest.budget.charge(price::OPERATION);
+    router.interest.budget.charge(cost::OPERATION);
     router
         .lanes
         .send_host_message(to, AccountId::GLOBAL, Box::new(control));

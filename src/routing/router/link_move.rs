@@ -31,7 +31,7 @@ use crate::router::relay::{interest_updates, reply_routes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ShardSet, Slot};
 
 /// For this long after a migration, other shards may still send a link's messages to its old shard
@@ -45,7 +45,7 @@ const PENDING_DIVISOR: usize = 4;
 pub(super) struct MovingLinks {
     entries: Vec<MovingLink>,
     /// The new shards of links that left recently, and when that information expires.
-    recent_destinations: (ShardSet, Now),
+    recent_destinations: (ShardSet, MonoTime),
 }
 
 #[derive(Debug)]

@@ -92,8 +92,8 @@ use observed_deliveries::DeliveryObserver;
 use orphaned_requests::WaitingOrphans;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ShardId, Slot};
 use trunkline_base::limits::RECLAIM_INTERVAL;
 use trunkline_base::rng::Rng;
@@ -148,9 +148,9 @@ pub struct Router {
     /// The number of messages at the end of the last uniform batch (a run of messages that differ
     /// only in their payloads) that were deferred because the budget ran out.
     deferred_count: usize,
-    now: Now,
+    now: MonoTime,
     /// When unused memory was last freed.
-    reclaimed_at: Now,
+    reclaimed_at: MonoTime,
 }
 
 /// Counters of this shard's routed and dropped messages.
@@ -208,8 +208,8 @@ impl Router {
             links: Links::new(lanes.shard()),
             lanes,
             counters: Counters::default(),
-            now: Now::ZERO,
-            reclaimed_at: Now::ZERO,
+            now: MonoTime::ZERO,
+            reclaimed_at: MonoTime::ZERO,
             rng: Rng::from_seed(secrets.next_u64()),
             exhausted: Vec::new(),
             observer: DeliveryObserver::if_logging(trace),
@@ -258,17 +258,17 @@ impl Router {
         result
     }
 
-    pub fn set_now(&mut self, now: Now) {
+    pub fn set_now(&mut self, now: MonoTime) {
         self.now = now;
         self.outboxes.set_now(now);
     }
 
-    pub fn now(&self) -> Now {
+    pub fn now(&self) -> MonoTime {
         self.now
     }
 
     /// When [`Router::reclaim_memory`] has something to do.
-    pub fn reclaim_due_at(&self) -> Option<Now> {
+    pub fn reclaim_due_at(&self) -> Option<MonoTime> {
         let next = self.reclaimed_at.after(RECLAIM_INTERVAL);
         (self.lanes.has_reclaimable_memory() || self.interest.has_reclaimable_memory())
             .then_some(next)
@@ -322,7 +322,7 @@ impl Router {
     /// A connection's subscriptions that [`Router::next_exhausted`] has yet to return. May contain
     /// duplicates.
     pub fn exhausted_for(&mut self, slot: Slot) -> Vec<SubscriptionId> {
-        self.charge(price::LOOKUP_PER_MATCH * self.exhausted.len());
+        self.charge(cost::LOOKUP_PER_MATCH * self.exhausted.len());
         let interest = &self.interest;
         let is_match = |id: &SubscriptionId| {
             interest.is_exhausted(*id) && interest.subscription(*id).slot == slot

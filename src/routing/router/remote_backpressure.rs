@@ -9,8 +9,8 @@
 
 use super::{Feeders, Outboxes, Router, Sender};
 use crate::lanes::Pause;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{matches, tokens};
 
@@ -30,7 +30,7 @@ pub(super) struct RemoteThrottles {
     /// Sorted by key.
     entries: Vec<RemoteThrottle>,
     /// The latest expiry time of any throttle.
-    expires_at: Now,
+    expires_at: MonoTime,
 }
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ struct RemoteThrottle {
     /// The length of the pattern's prefix before its first wildcard.
     prefix_len: usize,
     credit: usize,
-    expires_at: Now,
+    expires_at: MonoTime,
     /// The clients that have published beyond the credit.
     feeders: Feeders,
 }
@@ -60,7 +60,7 @@ impl RemoteThrottle {
             prefix_len: literal.min(pattern.len()),
             pattern,
             credit: 0,
-            expires_at: Now::ZERO,
+            expires_at: MonoTime::ZERO,
             feeders: Feeders::default(),
         }
     }
@@ -73,7 +73,7 @@ impl RemoteThrottle {
 impl Router {
     /// Starts, renews or ends a throttle.
     pub fn apply_remote_throttle(&mut self, notice: ThrottleNotice) {
-        self.charge(price::LOOKUP + self.links.throttles.entries.len() / THROTTLES_PER_STEP);
+        self.charge(cost::LOOKUP + self.links.throttles.entries.len() / THROTTLES_PER_STEP);
         let throttles = &mut self.links.throttles;
         let outboxes = &mut self.outboxes;
         let now = outboxes.now();
@@ -146,7 +146,7 @@ impl RemoteThrottles {
 
     /// The index of an unexpired throttle that matches `subject`. Looks up each token prefix of the
     /// subject as a key, starting with the empty one.
-    fn find(&self, account: AccountId, subject: &[u8], now: Now) -> Option<usize> {
+    fn find(&self, account: AccountId, subject: &[u8], now: MonoTime) -> Option<usize> {
         let ends = tokens(subject).scan(0, |end, token| {
             *end += token.len() + 1;
             Some(subject.len().min(*end))
@@ -172,19 +172,20 @@ mod tests {
     fn a_subject_finds_the_hold_whose_pattern_matches() {
         let patterns = ["*.z", "a.*.c", "a.*.d", "a.b", "ab.>"];
         let new = |pattern: &str| RemoteThrottle {
-            expires_at: Now::NEVER,
+            expires_at: MonoTime::NEVER,
             ..RemoteThrottle::new(AccountId::GLOBAL, pattern.as_bytes().into())
         };
         let throttles = RemoteThrottles {
             entries: patterns.map(new).into(),
-            expires_at: Now::NEVER,
+            expires_at: MonoTime::NEVER,
         };
         assert!(
             throttles
                 .entries
                 .is_sorted_by(|one, next| one.key() <= next.key())
         );
-        let find = |subject: &str| throttles.find(AccountId::GLOBAL, subject.as_bytes(), Now::ZERO);
+        let find =
+            |subject: &str| throttles.find(AccountId::GLOBAL, subject.as_bytes(), MonoTime::ZERO);
         let found = ["a.z", "a.b.c", "a.b.d", "a.b", "ab.c.d"].map(find);
         assert_eq!(found, [0, 1, 2, 3, 4].map(Some));
         assert_eq!(["a", "a.bc", "a.b.e", "ab"].map(find), [None; 4]);

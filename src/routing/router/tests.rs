@@ -257,13 +257,13 @@ fn each_shard_hears_of_the_groups_picked_on_it_and_of_no_other() {
         publish(router, &uniform, &mut CacheHint::default()),
         Published::Delivered
     );
-    router.lanes.push(|| Now::ZERO);
+    router.lanes.push(|| MonoTime::ZERO);
     for shard in [1u8, 2] {
         let router = &mut all[usize::from(shard)];
         for number in (0..100u8).filter(|number| 1 + number % 2 == shard) {
             join(router, "a", &format!("q{number}"));
         }
-        router.lanes.start_drain(|| Now::NEVER);
+        router.lanes.start_drain(|| MonoTime::NEVER);
         let (_, parcel) = router.lanes.next_arrival().expect("one copy");
         for item in parcel.items() {
             let lanes::Item::Messages(carried) = item else {
@@ -288,10 +288,10 @@ fn a_message_for_members_that_have_gone_is_not_handed_on_for_ever() {
     publish(&mut all[0], &uniform, &mut CacheHint::default());
     for _ in 0..=QUEUE_HOPS_MAX {
         for router in &mut all {
-            router.lanes.push(|| Now::ZERO);
+            router.lanes.push(|| MonoTime::ZERO);
         }
         for router in &mut all {
-            router.lanes.start_drain(|| Now::NEVER);
+            router.lanes.start_drain(|| MonoTime::NEVER);
             while let Some((_, parcel)) = router.lanes.next_arrival() {
                 for item in parcel.items() {
                     if let lanes::Item::Messages(carried) = item {
@@ -351,8 +351,8 @@ fn check_uniform_for_group(limit: Option<u64>) {
     assert_eq!(published, Published::Delivered);
     let delivered = all[0].interest.delivered(limited);
     assert_eq!(delivered, limit.unwrap_or(delivered));
-    all[0].lanes.push(|| Now::ZERO);
-    all[1].lanes.start_drain(|| Now::NEVER);
+    all[0].lanes.push(|| MonoTime::ZERO);
+    all[1].lanes.start_drain(|| MonoTime::NEVER);
     while let Some((_, parcel)) = all[1].lanes.next_arrival() {
         for item in parcel.items() {
             if let lanes::Item::Messages(carried) = item {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// Maximum number of subjects. A full set keeps its entries, because replacing them at a high
 /// request rate would evict every subject before its response arrives.
@@ -17,11 +17,11 @@ const RETENTION: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(super) struct ExpiredReplies {
     subjects: BTreeSet<Vec<u8>>,
-    first_inserted_at: Option<Now>,
+    first_inserted_at: Option<MonoTime>,
 }
 
 impl ExpiredReplies {
-    pub(super) fn insert(&mut self, subject: Vec<u8>, now: Now) {
+    pub(super) fn insert(&mut self, subject: Vec<u8>, now: MonoTime) {
         if self.subjects.len() == CAPACITY {
             if self
                 .first_inserted_at

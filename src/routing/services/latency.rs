@@ -9,7 +9,7 @@ use crate::account::ServiceExport;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::clock::{MonoTime, WallClock};
 use trunkline_base::limits::TRACE_HEADERS_BYTES_MAX;
 use trunkline_base::rng::Rng;
 use trunkline_configuration::model::{Sampling, ServiceLatency};
@@ -24,7 +24,7 @@ pub(super) struct Measurement {
     pub(super) subject: String,
     requestor: ClientInfo,
     headers: Headers,
-    started_at: Now,
+    started_at: MonoTime,
     /// The responder, if it is not a client of this shard. Another shard sends the responder's
     /// identity before the response. Another server may send it before or after the response.
     pub(super) responder: Option<Responder>,
@@ -34,7 +34,7 @@ pub(super) struct Measurement {
 #[derive(Debug)]
 pub(super) enum Outcome {
     /// Includes the time at which the response arrived.
-    Responded(Box<Responder>, Now),
+    Responded(Box<Responder>, MonoTime),
     Failed(Failure),
 }
 
@@ -82,7 +82,7 @@ pub(super) fn start(
     share: bool,
     block: &[u8],
     rng: &mut Rng,
-    now: Now,
+    now: MonoTime,
 ) -> Option<Measurement> {
     let latency = export.latency.as_ref()?;
     let headers = sample(latency, block, rng)?;
@@ -111,7 +111,13 @@ impl Measurement {
     }
 
     /// Encodes the measurement as JSON.
-    pub(super) fn metric(&self, id: &str, outcome: &Outcome, now: Now, wall: WallClock) -> Vec<u8> {
+    pub(super) fn metric(
+        &self,
+        id: &str,
+        outcome: &Outcome,
+        now: MonoTime,
+        wall: WallClock,
+    ) -> Vec<u8> {
         let requester_rtt = self.requestor.round_trip_nanos;
         let start = wall.at(self.started_at) - Duration::from_nanos(requester_rtt);
         let (status, description) = outcome.status();

@@ -78,8 +78,8 @@ pub use requests::{is_for_jetstream, is_server_request};
 use server_quota::ServerQuota;
 use std::borrow::Cow;
 use std::sync::Arc;
-use trunkline_base::budget::price;
-use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::budget::cost;
+use trunkline_base::clock::{MonoTime, WallClock};
 use trunkline_base::ids::AccountId;
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::limits::{CROSSINGS_NESTED_MAX, CROSSINGS_STEPS_MAX};
@@ -180,7 +180,7 @@ impl Services {
         } = publisher;
         let mut reached_any = false;
         for (single, processed) in uniform.iter_single().zip(1..) {
-            router.charge(price::LOOKUP);
+            router.charge(cost::LOOKUP);
             let mut import_path = ImportPath::new(scope.account(), sender, echo, describe);
             let reached =
                 self.route_across_accounts(router, scope, &single.first, shared, &mut import_path);
@@ -204,7 +204,7 @@ impl Services {
         shared: Option<&Bytes>,
         describe: Describe<'_>,
     ) {
-        router.charge(price::LOOKUP);
+        router.charge(cost::LOOKUP);
         let scope = publisher.scope;
         let mut import_path =
             ImportPath::new(scope.account(), publisher.sender, publisher.echo, describe);
@@ -227,7 +227,7 @@ impl Services {
         message: &Message<'_>,
         shown_subject: Option<&[u8]>,
     ) -> bool {
-        router.charge(price::IMPORT);
+        router.charge(cost::IMPORT);
         let describe = |_| ClientInfo::default();
         let mut import_path = ImportPath::new(account, sender, true, &describe);
         import_path.shown_subject = shown_subject;
@@ -253,7 +253,7 @@ impl Services {
             sender,
             is_reached,
         } = source;
-        router.charge(price::LOOKUP);
+        router.charge(cost::LOOKUP);
         let scope = Scope::published(account);
         let mut import_path = ImportPath::new(account, sender, true, describe);
         import_path.reached_in_first_account = Some(is_reached);
@@ -270,7 +270,7 @@ impl Services {
         account: AccountId,
         message: &Message<'_>,
     ) {
-        router.charge(price::IMPORT);
+        router.charge(cost::IMPORT);
         let sender = Sender::server(router.lanes.shard());
         let describe = |_| ClientInfo::default();
         let mut import_path = ImportPath::new(account, sender, true, &describe);
@@ -318,7 +318,7 @@ impl Services {
         }
         for (single, processed) in forwarded.iter_single().zip(1..) {
             self.receive_one(router, &single, hint);
-            router.charge(price::OPERATION);
+            router.charge(cost::OPERATION);
             if router.is_spent() {
                 return processed;
             }
@@ -374,7 +374,7 @@ impl Services {
         router.charge(body.len());
         let budget_before = router.budget();
         self.publish_server_message(router, *account, destination, headers, body);
-        router.charge(router.budget().used_since(budget_before) * (price::EVENT_FACTOR - 1));
+        router.charge(router.budget().used_since(budget_before) * (cost::EVENT_FACTOR - 1));
     }
 
     /// Publishes a reply or an event of the server itself.
@@ -414,7 +414,7 @@ impl Services {
         while !router.is_spent()
             && let Some(pending) = self.replies.pop_expired(router.now())
         {
-            router.charge(price::LOOKUP);
+            router.charge(cost::LOOKUP);
             self.report_failure(router, &pending, Failure::Timeout);
             self.end_pulls(router);
         }
@@ -429,7 +429,7 @@ impl Services {
     }
 
     /// When [`Services::expire`] has something to do.
-    pub fn deadline(&self) -> Option<Now> {
+    pub fn deadline(&self) -> Option<MonoTime> {
         self.replies.deadline()
     }
 
@@ -467,10 +467,10 @@ impl Services {
             self.counters.requests_rejected += 1;
             return false;
         }
-        let steps = price::IMPORT
-            + message.subject.len() / price::SUBJECT_BYTES
-            + message.headers().len() / price::HEADER_BYTES
-            + message.tail.len() / price::COPIED_BYTES_PER_STEP;
+        let steps = cost::IMPORT
+            + message.subject.len() / cost::SUBJECT_BYTES
+            + message.headers().len() / cost::HEADER_BYTES
+            + message.tail.len() / cost::COPIED_BYTES_PER_STEP;
         self.crossings_steps += steps;
         router.charge(steps);
         true
@@ -555,7 +555,7 @@ impl Services {
         }
         let accounts = Arc::clone(router.interest.accounts());
         for (importer, import) in accounts.streams_from(exporter) {
-            router.charge(price::LOOKUP);
+            router.charge(cost::LOOKUP);
             if import_path.has_visited(importer) || !import.matches(message.subject) {
                 continue;
             }

@@ -11,7 +11,7 @@ use super::replies::PendingResponse;
 use crate::account::ExportId;
 use crate::interest::{CacheHint, Scope};
 use crate::router::{Publisher, Router, Sender, Unwatched};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::AccountId;
 use trunkline_configuration::model::{RESPONSE_THRESHOLD, ResponseKind};
 use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
@@ -58,7 +58,7 @@ impl Services {
         sender: Sender,
         message: &Message<'_>,
     ) -> bool {
-        router.charge(price::IMPORT + message.tail.len() / price::COPIED_BYTES_PER_STEP);
+        router.charge(cost::IMPORT + message.tail.len() / cost::COPIED_BYTES_PER_STEP);
         let system = router.interest.accounts().system();
         let mut reply = Vec::new();
         if !message.reply().is_empty() {

@@ -12,7 +12,7 @@ use super::Services;
 use crate::interest::Scope;
 use crate::router::{OtherResponders, Router, Sender};
 use crate::services::is_for_jetstream;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::reply::{no_responders_headers, no_responders_subject};
@@ -55,7 +55,7 @@ impl Services {
         else {
             return false;
         };
-        router.charge(price::LOOKUP);
+        router.charge(cost::LOOKUP);
         let others = router.other_responders(account, slot, subject);
         if others == OtherResponders::Imports {
             for peer in router
@@ -91,7 +91,7 @@ impl Services {
         subject: &[u8],
         via_import: Option<&RequestOrigin>,
     ) {
-        router.charge(price::IMPORT);
+        router.charge(cost::IMPORT);
         let request_key = [reply, b" ", subject].concat();
         let mut rejections = self
             .rejections

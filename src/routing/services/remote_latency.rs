@@ -21,8 +21,8 @@ use crate::interest::Scope;
 use crate::links::LinkKind;
 use crate::router::Router;
 use serde::{Deserialize, Serialize};
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_protocols::events::{LATENCY_PREFIX, rfc3339, server_hash};
@@ -39,10 +39,10 @@ pub(super) struct RemoteLatency {
     /// The subject on which this server receives halves. Empty outside a cluster.
     subject: Box<[u8]>,
     /// The arrival times of other servers' requests.
-    arrivals: Recent<Now>,
+    arrivals: Recent<MonoTime>,
     /// This shard's requests whose response arrived before the other half, with the response's
     /// arrival time.
-    responded: Recent<(Box<Measurement>, Now)>,
+    responded: Recent<(Box<Measurement>, MonoTime)>,
 }
 
 /// The identity of a responder, as sent between shards.
@@ -92,7 +92,7 @@ impl RemoteLatency {
         account: AccountId,
         subject: &[u8],
         measurement: Box<Measurement>,
-        now: Now,
+        now: MonoTime,
     ) {
         let bytes = measurement.memory_bytes();
         self.responded
@@ -117,7 +117,7 @@ impl Services {
     /// Records the arrival time of a request that another server measures.
     #[cold]
     pub fn record_arrival(&mut self, router: &mut Router, account: AccountId, reply: &[u8]) {
-        router.charge(price::LOOKUP);
+        router.charge(cost::LOOKUP);
         if self.remote.is_enabled()
             && reply.len() <= REPLY_BYTES_MAX
             && server_hash_in(reply).is_some()
@@ -135,7 +135,7 @@ impl Services {
         } else {
             b""
         };
-        router.charge(price::IMPORT + json.len());
+        router.charge(cost::IMPORT + json.len());
         let Ok(half) = serde_json::from_slice::<RemoteHalf<Responder>>(json) else {
             return;
         };
@@ -203,7 +203,7 @@ impl Services {
         account: AccountId,
         subject: &[u8],
         responder: ClientInfo,
-        arrived_at: Now,
+        arrived_at: MonoTime,
     ) {
         let accounts = router.interest.accounts();
         let total = nanos(router.now().since(arrived_at));

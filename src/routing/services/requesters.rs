@@ -7,7 +7,7 @@
 use super::Services;
 use crate::interest::Scope;
 use crate::router::{Router, Sender};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::AccountId;
 use trunkline_protocols::events::client_info::ClientInfo;
 
@@ -27,7 +27,7 @@ impl Services {
         subject: &[u8],
         requester: Requester,
     ) {
-        let steps = price::LOOKUP + info_bytes(&requester.info) / price::HEADER_BYTES;
+        let steps = cost::LOOKUP + info_bytes(&requester.info) / cost::HEADER_BYTES;
         // In a cluster, the API subscribes as a queue group, so notify every shard that might be
         // picked.
         for peer in router

@@ -13,7 +13,7 @@ use crate::tracing::request::TraceRequest;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::{IMPORT_CHAIN_MAX, SHARED_TAIL_BYTES};
 use trunkline_base::subject::tokens;
@@ -111,7 +111,7 @@ impl Services {
         // The client controls its name and other strings in these details, so charge for their
         // size.
         let extra_bytes = requester.len().saturating_sub(USUAL_REQUESTER_BYTES);
-        router.charge(extra_bytes * price::JSON_BYTE);
+        router.charge(extra_bytes * cost::JSON_BYTE);
         if is_server_service {
             self.server_quota.deduct_extra(importer, extra_bytes);
         }

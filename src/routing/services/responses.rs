@@ -10,7 +10,7 @@ use crate::lanes::ForwardedMessages;
 use crate::router::{Router, Sender};
 use crate::tracing::Journal;
 use bytes::Bytes;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::RELAYED_PARCELS_MAX;
 use trunkline_configuration::model::ResponseKind;
@@ -86,7 +86,7 @@ impl Services {
         shared: Option<&Bytes>,
         journal: Option<&mut Journal>,
     ) {
-        router.charge(price::IMPORT);
+        router.charge(cost::IMPORT);
         let describe = describe_account(account, router);
         let mut import_path = ImportPath::new(account, sender, true, &describe);
         import_path.is_from_other_server = true;
@@ -104,7 +104,7 @@ impl Services {
         message: &Message<'_>,
         shown_subject: &[u8],
     ) {
-        router.charge(price::IMPORT);
+        router.charge(cost::IMPORT);
         let describe = describe_account(account, router);
         let mut import_path = ImportPath::new(account, sender, true, &describe);
         import_path.is_from_other_server = true;

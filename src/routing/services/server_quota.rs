@@ -8,7 +8,7 @@
 //!   a burst of one second.
 //! - The requester's own shard immediately rejects a request that exceeds the quota.
 
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::{
     ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX, SYSTEM_REQUEST_BYTES, SYSTEM_REQUESTS_BYTES_MAX,
@@ -26,7 +26,7 @@ pub(super) struct ServerQuota {
 #[derive(Clone, Copy, Debug)]
 struct TokenBucket {
     tokens: u64,
-    refilled_at: Now,
+    refilled_at: MonoTime,
 }
 
 impl ServerQuota {
@@ -38,7 +38,12 @@ impl ServerQuota {
     }
 
     /// Whether an account may make a request of `bytes` now. Deducts the bytes if so.
-    pub(super) fn admit_request(&mut self, account: AccountId, bytes: usize, now: Now) -> bool {
+    pub(super) fn admit_request(
+        &mut self,
+        account: AccountId,
+        bytes: usize,
+        now: MonoTime,
+    ) -> bool {
         let index = account.index();
         if self.by_account.len() <= index {
             let full = TokenBucket::full(ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX);
@@ -70,12 +75,12 @@ impl TokenBucket {
     fn full(bytes_max: u64) -> TokenBucket {
         TokenBucket {
             tokens: bytes_max,
-            refilled_at: Now::ZERO,
+            refilled_at: MonoTime::ZERO,
         }
     }
 
     /// `bytes_max` is both the bucket's capacity and its refill rate per second.
-    fn refill(&mut self, bytes_max: u64, now: Now) {
+    fn refill(&mut self, bytes_max: u64, now: MonoTime) {
         let micros = u64::try_from(now.since(self.refilled_at).as_micros()).unwrap_or(u64::MAX);
         let earned = bytes_max.saturating_mul(micros) / 1_000_000;
         // If less than one byte was earned, keep `refilled_at` so that the elapsed time
@@ -96,7 +101,7 @@ mod tests {
     const B: AccountId = AccountId(3);
 
     /// The number of consecutive requests of `bytes` that are admitted.
-    fn allowed(requests: &mut ServerQuota, account: AccountId, bytes: usize, now: Now) -> u64 {
+    fn allowed(requests: &mut ServerQuota, account: AccountId, bytes: usize, now: MonoTime) -> u64 {
         (0..1_000_000)
             .take_while(|_| requests.admit_request(account, bytes, now))
             .count() as u64
@@ -105,7 +110,7 @@ mod tests {
     #[test]
     fn an_account_has_a_burst_and_a_rate() {
         let mut requests = ServerQuota::new();
-        let start = Now::ZERO.after(Duration::from_secs(5));
+        let start = MonoTime::ZERO.after(Duration::from_secs(5));
         let most = ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX / SYSTEM_REQUEST_BYTES;
         assert_eq!(allowed(&mut requests, A, 0, start), most);
         assert_eq!(allowed(&mut requests, A, 0, start), 0);
@@ -118,16 +123,16 @@ mod tests {
     #[test]
     fn what_is_added_to_a_request_counts_too() {
         let mut requests = ServerQuota::new();
-        assert!(requests.admit_request(A, 0, Now::ZERO));
+        assert!(requests.admit_request(A, 0, MonoTime::ZERO));
         requests.deduct_extra(A, 2 << 20);
-        assert_eq!(allowed(&mut requests, A, 0, Now::ZERO), 0);
-        assert!(requests.admit_request(B, 0, Now::ZERO));
+        assert_eq!(allowed(&mut requests, A, 0, MonoTime::ZERO), 0);
+        assert!(requests.admit_request(B, 0, MonoTime::ZERO));
     }
 
     #[test]
     fn each_account_has_its_own_quota() {
         let mut requests = ServerQuota::new();
-        let now = Now::ZERO;
+        let now = MonoTime::ZERO;
         allowed(&mut requests, A, 4_000, now);
         assert!(requests.admit_request(B, 4_000, now));
         let most = SYSTEM_REQUESTS_BYTES_MAX / ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX;
@@ -142,7 +147,7 @@ mod tests {
     #[test]
     fn a_request_larger_than_the_quota_is_allowed_when_the_quota_is_full() {
         let mut requests = ServerQuota::new();
-        assert!(requests.admit_request(A, 64 << 20, Now::ZERO));
-        assert!(!requests.admit_request(A, 0, Now::ZERO));
+        assert!(requests.admit_request(A, 64 << 20, MonoTime::ZERO));
+        assert!(!requests.admit_request(A, 0, MonoTime::ZERO));
     }
 }

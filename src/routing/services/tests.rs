@@ -177,7 +177,7 @@ fn a_request_goes_through_as_many_accounts_as_it_may() {
 
 #[test]
 fn one_message_crosses_only_so_often() {
-    let most = CROSSINGS_STEPS_MAX / price::IMPORT;
+    let most = CROSSINGS_STEPS_MAX / cost::IMPORT;
     for (services, rejected) in [(most, 0), (most + 1, 1)] {
         let mut list = model::builtin_accounts();
         let model = chain_of(1, ResponseKind::Singleton);
@@ -239,7 +239,7 @@ fn what_is_waited_for_ends_with_the_requesters_interest_or_with_its_time() {
     shard.services.unsubscribe(&mut shard.router, other);
     assert_eq!(shard.services.pending_response_count(), 0);
     assert!(publish(&mut shard, AccountId::GLOBAL, "a", "in.1"));
-    let deadline = Now::ZERO.after(Duration::from_secs(60));
+    let deadline = MonoTime::ZERO.after(Duration::from_secs(60));
     assert_eq!(shard.services.deadline(), Some(deadline));
     shard.services.expire(&mut shard.router);
     assert_eq!(shard.services.pending_response_count(), 1);
@@ -262,7 +262,7 @@ fn each_response_of_several_may_take_as_long_as_the_first() {
     subscribe(&mut shard, REQUESTER, AccountId::GLOBAL, "in");
     assert!(publish(&mut shard, AccountId::GLOBAL, "a", "in"));
     let reply = reply_of(&mut shard, RESPONDER);
-    let at = |second| Now::ZERO.after(Duration::from_secs(second));
+    let at = |second| MonoTime::ZERO.after(Duration::from_secs(second));
     for second in [50, 100, 150] {
         shard.router.set_now(at(second));
         shard.services.expire(&mut shard.router);
@@ -295,7 +295,7 @@ fn a_response_is_not_passed_on_behind_too_much() {
         // One parcel fits the lane.
         for _ in 0..=waiting {
             assert!(publish(&mut shard, AccountId::GLOBAL, "fill", ""));
-            shard.router.lanes.push(|| Now::ZERO);
+            shard.router.lanes.push(|| MonoTime::ZERO);
         }
         assert_eq!(shard.router.lanes.backlog_len(), waiting);
         publish(&mut shard, account_id(1), &reply, "");
@@ -306,11 +306,11 @@ fn a_response_is_not_passed_on_behind_too_much() {
         assert_eq!(shard.router.counters.dropped_interest_gone, 0);
         let mut passed_on = 0;
         for _ in 0..=waiting + 1 {
-            there.start_drain(|| Now::NEVER);
+            there.start_drain(|| MonoTime::NEVER);
             while let Some((_, parcel)) = there.next_arrival() {
                 passed_on += parcel.items().filter(is_response).count();
             }
-            shard.router.lanes.push(|| Now::ZERO);
+            shard.router.lanes.push(|| MonoTime::ZERO);
         }
         assert_eq!(passed_on, usize::from(is_passed_on));
     }

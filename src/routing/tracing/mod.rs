@@ -48,8 +48,8 @@ use event::TraceStep;
 pub use journal::{Connection, Journal};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::budget::cost;
+use trunkline_base::clock::{MonoTime, WallClock};
 use trunkline_base::encoding::{CONTENT_ENCODING, Encoding};
 use trunkline_base::ids::{AccountId, ShardId, Slot};
 use trunkline_base::limits::{
@@ -147,7 +147,7 @@ impl Traces {
     }
 
     /// Starts tracing the next published message. Must be followed by [`Traces::end`].
-    pub fn start(&mut self, traced: TracedMessage, now: Now) {
+    pub fn start(&mut self, traced: TracedMessage, now: MonoTime) {
         let bytes = self.pending_bytes + traced.bytes();
         let has_capacity =
             self.pending.len() < TRACES_WAITING_MAX && bytes <= TRACES_WAITING_BYTES_MAX;
@@ -211,13 +211,13 @@ impl Traces {
 
     /// Creates a journal for a message from the shard `origin`. Must be followed by
     /// [`Traces::queue_journal`].
-    pub fn journal_for(&self, origin: ShardId, ticket: TraceTicket, now: Now) -> Journal {
+    pub fn journal_for(&self, origin: ShardId, ticket: TraceTicket, now: MonoTime) -> Journal {
         Journal::new(origin, ticket, self.wall.at(now))
     }
 
     /// Queues a journal for rendering. Charges its steps to the router's budget.
     pub fn queue_journal(&mut self, journal: Journal, router: &mut Router) {
-        router.charge(price::TRACE + price::TRACE_STEP * journal.step_count());
+        router.charge(cost::TRACE + cost::TRACE_STEP * journal.step_count());
         self.unrendered_journals.push(journal);
     }
 

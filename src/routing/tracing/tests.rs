@@ -8,7 +8,7 @@ use crate::router::{OutboxLimits, Publisher, Unwatched};
 use serde_json::Value;
 use std::sync::Arc;
 use trunkline_base::budget::Budget;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ConnectionId;
 use trunkline_base::limits::{QUEUE_HOPS_MAX, TRACE_PART_BYTES_MAX};
 use trunkline_base::secrets::Secrets;
@@ -106,7 +106,7 @@ impl Routers {
             connection: Connection::default(),
             subject: subject.to_owned(),
         };
-        traces.start(traced, Now::ZERO);
+        traces.start(traced, MonoTime::ZERO);
         let mut tail = Vec::new();
         let message = Message::write(subject.as_bytes(), b"", b"", b"hi", &mut tail);
         let publisher = Publisher {
@@ -142,12 +142,12 @@ impl Routers {
     }
 
     fn push(&mut self, shard: usize) {
-        self.all[shard].router.lanes.push(|| Now::ZERO);
+        self.all[shard].router.lanes.push(|| MonoTime::ZERO);
     }
 
     /// Processes everything that has arrived on a shard's lanes.
     fn receive(&mut self, shard: usize) {
-        self.all[shard].router.lanes.start_drain(|| Now::NEVER);
+        self.all[shard].router.lanes.start_drain(|| MonoTime::NEVER);
         while let Some((peer, parcel)) = self.all[shard].router.lanes.next_arrival() {
             self.unpack(shard, peer, &parcel);
         }
@@ -160,7 +160,7 @@ impl Routers {
             match item {
                 Item::Traced(ticket, carried) => {
                     let origin = carried.publisher.shard;
-                    let mut journal = traces.journal_for(origin, ticket, Now::ZERO);
+                    let mut journal = traces.journal_for(origin, ticket, MonoTime::ZERO);
                     router.receive_in_account(&carried, &mut CacheHint::default(), &mut journal);
                     traces.queue_journal(journal, router);
                 }

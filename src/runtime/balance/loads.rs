@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 
 /// How long a published load is valid. A shard that has published nothing for longer is asleep, and
@@ -49,10 +49,12 @@ impl Loads {
 
     /// Converts `now` to the load clock, which the load tables and all windows use.
     #[inline]
-    pub(super) fn load_time(&self, now: Now) -> Now {
+    pub(super) fn load_time(&self, now: MonoTime) -> MonoTime {
         match self.core_share {
             None => now,
-            Some((cores, shards)) => Now::from_duration(now.since(Now::ZERO) * cores / shards),
+            Some((cores, shards)) => {
+                MonoTime::from_duration(now.since(MonoTime::ZERO) * cores / shards)
+            }
         }
     }
 }
@@ -79,20 +81,20 @@ impl LoadTable {
         LoadTable { entries, ttl }
     }
 
-    pub(super) fn write(&self, shard: ShardId, load: u64, now: Now) {
+    pub(super) fn write(&self, shard: ShardId, load: u64, now: MonoTime) {
         let measured = &self.entries[shard.index()].measured;
         measured.set(load, now.after(self.ttl));
     }
 
     /// Adds load that is migrating to a shard. It expires after `delay`, when that shard's own
     /// measurement includes it.
-    pub(super) fn add_expected(&self, shard: ShardId, load: u64, now: Now, delay: Duration) {
+    pub(super) fn add_expected(&self, shard: ShardId, load: u64, now: MonoTime, delay: Duration) {
         let expected = &self.entries[shard.index()].expected;
         expected.add(load, now, now.after(delay));
     }
 
     /// The values of all shards, in order of ID.
-    pub(super) fn read(&self, now: Now) -> impl Iterator<Item = (ShardId, u64)> + Clone {
+    pub(super) fn read(&self, now: MonoTime) -> impl Iterator<Item = (ShardId, u64)> + Clone {
         let load = move |entry: &Entry| entry.measured.get(now) + entry.expected.get(now);
         let shards = (0..=u8::MAX).map(ShardId);
         shards.zip(self.entries.iter().map(load))
@@ -105,12 +107,12 @@ impl LoadTable {
 struct ExpiringLoad(AtomicU64);
 
 impl ExpiringLoad {
-    fn set(&self, load: u64, expires_at: Now) {
+    fn set(&self, load: u64, expires_at: MonoTime) {
         self.0
             .store(pack(load, millis(expires_at)), Ordering::Relaxed);
     }
 
-    fn add(&self, load: u64, now: Now, expires_at: Now) {
+    fn add(&self, load: u64, now: MonoTime, expires_at: MonoTime) {
         let add_load = |word: u64| {
             let expires_at = millis(expires_at).max(word >> 16);
             Some(pack(unpack(word, now) + load, expires_at))
@@ -119,7 +121,7 @@ impl ExpiringLoad {
         let _ = (self.0).fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_load);
     }
 
-    fn get(&self, now: Now) -> u64 {
+    fn get(&self, now: MonoTime) -> u64 {
         unpack(self.0.load(Ordering::Relaxed), now)
     }
 }
@@ -128,7 +130,7 @@ fn pack(load: u64, expires_at_ms: u64) -> u64 {
     expires_at_ms << 16 | load.min(0xffff)
 }
 
-fn unpack(word: u64, now: Now) -> u64 {
+fn unpack(word: u64, now: MonoTime) -> u64 {
     if millis(now) < word >> 16 {
         word & 0xffff
     } else {
@@ -136,7 +138,7 @@ fn unpack(word: u64, now: Now) -> u64 {
     }
 }
 
-fn millis(time: Now) -> u64 {
+fn millis(time: MonoTime) -> u64 {
     time.nanos() / 1_000_000
 }
 

@@ -44,7 +44,7 @@ use spare_core::SpareCore;
 use std::time::Duration;
 use streams::StreamBalancer;
 use traffic::Traffic;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_os::clock;
 use trunkline_os::machine::idle_times::IdleTimes;
@@ -119,16 +119,16 @@ pub(super) struct Balancer {
     shard: ShardId,
     loads: Loads,
     /// When the current window began.
-    window_start: Now,
+    window_start: MonoTime,
     /// Idle time in the current window.
     idle: Duration,
     /// When the shard became idle, if it is.
-    idle_since: Option<Now>,
+    idle_since: Option<MonoTime>,
     /// Reads this thread's CPU time.
     cpu_time: fn() -> Duration,
     /// If shards share cores, the thread's CPU time at the start of the window.
     cpu_at_window_start: Duration,
-    next_decision_at: Now,
+    next_decision_at: MonoTime,
     /// Consecutive windows in which the shard was full and another was less busy.
     full_windows: u32,
     /// Consecutive windows in which the shard could not keep up.
@@ -148,12 +148,12 @@ impl Balancer {
             streams: StreamBalancer::new(shard, loads.clone()),
             shard,
             loads,
-            window_start: Now::ZERO,
+            window_start: MonoTime::ZERO,
             idle: Duration::ZERO,
             idle_since: None,
             cpu_time: clock::thread_cpu_time,
             cpu_at_window_start: Duration::ZERO,
-            next_decision_at: Now::ZERO,
+            next_decision_at: MonoTime::ZERO,
             full_windows: 0,
             saturated_windows: 0,
             spare_core: SpareCore::new(IdleTimes::read),
@@ -177,13 +177,13 @@ impl Balancer {
 
     /// Records that the shard has become idle.
     #[inline]
-    pub(super) fn record_idle(&mut self, now: Now) {
+    pub(super) fn record_idle(&mut self, now: MonoTime) {
         self.idle_since = Some(self.loads.load_time(now));
     }
 
     /// Counts a wait for another thread in the middle of a turn as idle time.
     #[inline]
-    pub(super) fn record_wait(&mut self, from: Now, until: Now) {
+    pub(super) fn record_wait(&mut self, from: MonoTime, until: MonoTime) {
         self.idle += self
             .loads
             .load_time(until)
@@ -191,7 +191,7 @@ impl Balancer {
     }
 
     /// Postpones decisions after connections have arrived.
-    pub(super) fn postpone_decisions(&mut self, now: Now) {
+    pub(super) fn postpone_decisions(&mut self, now: MonoTime) {
         self.next_decision_at = self.loads.load_time(now).after(SETTLE_TIME);
     }
 
@@ -200,7 +200,7 @@ impl Balancer {
     #[inline]
     pub(super) fn start_turn(
         &mut self,
-        now: Now,
+        now: MonoTime,
         connections: &impl Connections,
     ) -> Vec<(ConnectionId, ShardId)> {
         let now = self.loads.load_time(now);
@@ -216,7 +216,7 @@ impl Balancer {
     #[cold]
     fn end_window(
         &mut self,
-        now: Now,
+        now: MonoTime,
         connections: &impl Connections,
     ) -> Vec<(ConnectionId, ShardId)> {
         let load = self.measure(now);
@@ -236,7 +236,7 @@ impl Balancer {
     }
 
     /// Publishes and returns the load of the window that ends.
-    fn measure(&mut self, now: Now) -> u64 {
+    fn measure(&mut self, now: MonoTime) -> u64 {
         let window = now.since(std::mem::replace(&mut self.window_start, now));
         let mut busy_time = window.saturating_sub(std::mem::take(&mut self.idle));
         if self.loads.are_cores_shared() {
@@ -266,7 +266,12 @@ impl Balancer {
         }
     }
 
-    fn decide(&mut self, load: u64, now: Now, connections: &impl Connections) -> Option<MovePlan> {
+    fn decide(
+        &mut self,
+        load: u64,
+        now: MonoTime,
+        connections: &impl Connections,
+    ) -> Option<MovePlan> {
         let mut loads: Vec<_> = self.loads.shards.read(now).collect();
         loads[self.shard.index()].1 = load;
         let full_load = self.take_full_threshold(connections.message_counts());

@@ -7,7 +7,7 @@
 use super::loads::load_from_busy_time;
 use super::{FULL_LOAD, Loads, WINDOW};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 
 /// The estimated work of a login, without and with a TLS handshake. If an estimate is too low, the
@@ -22,17 +22,17 @@ const MAX_BACKLOG: Duration = Duration::from_secs(1);
 pub(crate) struct ConnectionPlacer {
     loads: Loads,
     /// For each shard, when it is expected to finish its assigned logins.
-    done_at: Vec<Now>,
+    done_at: Vec<MonoTime>,
 }
 
 impl ConnectionPlacer {
     pub(crate) fn new(loads: Loads) -> ConnectionPlacer {
-        let done_at = vec![Now::ZERO; loads.shards.read(Now::ZERO).count()];
+        let done_at = vec![MonoTime::ZERO; loads.shards.read(MonoTime::ZERO).count()];
         ConnectionPlacer { loads, done_at }
     }
 
     /// Chooses the first shard that is not full, or else the least busy one.
-    pub(crate) fn choose_shard(&mut self, has_tls: bool, now: Now) -> ShardId {
+    pub(crate) fn choose_shard(&mut self, has_tls: bool, now: MonoTime) -> ShardId {
         let now = self.loads.load_time(now);
         let backlog = |shard: ShardId| self.done_at[shard.index()].since(now);
         let measured = self.loads.shards.read(now);
@@ -64,7 +64,7 @@ mod tests {
     fn counts(newcomers: &mut ConnectionPlacer, clients: u32, interval: Duration) -> [u32; 8] {
         let mut counts = [0; 8];
         for client in 0..clients {
-            let now = Now::ZERO.after(interval * client);
+            let now = MonoTime::ZERO.after(interval * client);
             counts[newcomers.choose_shard(true, now).index()] += 1;
         }
         counts
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn newcomers_go_to_the_first_shard_with_room() {
         let loads = Loads::new(3, 3);
-        let now = Now::ZERO.after(WINDOW);
+        let now = MonoTime::ZERO.after(WINDOW);
         let place = |now| ConnectionPlacer::new(loads.clone()).choose_shard(false, now);
         assert_eq!(place(now), ShardId(0));
         loads.shards.write(ShardId(0), FULL_LOAD, now);
@@ -104,7 +104,7 @@ mod tests {
     fn a_long_storm_is_soon_forgotten() {
         let mut newcomers = ConnectionPlacer::new(Loads::new(8, 8));
         counts(&mut newcomers, 50_000, Duration::ZERO);
-        let later = Now::ZERO.after(MAX_BACKLOG);
+        let later = MonoTime::ZERO.after(MAX_BACKLOG);
         assert!(newcomers.done_at.iter().all(|done_at| *done_at <= later));
     }
 }

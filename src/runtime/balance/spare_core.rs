@@ -5,7 +5,7 @@
 //! another.
 
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_os::machine::idle_times::IdleTimes;
 
 /// Minimum sampling interval: six ticks of the kernel's idle time counters.
@@ -16,7 +16,7 @@ const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub(super) struct SpareCore {
     read_idle_times: fn() -> IdleTimes,
-    last_sample: Option<(Now, IdleTimes)>,
+    last_sample: Option<(MonoTime, IdleTimes)>,
 }
 
 impl SpareCore {
@@ -30,7 +30,7 @@ impl SpareCore {
     /// Whether some core was idle for at least half of the time since the previous sample, or the
     /// kernel reports no idle times. Returns `false` if the previous sample is missing, too recent
     /// or too old to compare with.
-    pub(super) fn is_available(&mut self, now: Now) -> bool {
+    pub(super) fn is_available(&mut self, now: MonoTime) -> bool {
         if (self.last_sample.as_ref()).is_some_and(|(at, _)| now.since(*at) < MIN_SAMPLE_INTERVAL) {
             return false;
         }

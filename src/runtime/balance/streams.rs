@@ -14,7 +14,7 @@ use super::loads::{STREAM_LOAD_TTL, load_from_busy_time};
 use super::{FULL_LOAD, Loads, MIN_GAIN, merge_target};
 use std::cmp::Reverse;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::ShardId;
 
@@ -42,7 +42,7 @@ pub(crate) struct StreamBalancer {
     shard: ShardId,
     loads: Loads,
     /// The start of the current window. `busy_time` is the busy time since then.
-    window_start: Now,
+    window_start: MonoTime,
     busy_time: Duration,
     is_due: bool,
     /// Consecutive windows in which the shard was busy.
@@ -59,7 +59,7 @@ impl StreamBalancer {
         StreamBalancer {
             shard,
             loads,
-            window_start: Now::ZERO,
+            window_start: MonoTime::ZERO,
             busy_time: Duration::ZERO,
             is_due: false,
             busy_windows: 0,
@@ -69,7 +69,7 @@ impl StreamBalancer {
     }
 
     /// Adds the shard's busy time since the last call.
-    pub(super) fn add_work(&mut self, time: Duration, now: Now) {
+    pub(super) fn add_work(&mut self, time: Duration, now: MonoTime) {
         self.busy_time += time;
         self.is_due = now.since(self.window_start) >= WINDOW;
     }
@@ -82,7 +82,11 @@ impl StreamBalancer {
 
     /// Ends a window. `streams` lists the active streams with their steps. Returns those that
     /// should move now, with their targets.
-    pub(crate) fn decide<S>(&mut self, now: Now, mut streams: Vec<(S, u64)>) -> Vec<(S, ShardId)> {
+    pub(crate) fn decide<S>(
+        &mut self,
+        now: MonoTime,
+        mut streams: Vec<(S, u64)>,
+    ) -> Vec<(S, ShardId)> {
         let now = self.loads.load_time(now);
         let window = now.since(self.window_start);
         let window_micros = u64::try_from(window.as_micros()).unwrap_or(u64::MAX);
@@ -176,7 +180,7 @@ mod tests {
             own_steps.map(|(_, load)| load).sum::<u64>().min(1000)
         };
         for window in 1..=100 {
-            let now = Now::ZERO.after(WINDOW * window);
+            let now = MonoTime::ZERO.after(WINDOW * window);
             let before = streams.clone();
             for shard in 0..shards {
                 loads
@@ -208,7 +212,7 @@ mod tests {
         let loads = Loads::new(2, 2);
         let mut balance = StreamBalancer::new(ShardId(1), loads.clone());
         let moves_in = |window: &u32| {
-            let now = Now::ZERO.after(WINDOW * *window);
+            let now = MonoTime::ZERO.after(WINDOW * *window);
             let load = if window % 20 == 1 { 900 } else { 50 };
             loads.shards.write(ShardId(0), load, now);
             let work = window.is_multiple_of(5).then_some(((), 100));

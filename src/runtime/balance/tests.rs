@@ -141,11 +141,11 @@ impl Model {
                 }
             }
             let mut moves = Vec::new();
-            let end = Now::ZERO.after(length * window);
+            let end = MonoTime::ZERO.after(length * window);
             for (balance, load) in balances.iter_mut().zip(self.loads()) {
                 let work = length * u32::try_from(load).unwrap() / 1000;
                 USED.set(balance.cpu_at_window_start + work);
-                balance.record_idle(Now::ZERO.after(length * (window - 1) + work));
+                balance.record_idle(MonoTime::ZERO.after(length * (window - 1) + work));
                 moves.extend(balance.start_turn(end, self));
             }
             for (id, to) in moves {
@@ -332,8 +332,8 @@ fn only_lasting_calm_brings_connections_together() {
     let mut balance = Balancer::new(ShardId(1), Loads::new(2, 2));
     let mut moves = |window: u32, load: u32| {
         balance.record_received(id(0), 1);
-        balance.record_idle(Now::ZERO.after(WINDOW * (window - 1) + WINDOW * load / 1000));
-        balance.start_turn(Now::ZERO.after(WINDOW * window), &model)
+        balance.record_idle(MonoTime::ZERO.after(WINDOW * (window - 1) + WINDOW * load / 1000));
+        balance.start_turn(MonoTime::ZERO.after(WINDOW * window), &model)
     };
     for window in 1..MERGE_WINDOWS {
         assert_eq!(moves(window, 100), []);

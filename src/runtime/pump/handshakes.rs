@@ -16,7 +16,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::go_text::go_error;
 use trunkline_base::ids::{ConnectionId, Slot};
 use trunkline_base::log::{Level, Record};
@@ -40,9 +40,9 @@ pub(super) struct Handshakes {
     /// Connections whose handshakes can progress, in the order in which they became ready.
     ready: VecDeque<ConnectionId>,
     /// The handshakes' timers, as deadline, slot and generation. Entries may be stale.
-    deadlines: BinaryHeap<Reverse<(Now, Slot, u32)>>,
+    deadlines: BinaryHeap<Reverse<(MonoTime, Slot, u32)>>,
     /// When to log the number of throttled handshakes.
-    log_throttled_at: Option<Now>,
+    log_throttled_at: Option<MonoTime>,
 }
 
 impl Handshakes {
@@ -82,7 +82,7 @@ impl Handshakes {
     }
 
     /// The earliest timer.
-    pub(super) fn deadline(&self) -> Option<Now> {
+    pub(super) fn deadline(&self) -> Option<MonoTime> {
         let handshake = self.deadlines.peek().map(|Reverse((at, ..))| *at);
         [handshake, self.log_throttled_at]
             .into_iter()
@@ -95,7 +95,7 @@ impl ShardIo {
     /// Runs handshakes for one time slice. Returns whether more are ready.
     #[inline]
     pub(super) fn run_handshakes(&mut self) -> bool {
-        let is_due = |at: Now| at <= self.now;
+        let is_due = |at: MonoTime| at <= self.now;
         if self.handshakes.ready.is_empty() && !self.handshakes.deadline().is_some_and(is_due) {
             return false;
         }

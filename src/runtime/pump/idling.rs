@@ -10,7 +10,7 @@ use crate::idle::LINGER_ARRIVALS;
 use crate::trimming::trim;
 use std::io;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 use trunkline_os::clock;
 
@@ -106,7 +106,7 @@ impl Pump {
     }
 
     /// The earliest time at which the shard must wake without an event.
-    fn wake_at(&self) -> Option<Now> {
+    fn wake_at(&self) -> Option<MonoTime> {
         let io = &self.io;
         let after = |wait| io.clock.now().after(wait);
         // Poll, because nothing wakes this shard when a lane has free space again. It may have

@@ -57,7 +57,7 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 use storing::Store;
 use tokio::sync::mpsc::UnboundedSender;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ClientNumber, ConnectionId};
 use trunkline_base::limits::{DRAIN_STEPS, JOB_STEPS};
 use trunkline_base::log::{Level, Record};
@@ -103,7 +103,7 @@ pub(super) struct Pump {
     /// that has been tried, or if it is not needed.
     ring_source: Option<DriverChoice>,
     /// When the kernel's lack of memory for I/O was last logged.
-    rejection_logged_at: Option<Now>,
+    rejection_logged_at: Option<MonoTime>,
 }
 
 impl Pump {
@@ -471,7 +471,7 @@ impl Pump {
     #[cold]
     fn log_submit_rejection(&mut self) {
         let now = self.io.now;
-        let is_due = |at: Now| now.since(at) >= SUBMIT_REJECTION_LOG_INTERVAL;
+        let is_due = |at: MonoTime| now.since(at) >= SUBMIT_REJECTION_LOG_INTERVAL;
         if let Some(error) = self.io.driver.submit_rejection()
             && self.rejection_logged_at.is_none_or(is_due)
         {

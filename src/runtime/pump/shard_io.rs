@@ -17,7 +17,7 @@ use crate::inbox::Inbox;
 use crate::pulse::PumpStats;
 use crate::socket::{Socket, Sockets, Transport};
 use std::sync::Arc;
-use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::clock::{MonoTime, WallClock};
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::limits::{JOB_STEPS, SEND_BYTES, SEND_BYTES_BACKLOGGED};
 use trunkline_base::log::{Level, Record};
@@ -36,7 +36,7 @@ pub(super) struct ShardIo {
     pub(super) doorbells: Doorbells,
     pub(super) clock: Clock,
     /// The time of this turn.
-    pub(super) now: Now,
+    pub(super) now: MonoTime,
     pub(super) sockets: Sockets,
     /// The connections whose received bytes are waiting for their sessions.
     pub(super) inbox: Inbox,
@@ -77,7 +77,7 @@ impl ShardIo {
             driver,
             doorbells,
             clock,
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
             sockets: Sockets::default(),
             inbox: Inbox::default(),
             rearm_queue: RearmQueue::default(),

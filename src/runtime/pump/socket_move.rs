@@ -12,7 +12,7 @@ use crate::inbox::InputQueue;
 use crate::socket::Transport;
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_shards::session::session_move::MoveError;
@@ -41,7 +41,7 @@ struct PendingMove {
     id: ConnectionId,
     to: ShardId,
     /// When the migration is abandoned.
-    abandon_at: Now,
+    abandon_at: MonoTime,
     reply: MoveReply,
 }
 
@@ -66,7 +66,7 @@ impl Migrations {
     }
 
     /// The earliest time at which a pending migration is abandoned.
-    pub(super) fn deadline(&self) -> Option<Now> {
+    pub(super) fn deadline(&self) -> Option<MonoTime> {
         self.leaving.iter().map(|leaving| leaving.abandon_at).min()
     }
 

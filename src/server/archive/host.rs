@@ -10,7 +10,7 @@ use std::time::Duration;
 use trunkline_archive::archiver::Deletions;
 use trunkline_archive::format::keys::random;
 use trunkline_archive::{Error, Host, StreamListing};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_disk::archive_files::{CLAIM_FILE, DELETED_LIST_FILE, read_line, write_line};
 use trunkline_disk::offline::staging::STORE;
@@ -187,7 +187,7 @@ impl Host for ShardHost {
         std::thread::sleep(POLL_INTERVAL);
     }
 
-    fn now(&self) -> Now {
+    fn now(&self) -> MonoTime {
         self.clock.now()
     }
 

@@ -25,7 +25,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use trunkline_archive::archiver::{Archiver, ArchiverConfig, Job};
 use trunkline_archive::{Host, Settings};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::config::archive::Archive;
 use trunkline_monitor::archive_status::ArchiveStatus;
@@ -175,8 +175,8 @@ impl Driver {
         self.host.known_revision = None;
         let mut deletions = self.host.saved_deletions();
         archiver.restore_deletions(&deletions, self.host.now());
-        let mut list_at = Now::ZERO;
-        let mut status_at = Now::ZERO;
+        let mut list_at = MonoTime::ZERO;
+        let mut status_at = MonoTime::ZERO;
         let mut stop = None;
         let mut has_final_list = false;
         let mut has_cluster_changed = false;
@@ -227,7 +227,7 @@ impl Driver {
                 .map_or(list_at, |at| at.min(list_at));
             match self.events.1.recv_timeout(wake_at.since(self.host.now())) {
                 Ok(Event::Done(job)) => archiver.finish(*job, self.host.now()),
-                Ok(Event::Stop(sender)) => (stop, list_at) = (Some(sender), Now::ZERO),
+                Ok(Event::Stop(sender)) => (stop, list_at) = (Some(sender), MonoTime::ZERO),
                 Err(_) => {}
             }
         }
@@ -258,7 +258,7 @@ impl Driver {
         }
     }
 
-    fn publish_status(&self, archiver: &Archiver, now: Now) {
+    fn publish_status(&self, archiver: &Archiver, now: MonoTime) {
         self.status.send_modify(|status| {
             status.lagging_since = archiver.behind_since();
             status.failed_streams = archiver

@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_os::clock::Clock;
 
 /// How long a dial waits for a lookup. It then fails, which frees its slot for other dials.
@@ -32,7 +32,7 @@ const MAX_ADDRESSES: usize = 8;
 /// The addresses of a name, or why there are none.
 type LookupResult = Result<Vec<SocketAddr>, String>;
 /// Yields the result and its time once the lookup thread has finished.
-type PendingLookup = watch::Receiver<Option<(LookupResult, Now)>>;
+type PendingLookup = watch::Receiver<Option<(LookupResult, MonoTime)>>;
 
 /// The lookups whose results no dial has consumed yet.
 #[derive(Debug, Default)]

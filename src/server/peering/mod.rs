@@ -55,7 +55,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_base::ids::{ClientNumber, ShardId};
 use trunkline_base::log::{Level, Record};
@@ -214,7 +214,7 @@ struct Shared {
     rules_version: Cell<u64>,
     /// Incremented on each such change that requires all logins to be rechecked.
     recheck_version: Cell<u64>,
-    unauthenticated_logged_at: Cell<Option<Now>>,
+    unauthenticated_logged_at: Cell<Option<MonoTime>>,
     secrets: RefCell<Secrets>,
     clock: Clock,
     logger: Logger,
@@ -274,7 +274,7 @@ impl Shared {
     }
 
     /// Applies `f` to the membership, and executes the resulting effects.
-    fn update_membership<T>(&self, f: impl FnOnce(&mut Membership, Now) -> T) -> T {
+    fn update_membership<T>(&self, f: impl FnOnce(&mut Membership, MonoTime) -> T) -> T {
         let result = f(&mut self.membership().borrow_mut(), self.clock.now());
         self.settle();
         result
@@ -511,7 +511,7 @@ impl Shared {
     }
 
     /// Starts the dials that are due, and returns the deadline of the next one.
-    fn start_dials(self: &Rc<Self>, now: Now) -> Option<Now> {
+    fn start_dials(self: &Rc<Self>, now: MonoTime) -> Option<MonoTime> {
         let mut hubs = self.hubs.borrow_mut();
         while let Some(dial) = hubs.next_dial(now) {
             spawn_local(leaf::dial(Rc::clone(self), dial));

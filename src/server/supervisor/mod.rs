@@ -76,7 +76,7 @@ use signals::Inbox;
 use std::collections::VecDeque;
 use std::sync::mpsc::Receiver;
 use std::thread::JoinHandle;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::{FileRequest, Identity, Options};
@@ -168,7 +168,7 @@ struct Broker<'a> {
     pinning: Option<Pinning>,
     lame_duck: LameDuckState,
     /// When this server first found that it shares its hub's JetStream domain.
-    hub_domain_since: Option<Now>,
+    hub_domain_since: Option<MonoTime>,
 }
 
 /// Messages to the main thread.

@@ -21,7 +21,7 @@
 //! reason, and `trunkline_shard_waited_for_core_seconds_total` shows the waits.
 
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_os::machine::cores::{self, SchedStats, ThreadId};
 use trunkline_os::machine::usage;
 
@@ -37,13 +37,13 @@ pub(super) struct Pinning {
     shards: Vec<ThreadId>,
     policy: Policy,
     sample: Option<CpuSample>,
-    check_at: Now,
+    check_at: MonoTime,
 }
 
 /// A sample of the cumulative CPU time of the process and its shards.
 #[derive(Clone, Debug)]
 struct CpuSample {
-    at: Now,
+    at: MonoTime,
     process: Duration,
     shards: Vec<SchedStats>,
 }
@@ -59,7 +59,7 @@ pub(super) enum PinChange {
 
 impl Pinning {
     /// Starts watching `shards`, which must currently be pinned.
-    pub(super) fn new(shards: Vec<ThreadId>, now: Now) -> Pinning {
+    pub(super) fn new(shards: Vec<ThreadId>, now: MonoTime) -> Pinning {
         Pinning {
             shards,
             policy: Policy::default(),
@@ -69,13 +69,13 @@ impl Pinning {
     }
 
     /// The time until the next check.
-    pub(super) fn time_until_check(&self, now: Now) -> Duration {
+    pub(super) fn time_until_check(&self, now: MonoTime) -> Duration {
         self.check_at.since(now)
     }
 
     /// Measures how long the shards have waited since the last check, and pins or unpins them as
     /// needed.
-    pub(super) fn check(&mut self, now: Now) -> Option<PinChange> {
+    pub(super) fn check(&mut self, now: MonoTime) -> Option<PinChange> {
         self.check_at = now.after(POLL_INTERVAL);
         let shards = self.shards.iter().map(|shard| shard.sched_stats());
         let sample = CpuSample {
@@ -158,17 +158,19 @@ struct Policy {
 #[derive(Clone, Copy, Debug)]
 enum State {
     Pinned {
-        since: Now,
+        since: MonoTime,
     },
     /// The scheduler moves the shards.
     Unpinned {
-        crowded_at: Now,
+        crowded_at: MonoTime,
     },
 }
 
 impl Default for State {
     fn default() -> State {
-        State::Pinned { since: Now::ZERO }
+        State::Pinned {
+            since: MonoTime::ZERO,
+        }
     }
 }
 
@@ -184,7 +186,7 @@ impl Policy {
     }
 
     /// Records a new measurement, and returns the change that it calls for.
-    fn update(&mut self, now: Now, crowding: f64) -> Option<PinChange> {
+    fn update(&mut self, now: MonoTime, crowding: f64) -> Option<PinChange> {
         match self.state {
             State::Pinned { since } if crowding >= CROWDING_HIGH => {
                 self.calm_period = if now.since(since) < self.calm_period {
@@ -208,7 +210,7 @@ impl Policy {
     }
 
     /// Restarts the calm period.
-    fn restart_calm_period(&mut self, now: Now) {
+    fn restart_calm_period(&mut self, now: MonoTime) {
         self.state = State::Unpinned { crowded_at: now };
     }
 }
@@ -223,7 +225,7 @@ mod tests {
     fn crowding(is_pinned: bool, shards: [(u64, u64, u64); 2], helpers: u64) -> f64 {
         let second = Duration::from_secs(1);
         let previous = CpuSample {
-            at: Now::ZERO.after(second),
+            at: MonoTime::ZERO.after(second),
             process: Duration::from_secs(9),
             shards: vec![SchedStats::default(); 2],
         };
@@ -283,7 +285,7 @@ mod tests {
         let mut policy = Policy::default();
         let mut moves = Vec::new();
         for second in 0..seconds {
-            let now = Now::ZERO.after(Duration::from_secs(second));
+            let now = MonoTime::ZERO.after(Duration::from_secs(second));
             let is_in_the_way = policy.is_pinned() && is_crowded(second);
             let said = policy.update(now, f64::from(is_in_the_way));
             moves.extend(said.map(|what| (second, what)));
@@ -315,7 +317,7 @@ mod tests {
     #[test]
     fn shards_stay_unpinned_while_they_wait() {
         let mut policy = Policy::default();
-        let at = |second| Now::ZERO.after(Duration::from_secs(second));
+        let at = |second| MonoTime::ZERO.after(Duration::from_secs(second));
         assert_eq!(policy.update(at(0), CROWDING_HIGH), Some(PinChange::Unpin));
         for second in 1..1_000 {
             assert_eq!(policy.update(at(second), CROWDING_LOW), None);

@@ -18,7 +18,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::{Options, Tls};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ const MAX_SILENT_ROUNDS: u32 = 5;
 #[derive(Debug)]
 pub(super) struct Watchers {
     watchers: Vec<Watcher>,
-    next_round_at: Now,
+    next_round_at: MonoTime,
 }
 
 #[derive(Debug)]
@@ -73,12 +73,12 @@ impl Watchers {
         });
         Watchers {
             watchers: watchers.collect(),
-            next_round_at: Now::default(),
+            next_round_at: MonoTime::default(),
         }
     }
 
     /// When [`Watchers::run_round`] is next due.
-    pub(super) fn deadline(&self) -> Option<Now> {
+    pub(super) fn deadline(&self) -> Option<MonoTime> {
         (!self.watchers.is_empty()).then_some(self.next_round_at)
     }
 
@@ -86,7 +86,7 @@ impl Watchers {
     /// with the names of its block's files.
     pub(super) fn run_round(
         &mut self,
-        now: Now,
+        now: MonoTime,
         options: &Arc<Options>,
     ) -> Vec<(String, FileEvent)> {
         self.next_round_at = now.after(POLL_INTERVAL);

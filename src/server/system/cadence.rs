@@ -2,7 +2,7 @@
 //! seconds (nats-server `heartbeatStatsz`, `limitStatsz`).
 
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 const INITIAL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
@@ -13,12 +13,12 @@ const MIN_SPACING: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct StatsSchedule {
     interval: Duration,
-    next_at: Now,
-    published_at: Option<Now>,
+    next_at: MonoTime,
+    published_at: Option<MonoTime>,
 }
 
 impl StatsSchedule {
-    pub(super) fn new(now: Now) -> StatsSchedule {
+    pub(super) fn new(now: MonoTime) -> StatsSchedule {
         StatsSchedule {
             interval: INITIAL_INTERVAL,
             next_at: now.after(INITIAL_INTERVAL),
@@ -27,12 +27,12 @@ impl StatsSchedule {
     }
 
     /// When to call [`StatsSchedule::take_due`] again.
-    pub(super) fn next_at(&self) -> Now {
+    pub(super) fn next_at(&self) -> MonoTime {
         self.next_at
     }
 
     /// Whether the statistics must be published now. Advances the schedule.
-    pub(super) fn take_due(&mut self, now: Now) -> bool {
+    pub(super) fn take_due(&mut self, now: MonoTime) -> bool {
         if now < self.next_at {
             return false;
         }
@@ -50,7 +50,7 @@ impl StatsSchedule {
     }
 
     /// Records a publication that a request triggered.
-    pub(super) fn record_published(&mut self, now: Now) {
+    pub(super) fn record_published(&mut self, now: MonoTime) {
         self.published_at = Some(now);
     }
 }
@@ -61,12 +61,12 @@ mod tests {
 
     #[test]
     fn the_interval_grows_to_ten_seconds() {
-        let mut cadence = StatsSchedule::new(Now::ZERO);
+        let mut cadence = StatsSchedule::new(MonoTime::ZERO);
         let mut published = Vec::new();
         while published.len() < 8 {
             let now = cadence.next_at();
             if cadence.take_due(now) {
-                published.push(now.since(Now::ZERO).as_millis());
+                published.push(now.since(MonoTime::ZERO).as_millis());
             }
         }
         // These times match nats-server's.
@@ -78,8 +78,8 @@ mod tests {
 
     #[test]
     fn a_requested_publication_replaces_the_next() {
-        let mut cadence = StatsSchedule::new(Now::ZERO);
-        let at = |ms| Now::ZERO.after(Duration::from_millis(ms));
+        let mut cadence = StatsSchedule::new(MonoTime::ZERO);
+        let at = |ms| MonoTime::ZERO.after(Duration::from_millis(ms));
         assert!(!cadence.take_due(at(249)));
         cadence.record_published(at(200));
         assert!(!cadence.take_due(at(250)), "too close");

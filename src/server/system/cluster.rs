@@ -14,7 +14,7 @@ use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_monitor::MonitorContext;
 use trunkline_net::conversation::{LocalClient, ReceivedMessage};
@@ -38,8 +38,8 @@ pub(super) struct Cluster {
     peers: Peers,
     subscriber_sums: Sums,
     has_new_peer: bool,
-    next_greeting_at: Now,
-    next_sweep_at: Now,
+    next_greeting_at: MonoTime,
+    next_sweep_at: MonoTime,
     /// Accounts whose client count must be sent to the other servers.
     counts_to_send: BTreeSet<AccountId>,
     /// Accounts whose client count must be requested from the other servers.
@@ -199,19 +199,19 @@ impl Cluster {
     }
 
     /// When [`Cluster::run_due_work`] is next due.
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         let lists = [
             &self.counts_to_send,
             &self.counts_to_request,
             &self.over_limit,
         ];
         if lists.iter().any(|list| !list.is_empty()) {
-            return Now::ZERO;
+            return MonoTime::ZERO;
         }
         let greeting_at = self.has_new_peer.then_some(self.next_greeting_at);
         self.subscriber_sums
             .next_deadline()
-            .min(greeting_at.unwrap_or(Now::NEVER))
+            .min(greeting_at.unwrap_or(MonoTime::NEVER))
     }
 
     /// Does the work that is due, and returns the events that the caller must publish.

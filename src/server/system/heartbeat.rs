@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -12,12 +12,12 @@ const INTERVAL: Duration = Duration::from_secs(30);
 pub(super) struct Heartbeat {
     /// When each account's last event was published. An account without an entry counts as
     /// published at `default_published_at`.
-    published_at: BTreeMap<AccountId, Now>,
-    default_published_at: Now,
+    published_at: BTreeMap<AccountId, MonoTime>,
+    default_published_at: MonoTime,
 }
 
 impl Heartbeat {
-    pub(super) fn new(now: Now) -> Heartbeat {
+    pub(super) fn new(now: MonoTime) -> Heartbeat {
         Heartbeat {
             published_at: BTreeMap::new(),
             default_published_at: now,
@@ -25,7 +25,7 @@ impl Heartbeat {
     }
 
     /// When to call [`Heartbeat::take_due`] again.
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         let oldest = self.published_at.values().min().copied();
         let earliest = oldest.map_or(self.default_published_at, |oldest| {
             oldest.min(self.default_published_at)
@@ -34,15 +34,15 @@ impl Heartbeat {
     }
 
     /// Records that the events of `accounts` were published at `now`.
-    pub(super) fn record_published(&mut self, now: Now, accounts: &[AccountId]) {
+    pub(super) fn record_published(&mut self, now: MonoTime, accounts: &[AccountId]) {
         for account in accounts {
             self.published_at.insert(*account, now);
         }
     }
 
     /// Returns those of the accounts `in_use` whose events are due. `$G` has no such events.
-    pub(super) fn take_due(&mut self, now: Now, in_use: Vec<AccountId>) -> Vec<AccountId> {
-        let has_elapsed = |published_at: Now| now.since(published_at) >= INTERVAL;
+    pub(super) fn take_due(&mut self, now: MonoTime, in_use: Vec<AccountId>) -> Vec<AccountId> {
+        let has_elapsed = |published_at: MonoTime| now.since(published_at) >= INTERVAL;
         let all_published_at = self.default_published_at;
         if has_elapsed(all_published_at) {
             self.default_published_at = now;
@@ -71,8 +71,8 @@ mod tests {
     const A: AccountId = AccountId(2);
     const B: AccountId = AccountId(3);
 
-    fn at(seconds: u64) -> Now {
-        Now::ZERO.after(Duration::from_secs(seconds))
+    fn at(seconds: u64) -> MonoTime {
+        MonoTime::ZERO.after(Duration::from_secs(seconds))
     }
 
     #[test]

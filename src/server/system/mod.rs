@@ -71,7 +71,7 @@ use token_sync::TokenSync;
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::sequence::Sequence;
@@ -197,9 +197,9 @@ struct SystemService {
     /// How many more events take priority over pending account changes. Once it is 0, account
     /// changes come first.
     events_before_changes: u32,
-    next_digest_at: Now,
+    next_digest_at: MonoTime,
     rejections: u64,
-    rejections_logged_at: Now,
+    rejections_logged_at: MonoTime,
 }
 
 /// The classes of requesters: `Operator` is the system account, and `Account` is any other. The
@@ -263,7 +263,7 @@ impl SystemService {
             events_before_changes: 0,
             next_digest_at: now.after(history::DIGEST_INTERVAL),
             rejections: 0,
-            rejections_logged_at: Now::ZERO,
+            rejections_logged_at: MonoTime::ZERO,
         }
     }
 
@@ -526,7 +526,7 @@ impl SystemService {
 
     fn log_rejections(&mut self) {
         let now = self.handler.context.clock();
-        if self.rejections_logged_at > Now::ZERO
+        if self.rejections_logged_at > MonoTime::ZERO
             && now.since(self.rejections_logged_at) < REJECTION_LOG_INTERVAL
         {
             return;
@@ -660,7 +660,7 @@ impl SystemService {
             .next_at()
             .min(self.heartbeat.next_deadline());
         let next_sync_at = if self.is_busy[RequesterClass::TokenSync as usize] {
-            Now::NEVER
+            MonoTime::NEVER
         } else {
             self.token_sync.next_deadline()
         };

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 
 /// Maximum number of servers tracked without a route. Every leaf node may share the system account.
@@ -49,14 +49,14 @@ pub(super) struct Counts {
 
 #[derive(Debug)]
 struct Peer {
-    last_seen_at: Now,
+    last_seen_at: MonoTime,
     /// The server's last link has ended. The entry stays so that its delayed events are ignored.
     has_left: bool,
 }
 
 impl Peers {
     /// Records an event from a server. Returns whether the server is new.
-    pub(super) fn record_event(&mut self, server: &str, now: Now) -> bool {
+    pub(super) fn record_event(&mut self, server: &str, now: MonoTime) -> bool {
         if let Some(peer) = self.servers.get_mut(server) {
             if !peer.has_left {
                 peer.last_seen_at = now;
@@ -124,7 +124,7 @@ impl Peers {
     }
 
     /// Updates the set of servers that currently have links.
-    pub(super) fn set_linked(&mut self, linked: &BTreeSet<String>, now: Now) {
+    pub(super) fn set_linked(&mut self, linked: &BTreeSet<String>, now: MonoTime) {
         let previous = std::mem::replace(&mut self.linked, linked.clone());
         for server in previous.difference(linked) {
             self.forget_clients(server);
@@ -142,7 +142,7 @@ impl Peers {
     }
 
     /// Forgets the servers that have been silent for too long.
-    pub(super) fn sweep(&mut self, now: Now) {
+    pub(super) fn sweep(&mut self, now: MonoTime) {
         let all = self.servers.iter();
         let silent = all.filter(|(_, peer)| now.since(peer.last_seen_at) >= PEER_TIMEOUT);
         for server in silent.map(|(id, _)| Rc::clone(id)).collect::<Vec<_>>() {
@@ -171,7 +171,7 @@ impl Peers {
         changed.into_iter().map(sum).collect()
     }
 
-    fn add(&mut self, server: &str, last_seen_at: Now, has_left: bool) {
+    fn add(&mut self, server: &str, last_seen_at: MonoTime, has_left: bool) {
         let peer = Peer {
             last_seen_at,
             has_left,
@@ -197,7 +197,7 @@ mod tests {
     fn with_counts(counts: &[(&str, u32)]) -> Peers {
         let mut peers = Peers::default();
         for (server, clients) in counts {
-            peers.record_event(server, Now::ZERO);
+            peers.record_event(server, MonoTime::ZERO);
             peers.record_counts(server, A, of(*clients));
         }
         peers
@@ -219,22 +219,22 @@ mod tests {
     #[test]
     fn a_silent_server_is_forgotten() {
         let mut peers = with_counts(&[("x", 2), ("y", 1)]);
-        assert!(!peers.record_event("y", Now::ZERO.after(Duration::from_secs(1))));
-        peers.sweep(Now::ZERO.after(PEER_TIMEOUT));
+        assert!(!peers.record_event("y", MonoTime::ZERO.after(Duration::from_secs(1))));
+        peers.sweep(MonoTime::ZERO.after(PEER_TIMEOUT));
         assert_eq!(peers.take_changed(), [(A, of(1))]);
-        assert!(peers.record_event("x", Now::ZERO.after(PEER_TIMEOUT)));
+        assert!(peers.record_event("x", MonoTime::ZERO.after(PEER_TIMEOUT)));
     }
 
     #[test]
     fn late_events_of_a_server_that_has_left_do_not_count() {
         let mut peers = with_counts(&[("x", 2)]);
-        peers.set_linked(&only("x"), Now::ZERO);
-        peers.set_linked(&BTreeSet::new(), Now::ZERO);
-        assert!(!peers.record_event("x", Now::ZERO));
+        peers.set_linked(&only("x"), MonoTime::ZERO);
+        peers.set_linked(&BTreeSet::new(), MonoTime::ZERO);
+        assert!(!peers.record_event("x", MonoTime::ZERO));
         peers.record_counts("x", A, of(1));
         assert_eq!(peers.take_changed(), [(A, of(0))]);
-        peers.set_linked(&only("x"), Now::ZERO);
-        assert!(peers.record_event("x", Now::ZERO));
+        peers.set_linked(&only("x"), MonoTime::ZERO);
+        assert!(peers.record_event("x", MonoTime::ZERO));
     }
 
     #[test]
@@ -251,24 +251,24 @@ mod tests {
     fn a_server_is_distant_until_it_has_a_route_or_is_gone() {
         let mut peers = with_counts(&[("x", 0), ("y", 0), ("z", 0)]);
         assert_eq!(peers.indirect_count(), 3);
-        peers.set_linked(&only("x"), Now::ZERO);
+        peers.set_linked(&only("x"), MonoTime::ZERO);
         peers.handle_shutdown("y");
-        peers.set_linked(&BTreeSet::new(), Now::ZERO);
-        peers.record_event("x", Now::ZERO);
+        peers.set_linked(&BTreeSet::new(), MonoTime::ZERO);
+        peers.record_event("x", MonoTime::ZERO);
         assert_eq!(peers.indirect_count(), 1);
-        peers.sweep(Now::ZERO.after(PEER_TIMEOUT));
+        peers.sweep(MonoTime::ZERO.after(PEER_TIMEOUT));
         assert_eq!(peers.indirect_count(), 0);
     }
 
     #[test]
     fn servers_without_links_are_limited() {
         let mut peers = Peers::default();
-        assert!(!peers.record_event(&"x".repeat(SERVER_ID_BYTES_MAX + 1), Now::ZERO));
+        assert!(!peers.record_event(&"x".repeat(SERVER_ID_BYTES_MAX + 1), MonoTime::ZERO));
         let taken =
-            (0..2 * SERVERS_MAX).filter(|id| peers.record_event(&id.to_string(), Now::ZERO));
+            (0..2 * SERVERS_MAX).filter(|id| peers.record_event(&id.to_string(), MonoTime::ZERO));
         assert_eq!(taken.count(), SERVERS_MAX);
-        peers.set_linked(&only("x"), Now::ZERO);
-        assert!(peers.record_event("x", Now::ZERO));
+        peers.set_linked(&only("x"), MonoTime::ZERO);
+        assert!(peers.record_event("x", MonoTime::ZERO));
     }
 
     #[test]
@@ -276,7 +276,7 @@ mod tests {
         let mut peers = with_counts(&[("y", 0)]);
         let max = u32::try_from(COUNTS_MAX).expect("a small number");
         (0..max).for_each(|account| peers.record_counts("y", AccountId(account), of(1)));
-        peers.record_event("x", Now::ZERO);
+        peers.record_event("x", MonoTime::ZERO);
         peers.record_counts("x", A, of(1));
         assert_eq!(peers.server_count_in(A), 1);
         peers.forget_account(AccountId(7));

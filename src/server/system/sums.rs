@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// After this time, a sum is sent without the missing counts.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -25,7 +25,7 @@ pub(super) struct Sum {
     pub(super) reply: String,
     pub(super) count: u64,
     servers_left: usize,
-    deadline: Now,
+    deadline: MonoTime,
 }
 
 impl Sums {
@@ -36,7 +36,7 @@ impl Sums {
         reply: &str,
         count: u64,
         servers: usize,
-        now: Now,
+        now: MonoTime,
     ) -> Option<u64> {
         let bytes = self.bytes + SUM_OVERHEAD_BYTES + reply.len();
         if bytes > BYTES_MAX {
@@ -63,13 +63,13 @@ impl Sums {
     }
 
     /// When [`Sums::pop_expired`] will next return a sum.
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         let oldest = self.pending.values().next();
-        oldest.map_or(Now::NEVER, |sum| sum.deadline)
+        oldest.map_or(MonoTime::NEVER, |sum| sum.deadline)
     }
 
     /// Removes and returns a sum that has timed out.
-    pub(super) fn pop_expired(&mut self, now: Now) -> Option<Sum> {
+    pub(super) fn pop_expired(&mut self, now: MonoTime) -> Option<Sum> {
         let id = *self.pending.keys().next()?;
         (self.next_deadline() <= now).then(|| self.remove(id))?
     }
@@ -89,21 +89,21 @@ mod tests {
     fn a_sum_ends_with_its_last_count_or_with_its_time() {
         let mut sums = Sums::default();
         let [one, other] =
-            [1, 10].map(|count| sums.start_sum("r", count, 2, Now::ZERO).expect("room"));
+            [1, 10].map(|count| sums.start_sum("r", count, 2, MonoTime::ZERO).expect("room"));
         assert!(sums.add(one, 2).is_none() && sums.add(other, 20).is_none());
         assert_eq!(sums.add(one, 4).expect("complete").count, 7);
-        assert!(sums.add(one, 1).is_none() && sums.pop_expired(Now::ZERO).is_none());
+        assert!(sums.add(one, 1).is_none() && sums.pop_expired(MonoTime::ZERO).is_none());
         assert_eq!(
             sums.pop_expired(sums.next_deadline()).expect("over").count,
             30
         );
-        assert_eq!((sums.next_deadline(), sums.bytes), (Now::NEVER, 0));
+        assert_eq!((sums.next_deadline(), sums.bytes), (MonoTime::NEVER, 0));
     }
 
     #[test]
     fn waiting_sums_are_limited() {
         let mut sums = Sums::default();
-        let last_id = (0..10_000).filter_map(|_| sums.start_sum("r", 0, 1, Now::ZERO));
+        let last_id = (0..10_000).filter_map(|_| sums.start_sum("r", 0, 1, MonoTime::ZERO));
         assert_eq!(last_id.count(), BYTES_MAX / (SUM_OVERHEAD_BYTES + 1));
     }
 }

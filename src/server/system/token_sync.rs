@@ -14,7 +14,7 @@ use super::handler::{Publication, RequestHandler};
 use crate::lookup::token_files;
 use nkeys::KeyPairType;
 use std::collections::BTreeSet;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_configuration::claims::is_public_key;
 use trunkline_configuration::model::{Resolver, TokenDirectory};
 
@@ -27,7 +27,7 @@ const OFFER_OVERHEAD_BYTES: usize = 128;
 
 #[derive(Debug, Default)]
 pub(super) struct TokenSync {
-    next_request_at: Now,
+    next_request_at: MonoTime,
     /// The tokens that other servers have offered, as pairs of account and token. It is a set,
     /// because most servers offer the same ones.
     offered: BTreeSet<(String, String)>,
@@ -43,17 +43,17 @@ pub(super) enum Step {
 
 impl TokenSync {
     /// When [`TokenSync::next_step`] will next return a step.
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         if self.offered.is_empty() {
             self.next_request_at
         } else {
-            Now::ZERO
+            MonoTime::ZERO
         }
     }
 
     /// Schedules an immediate exchange, because a new server may have newer tokens.
     pub(super) fn request_soon(&mut self) {
-        self.next_request_at = Now::ZERO;
+        self.next_request_at = MonoTime::ZERO;
     }
 
     /// Handles one message of a response. Invalid messages are ignored.
@@ -81,7 +81,7 @@ impl TokenSync {
         self.offered_bytes = 0;
         let trust = options.trust().filter(|_| options.has_peers());
         let Some(Resolver::Full { interval, .. }) = trust.map(|trust| &trust.resolver) else {
-            self.next_request_at = Now::NEVER;
+            self.next_request_at = MonoTime::NEVER;
             return None;
         };
         if !offered.is_empty() {

@@ -12,7 +12,7 @@
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_jetstream::errors::{ApiError, CONSUMER_NOT_FOUND, STREAM_NOT_FOUND};
 use trunkline_jetstream::owners::OWNER_KEY;
@@ -33,12 +33,12 @@ pub struct AssetInfoCache(BTreeMap<(AccountId, LookupTarget), CacheEntry>);
 #[derive(Debug)]
 struct CacheEntry {
     result: GrantLookupResult,
-    fetched_at: Now,
-    refresh_requested_at: Now,
+    fetched_at: MonoTime,
+    refresh_requested_at: MonoTime,
 }
 
 impl CacheEntry {
-    fn get_if_fresh(&self, now: Now) -> Option<&GrantLookupResult> {
+    fn get_if_fresh(&self, now: MonoTime) -> Option<&GrantLookupResult> {
         (now.since(self.fetched_at) < CACHE_TTL).then_some(&self.result)
     }
 }
@@ -48,7 +48,7 @@ impl AssetInfoCache {
         &self,
         account: AccountId,
         lookup_target: &LookupTarget,
-        now: Now,
+        now: MonoTime,
     ) -> Option<&GrantLookupResult> {
         self.0
             .get(&(account, lookup_target.clone()))?
@@ -58,7 +58,7 @@ impl AssetInfoCache {
     pub(super) fn streams(
         &self,
         account: AccountId,
-        now: Now,
+        now: MonoTime,
     ) -> impl Iterator<Item = &InspectedStream> {
         // Keys sort by variant, so this range holds exactly the account's `Stream` entries.
         let [first, end] = [LookupTarget::Stream, LookupTarget::StreamForSubject]
@@ -77,14 +77,14 @@ impl AssetInfoCache {
         &mut self,
         account: AccountId,
         lookup_target: &LookupTarget,
-        now: Now,
+        now: MonoTime,
     ) -> bool {
         let entry = self.0.get_mut(&(account, lookup_target.clone()));
         let due = entry.filter(|entry| now.since(entry.refresh_requested_at) >= REFRESH_INTERVAL);
         due.map(|entry| entry.refresh_requested_at = now).is_some()
     }
 
-    pub fn insert(&mut self, lookup: &GrantLookup, result: &GrantLookupResult, now: Now) {
+    pub fn insert(&mut self, lookup: &GrantLookup, result: &GrantLookupResult, now: MonoTime) {
         let (lookup_target, subjects) = match (&lookup.target, result) {
             (_, GrantLookupResult::Stream(info)) => {
                 (LookupTarget::Stream(info.name.clone()), &info.subjects)

@@ -45,7 +45,7 @@ mod tests;
 
 use std::borrow::Cow;
 use std::fmt::Display;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::INBOX_PREFIX;
 use trunkline_configuration::config::Options;
@@ -114,7 +114,7 @@ pub struct Authorizer<'a> {
     pub is_configured_user: bool,
     /// The results of the JetStream lookups made for this message.
     pub lookups: &'a [(LookupTarget, GrantLookupResult)],
-    pub cache: Option<(&'a AssetInfoCache, AccountId, Now)>,
+    pub cache: Option<(&'a AssetInfoCache, AccountId, MonoTime)>,
 }
 
 impl<'a> Authorizer<'a> {

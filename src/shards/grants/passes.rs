@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 use trunkline_base::bytes::{bytes_eq, count_dots, strip_stem};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::subject::{Pattern, covers, intersection};
 use trunkline_routing::auth::AckPrefix;
 
@@ -30,7 +30,7 @@ pub struct PassCache {
     /// Newest first.
     entries: Vec<Pass>,
     /// When the oldest pass was issued.
-    oldest_issued_at: Option<Now>,
+    oldest_issued_at: Option<MonoTime>,
 }
 
 impl Pass {
@@ -91,7 +91,7 @@ impl PassCache {
         false
     }
 
-    pub fn add(&mut self, pass: Pass, now: Now) {
+    pub fn add(&mut self, pass: Pass, now: MonoTime) {
         self.oldest_issued_at.get_or_insert(now);
         if !self.entries.contains(&pass) {
             self.entries.truncate(MAX_PASSES - 1);
@@ -101,7 +101,7 @@ impl PassCache {
 
     /// Clears all passes once the oldest has expired.
     #[inline]
-    pub fn expire(&mut self, now: Now) {
+    pub fn expire(&mut self, now: MonoTime) {
         if self
             .oldest_issued_at
             .is_some_and(|since| now.since(since) >= PASS_TTL)

@@ -13,8 +13,8 @@ use super::port::{Arrival, Port, Receiver, THROTTLE_NOTICES, handle_throttle_not
 use super::role::{CloseInfo, Context, FileCompletion, Handled, Role, WalRequest};
 use super::settings::Settings;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
@@ -37,7 +37,7 @@ pub struct ClusterCoordinator {
     port: Port,
     intake: Intake,
     /// The deadline that was reported to the shard.
-    wake_at: Now,
+    wake_at: MonoTime,
 }
 
 impl Receiver for Coordinator {
@@ -57,7 +57,7 @@ impl Receiver for Coordinator {
             );
             context
                 .router
-                .charge(arrival.message.payload.len() * price::JSON_BYTE);
+                .charge(arrival.message.payload.len() * cost::JSON_BYTE);
         }
         if let Some(ticket) = arrival.trace {
             context.traces.report_stream(ticket, None, context.router);
@@ -131,7 +131,7 @@ impl ClusterCoordinator {
             coordinator,
             port,
             intake,
-            wake_at: Now::NEVER,
+            wake_at: MonoTime::NEVER,
         }
     }
 
@@ -153,7 +153,7 @@ impl ClusterCoordinator {
         }
         self.port.resume(context);
         let mut has_more = self.port.read(&mut self.coordinator, context);
-        context.router.charge(price::STREAM_REQUEST);
+        context.router.charge(cost::STREAM_REQUEST);
         let time = moment(context);
         self.coordinator.run(
             time,
@@ -166,7 +166,7 @@ impl ClusterCoordinator {
         self.wake_at = self.coordinator.poll_timeout();
         has_more |= self.wake_at <= context.now;
         if has_more {
-            self.wake_at = Now::NEVER;
+            self.wake_at = MonoTime::NEVER;
             self.intake.fall_behind();
         }
         context.requests.changed.push(self.endpoint.id);
@@ -184,7 +184,7 @@ impl ClusterCoordinator {
                     let shard = shard.unwrap_or_else(|| {
                         frontend_shard(context.settings.accounts.name(account), shard_count)
                     });
-                    context.router.charge(price::OPERATION);
+                    context.router.charge(cost::OPERATION);
                     context.send_host_message(shard, account, Box::new(HostMessage::from(command)));
                 }
                 Output::Publish(subject, payload) => {
@@ -256,12 +256,12 @@ impl Role for ClusterCoordinator {
         }
     }
 
-    fn deadline(&self) -> Now {
+    fn deadline(&self) -> MonoTime {
         self.wake_at
     }
 
     fn tick(&mut self, context: &mut Context<'_>) -> Handled {
-        self.wake_at = Now::NEVER;
+        self.wake_at = MonoTime::NEVER;
         if self.intake.is_open() {
             self.run(context);
         }

@@ -6,7 +6,7 @@ use super::record::ConnectionRecord;
 use super::route::Route;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::log::Line;
 use trunkline_base::peer_address::PeerAddress;
@@ -22,7 +22,7 @@ pub struct ClientView<'a> {
     pub(super) user: &'a ConnectedUser,
     pub(super) intake: &'a Intake,
     /// When the client last published, subscribed, or sent `CONNECT`.
-    pub(super) active_at: &'a Now,
+    pub(super) active_at: &'a MonoTime,
     /// The link of a leaf node, whose statistics replace those of its user.
     pub(super) link: Option<&'a Route>,
 }
@@ -80,12 +80,12 @@ impl<'a> ClientView<'a> {
         &self.user.profile.options.version
     }
 
-    pub fn started_at(self) -> Now {
+    pub fn started_at(self) -> MonoTime {
         self.user.endpoint.started_at
     }
 
     /// The time of the last activity other than pings.
-    pub fn active_at(self, outboxes: &Outboxes) -> Now {
+    pub fn active_at(self, outboxes: &Outboxes) -> MonoTime {
         let delivered_at = outboxes.delivered_at(self.user.endpoint.id.slot);
         delivered_at.map_or(*self.active_at, |at| at.max(*self.active_at))
     }

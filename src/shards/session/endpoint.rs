@@ -7,8 +7,8 @@ use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::log::{ClientIdentity, ConnectionInfo, Level, Line};
 use trunkline_base::peer_address::PeerAddress;
@@ -27,7 +27,7 @@ pub struct Endpoint {
     pub(super) link: Option<LinkFamily>,
     /// Information from the peer's WebSocket upgrade request.
     pub(super) upgrade_request: Option<Box<UpgradeInfo>>,
-    pub(super) started_at: Now,
+    pub(super) started_at: MonoTime,
     /// The round-trip time, or zero if unknown.
     pub(super) round_trip: Duration,
     /// The peer's name in log lines, once it has been admitted.
@@ -39,7 +39,7 @@ impl Endpoint {
         id: ConnectionId,
         number: ClientNumber,
         address: PeerAddress,
-        started_at: Now,
+        started_at: MonoTime,
     ) -> Endpoint {
         Endpoint {
             id,
@@ -176,7 +176,7 @@ impl Endpoint {
 
     /// Sends an error without counting it as a failure, which is left to the caller.
     pub(super) fn write_error(&self, error: &ErrorReply<'_>, context: &mut Context<'_>) {
-        context.router.charge(price::ERROR);
+        context.router.charge(cost::ERROR);
         // MQTT has no `-ERR`.
         if self.kind.is_mqtt() {
             return;

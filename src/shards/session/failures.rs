@@ -7,7 +7,7 @@ use super::close::CloseReason;
 use super::description::ClientView;
 use super::endpoint::Endpoint;
 use super::role::Context;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::failures::{Failure, Outcome, Reason, truncate_text};
 use trunkline_protocols::protocol::reply::ErrorReply;
 use trunkline_routing::account::Accounts;
@@ -192,7 +192,7 @@ impl Endpoint {
     /// Counts a failure that affected this peer.
     #[cold]
     pub(super) fn record_failure(&self, failure: Failure, context: &mut Context<'_>) {
-        context.router.charge(price::LOOKUP);
+        context.router.charge(cost::LOOKUP);
         let failures = &mut context.requests.failures;
         failures.add(self.attribute_failure(failure), context.now);
     }

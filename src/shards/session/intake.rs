@@ -15,7 +15,7 @@
 //! [`Role::resume`]: super::role::Role::resume
 
 use super::close::CloseReason;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 #[derive(Debug, Default)]
 pub struct Intake {
@@ -34,7 +34,7 @@ enum IntakeState {
     #[default]
     Open,
     /// A slow receiver of the session's messages requested a pause.
-    Paused { until: Now },
+    Paused { until: MonoTime },
     /// The session has more work than the shard's work budget allowed in this pass of its event
     /// loop.
     Behind,
@@ -61,7 +61,7 @@ impl Intake {
     }
 
     /// When the current pause ends, if the session is paused.
-    pub fn paused_until(&self) -> Option<Now> {
+    pub fn paused_until(&self) -> Option<MonoTime> {
         match self.state {
             IntakeState::Paused { until } => Some(until),
             IntakeState::Open
@@ -78,7 +78,7 @@ impl Intake {
 
     /// Starts a pause, unless the session is already paused or waiting for a check. Returns whether
     /// it did.
-    pub fn pause(&mut self, until: Now) -> bool {
+    pub fn pause(&mut self, until: MonoTime) -> bool {
         let may_pause = matches!(self.state, IntakeState::Open | IntakeState::Behind);
         if may_pause {
             self.state = IntakeState::Paused { until };
@@ -89,7 +89,7 @@ impl Intake {
 
     /// Extends the current pause to `until`. Returns whether there was a pause that would have
     /// ended earlier.
-    pub fn extend_pause(&mut self, until: Now) -> bool {
+    pub fn extend_pause(&mut self, until: MonoTime) -> bool {
         let ends_earlier = self.paused_until().is_some_and(|end| end < until);
         if ends_earlier {
             self.state = IntakeState::Paused { until };

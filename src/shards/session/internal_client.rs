@@ -15,7 +15,7 @@ use super::subscriptions::Subscribe;
 use bytes::Bytes;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
@@ -70,7 +70,7 @@ impl InternalClient {
         shared_buf: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> Handled {
-        context.router.charge(price::OPERATION);
+        context.router.charge(cost::OPERATION);
         match op {
             Op::Publish(message) => self.publish(&message, shared_buf, context),
             Op::Subscribe {

@@ -1,7 +1,7 @@
 //! Pings, which detect dead peers and measure the round-trip time.
 
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// How often the round trip is measured even on a busy connection.
 const RTT_INTERVAL: Duration = Duration::from_secs(3600);
@@ -13,11 +13,11 @@ const FIRST_PING_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Liveness {
-    received_at: Now,
-    /// `Now::NEVER` until the session is open.
-    ping_at: Now,
+    received_at: MonoTime,
+    /// `MonoTime::NEVER` until the session is open.
+    ping_at: MonoTime,
     /// When the last ping was sent, if there was one.
-    pinged_at: Option<Now>,
+    pinged_at: Option<MonoTime>,
     pings_out: u32,
 }
 
@@ -32,15 +32,15 @@ pub(super) enum PingAction {
 }
 
 /// The time between a message to the peer and its response.
-pub(super) fn round_trip(sent_at: Now, now: Now) -> Duration {
+pub(super) fn round_trip(sent_at: MonoTime, now: MonoTime) -> Duration {
     now.since(sent_at).max(MIN_RTT)
 }
 
 impl Liveness {
-    pub(super) fn new(now: Now) -> Liveness {
+    pub(super) fn new(now: MonoTime) -> Liveness {
         Liveness {
             received_at: now,
-            ping_at: Now::NEVER,
+            ping_at: MonoTime::NEVER,
             pinged_at: None,
             pings_out: 0,
         }
@@ -48,32 +48,32 @@ impl Liveness {
 
     /// Starts the ping timer when the session opens. There is no early ping yet, because a client
     /// that has not sent `CONNECT` may accept nothing but the `PONG` for its own first `PING`.
-    pub(super) fn open(&mut self, now: Now, interval: Duration) {
+    pub(super) fn open(&mut self, now: MonoTime, interval: Duration) {
         self.received_at = now;
         self.ping_at = now.after(interval);
     }
 
     pub(super) fn is_open(&self) -> bool {
-        self.ping_at < Now::NEVER
+        self.ping_at < MonoTime::NEVER
     }
 
-    pub(super) fn ping_at(&self) -> Now {
+    pub(super) fn ping_at(&self) -> MonoTime {
         self.ping_at
     }
 
     /// Records that bytes were received.
     #[inline]
-    pub(super) fn record_activity(&mut self, now: Now) {
+    pub(super) fn record_activity(&mut self, now: MonoTime) {
         self.received_at = now;
     }
 
     /// Schedules the early ping, once the client has been admitted.
-    pub(super) fn schedule_first_ping(&mut self, now: Now, interval: Duration) {
+    pub(super) fn schedule_first_ping(&mut self, now: MonoTime, interval: Duration) {
         self.ping_at = now.after(FIRST_PING_DELAY.min(interval));
     }
 
     /// Handles a `PONG`. Returns the round-trip time if it answers a ping.
-    pub(super) fn handle_pong(&mut self, now: Now) -> Option<Duration> {
+    pub(super) fn handle_pong(&mut self, now: MonoTime) -> Option<Duration> {
         // A `PONG` without a ping measures nothing.
         let had_ping_out = std::mem::take(&mut self.pings_out) > 0;
         let pinged_at = self.pinged_at.filter(|_| had_ping_out)?;
@@ -84,7 +84,7 @@ impl Liveness {
     }
 
     /// Postpones the ping by one interval.
-    pub(super) fn postpone_ping(&mut self, now: Now, interval: Duration) {
+    pub(super) fn postpone_ping(&mut self, now: MonoTime, interval: Duration) {
         self.ping_at = now.after(interval);
     }
 
@@ -92,8 +92,8 @@ impl Liveness {
     /// subscribed. At most `max_pings_out` pings may be outstanding.
     pub(super) fn next_ping(
         &mut self,
-        active_at: Now,
-        now: Now,
+        active_at: MonoTime,
+        now: MonoTime,
         interval: Duration,
         max_pings_out: u32,
     ) -> PingAction {

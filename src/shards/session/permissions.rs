@@ -13,8 +13,8 @@
 use crate::grants::{AckRoute, PassCache, PublishAttempt, is_plain_envelope};
 use hashbrown::HashMap;
 use std::sync::Arc;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::limits::{
     PERMISSION_CACHE_BYTES_MAX, PERMISSION_CACHE_SUBJECTS_MAX, TRACKED_REPLIES_BYTES_MAX,
@@ -62,7 +62,7 @@ pub(super) struct GrantState {
 
 impl GrantState {
     #[inline]
-    pub(super) fn expire(&mut self, now: Now) {
+    pub(super) fn expire(&mut self, now: MonoTime) {
         self.passes.expire(now);
         self.start_message();
     }
@@ -170,12 +170,12 @@ impl PermissionCache {
     }
 
     /// Whether one message may be published to `subject`. A response uses up its permission.
-    pub(super) fn admit_publish(&mut self, subject: &[u8], now: Now) -> bool {
+    pub(super) fn admit_publish(&mut self, subject: &[u8], now: MonoTime) -> bool {
         self.may_always_publish(subject) || self.admit_response(subject, now)
     }
 
     /// Whether a request that the client received allows one message to `subject`.
-    pub(super) fn admit_response(&mut self, subject: &[u8], now: Now) -> bool {
+    pub(super) fn admit_response(&mut self, subject: &[u8], now: MonoTime) -> bool {
         (self.responses.as_mut()).is_some_and(|responses| responses.admit_response(subject, now))
     }
 
@@ -194,7 +194,7 @@ impl PermissionCache {
 
     /// Records that a message with this reply subject was delivered to the client, which may
     /// therefore respond.
-    pub(super) fn record_reply(&mut self, reply: &[u8], now: Now) {
+    pub(super) fn record_reply(&mut self, reply: &[u8], now: MonoTime) {
         let is_governed_by_grants = self.grants.is_some() && is_jetstream_subject(reply);
         if !is_governed_by_grants
             && !self.may_always_publish(reply)
@@ -222,7 +222,7 @@ impl PermissionCache {
 
     fn check_uncached(&mut self, subject: &[u8]) -> bool {
         self.uncharged_steps +=
-            self.permissions.publish_check_cost() + subject.len() / price::SUBJECT_BYTES;
+            self.permissions.publish_check_cost() + subject.len() / cost::SUBJECT_BYTES;
         self.permissions.may_publish(subject)
     }
 
@@ -247,14 +247,14 @@ struct ResponsePermissions {
     max_generation_len: usize,
     young: HashMap<Box<[u8]>, ResponsePermission, KeyedHasher>,
     old: HashMap<Box<[u8]>, ResponsePermission, KeyedHasher>,
-    young_since: Now,
+    young_since: MonoTime,
     /// Bytes that were added to the younger generation, including removed ones.
     young_bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct ResponsePermission {
-    requested_at: Now,
+    requested_at: MonoTime,
     used_count: u32,
 }
 
@@ -265,12 +265,12 @@ impl ResponsePermissions {
             max_generation_len: (max_replies / 2).max(1),
             young: HashMap::default(),
             old: HashMap::default(),
-            young_since: Now::ZERO,
+            young_since: MonoTime::ZERO,
             young_bytes: 0,
         }
     }
 
-    fn record(&mut self, reply: &[u8], now: Now) {
+    fn record(&mut self, reply: &[u8], now: MonoTime) {
         let is_expired = |limit| now.since(self.young_since) > limit;
         let bytes = reply.len() + TRACKED_REPLY_BYTES;
         let is_full = self.young.len() >= self.max_generation_len
@@ -291,7 +291,7 @@ impl ResponsePermissions {
         self.young.insert(reply.into(), response);
     }
 
-    fn admit_response(&mut self, subject: &[u8], now: Now) -> bool {
+    fn admit_response(&mut self, subject: &[u8], now: MonoTime) -> bool {
         let AllowResponses { max, expires } = self.limits;
         for generation in [&mut self.young, &mut self.old] {
             let Some(response) = generation.get_mut(subject) else {
@@ -375,7 +375,7 @@ mod tests {
                 assert!(granted.may_always_publish(yes.as_bytes()));
                 assert!(granted.may_always_publish(yes.as_bytes()));
                 assert!(!granted.may_always_publish(no.as_bytes()));
-                assert!(!granted.admit_publish(no.as_bytes(), Now::ZERO));
+                assert!(!granted.admit_publish(no.as_bytes(), MonoTime::ZERO));
                 assert!(granted.may_always_publish(b"b"));
                 assert!(!granted.may_always_publish(b""));
                 assert!(granted.cache.len() <= PERMISSION_CACHE_SUBJECTS_MAX);
@@ -410,7 +410,7 @@ mod tests {
             expires: Some(10 * SECOND),
         };
         let mut granted = granted(&["a"], Some(limits));
-        let start = Now::ZERO.after(SECOND);
+        let start = MonoTime::ZERO.after(SECOND);
         assert!(!granted.admit_publish(b"r", start));
         granted.record_reply(b"r", start);
         granted.record_reply(b"a", start);
@@ -439,14 +439,14 @@ mod tests {
         let mut responses = ResponsePermissions::new(limits, 10);
         let reply = |number: u32| format!("r.{number}").into_bytes();
         for number in 0..100 {
-            responses.record(&reply(number), Now::ZERO);
+            responses.record(&reply(number), MonoTime::ZERO);
             assert!(responses.young.len() + responses.old.len() <= 10);
             for latest in number.saturating_sub(4)..=number {
-                let late = Now::ZERO.after(1_000_000 * SECOND);
+                let late = MonoTime::ZERO.after(1_000_000 * SECOND);
                 assert!(responses.admit_response(&reply(latest), late), "{latest}");
             }
             if let Some(oldest) = number.checked_sub(10) {
-                assert!(!responses.admit_response(&reply(oldest), Now::ZERO));
+                assert!(!responses.admit_response(&reply(oldest), MonoTime::ZERO));
             }
         }
     }
@@ -459,10 +459,10 @@ mod tests {
         };
         // The second time, the first entry is in the older generation.
         let mut responses = ResponsePermissions::new(limits, 2);
-        responses.record(b"r", Now::ZERO);
-        responses.record(b"r", Now::ZERO);
-        assert!(responses.admit_response(b"r", Now::ZERO));
-        assert!(!responses.admit_response(b"r", Now::ZERO));
+        responses.record(b"r", MonoTime::ZERO);
+        responses.record(b"r", MonoTime::ZERO);
+        assert!(responses.admit_response(b"r", MonoTime::ZERO));
+        assert!(!responses.admit_response(b"r", MonoTime::ZERO));
     }
 
     #[test]
@@ -472,7 +472,7 @@ mod tests {
             expires: Some(SECOND),
         };
         let mut responses = ResponsePermissions::new(limits, 1000);
-        let mut now = Now::ZERO;
+        let mut now = MonoTime::ZERO;
         for number in 0..100u32 {
             now = now.after(SECOND);
             responses.record(&number.to_be_bytes(), now);
@@ -491,16 +491,16 @@ mod tests {
         let each = reply(10_000).len() + TRACKED_REPLY_BYTES;
         let sure = TRACKED_REPLIES_BYTES_MAX / 2 / each;
         for number in 10_000..15_000 {
-            responses.record(&reply(number), Now::ZERO);
+            responses.record(&reply(number), MonoTime::ZERO);
             let kept = responses.young.len() + responses.old.len();
             assert!(kept * each <= TRACKED_REPLIES_BYTES_MAX, "{kept}");
         }
         for latest in 15_000 - sure..15_000 {
             assert!(
-                responses.admit_response(&reply(latest), Now::ZERO),
+                responses.admit_response(&reply(latest), MonoTime::ZERO),
                 "{latest}"
             );
         }
-        assert!(!responses.admit_response(&reply(10_000), Now::ZERO));
+        assert!(!responses.admit_response(&reply(10_000), MonoTime::ZERO));
     }
 }

@@ -6,7 +6,7 @@
 use super::close::CloseReason;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_protocols::wire::tls::TlsInfo;
@@ -32,9 +32,9 @@ pub struct ConnectionRecord {
     pub name: Box<str>,
     pub language: Box<str>,
     pub version: Box<str>,
-    pub started_at: Now,
+    pub started_at: MonoTime,
     /// When the client last published, subscribed, sent `CONNECT` or received a message.
-    pub active_at: Now,
+    pub active_at: MonoTime,
     /// Zero if unknown.
     pub rtt: Duration,
     pub pending_bytes: usize,
@@ -94,7 +94,7 @@ pub fn matches_search(
 pub struct ClosedConnection {
     /// The connection's final state.
     pub record: ConnectionRecord,
-    pub stopped_at: Now,
+    pub stopped_at: MonoTime,
     pub reason: CloseReason,
     /// The subscriptions, up to the limit per connection. Empty if the memory for closed
     /// connections was used up.

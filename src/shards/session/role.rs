@@ -18,7 +18,7 @@ use std::any::Any;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::FailureTable;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_base::log::Log;
@@ -96,7 +96,7 @@ pub trait Role {
     fn handle_interest_change(&mut self, _patterns: &[u64]) {}
 
     /// Called when the system clock has stepped, so that wall-clock deadlines map to a different
-    /// [`Now`].
+    /// [`MonoTime`].
     fn handle_clock_step(&mut self, _context: &Context<'_>) {}
 
     /// Called when the server stops. Only called for hosts, which must write out what clients have
@@ -112,8 +112,8 @@ pub trait Role {
     fn handle_wal_event(&mut self, _stream: StreamId, _event: WalEvent) {}
 
     /// When [`Role::tick`] must next be called.
-    fn deadline(&self) -> Now {
-        Now::NEVER
+    fn deadline(&self) -> MonoTime {
+        MonoTime::NEVER
     }
 
     /// Handles expired timers.
@@ -218,7 +218,7 @@ pub struct Context<'a> {
     pub status: &'a ServerStatus,
     pub log: &'a mut Log,
     pub requests: &'a mut Requests,
-    pub now: Now,
+    pub now: MonoTime,
 }
 
 impl Context<'_> {

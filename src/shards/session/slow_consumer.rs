@@ -4,7 +4,7 @@ use super::client_event;
 use super::close::CloseReason;
 use super::description::ClientView;
 use std::fmt;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ClientNumber};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_protocols::protocol::reply::quoted;
@@ -18,7 +18,7 @@ pub struct SlowConsumer {
     pub account: AccountId,
     /// Either the pending limit or the write deadline was exceeded.
     pub reason: CloseReason,
-    pub closed_at: Now,
+    pub closed_at: MonoTime,
     pub pending_bytes: usize,
     /// `None` if all pending bytes had already been passed to the kernel.
     pub backlog_sample: Option<BacklogSample>,
@@ -46,7 +46,7 @@ impl SlowConsumer {
     pub fn new(
         client: ClientView<'_>,
         reason: CloseReason,
-        now: Now,
+        now: MonoTime,
         router: &Router,
     ) -> SlowConsumer {
         let slot = client.id().slot;

@@ -12,7 +12,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::flow::{Rate, RateLimits};
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
@@ -51,7 +51,7 @@ pub(super) struct Throttle {
     /// Number of messages that were charged but not yet published, and when the last of them is
     /// due.
     charged_count: usize,
-    due: Now,
+    due: MonoTime,
 }
 
 impl Limiters {
@@ -111,7 +111,7 @@ impl Limiters {
         if !old.map(rate).eq(new.map(rate)) {
             // A raised limit takes effect immediately.
             throttle.charged_count = 0;
-            throttle.due = Now::ZERO;
+            throttle.due = MonoTime::ZERO;
         }
         throttle.connection = connection;
         throttle.shared = shared;
@@ -134,7 +134,7 @@ impl Limiter {
     }
 
     /// Charges a message to these buckets. Returns when it may be published.
-    fn charge_message(&self, buckets: &Buckets, bytes: usize, now: Now) -> Now {
+    fn charge_message(&self, buckets: &Buckets, bytes: usize, now: MonoTime) -> MonoTime {
         let [message_bucket, byte_bucket] = &buckets.0;
         let messages = self
             .rate
@@ -153,13 +153,13 @@ impl Limiter {
 }
 
 /// Charges `units` to a bucket that allows `rate` units per second. Returns when they may be used.
-fn charge(bucket: &AtomicU64, units: u64, rate: NonZeroU64, now: Now) -> Now {
+fn charge(bucket: &AtomicU64, units: u64, rate: NonZeroU64, now: MonoTime) -> MonoTime {
     let cost_nanos = units.saturating_mul(NANOS_PER_SECOND).div_ceil(rate.get());
     let add = |paid_until: u64| Some(paid_until.max(now.nanos()).saturating_add(cost_nanos));
     let (Ok(previous) | Err(previous)) = bucket.fetch_update(Relaxed, Relaxed, add);
     // The message itself counts towards the burst, unless it exceeds the whole burst.
     let burst_left = BURST_NANOS.saturating_sub(cost_nanos);
-    Now::from_duration(Duration::from_nanos(previous.saturating_sub(burst_left)))
+    MonoTime::from_duration(Duration::from_nanos(previous.saturating_sub(burst_left)))
 }
 
 impl Throttle {
@@ -171,7 +171,7 @@ impl Throttle {
         &mut self,
         queued_before: usize,
         bytes: usize,
-        now: Now,
+        now: MonoTime,
     ) -> Result<(), Duration> {
         // Charge the message, unless an earlier attempt already did.
         if queued_before >= self.charged_count {
@@ -223,7 +223,7 @@ mod tests {
     }
 
     /// Publishes until a message must wait. Returns their number, and the wait.
-    fn flood(throttle: &mut Throttle, bytes: usize, now: Now) -> (usize, Duration) {
+    fn flood(throttle: &mut Throttle, bytes: usize, now: MonoTime) -> (usize, Duration) {
         (0..)
             .find_map(|count| match throttle.admit(0, bytes, now) {
                 Ok(()) => {
@@ -243,7 +243,7 @@ mod tests {
         });
         let mut first = throttle(&limiters);
         let mut second = throttle(&limiters);
-        let now = Now::ZERO.after(LATER);
+        let now = MonoTime::ZERO.after(LATER);
         let step = Duration::from_millis(100);
         assert_eq!(flood(&mut first, 1, now), (10, step));
         assert_eq!(flood(&mut first, 1, now), (0, step), "it has paid once");
@@ -265,7 +265,7 @@ mod tests {
             messages: None,
             bytes: NonZeroU64::new(1000),
         });
-        let outcome = flood(&mut throttle(&limiters), 5000, Now::ZERO.after(LATER));
+        let outcome = flood(&mut throttle(&limiters), 5000, MonoTime::ZERO.after(LATER));
         assert_eq!(outcome, (1, Duration::from_secs(5)));
     }
 }

@@ -11,7 +11,7 @@ use crate::session::role::{Context, Handled};
 use crate::session::settings::AffectedSessions;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_mqtt::records::{AgentUpdate, ConnectionEvent, Record};
 
@@ -82,7 +82,7 @@ impl Sessions {
         let mut is_drained = true;
         while let Some(mut bytes) = input.next_record() {
             self.router
-                .charge(price::STORE_MESSAGE / 2 + bytes.len() / price::COPIED_BYTES_PER_STEP);
+                .charge(cost::STORE_MESSAGE / 2 + bytes.len() / cost::COPIED_BYTES_PER_STEP);
             if let Some(event) = ConnectionEvent::read(&mut { bytes }) {
                 self.step_mqtt_client(
                     account,
@@ -121,7 +121,7 @@ impl Sessions {
         while let Some((handle, other_rank)) =
             (self.uplink(account)).and_then(|uplink| uplink.outage.conflicts.pop_front())
         {
-            self.router.charge(price::LOOKUP);
+            self.router.charge(cost::LOOKUP);
             self.step_mqtt_client(account, connection_of_handle(handle), |client, context| {
                 let (device, user) = client.mqtt();
                 device.handle_conflict_notice(user, other_rank, context)

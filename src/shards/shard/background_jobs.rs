@@ -28,7 +28,7 @@ use super::lame_duck::LameDuck;
 use super::reload::ReloadJob;
 use super::sessions::Sessions;
 use super::surplus::Surplus;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_routing::router::{announcer, standby};
 
 /// The progress of unfinished jobs that visit all sessions.
@@ -101,7 +101,7 @@ pub(super) fn send_info_to_some(sessions: &mut Sessions, from: u32) -> Option<u3
     sessions.visit_slots(from, |sessions, id| {
         sessions.step(id, |session, context| {
             if session.send_info(&context.settings.info, context) {
-                context.router.charge(price::ERROR);
+                context.router.charge(cost::ERROR);
             }
             Ok(())
         });

@@ -12,7 +12,7 @@ use crate::session::description::ClientView;
 use crate::session::record::{ClosedConnection, SubscriptionRecord};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::ConnectionId;
 use trunkline_base::limits::{
     CLOSED_CONNECTION_BYTES, CLOSED_SUBSCRIPTIONS_BYTES_MAX, CLOSED_SUBSCRIPTIONS_MAX,
@@ -151,7 +151,7 @@ impl Sessions {
             return;
         }
         let subscriptions = self.subscriptions_to_record(client);
-        let steps = subscriptions.len() * price::OPERATION;
+        let steps = subscriptions.len() * cost::OPERATION;
         let connection = ClosedConnection {
             record: client.snapshot(&self.router.outboxes),
             stopped_at: self.now,
@@ -218,7 +218,7 @@ mod tests {
     use crate::session::record::ConnectionRecord;
     use std::net::SocketAddr;
     use std::time::Duration;
-    use trunkline_base::clock::Now;
+    use trunkline_base::clock::MonoTime;
     use trunkline_base::ids::{AccountId, ClientNumber, Slot};
 
     fn ended(number: u64, subscriptions: usize) -> ClosedConnection {
@@ -249,8 +249,8 @@ mod tests {
                 name: "".into(),
                 language: "".into(),
                 version: "".into(),
-                started_at: Now::ZERO,
-                active_at: Now::ZERO,
+                started_at: MonoTime::ZERO,
+                active_at: MonoTime::ZERO,
                 rtt: Duration::ZERO,
                 pending_bytes: 0,
                 received: Traffic::default(),
@@ -260,7 +260,7 @@ mod tests {
                 subscriptions,
                 tls: None,
             },
-            stopped_at: Now::ZERO,
+            stopped_at: MonoTime::ZERO,
             reason: CloseReason::ClientClosed,
             subscriptions: vec![subscription; subscriptions],
         }

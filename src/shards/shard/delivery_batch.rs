@@ -5,7 +5,7 @@
 //! here, once for all of them, because the other shard only knows that this shard has interest.
 
 use super::sessions::Sessions;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_routing::interest::CacheHint;
 use trunkline_routing::lanes::{ForwardedMessages, Items};
 use trunkline_routing::router::DeliveryBatch;
@@ -48,7 +48,7 @@ impl Sessions {
                 return items;
             };
             (stored_subject, item) = next;
-            router.charge(price::OPERATION);
+            router.charge(cost::OPERATION);
             if !batch.is_for(item.scope, item.publisher) {
                 batch = DeliveryBatch::new(item.scope, item.publisher);
             }

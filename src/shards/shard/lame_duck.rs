@@ -8,7 +8,7 @@ use super::background_jobs::send_info_to_some;
 use super::sessions::Sessions;
 use crate::session::close::CloseReason;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ConnectionId, Slot};
 use trunkline_base::rng::Rng;
 
@@ -21,7 +21,7 @@ const MIN_CLOSING_TIME: Duration = Duration::from_secs(1);
 /// The schedule for closing clients.
 #[derive(Debug)]
 pub(super) struct LameDuck {
-    next_at: Now,
+    next_at: MonoTime,
     interval: Duration,
     batch_size: u32,
     /// The first slot whose client has not been notified.
@@ -74,7 +74,12 @@ impl LameDuck {
 
     /// Plans the closing of `clients` clients: none during `grace`, and then evenly until
     /// `duration` is over.
-    pub(super) fn new(now: Now, duration: Duration, grace: Duration, clients: u32) -> LameDuck {
+    pub(super) fn new(
+        now: MonoTime,
+        duration: Duration,
+        grace: Duration,
+        clients: u32,
+    ) -> LameDuck {
         let closing_time = match duration.saturating_sub(grace) {
             Duration::ZERO => MIN_CLOSING_TIME,
             closing_time => closing_time,
@@ -94,12 +99,12 @@ impl LameDuck {
         }
     }
 
-    pub(super) fn next_at(&self) -> Now {
+    pub(super) fn next_at(&self) -> MonoTime {
         self.next_at
     }
 
     /// Returns how many clients to close now, and schedules the next batch.
-    pub(super) fn take_due_count(&mut self, now: Now, rng: &mut Rng) -> u32 {
+    pub(super) fn take_due_count(&mut self, now: MonoTime, rng: &mut Rng) -> u32 {
         if now < self.next_at {
             return 0;
         }
@@ -117,17 +122,25 @@ mod tests {
     /// Runs a plan to its end. Returns when the first and the last client were closed.
     fn run(duration_s: u64, grace_s: u64, clients: u32) -> (Duration, Duration) {
         let seconds = Duration::from_secs;
-        let mut duck = LameDuck::new(Now::ZERO, seconds(duration_s), seconds(grace_s), clients);
+        let mut duck = LameDuck::new(
+            MonoTime::ZERO,
+            seconds(duration_s),
+            seconds(grace_s),
+            clients,
+        );
         let mut rng = Rng::from_seed(5);
         let mut left = clients;
         let mut first = None;
-        let mut now = Now::ZERO;
+        let mut now = MonoTime::ZERO;
         while left > 0 {
             now = duck.next_at();
             left = left.saturating_sub(duck.take_due_count(now, &mut rng));
             first.get_or_insert(now);
         }
-        (first.unwrap_or(now).since(Now::ZERO), now.since(Now::ZERO))
+        (
+            first.unwrap_or(now).since(MonoTime::ZERO),
+            now.since(MonoTime::ZERO),
+        )
     }
 
     #[test]

@@ -16,8 +16,8 @@
 use super::Shard;
 use super::sessions::Sessions;
 use std::any::Any;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::histogram::Histogram;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet};
 use trunkline_routing::interest::Lookahead;
@@ -69,7 +69,7 @@ impl Shard {
     ///
     /// The clock must be read after the driver has reaped, which is later than the start of the
     /// turn.
-    pub fn drain_lanes(&mut self, clock: impl FnOnce() -> Now) {
+    pub fn drain_lanes(&mut self, clock: impl FnOnce() -> MonoTime) {
         while self.drain_next() {}
         self.start_drain(clock);
         while self.drain_next() {}
@@ -77,7 +77,7 @@ impl Shard {
 
     /// Takes a snapshot of what is on the lanes, for [`Shard::drain_next`]. Does nothing while
     /// [`Shard::is_draining`].
-    pub fn start_drain(&mut self, clock: impl FnOnce() -> Now) {
+    pub fn start_drain(&mut self, clock: impl FnOnce() -> MonoTime) {
         if !self.is_draining() {
             self.sessions.router.lanes.start_drain(clock);
         }
@@ -85,7 +85,7 @@ impl Shard {
 
     /// The first half of [`Shard::start_drain`]; [`Shard::snapshot_announcements`] is the second.
     /// Other shards may push between the two, and the simulator exercises that.
-    pub fn snapshot_messages(&mut self, clock: impl FnOnce() -> Now) {
+    pub fn snapshot_messages(&mut self, clock: impl FnOnce() -> MonoTime) {
         self.sessions.router.lanes.snapshot_messages(clock);
     }
 
@@ -228,7 +228,7 @@ impl Shard {
                 }
                 Item::Migration(migration) => self.sessions.handle_move(peer, migration),
             }
-            self.sessions.router.charge(price::OPERATION);
+            self.sessions.router.charge(cost::OPERATION);
             if self.sessions.router.is_spent() {
                 break items.remainder();
             }
@@ -253,7 +253,7 @@ impl Shard {
 
     /// Pushes the packed parcels onto the lanes, and returns the shards to wake. The clock must be
     /// read now, not earlier in the turn.
-    pub fn push_parcels(&mut self, clock: impl FnOnce() -> Now) -> ShardSet {
+    pub fn push_parcels(&mut self, clock: impl FnOnce() -> MonoTime) -> ShardSet {
         let pushed = self.sessions.router.lanes.push(clock);
         if !self.sessions.router.lanes.is_congested() {
             self.sessions.handle_all_pushed();

@@ -8,8 +8,8 @@ use crate::session::route::{Route, RouteRecord};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ClientNumber, ConnectionId, ShardId, ShardSet};
 use trunkline_routing::interest::LinkLocation;
 use trunkline_routing::links::{LinkCommand, LinkFamily};
@@ -33,7 +33,7 @@ pub(super) struct LinkWork {
     /// Commands for links that have moved away, kept until their new shard confirms the move.
     commands: Vec<(ClientNumber, LinkCommand)>,
     /// The final records of links that have moved away, and when they did.
-    departed: VecDeque<(Now, RouteRecord)>,
+    departed: VecDeque<(MonoTime, RouteRecord)>,
 }
 
 /// The progress of announcing all of this shard's subscriptions to the shards that are preparing
@@ -56,7 +56,7 @@ impl LinkWork {
         self.commands.push((number, command));
     }
 
-    pub(super) fn record_departed(&mut self, record: RouteRecord, now: Now) {
+    pub(super) fn record_departed(&mut self, record: RouteRecord, now: MonoTime) {
         self.departed
             .retain(|(at, _)| now.since(*at) < DEPARTED_RECORD_TTL);
         self.departed.push_back((now, record));
@@ -115,7 +115,7 @@ impl Sessions {
         };
         let local = self.router.links.local_leafs_with_origin(account, origin);
         for id in local.map(|twin| twin.id).collect::<Vec<_>>() {
-            self.router.charge(price::OPERATION);
+            self.router.charge(cost::OPERATION);
             self.step_route(id, |route, context| route.check_twin(link, context));
         }
     }

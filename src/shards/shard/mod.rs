@@ -90,8 +90,8 @@ use sessions::Sessions;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use surplus::Surplus;
-use trunkline_base::budget::{Budget, price};
-use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::budget::{Budget, cost};
+use trunkline_base::clock::{MonoTime, WallClock};
 use trunkline_base::failures::Failure;
 use trunkline_base::histogram::Histogram;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
@@ -175,7 +175,7 @@ pub struct Shard {
     /// A parcel that was interrupted when the budget ran out.
     unpacking: Option<Unpacking>,
     /// When to check for stuck sends next. `None` while nothing is in flight.
-    stuck_check_at: Option<Now>,
+    stuck_check_at: Option<MonoTime>,
     jobs: Jobs,
     rng: Rng,
 }
@@ -294,7 +294,7 @@ impl Shard {
     }
 
     /// Sets the current time for subsequent calls.
-    pub fn set_now(&mut self, now: Now) {
+    pub fn set_now(&mut self, now: MonoTime) {
         self.sessions.now = now;
         self.sessions.router.set_now(now);
     }
@@ -494,7 +494,7 @@ impl Shard {
         while !sessions.router.is_spent()
             && let Some(due) = sessions.timers.next_due(now)
         {
-            sessions.router.charge(price::LOOKUP);
+            sessions.router.charge(cost::LOOKUP);
             if due.is_current {
                 sessions.step(due.id, |session, context| session.tick(context));
                 sessions.set_timer(due.id);
@@ -503,7 +503,7 @@ impl Shard {
         while !sessions.router.is_spent()
             && let Some((until, id)) = sessions.waiting.next_expired_pause(now)
         {
-            sessions.router.charge(price::LOOKUP);
+            sessions.router.charge(cost::LOOKUP);
             let intake = sessions.intake(id);
             if intake.is_some_and(|intake| intake.paused_until() == Some(until)) {
                 sessions.resume_session(id);
@@ -551,7 +551,7 @@ impl Shard {
     }
 
     /// When [`Shard::run_timers`] must next be called.
-    pub fn deadline(&self) -> Option<Now> {
+    pub fn deadline(&self) -> Option<MonoTime> {
         let Sessions {
             router,
             services,
@@ -736,7 +736,7 @@ impl Shard {
         self.set_budget(JOB_STEPS);
         self.run_jobs();
         self.sessions.stop_wal();
-        self.sessions.log.flush_repeats(Now::NEVER);
+        self.sessions.log.flush_repeats(MonoTime::NEVER);
         self.sessions.settle();
     }
 

@@ -2,7 +2,7 @@
 //! *Hot path* of streams.
 
 use super::sessions::Sessions;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_routing::interest::CacheHint;
 use trunkline_routing::lanes::ForwardedPublishBatch;
 use trunkline_routing::router::PublishBatchBackoff;
@@ -37,7 +37,7 @@ impl Sessions {
                 if router.receive(&single, match_cache).is_none() {
                     services.receive(router, &single, match_cache);
                 }
-                router.charge(price::OPERATION);
+                router.charge(cost::OPERATION);
                 delivered += 1;
             }
             if delivered == batch.batch.offset_table.len() || router.is_spent() {

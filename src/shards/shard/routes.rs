@@ -9,7 +9,7 @@ use crate::session::role::{Context, Handled};
 use crate::session::route::{RemoteSubscription, Route, RouteRecord, SendQueue};
 use crate::session::settings::Settings;
 use std::collections::BTreeSet;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::Slot;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
@@ -153,7 +153,7 @@ impl Sessions {
         from: u32,
     ) -> (Vec<RemoteSubscription>, Option<u32>) {
         self.router
-            .charge(PATTERNS_PER_PAGE as usize * price::QUEUE_PICK);
+            .charge(PATTERNS_PER_PAGE as usize * cost::QUEUE_PICK);
         let route = self.find_link(number).and_then(|id| self.route(id));
         let page = route.map(|route| route.subscriptions(from, PATTERNS_PER_PAGE, &self.router));
         page.unwrap_or_default()

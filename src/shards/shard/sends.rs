@@ -6,7 +6,7 @@
 
 use super::Shard;
 use bytes::Bytes;
-use trunkline_base::budget::{Budget, price};
+use trunkline_base::budget::{Budget, cost};
 use trunkline_base::ids::{ConnectionId, Slot};
 use trunkline_routing::router::SendBatch;
 
@@ -113,7 +113,7 @@ impl Shard {
         let router = &mut self.sessions.router;
         let batch = router.outboxes.take_batch(id.slot)?;
         // Copied bytes were charged when they were delivered.
-        router.charge(batch.spliced_bytes() / price::COPIED_BYTES_PER_STEP);
+        router.charge(batch.spliced_bytes() / cost::COPIED_BYTES_PER_STEP);
         Some(batch)
     }
 

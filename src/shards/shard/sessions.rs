@@ -24,8 +24,8 @@ use crate::session::status::ServerStatus;
 use crate::shard::jetstream::JetStreamAccounts;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::Failure;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_base::log::Log;
@@ -58,7 +58,7 @@ pub(super) struct Sessions {
     /// The server's internal connections on this shard, by account.
     pub(super) internal_clients: BTreeMap<AccountId, Vec<ConnectionId>>,
     pub(super) log: Log,
-    pub(super) now: Now,
+    pub(super) now: MonoTime,
     /// Pending effects for the driver.
     pub(super) effects: Vec<Effect>,
     pub(super) requests: Requests,
@@ -99,7 +99,7 @@ impl Sessions {
             history: History::new(settings.closed_connections_max),
             internal_clients: BTreeMap::new(),
             log: Log::new(options.debug, options.trace),
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
             effects: Vec::new(),
             requests: Requests::default(),
             complete_pushes: 0,
@@ -199,7 +199,7 @@ impl Sessions {
         if self.traces.has_journals() {
             self.report_traces();
         }
-        self.router.charge(price::SESSION);
+        self.router.charge(cost::SESSION);
         self.record_closed(id, reason);
         if let Some(session) = self.slots.get(id)
             && let Some(failure) = (session.endpoint()).close_failure(
@@ -419,7 +419,7 @@ impl Sessions {
         for request in self.router.take_reply_subjects() {
             let bytes = request.reply.len();
             self.router
-                .charge(price::LOOKUP + bytes / price::SUBJECT_BYTES);
+                .charge(cost::LOOKUP + bytes / cost::SUBJECT_BYTES);
             if let Some(notifications) = self.pending_notifications_for(request.slot) {
                 notifications.requests.push(request);
                 continue;
@@ -487,10 +487,10 @@ impl Sessions {
         let bound = self.slots.bound();
         let end = from.saturating_add(SLOTS_PER_SLICE);
         for slot in from..end.min(bound) {
-            self.router.charge(price::OPERATION);
+            self.router.charge(cost::OPERATION);
             if let Some(session) = self.slots.in_slot(Slot(slot)) {
                 let id = session.id();
-                self.router.charge(price::LOOKUP);
+                self.router.charge(cost::LOOKUP);
                 if !f(self, id) {
                     return Some(slot);
                 }
@@ -510,7 +510,7 @@ impl Sessions {
     ) -> Option<Member> {
         let mut next = from;
         for _ in 0..SLOTS_PER_SLICE {
-            self.router.charge(price::OPERATION);
+            self.router.charge(cost::OPERATION);
             let member = self.members.first_from(next)?;
             let (account, slot) = member;
             let next_affected = accounts.first_from(account)?;
@@ -518,7 +518,7 @@ impl Sessions {
                 next = (next_affected, Slot::default());
                 continue;
             }
-            self.router.charge(price::LOOKUP);
+            self.router.charge(cost::LOOKUP);
             if !f(self, self.slots.id_of(slot)) {
                 return Some(member);
             }

@@ -9,8 +9,8 @@ use crate::session::close::CloseReason;
 use crate::session::role::CloseInfo;
 use crate::session::slow_consumer::SlowConsumer;
 use std::collections::VecDeque;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::Slot;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::duration::GoDuration;
@@ -29,7 +29,7 @@ pub(super) type SlowConsumers = VecDeque<SlowConsumer>;
 impl Sessions {
     /// Closes connections whose batch in flight has made no progress for the write deadline.
     /// Returns when to check again, or `None` if nothing is in flight.
-    pub(super) fn close_stuck(&mut self) -> Option<Now> {
+    pub(super) fn close_stuck(&mut self) -> Option<MonoTime> {
         // Recount first: backlogs that have drained here free memory for the outboxes of other
         // shards.
         self.enforce_backlog_limit();
@@ -114,7 +114,7 @@ impl Sessions {
 
     /// Counts the messages that a slow consumer lost under a policy that keeps it connected.
     fn record_drops(&mut self, slot: Slot, progress: BacklogProgress) {
-        self.router.charge(price::OPERATION + progress.steps);
+        self.router.charge(cost::OPERATION + progress.steps);
         self.router.counters.dropped_slow += progress.dropped;
         let is_first_drop = self.router.outboxes.dropped(slot) == progress.dropped;
         if let Some(client) = self
@@ -130,8 +130,8 @@ impl Sessions {
 
     fn close_slow(&mut self, slot: Slot, text: &str, reason: CloseReason) {
         let id = self.slots.id_of(slot);
-        let free_cost = self.router.outboxes.pending(slot) / price::FREED_BYTES;
-        self.router.charge(price::SLOW_CONSUMER + free_cost);
+        let free_cost = self.router.outboxes.pending(slot) / cost::FREED_BYTES;
+        self.router.charge(cost::SLOW_CONSUMER + free_cost);
         let Some(client) = self.slots.client(id) else {
             self.close(id, reason);
             return;

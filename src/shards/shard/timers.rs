@@ -5,39 +5,39 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ConnectionId, Slot};
 
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     /// Entries of deadline, slot and the slot's generation, earliest first.
-    heap: BinaryHeap<Reverse<(Now, Slot, u32)>>,
+    heap: BinaryHeap<Reverse<(MonoTime, Slot, u32)>>,
     /// The time of each slot's current entry.
-    deadlines: Vec<Now>,
+    deadlines: Vec<MonoTime>,
 }
 
 impl Timers {
-    /// Sets a session's timer. `Now::NEVER` cancels it.
-    pub(super) fn set(&mut self, id: ConnectionId, at: Now) {
+    /// Sets a session's timer. `MonoTime::NEVER` cancels it.
+    pub(super) fn set(&mut self, id: ConnectionId, at: MonoTime) {
         let slot = id.slot.index();
         if self.deadlines.len() <= slot {
-            self.deadlines.resize(slot + 1, Now::NEVER);
+            self.deadlines.resize(slot + 1, MonoTime::NEVER);
         }
         self.deadlines[slot] = at;
-        if at < Now::NEVER {
+        if at < MonoTime::NEVER {
             self.heap.push(Reverse((at, id.slot, id.generation)));
         }
     }
 
     /// Sets a session's timer, unless it already fires at or before `at`.
-    pub(super) fn set_earlier(&mut self, id: ConnectionId, at: Now) {
+    pub(super) fn set_earlier(&mut self, id: ConnectionId, at: MonoTime) {
         if at < self.deadlines[id.slot.index()] {
             self.set(id, at);
         }
     }
 
     /// Pops an expired entry.
-    pub(super) fn next_due(&mut self, now: Now) -> Option<ExpiredTimer> {
+    pub(super) fn next_due(&mut self, now: MonoTime) -> Option<ExpiredTimer> {
         let Reverse((at, slot, generation)) = *self.heap.peek()?;
         if at > now {
             return None;
@@ -50,7 +50,7 @@ impl Timers {
     }
 
     /// When the next entry is due.
-    pub(super) fn deadline(&self) -> Option<Now> {
+    pub(super) fn deadline(&self) -> Option<MonoTime> {
         self.heap.peek().map(|Reverse((at, ..))| *at)
     }
 }

@@ -8,7 +8,7 @@ use super::sessions::Sessions;
 use crate::session::Session;
 use crate::session::intake::Intake;
 use std::collections::VecDeque;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ConnectionId;
 use trunkline_routing::lanes::Pause;
 
@@ -16,7 +16,7 @@ use trunkline_routing::lanes::Pause;
 #[derive(Debug, Default)]
 pub(super) struct WaitQueues {
     /// Paused publishers, sorted by the end of their pause. Some may already have been resumed.
-    paused: VecDeque<(Now, ConnectionId)>,
+    paused: VecDeque<(MonoTime, ConnectionId)>,
     /// Sessions that are *behind*: they have more work, and only lack budget to continue.
     behind: VecDeque<ConnectionId>,
     /// Ended sessions whose subscriptions are still being removed.
@@ -28,12 +28,12 @@ pub(super) struct WaitQueues {
 
 impl WaitQueues {
     /// When the next pause ends.
-    pub(super) fn pause_ends_at(&self) -> Option<Now> {
+    pub(super) fn pause_ends_at(&self) -> Option<MonoTime> {
         self.paused.front().map(|(until, _)| *until)
     }
 
     /// Pops a session whose pause is over, with the time at which it ended.
-    pub(super) fn next_expired_pause(&mut self, now: Now) -> Option<(Now, ConnectionId)> {
+    pub(super) fn next_expired_pause(&mut self, now: MonoTime) -> Option<(MonoTime, ConnectionId)> {
         let has_ended = self.pause_ends_at().is_some_and(|until| until <= now);
         has_ended.then(|| self.paused.pop_front()).flatten()
     }

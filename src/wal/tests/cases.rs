@@ -5,7 +5,7 @@ use super::world::{PLAIN, Task, World};
 use crate::testing::DiskJob;
 use crate::{FileName, ReplayReader, WalJob, WrongKey};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -38,7 +38,7 @@ fn a_quiet_shard_has_no_file_and_no_timer() {
         world.commit(PLAIN, 100);
         world.wait(SECOND / 5);
     }
-    assert!(world.disk.files.is_empty() && world.wals[0].next_time() == Now::NEVER);
+    assert!(world.disk.files.is_empty() && world.wals[0].next_time() == MonoTime::NEVER);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 use trunkline_base::rng::Rng;
 use trunkline_log::{FileError, FileOp, FileOpKind, Ticket};
@@ -28,7 +28,7 @@ pub(super) enum Task {
 #[derive(Debug)]
 pub(super) struct World {
     pub(super) rng: Rng,
-    pub(super) now: Now,
+    pub(super) now: MonoTime,
     pub(super) disk: Disk,
     pub(super) settings: WalSettings,
     pub(super) wals: Vec<Wal<u64>>,
@@ -61,7 +61,7 @@ impl World {
         change(&mut settings);
         let mut world = World {
             rng: Rng::from_seed(seed),
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
             disk: Disk::default(),
             settings,
             wals: Vec::new(),
@@ -216,7 +216,7 @@ impl World {
                 ..Voter::default()
             };
         }
-        self.now = Now::ZERO;
+        self.now = MonoTime::ZERO;
         let wal = |shard: usize| {
             let settings = WalSettings {
                 shard: ShardId(shard.try_into().unwrap()),
@@ -422,7 +422,11 @@ impl World {
         let end = self.now.after(time);
         while self.now < end {
             self.settle();
-            self.now = self.wals.iter().map(Wal::next_time).fold(end, Now::min);
+            self.now = self
+                .wals
+                .iter()
+                .map(Wal::next_time)
+                .fold(end, MonoTime::min);
         }
         self.settle();
     }
@@ -435,7 +439,10 @@ impl World {
             assert!(stream.doing.is_none() && stream.segment.starts_with(&stream.acknowledged));
         }
         for wal in &self.wals {
-            assert_eq!((wal.next_time(), wal.write_error()), (Now::NEVER, None));
+            assert_eq!(
+                (wal.next_time(), wal.write_error()),
+                (MonoTime::NEVER, None)
+            );
         }
         self.check_a_crash();
     }

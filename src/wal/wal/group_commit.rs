@@ -7,7 +7,7 @@ use crate::format::{Batch, BatchHeader, Key};
 use crate::output_queue::JobPurpose;
 use crate::outputs::{BLOCK, BatchWrite, Output, WalJob};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::FileError;
 
 /// Maximum size of a batch. A larger one would delay the votes and small updates behind it.
@@ -21,14 +21,14 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 const FLUSH_INTERVAL: Duration = Duration::from_millis(5);
 
 impl<O: Copy + Ord> Wal<O> {
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         let retry = self.in_flight.as_ref().and_then(|it| it.retry.as_ref());
         let removal = match self.earlier_runs {
             EarlierRuns::RemoveAt(at) => at,
-            _ => Now::NEVER,
+            _ => MonoTime::NEVER,
         };
         let times = [
-            retry.map_or(Now::NEVER, |(_, at)| *at),
+            retry.map_or(MonoTime::NEVER, |(_, at)| *at),
             removal,
             self.erase_at(),
             self.idle_at,
@@ -38,11 +38,11 @@ impl<O: Copy + Ord> Wal<O> {
             self.ring.next_time(),
             self.write_behind.next_time(),
         ];
-        times.into_iter().fold(Now::NEVER, Now::min)
+        times.into_iter().fold(MonoTime::NEVER, MonoTime::min)
     }
 
     /// When the next erasure starts.
-    fn erase_at(&self) -> Now {
+    fn erase_at(&self) -> MonoTime {
         let members = &self.members;
         let write_behind = &self.write_behind;
         let deleted_streams_at = members.erase_deleted_at.min(write_behind.erase_deleted_at);
@@ -52,8 +52,8 @@ impl<O: Copy + Ord> Wal<O> {
             .min(write_behind.erase_at)
             .min(deleted_streams_at)
         {
-            _ if self.is_erasing() => Now::NEVER,
-            at if at != Now::NEVER && self.is_stopping => Now::ZERO,
+            _ if self.is_erasing() => MonoTime::NEVER,
+            at if at != MonoTime::NEVER && self.is_stopping => MonoTime::ZERO,
             at => at,
         }
     }
@@ -84,7 +84,7 @@ impl<O: Copy + Ord> Wal<O> {
             self.now,
             &mut self.outputs,
         );
-        self.flush_at = Now::NEVER;
+        self.flush_at = MonoTime::NEVER;
         self.write_behind.tick(&self.view(), &mut self.outputs);
         if matches!(self.earlier_runs, EarlierRuns::RemoveAt(at) if at <= self.now) {
             let run = self.settings.run;
@@ -160,10 +160,10 @@ impl<O: Copy + Ord> Wal<O> {
         }
         loop {
             if self.erase_at() <= self.now {
-                self.members.erase_at = Now::NEVER;
-                self.write_behind.erase_at = Now::NEVER;
-                self.members.erase_deleted_at = Now::NEVER;
-                self.write_behind.erase_deleted_at = Now::NEVER;
+                self.members.erase_at = MonoTime::NEVER;
+                self.write_behind.erase_at = MonoTime::NEVER;
+                self.members.erase_deleted_at = MonoTime::NEVER;
+                self.write_behind.erase_deleted_at = MonoTime::NEVER;
                 self.ring.start_erasure(self.now);
                 self.early_log.close();
                 self.is_erasing_early_log = true;
@@ -196,7 +196,7 @@ impl<O: Copy + Ord> Wal<O> {
     fn retire(&mut self, demand: FileDemand) {
         let (first_kept, is_urgent) = self.ring.retirement_target(demand).unwrap_or((0, false));
         let is_new = first_kept > self.retirement.first_kept;
-        let is_in_grace_period = self.retirement.urgent_at != Now::NEVER;
+        let is_in_grace_period = self.retirement.urgent_at != MonoTime::NEVER;
         let is_urgent = is_urgent || self.is_stopping || self.retirement.urgent_at <= self.now;
         if !(is_new || is_in_grace_period && is_urgent) {
             return;
@@ -229,7 +229,7 @@ impl<O: Copy + Ord> Wal<O> {
             urgent_at: if should_wait {
                 self.now.after(RETIRE_GRACE_PERIOD)
             } else {
-                Now::NEVER
+                MonoTime::NEVER
             },
         };
     }
@@ -253,7 +253,7 @@ impl<O: Copy + Ord> Wal<O> {
             }
             blocking.pop();
         }
-        self.retirement.urgent_at = Now::NEVER;
+        self.retirement.urgent_at = MonoTime::NEVER;
         self.retirement.first_kept.max(self.ring.first_batch())
     }
 
@@ -271,7 +271,7 @@ impl<O: Copy + Ord> Wal<O> {
         let supersedes = self.supersedes();
         let is_idle = self.idle_at <= self.now || self.is_stopping;
         if self.idle_at <= self.now {
-            self.idle_at = Now::NEVER;
+            self.idle_at = MonoTime::NEVER;
         }
         let number = self.next_batch_number();
         let capacity = self.ring.capacity();
@@ -303,7 +303,7 @@ impl<O: Copy + Ord> Wal<O> {
             if let Some(batch) = batch {
                 self.buffer = batch.into_buffer();
             }
-            if self.idle_at == Now::NEVER {
+            if self.idle_at == MonoTime::NEVER {
                 self.buffer = Vec::new();
                 self.members.free_buffers();
             }
@@ -332,7 +332,7 @@ impl<O: Copy + Ord> Wal<O> {
             buffer,
             start,
         }));
-        self.idle_at = Now::NEVER;
+        self.idle_at = MonoTime::NEVER;
         self.batch_started_at = self.now;
         self.in_flight = Some(BatchInFlight {
             header,
@@ -386,7 +386,7 @@ impl<O: Copy + Ord> Wal<O> {
         if self.durable_header.supersedes
             && matches!(self.earlier_runs, EarlierRuns::Superseding(_))
         {
-            self.earlier_runs = EarlierRuns::RemoveAt(Now::ZERO);
+            self.earlier_runs = EarlierRuns::RemoveAt(MonoTime::ZERO);
             self.members.drop_end_records();
         }
         let view = self.view();

@@ -13,7 +13,7 @@ use crate::raft_update::MemberUpdate;
 use crate::replay::RecoveredState;
 use crate::settings::{WalMetrics, WalSettings};
 use crate::write_behind::{Deferral, WriteBehind};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{FileError, FileOp, FileResult, Ticket};
 
 /// Receives a shard's Raft updates and all of its file operations. `O` identifies the owner that
@@ -31,8 +31,8 @@ pub struct Wal<O> {
     /// Whether an erasure (the zeroing of deleted data) is waiting for the early log to be removed.
     is_erasing_early_log: bool,
     /// When the last batch started, and when the next one starts if no owner is waiting for it.
-    batch_started_at: Now,
-    flush_at: Now,
+    batch_started_at: MonoTime,
+    flush_at: MonoTime,
     outputs: OutputQueue<O>,
     /// The header of the newest durable batch.
     durable_header: BatchHeader,
@@ -43,7 +43,7 @@ pub struct Wal<O> {
     retirement: Retirement,
     earlier_runs: EarlierRuns,
     /// When to write an empty batch that marks the end, and to free the buffers.
-    idle_at: Now,
+    idle_at: MonoTime,
     /// Records are waiting for another file.
     is_blocked: bool,
     write_error: Option<FileError>,
@@ -51,7 +51,7 @@ pub struct Wal<O> {
     is_stopping: bool,
     /// Something has happened since the last [`Wal::take_outputs`].
     is_dirty: bool,
-    now: Now,
+    now: MonoTime,
     metrics: WalMetrics,
 }
 
@@ -64,7 +64,7 @@ struct BatchInFlight {
     /// The error of its last failed write.
     error: Option<FileError>,
     /// The write and the time of its next attempt, while it is waiting to be retried.
-    retry: Option<(BatchWrite, Now)>,
+    retry: Option<(BatchWrite, MonoTime)>,
 }
 
 /// The work of making all data independent of the oldest files.
@@ -75,8 +75,8 @@ struct Retirement {
     /// The streams that depended on an earlier batch when the retirement started.
     blocking: Vec<Key>,
     /// When to stop waiting for owners to write their data to segments, and rewrite it in the WAL
-    /// instead. [`Now::NEVER`] if nothing is being waited for.
-    urgent_at: Now,
+    /// instead. [`MonoTime::NEVER`] if nothing is being waited for.
+    urgent_at: MonoTime,
 }
 
 /// The state of the files of earlier runs.
@@ -85,7 +85,7 @@ enum EarlierRuns {
     /// The earlier files remain valid until these members have been rewritten, and a batch records
     /// that.
     Superseding(Vec<u64>),
-    RemoveAt(Now),
+    RemoveAt(MonoTime),
     BeingRemoved,
     Removed,
 }
@@ -102,7 +102,7 @@ impl<O: Copy + Ord> Wal<O> {
             (true, _) => {
                 EarlierRuns::Superseding(members.iter().map(|(stream, _)| *stream).collect())
             }
-            (false, true) => EarlierRuns::RemoveAt(Now::ZERO),
+            (false, true) => EarlierRuns::RemoveAt(MonoTime::ZERO),
             (false, false) => EarlierRuns::Removed,
         };
         Wal {
@@ -111,8 +111,8 @@ impl<O: Copy + Ord> Wal<O> {
             write_behind: WriteBehind::new(settings.busy_commit_batches),
             early_log: EarlyLog::new(&settings),
             is_erasing_early_log: false,
-            batch_started_at: Now::ZERO,
-            flush_at: Now::NEVER,
+            batch_started_at: MonoTime::ZERO,
+            flush_at: MonoTime::NEVER,
             outputs: OutputQueue::new(),
             durable_header: BatchHeader::default(),
             in_flight: None,
@@ -121,16 +121,16 @@ impl<O: Copy + Ord> Wal<O> {
             retirement: Retirement {
                 first_kept: 0,
                 blocking: Vec::new(),
-                urgent_at: Now::NEVER,
+                urgent_at: MonoTime::NEVER,
             },
             is_dirty: earlier_runs != EarlierRuns::Removed,
             earlier_runs,
-            idle_at: Now::NEVER,
+            idle_at: MonoTime::NEVER,
             is_blocked: false,
             write_error: None,
             erasure_error: None,
             is_stopping: false,
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
             metrics: WalMetrics::default(),
             settings,
         }
@@ -138,7 +138,7 @@ impl<O: Copy + Ord> Wal<O> {
 
     /// Submits a member's update. The member's events go to `owner` from now on. All shards must
     /// use the same clock.
-    pub fn update(&mut self, owner: O, update: MemberUpdate, now: Now) {
+    pub fn update(&mut self, owner: O, update: MemberUpdate, now: MonoTime) {
         self.mark_dirty(now);
         self.ring.idle_rotations = 0;
         let writer = WriterStatus {
@@ -151,7 +151,7 @@ impl<O: Copy + Ord> Wal<O> {
     }
 
     /// Submits a file operation of any log. Linked operations must be consecutive.
-    pub fn submit(&mut self, owner: O, request: FileOp, deferral: Deferral, now: Now) {
+    pub fn submit(&mut self, owner: O, request: FileOp, deferral: Deferral, now: MonoTime) {
         self.set_time(now);
         self.ring.idle_rotations = 0;
         let view = self.view();
@@ -178,7 +178,7 @@ impl<O: Copy + Ord> Wal<O> {
         owner: O,
         ticket: Ticket,
         result: &mut FileResult,
-        now: Now,
+        now: MonoTime,
     ) {
         self.set_time(now);
         let view = self.view();
@@ -203,7 +203,7 @@ impl<O: Copy + Ord> Wal<O> {
         &mut self,
         write: BatchWrite,
         result: Result<(), FileError>,
-        now: Now,
+        now: MonoTime,
     ) {
         self.mark_dirty(now);
         match result {
@@ -220,7 +220,12 @@ impl<O: Copy + Ord> Wal<O> {
         }
     }
 
-    pub fn handle_job_result(&mut self, id: WalJobId, result: Result<(), FileError>, now: Now) {
+    pub fn handle_job_result(
+        &mut self,
+        id: WalJobId,
+        result: Result<(), FileError>,
+        now: MonoTime,
+    ) {
         self.mark_dirty(now);
         let purpose = self.outputs.jobs.remove(&id).expect("the job is in flight");
         match purpose {
@@ -257,7 +262,7 @@ impl<O: Copy + Ord> Wal<O> {
         }
     }
 
-    pub fn handle_message(&mut self, message: WalMessage, now: Now) {
+    pub fn handle_message(&mut self, message: WalMessage, now: MonoTime) {
         self.mark_dirty(now);
         self.members
             .handle_message(message, self.now, &mut self.outputs);
@@ -267,7 +272,7 @@ impl<O: Copy + Ord> Wal<O> {
     /// Returns `true` if it may move immediately. Otherwise [`Output::Detached`] follows once its
     /// segments have all of its commit batches, and the WAL has forgotten them. Another commit
     /// batch cancels the request. A member needs no such call.
-    pub fn detach_stream(&mut self, owner: O, stream: u64, now: Now) -> bool {
+    pub fn detach_stream(&mut self, owner: O, stream: u64, now: MonoTime) -> bool {
         self.mark_dirty(now);
         self.write_behind
             .detach_stream(owner, stream, &self.view(), &mut self.outputs)
@@ -277,14 +282,14 @@ impl<O: Copy + Ord> Wal<O> {
     /// It brings the segments up to date and marks its end. If it has no members, it removes its
     /// files. Call this after the owners have submitted their last operations, and keep driving the
     /// WAL until [`Wal::is_stopped`].
-    pub fn stop(&mut self, now: Now) {
+    pub fn stop(&mut self, now: MonoTime) {
         self.mark_dirty(now);
         if !std::mem::replace(&mut self.is_stopping, true) {
             self.early_log.close();
             self.members.enqueue_stale();
             self.write_behind
                 .update_active(&self.view(), &mut self.outputs, |_, deferred| {
-                    deferred.settle_at = Now::ZERO
+                    deferred.settle_at = MonoTime::ZERO
                 });
         }
     }
@@ -300,7 +305,7 @@ impl<O: Copy + Ord> Wal<O> {
 
     /// Does the work that is due, and appends all outputs for the shard. Cheap if there is nothing
     /// to do.
-    pub fn take_outputs(&mut self, now: Now, outputs: &mut Vec<Output<O>>) {
+    pub fn take_outputs(&mut self, now: MonoTime, outputs: &mut Vec<Output<O>>) {
         self.set_time(now);
         if self.is_dirty || self.next_deadline() <= self.now {
             self.advance();
@@ -315,11 +320,11 @@ impl<O: Copy + Ord> Wal<O> {
         outputs.append(&mut self.outputs.outputs);
     }
 
-    /// The next time at which [`Wal::take_outputs`] has work. It is [`Now::ZERO`] after a call that
-    /// has left work pending, and [`Now::NEVER`] for an idle WAL.
-    pub fn next_time(&self) -> Now {
+    /// The next time at which [`Wal::take_outputs`] has work. It is [`MonoTime::ZERO`] after a call
+    /// that has left work pending, and [`MonoTime::NEVER`] for an idle WAL.
+    pub fn next_time(&self) -> MonoTime {
         if self.is_dirty || !self.outputs.outputs.is_empty() {
-            Now::ZERO
+            MonoTime::ZERO
         } else {
             self.next_deadline()
         }
@@ -348,15 +353,15 @@ impl<O: Copy + Ord> Wal<O> {
         }
     }
 
-    /// Advances the WAL's clock. Ignores [`Now::NEVER`], which stopping owners pass, because stamps
-    /// derive from the time and no later stamp would be possible.
-    fn set_time(&mut self, now: Now) {
-        if now != Now::NEVER {
+    /// Advances the WAL's clock. Ignores [`MonoTime::NEVER`], which stopping owners pass, because
+    /// stamps derive from the time and no later stamp would be possible.
+    fn set_time(&mut self, now: MonoTime) {
+        if now != MonoTime::NEVER {
             self.now = self.now.max(now);
         }
     }
 
-    fn mark_dirty(&mut self, now: Now) {
+    fn mark_dirty(&mut self, now: MonoTime) {
         self.set_time(now);
         self.is_dirty = true;
     }

@@ -14,7 +14,7 @@ use size::{PAYLOAD_MAX, Size};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use trunkline::auth::NonceKey;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::{ClientNumber, ConnectionId};
 use trunkline::base::secrets::Secrets;
 use trunkline::config::Options;
@@ -123,7 +123,7 @@ fuzz_target!(|input: Input<'_>| {
 struct World {
     shard: Shard,
     peers: Vec<Peer>,
-    now: Now,
+    now: MonoTime,
     opened: u64,
     holds: bool,
     /// The shard's budget.
@@ -139,7 +139,7 @@ impl World {
         World {
             shard: Shard::new(settings(pending_max), lanes, Secrets::from_seed(7)),
             peers: Vec::new(),
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
             opened: 0,
             holds: false,
             steps,
@@ -278,7 +278,7 @@ impl World {
         self.shard.set_budget(self.steps);
         self.shard.run_timers();
         self.shard.run_jobs();
-        self.shard.push_parcels(|| Now::ZERO);
+        self.shard.push_parcels(|| MonoTime::ZERO);
         assert!(self.shard.may_send(), "a lonely shard waits for nobody");
         let mut effects = Vec::new();
         self.shard.take_effects(&mut effects);

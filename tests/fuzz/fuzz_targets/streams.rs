@@ -28,7 +28,7 @@ use libfuzzer_sys::fuzz_target;
 use server::{End, Server};
 use server_lines::Line;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::AccountId;
 use trunkline::config::{Jetstream, Options};
 use trunkline::model::JetstreamLimits;
@@ -111,7 +111,7 @@ fuzz_target!(|input: Input<'_>| {
 struct World {
     server: Server,
     rngs: Rngs,
-    now: Now,
+    now: MonoTime,
     /// The reply subjects of what the client has got.
     deliveries: Vec<String>,
 }
@@ -121,7 +121,7 @@ impl World {
         let mut world = World {
             server: Server::new("n0", options(), seed),
             rngs: Rngs::new(seed),
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
             deliveries: Vec::new(),
         };
         world.begin();

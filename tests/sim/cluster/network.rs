@@ -13,7 +13,7 @@ use crate::promise::{Checked, Promise, broken};
 use crate::sockets::some_of;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::ClientNumber;
 use trunkline::links::{AccountShare, Link, LinkFamily, LinkInfo, LinkKind, RouteSlot};
 use trunkline::protocol::route::greeting::RouteInfo;
@@ -67,14 +67,14 @@ struct End {
     /// With the shard on which it has begun.
     link: Link,
     /// No byte leaves this end before this time.
-    stalled_until: Now,
+    stalled_until: MonoTime,
     /// On the bytes that leave this end.
     tap: Tap,
     narrow: Option<Narrow>,
 }
 
 impl Network {
-    pub(super) fn new(map: Map, mutant: Mutant, now: Now, rngs: &mut Rngs) -> Network {
+    pub(super) fn new(map: Map, mutant: Mutant, now: MonoTime, rngs: &mut Rngs) -> Network {
         let new_host = |number| {
             let mut host = Host::default();
             let shards = *pick(&mut rngs.faults, &[1, 2, 2, 3, 4]);
@@ -153,7 +153,7 @@ impl Network {
                 host,
                 socket: None,
                 link: Link { number, shard },
-                stalled_until: Now::ZERO,
+                stalled_until: MonoTime::ZERO,
                 tap: Tap::default(),
                 narrow: None,
             }
@@ -266,19 +266,19 @@ impl Network {
     }
 
     /// Holds up one direction of a link.
-    pub(super) fn stall_one(&mut self, now: Now, rngs: &mut Rngs) {
+    pub(super) fn stall_one(&mut self, now: MonoTime, rngs: &mut Rngs) {
         let index = self.some_cable(rngs);
         let longest = u32::try_from(125 * self.hosts.len()).expect("few servers");
         let end = &mut self.cables[index].ends[rngs.faults.below(2) as usize];
         end.stalled_until = now.after(Duration::from_micros(rngs.faults.below(longest).into()));
     }
 
-    pub(super) fn carry_on_one(&mut self, now: Now, rngs: &mut Rngs) {
+    pub(super) fn carry_on_one(&mut self, now: MonoTime, rngs: &mut Rngs) {
         let index = self.some_cable(rngs);
         self.carry(index, now, rngs);
     }
 
-    pub(super) fn carry_on_all(&mut self, now: Now, rngs: &mut Rngs) {
+    pub(super) fn carry_on_all(&mut self, now: MonoTime, rngs: &mut Rngs) {
         (0..self.cables.len()).for_each(|index| self.carry(index, now, rngs));
         for (host, socket) in &self.half_open {
             let socket = &mut self.hosts[*host].sockets[*socket];
@@ -288,7 +288,7 @@ impl Network {
     }
 
     /// Moves bytes in both directions. The ends of a broken link notice that at different times.
-    fn carry(&mut self, index: usize, now: Now, rngs: &mut Rngs) {
+    fn carry(&mut self, index: usize, now: MonoTime, rngs: &mut Rngs) {
         for side in 0..2 {
             let Cable { ends, is_cut, .. } = &mut self.cables[index];
             let from = &mut ends[side];

@@ -11,7 +11,7 @@ use crate::host::Socket;
 use crate::promise::{Checked, Promise, broken};
 use crate::server_lines::{self, Line};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::keyed;
 use trunkline::base::rng::Rng;
 use trunkline::router::Counters;
@@ -54,7 +54,7 @@ pub(super) struct World {
     ledger: Ledger,
     /// Those of the network that the ledger knows of.
     failovers: u64,
-    now: Now,
+    now: MonoTime,
     rngs: Rngs,
     /// In percent.
     moves: u32,
@@ -86,7 +86,7 @@ impl World {
     pub(super) fn new(seed: u64, mapmaker: Mapmaker, mutant: Mutant) -> World {
         keyed::make_repeatable();
         let mut rngs = Rngs::new(seed);
-        let now = Now::ZERO;
+        let now = MonoTime::ZERO;
         let all = u32::try_from(ACCOUNTS).expect("few");
         let accounts = *pick(&mut rngs.workload, &[1, all]);
         let map = mapmaker(&mut rngs.faults, accounts);

@@ -14,7 +14,7 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 #[derive(Debug)]
 pub(super) struct Clients {
@@ -46,7 +46,7 @@ struct Connection {
 struct Request {
     client: usize,
     subject: String,
-    sent: Now,
+    sent: MonoTime,
     answers: Inbox<Heard>,
 }
 
@@ -206,7 +206,7 @@ impl Clients {
     }
 
     /// The subjects of the requests of this time that lack the answer that they must get.
-    pub(super) fn unanswered(&self, time: Range<Now>, answers_all: bool) -> Vec<String> {
+    pub(super) fn unanswered(&self, time: Range<MonoTime>, answers_all: bool) -> Vec<String> {
         let open = self.open.iter().map(|it| (it, &self.requests[*it]));
         open.filter(|(_, it)| {
             time.contains(&it.sent) && (answers_all || !gets_no_errors(&it.subject))

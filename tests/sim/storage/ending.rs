@@ -11,7 +11,7 @@ use super::workloads::Workload;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 /// By server and name: what a server has taken of its budgets, and the sizes of its tables.
 pub(super) type Levels = Vec<BTreeMap<&'static str, u64>>;
@@ -54,7 +54,7 @@ impl Run {
         {
             let stage = &mut *app.stage();
             (0..app.plan.servers)
-                .for_each(|place| stage.cluster.end(place, End::Stopped, Now::ZERO));
+                .for_each(|place| stage.cluster.end(place, End::Stopped, MonoTime::ZERO));
             for (name, members) in &members {
                 let mut contents = Vec::new();
                 for (place, server) in stage.cluster.servers.iter_mut().enumerate() {
@@ -158,7 +158,7 @@ impl Run {
         let bits = app.range(1, 3);
         {
             let stage = &mut *app.stage();
-            stage.cluster.end(0, how, Now::ZERO);
+            stage.cluster.end(0, how, MonoTime::ZERO);
             stage.cluster.servers[0].disks.flip(stream, bits);
             stage.model.context.is_damaged = true;
             stage

@@ -14,7 +14,7 @@ use crate::chance::{chance, pick, range};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::consensus::ABSENT_WAIT;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,8 +55,8 @@ pub(super) struct Faults {
     /// The server that has got an old store. That may have replicas which have moved away since.
     pub(super) set_back: Option<usize>,
     /// When the last brief pause is over. Brief pauses do not join to a long one.
-    pub(super) pauses_end: Now,
-    pub(super) bucket_fails_until: Now,
+    pub(super) pauses_end: MonoTime,
+    pub(super) bucket_fails_until: MonoTime,
     /// Of the servers' configuration.
     revision: usize,
     /// Of the victim, or of a mutant's server.
@@ -167,7 +167,7 @@ impl Stage {
     pub(super) fn strike(&mut self, spares_data: bool) {
         match self.plan.mutant {
             Mutant::NoReadIndex | Mutant::OrdinaryGets | Mutant::OwnReadIndex => {
-                return self.cut_off(0, true, true, Now::NEVER);
+                return self.cut_off(0, true, true, MonoTime::NEVER);
             }
             Mutant::OldId => return self.lose_newest(),
             _ => {}
@@ -328,7 +328,7 @@ impl Stage {
     }
 
     /// When a fault ends: in a cluster, too soon for an election or late enough.
-    fn some_end(&mut self) -> Now {
+    fn some_end(&mut self) -> MonoTime {
         let rng = &mut self.cluster.rngs.faults;
         let most = *pick(rng, &[3, 30, 150]);
         let paces = range(rng, most / 3, most);
@@ -352,7 +352,7 @@ impl Stage {
     /// Ends a server for a while. It comes back with the newest configuration.
     pub(super) fn end(&mut self, place: usize, how: End) {
         let until = if self.plan.is_single() {
-            Now::ZERO
+            MonoTime::ZERO
         } else {
             self.some_end()
         };
@@ -381,7 +381,7 @@ impl Stage {
     }
 
     /// Holds up what a server sends, what it hears, or both.
-    fn cut_off(&mut self, one: usize, sends: bool, hears: bool, until: Now) {
+    fn cut_off(&mut self, one: usize, sends: bool, hears: bool, until: MonoTime) {
         let now = self.cluster.now;
         let links = &mut self.cluster.links;
         for other in (0..self.plan.servers).filter(|other| *other != one) {
@@ -399,7 +399,7 @@ impl Stage {
     /// [`Mutant::OldId`]: while `n0` hears nothing, a server loses all that it has acknowledged.
     fn lose_newest(&mut self) {
         let Some(backup) = self.faults.backup.take() else {
-            self.cluster.servers[0].paused_until = Now::NEVER;
+            self.cluster.servers[0].paused_until = MonoTime::NEVER;
             self.faults.backup = Some(self.cluster.servers[1].disks.backup());
             return;
         };

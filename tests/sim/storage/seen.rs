@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 /// How often each kind of event has occurred. A check means little if its case never does.
 #[derive(Clone, Debug, Default)]
@@ -38,11 +38,11 @@ pub(crate) fn trace_level() -> u8 {
 }
 
 /// Prints a line, with `SIM_TRACE`.
-pub(crate) fn trace(now: Now, text: impl FnOnce() -> String) {
+pub(crate) fn trace(now: MonoTime, text: impl FnOnce() -> String) {
     if trace_level() > 0 {
         println!(
             "{:10.5} {:.700}",
-            now.since(Now::ZERO).as_secs_f64(),
+            now.since(MonoTime::ZERO).as_secs_f64(),
             text()
         );
     }

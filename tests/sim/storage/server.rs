@@ -9,7 +9,7 @@ use crate::host::Host;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline::auth::NonceKey;
-use trunkline::base::clock::{Now, WallClock};
+use trunkline::base::clock::{MonoTime, WallClock};
 use trunkline::base::rng::Rng;
 use trunkline::config::language::ConfigEnv;
 use trunkline::config::{FileRequest, Options};
@@ -49,16 +49,16 @@ pub(crate) struct Server {
     /// How far its wall clock is ahead of the true time.
     clock_ahead: Duration,
     /// When each of its faults ends.
-    pub(crate) down_until: Now,
-    pub(crate) paused_until: Now,
-    pub(crate) failing_until: Now,
-    stalled_until: Now,
+    pub(crate) down_until: MonoTime,
+    pub(crate) paused_until: MonoTime,
+    pub(crate) failing_until: MonoTime,
+    stalled_until: MonoTime,
     /// The bytes that each of its links carries in a second, and until when.
-    pub(crate) narrow: (u32, Now),
+    pub(crate) narrow: (u32, MonoTime),
     /// How long its packets take to any other server, and theirs to it.
     pub(crate) latency: Duration,
     /// Up to when its links have got their room.
-    carried_at: Now,
+    carried_at: MonoTime,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,13 +111,13 @@ impl Server {
             is_suspect: false,
             is_dark: false,
             clock_ahead: Duration::ZERO,
-            down_until: Now::ZERO,
-            paused_until: Now::ZERO,
-            failing_until: Now::ZERO,
-            stalled_until: Now::ZERO,
-            narrow: (0, Now::ZERO),
+            down_until: MonoTime::ZERO,
+            paused_until: MonoTime::ZERO,
+            failing_until: MonoTime::ZERO,
+            stalled_until: MonoTime::ZERO,
+            narrow: (0, MonoTime::ZERO),
             latency: Duration::ZERO,
-            carried_at: Now::ZERO,
+            carried_at: MonoTime::ZERO,
         }
     }
 
@@ -131,7 +131,7 @@ impl Server {
     }
 
     /// Begins anew, with another number of shards.
-    pub(crate) fn begin(&mut self, now: Now, rngs: &mut Rngs) {
+    pub(crate) fn begin(&mut self, now: MonoTime, rngs: &mut Rngs) {
         self.boot += 1;
         self.is_dark = false;
         self.settings = Arc::new(settings_of(&self.name, &self.options));
@@ -186,7 +186,7 @@ impl Server {
     }
 
     /// A single server accepts clients when every shard has announced the subjects of its streams.
-    fn announce_streams(&mut self, now: Now, rngs: &mut Rngs) {
+    fn announce_streams(&mut self, now: MonoTime, rngs: &mut Rngs) {
         let mut starting: Vec<usize> = (0..self.host.shards.len()).collect();
         for _ in 0..TURNS_MAX {
             for index in 0..self.host.shards.len() {
@@ -216,7 +216,7 @@ impl Server {
         true
     }
 
-    pub(crate) fn end(&mut self, how: End, now: Now, rngs: &mut Rngs) {
+    pub(crate) fn end(&mut self, how: End, now: MonoTime, rngs: &mut Rngs) {
         if !self.is_up() {
             return;
         }
@@ -231,7 +231,7 @@ impl Server {
     }
 
     /// A shard ends after the first turn that leaves it without work on files.
-    fn stop(&mut self, now: Now, rngs: &mut Rngs) {
+    fn stop(&mut self, now: MonoTime, rngs: &mut Rngs) {
         self.disks.failures = 0;
         self.disks.stall(None);
         let shards = self.host.shards.iter_mut();
@@ -255,32 +255,32 @@ impl Server {
     }
 
     /// Lets its wall clock be ahead of the true time, also after a restart.
-    pub(crate) fn set_clock(&mut self, ahead: Duration, now: Now) {
+    pub(crate) fn set_clock(&mut self, ahead: Duration, now: MonoTime) {
         self.clock_ahead = ahead;
         let wall = WallClock::from_reading(self.time_of_day(now), now);
         self.host.set_wall_clock(wall);
     }
 
-    pub(crate) fn time_of_day(&self, now: Now) -> Duration {
-        EPOCH + now.since(Now::ZERO) + self.clock_ahead
+    pub(crate) fn time_of_day(&self, now: MonoTime) -> Duration {
+        EPOCH + now.since(MonoTime::ZERO) + self.clock_ahead
     }
 
-    pub(crate) fn stall(&mut self, stall: Stall, until: Now) {
+    pub(crate) fn stall(&mut self, stall: Stall, until: MonoTime) {
         self.disks.stall(Some(stall));
         self.stalled_until = self.stalled_until.max(until);
     }
 
     /// Ends all its faults.
     pub(crate) fn heal(&mut self) {
-        self.down_until = Now::ZERO;
-        self.paused_until = Now::ZERO;
-        self.failing_until = Now::ZERO;
-        self.stalled_until = Now::ZERO;
-        self.narrow = (0, Now::ZERO);
+        self.down_until = MonoTime::ZERO;
+        self.paused_until = MonoTime::ZERO;
+        self.failing_until = MonoTime::ZERO;
+        self.stalled_until = MonoTime::ZERO;
+        self.narrow = (0, MonoTime::ZERO);
     }
 
     /// Gives its links the room for what they have carried since the last call.
-    pub(crate) fn carry(&mut self, now: Now) {
+    pub(crate) fn carry(&mut self, now: MonoTime) {
         let (bytes_a_second, until) = self.narrow;
         let time = now.since(std::mem::replace(&mut self.carried_at, now));
         let bytes = u128::from(bytes_a_second) * time.as_micros() / 1_000_000;
@@ -289,7 +289,7 @@ impl Server {
     }
 
     /// Some shards take a turn, and the disks do some orders. Returns whether there was work.
-    pub(crate) fn step(&mut self, now: Now, rngs: &mut Rngs) -> bool {
+    pub(crate) fn step(&mut self, now: MonoTime, rngs: &mut Rngs) -> bool {
         if self.stalled_until <= now {
             self.disks.stall(None);
         }
@@ -325,11 +325,16 @@ impl Server {
     }
 
     /// When it has something to do by itself, or a fault ends.
-    pub(crate) fn next_time(&self, now: Now) -> Now {
+    pub(crate) fn next_time(&self, now: MonoTime) -> MonoTime {
         let deadlines = self.host.shards.iter().filter_map(Shard::deadline);
-        let own = deadlines.min().unwrap_or(Now::NEVER).max(self.paused_until);
+        let own = deadlines
+            .min()
+            .unwrap_or(MonoTime::NEVER)
+            .max(self.paused_until);
         let ends = [self.down_until, self.paused_until, self.stalled_until];
-        ends.into_iter().filter(|it| *it > now).fold(own, Now::min)
+        ends.into_iter()
+            .filter(|it| *it > now)
+            .fold(own, MonoTime::min)
     }
 }
 

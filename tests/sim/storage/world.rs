@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::task::Waker;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::keyed;
 
 pub(super) struct World {
@@ -46,7 +46,7 @@ pub(super) struct Stage {
     /// Tells the run of each workload that waits for the next storm, or has ended.
     pub(super) arrivals: Inbox<(usize, Option<Inbox<bool>>)>,
     pub(super) new_tasks: Vec<Task>,
-    pub(super) timers: BTreeMap<Now, Vec<Waker>>,
+    pub(super) timers: BTreeMap<MonoTime, Vec<Waker>>,
     /// The tasks that wait for the next step.
     pub(super) steppers: Vec<Waker>,
     /// The last start of a single server whose end the model knows of.
@@ -173,7 +173,7 @@ impl Stage {
         }
 
         let limit = self.timers.keys().next().copied();
-        let stepped = self.cluster.step(limit.unwrap_or(Now::NEVER));
+        let stepped = self.cluster.step(limit.unwrap_or(MonoTime::NEVER));
         self.report(stepped);
         let now = self.cluster.now;
         self.model.context.now = now;

@@ -20,7 +20,7 @@ mod step;
 mod tests;
 
 use super::{is_short_enough, tokens};
-use crate::budget::price;
+use crate::budget::cost;
 use function::Function;
 use source::{ParsedPattern, PatternToken};
 use step::Step;
@@ -130,7 +130,7 @@ impl Transform {
 
     /// An upper bound on the budget steps needed to rewrite a subject of this length.
     pub fn cost(&self, subject_len: usize) -> usize {
-        self.destination.len() + (1 + self.reads) * subject_len / price::SUBJECT_BYTES
+        self.destination.len() + (1 + self.reads) * subject_len / cost::SUBJECT_BYTES
     }
 
     /// Whether the result for one subject can vary.

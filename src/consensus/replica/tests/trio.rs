@@ -6,7 +6,7 @@ use crate::replica::{Replica, StateMachine};
 use crate::{Frame, Group, Identity, Member, Members, Peer, PeerInfo, Peers};
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{Applied, Log, Rollback, Storage};
 
 const PEERS: [Peer; 3] = [Peer(1), Peer(2), Peer(3)];
@@ -31,7 +31,7 @@ pub(crate) struct Trio<O> {
     pub(crate) nodes: Vec<Node<O>>,
     /// Frames in flight, each with the index of its receiver.
     pub(crate) frames: VecDeque<(usize, Vec<u8>)>,
-    pub(super) now: Now,
+    pub(super) now: MonoTime,
 }
 
 impl<O: Owner> Trio<O> {
@@ -58,7 +58,7 @@ impl<O: Owner> Trio<O> {
             let members = Members(founder.into_iter().collect());
             let mut group = Group::new(identity, me, members, None, seed ^ me.0);
             if is_founder {
-                group.campaign_as_sole_voter(Now::ZERO);
+                group.campaign_as_sole_voter(MonoTime::ZERO);
             }
             Node {
                 owner,
@@ -73,7 +73,7 @@ impl<O: Owner> Trio<O> {
         let mut trio = Trio {
             nodes: owners.into_iter().zip(PEERS).map(node).collect(),
             frames: VecDeque::new(),
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
         };
         trio.cut_off(None);
         trio
@@ -133,7 +133,7 @@ impl<O: Owner> Node<O> {
         group.is_broken() || self.owner.log().applied().index < group.cache_extent().0
     }
 
-    fn turn(&mut self, now: Now) {
+    fn turn(&mut self, now: MonoTime) {
         if self.is_stale() {
             return self.resign();
         }

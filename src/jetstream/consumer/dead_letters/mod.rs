@@ -27,8 +27,8 @@ use super::{Action, Consumer, Event, Output, RunState, push_output};
 use crate::consumer::progress::Disposition;
 use queue::REDELIVERY_DELAY;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{Log, Lookup, Sequence, Stored};
 use trunkline_protocols::events::rfc3339;
 use trunkline_protocols::protocol::headers;
@@ -70,7 +70,7 @@ impl Consumer {
         &mut self,
         sequence: Sequence,
         cause: Cause,
-        now: Now,
+        now: MonoTime,
         outputs: &mut Vec<Output>,
     ) -> bool {
         let is_enabled =
@@ -103,7 +103,7 @@ impl Consumer {
     #[cold]
     pub(super) fn send_dead_letters(
         &mut self,
-        now: Now,
+        now: MonoTime,
         log: &mut Log,
         outputs: &mut Vec<Output>,
     ) -> RunState {
@@ -118,7 +118,7 @@ impl Consumer {
                 state = RunState::MoreWork;
                 break;
             }
-            log.meter.count(price::STORE_MESSAGE);
+            log.meter.count(cost::STORE_MESSAGE);
             match self.build_dead_letter(sequence, &queue, log) {
                 Err(reading) => {
                     state = reading;
@@ -126,7 +126,7 @@ impl Consumer {
                 }
                 Ok(Some(letter)) => {
                     let bytes = letter.headers.len() + letter.payload.len();
-                    log.meter.count(bytes / price::COPIED_BYTES_PER_STEP);
+                    log.meter.count(bytes / cost::COPIED_BYTES_PER_STEP);
                     queue.record_sent(bytes, now);
                     push_output(outputs, Action::DeadLetter(Box::new(letter)));
                 }
@@ -152,7 +152,7 @@ impl Consumer {
     }
 
     /// Handles a response that says the target stream was too busy for a dead letter.
-    pub fn defer_dead_letter(&mut self, sequence: Sequence, now: Now) {
+    pub fn defer_dead_letter(&mut self, sequence: Sequence, now: MonoTime) {
         if let Some(queue) = &mut self.dead_letters {
             queue.defer(sequence, now);
         }
@@ -164,7 +164,7 @@ impl Consumer {
         &mut self,
         sequence: Sequence,
         rejection: Option<String>,
-        now: Now,
+        now: MonoTime,
         outputs: &mut Vec<Output>,
     ) {
         let Some(queue) = &mut self.dead_letters else {
@@ -190,7 +190,7 @@ impl Consumer {
         sequence: Sequence,
         disposition: Disposition,
         reply: &[u8],
-        now: Now,
+        now: MonoTime,
         outputs: &mut Vec<Output>,
     ) {
         let settled = self

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Sequence;
 
 /// The minimum time after which an unacknowledged dead letter is resent.
@@ -37,7 +37,7 @@ pub(in crate::consumer) struct DeadLetters {
     causes: BTreeMap<Sequence, Cause>,
     unsent: VecDeque<Sequence>,
     /// The letters in flight as (retry time, sequence, size), sorted by retry time.
-    in_flight: VecDeque<(Now, Sequence, usize)>,
+    in_flight: VecDeque<(MonoTime, Sequence, usize)>,
     /// The letters in flight that the target stream was too busy for. One is resent for each letter
     /// that is stored, which paces them at the rate that the stream accepts.
     deferred: BTreeSet<Sequence>,
@@ -47,7 +47,7 @@ pub(in crate::consumer) struct DeadLetters {
     failure: Option<DeadLetterFailure>,
     /// The number of retry rounds so far. `round_ends_at` is the end of the latest one.
     retry_rounds: u32,
-    round_ends_at: Now,
+    round_ends_at: MonoTime,
 }
 
 /// Why a message became a dead letter.
@@ -88,10 +88,10 @@ impl DeadLetters {
         self.causes.len() * DEAD_LETTER_BYTES
     }
 
-    pub(in crate::consumer) fn next_deadline(&self) -> Now {
+    pub(in crate::consumer) fn next_deadline(&self) -> MonoTime {
         self.in_flight
             .front()
-            .map_or(Now::NEVER, |(retry_at, ..)| *retry_at)
+            .map_or(MonoTime::NEVER, |(retry_at, ..)| *retry_at)
     }
 
     fn in_flight_bytes(&self) -> usize {
@@ -119,7 +119,7 @@ impl DeadLetters {
 
     /// Records a timeout. Letters that were sent together also time out together, and that counts
     /// as a single retry round. The retry interval therefore doubles at most once per interval.
-    fn record_timeout(&mut self, now: Now) {
+    fn record_timeout(&mut self, now: MonoTime) {
         if self.round_ends_at <= now {
             self.retry_rounds = self.retry_rounds.saturating_add(1);
             self.round_ends_at = now.after(self.backoff());
@@ -127,7 +127,7 @@ impl DeadLetters {
     }
 
     /// Marks the next unsent letter as in flight.
-    pub(super) fn record_sent(&mut self, bytes: usize, now: Now) {
+    pub(super) fn record_sent(&mut self, bytes: usize, now: MonoTime) {
         let sequence = self
             .unsent
             .pop_front()
@@ -138,7 +138,7 @@ impl DeadLetters {
         self.schedule_retry(now.after(wait), sequence, bytes);
     }
 
-    fn schedule_retry(&mut self, retry_at: Now, sequence: Sequence, bytes: usize) {
+    fn schedule_retry(&mut self, retry_at: MonoTime, sequence: Sequence, bytes: usize) {
         let index = self
             .in_flight
             .partition_point(|(other, ..)| *other <= retry_at);
@@ -185,7 +185,7 @@ impl DeadLetters {
     }
 
     /// Requeues the letters in flight that have timed out.
-    pub(super) fn requeue_overdue(&mut self, now: Now) {
+    pub(super) fn requeue_overdue(&mut self, now: MonoTime) {
         if self.next_deadline() <= now {
             self.record_timeout(now);
         }
@@ -215,7 +215,7 @@ impl DeadLetters {
 
     /// Defers a letter that the target stream was too busy for. It is no longer in transit, so its
     /// retry need not wait long.
-    pub(super) fn defer(&mut self, sequence: Sequence, now: Now) {
+    pub(super) fn defer(&mut self, sequence: Sequence, now: MonoTime) {
         if let Some(index) = self.in_flight.iter().position(|it| it.1 == sequence)
             && let Some((retry_at, _, bytes)) = self.in_flight.remove(index)
         {

@@ -13,7 +13,7 @@
 
 use std::collections::VecDeque;
 use trunkline_api::progress::state::SavedKey;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Sequence;
 
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ pub(super) struct IndexEntries {
     /// same for `unready` and `blocked`.
     pub(super) ready: Option<Sequence>,
     pub(super) unready: Option<Sequence>,
-    pub(super) blocked: Option<Now>,
+    pub(super) blocked: Option<MonoTime>,
     /// Whether the backlog has uncached messages.
     pub(super) is_incomplete: bool,
 }
@@ -86,7 +86,7 @@ impl Backlog {
         self.head().is_none() && self.lingering == 0
     }
 
-    pub(super) fn compute_index_entries(&self, has_pending: bool, since: Now) -> IndexEntries {
+    pub(super) fn compute_index_entries(&self, has_pending: bool, since: MonoTime) -> IndexEntries {
         let head = self.head();
         let is_busy = has_pending || self.lingering > 0;
         let is_ready = !is_busy && !self.cached.is_empty();

@@ -23,8 +23,8 @@ use backlog::{Backlog, IndexEntries};
 use search::Search;
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::slab::Slab;
@@ -47,9 +47,9 @@ pub(super) struct Keys {
     unready: BTreeSet<(Sequence, u32)>,
     /// The keys with deferred messages behind one in flight, ordered by the time of its first
     /// delivery.
-    blocked: BTreeSet<(Now, u32)>,
+    blocked: BTreeSet<(MonoTime, u32)>,
     /// The in-flight messages that the stream has removed, ordered by ack deadline.
-    lingering: BTreeSet<(Now, Sequence)>,
+    lingering: BTreeSet<(MonoTime, Sequence)>,
     deferred_count: u64,
     /// The total number of sequences that backlogs hold in memory. `incomplete_count` counts the
     /// backlogs that hold only some of theirs.
@@ -78,7 +78,7 @@ struct Key {
     pending: u32,
     /// The key's latest in-flight message. `since` is the time of its first delivery.
     blocker: Sequence,
-    since: Now,
+    since: MonoTime,
     backlog: Option<Box<Backlog>>,
 }
 
@@ -89,7 +89,7 @@ struct InFlight {
     key_slot: u32,
     /// The ack deadline and the delivery count of a lingering message. The count is lost in a
     /// restart.
-    deadline: Option<Now>,
+    deadline: Option<MonoTime>,
     deliveries: u32,
 }
 
@@ -108,7 +108,7 @@ pub(super) enum KeyLookup {
 pub(super) struct BlockedKeyInfo {
     pub(super) key: String,
     pub(super) sequence: Sequence,
-    pub(super) since: Now,
+    pub(super) since: MonoTime,
     pub(super) deferred: u64,
 }
 
@@ -230,8 +230,7 @@ impl Keys {
     /// Looks up the key of a subject, and leaves the subject's name in `self.subject_buffer`.
     fn look_up_subject(&mut self, subject: SubjectId, log: &Log) -> KeyLookup {
         log.subject_name(subject, &mut self.subject_buffer);
-        (log.meter)
-            .count(price::BATCHED_MESSAGE + self.subject_buffer.len() / price::SUBJECT_BYTES);
+        (log.meter).count(cost::BATCHED_MESSAGE + self.subject_buffer.len() / cost::SUBJECT_BYTES);
         if self
             .rule
             .write_key(&self.subject_buffer, &mut self.key_buffer)
@@ -251,7 +250,7 @@ impl Keys {
 
     /// Returns the slot of the key of the latest lookup, inserting the key if it is not in use.
     #[inline]
-    fn get_or_insert_slot(&mut self, lookup: KeyLookup, now: Now) -> Option<u32> {
+    fn get_or_insert_slot(&mut self, lookup: KeyLookup, now: MonoTime) -> Option<u32> {
         let hash = match lookup {
             KeyLookup::NoKey => return None,
             KeyLookup::Busy(slot) => return Some(slot),
@@ -272,14 +271,14 @@ impl Keys {
 
     /// Records that the message of the latest lookup is now pending.
     #[inline]
-    pub(super) fn record_delivery(&mut self, lookup: KeyLookup, sequence: Sequence, now: Now) {
+    pub(super) fn record_delivery(&mut self, lookup: KeyLookup, sequence: Sequence, now: MonoTime) {
         if let Some(slot) = self.get_or_insert_slot(lookup, now) {
             self.mark_in_flight(slot, sequence, now);
         }
     }
 
     /// Records that the message returned by [`Keys::first_ready`] is now pending.
-    pub(super) fn deliver_ready(&mut self, now: Now) {
+    pub(super) fn deliver_ready(&mut self, now: MonoTime) {
         let (sequence, slot) = *self.ready.first().expect("a key is ready");
         self.remove_from_backlog(slot, sequence);
         self.mark_in_flight(slot, sequence, now);
@@ -293,7 +292,7 @@ impl Keys {
     }
 
     #[inline]
-    fn mark_in_flight(&mut self, slot: u32, sequence: Sequence, now: Now) {
+    fn mark_in_flight(&mut self, slot: u32, sequence: Sequence, now: MonoTime) {
         self.add_in_flight(slot, sequence, None);
         let key = &mut self.entries[slot];
         key.pending += 1;
@@ -305,7 +304,7 @@ impl Keys {
     }
 
     #[inline]
-    fn add_in_flight(&mut self, key_slot: u32, sequence: Sequence, deadline: Option<Now>) {
+    fn add_in_flight(&mut self, key_slot: u32, sequence: Sequence, deadline: Option<MonoTime>) {
         let flight = self.in_flight.insert(InFlight {
             sequence,
             key_slot,
@@ -368,7 +367,7 @@ impl Keys {
 
     /// Makes a message linger: it is no longer pending, but a client is still processing it. It
     /// keeps its key busy until that client responds, or until `deadline`.
-    pub(super) fn linger(&mut self, sequence: Sequence, deliveries: u32, deadline: Now) {
+    pub(super) fn linger(&mut self, sequence: Sequence, deliveries: u32, deadline: MonoTime) {
         let Some(flight) = self.find_in_flight(sequence) else {
             return;
         };
@@ -391,7 +390,7 @@ impl Keys {
     pub(super) fn handle_client_response(
         &mut self,
         sequence: Sequence,
-        deadline: Option<Now>,
+        deadline: Option<MonoTime>,
     ) -> bool {
         let flight = (!self.lingering.is_empty()).then(|| self.find_in_flight(sequence));
         let lingering = |flight: u32| Some((flight, self.in_flight[flight].deadline?));
@@ -411,7 +410,7 @@ impl Keys {
 
     /// Returns the delivery count and the ack deadline of a lingering message.
     #[inline]
-    pub(super) fn lingering(&self, sequence: Sequence) -> Option<(u32, Now)> {
+    pub(super) fn lingering(&self, sequence: Sequence) -> Option<(u32, MonoTime)> {
         // Skip the lookup if no message lingers.
         self.lingering.first()?;
         let flight = &self.in_flight[self.find_in_flight(sequence)?];
@@ -419,7 +418,7 @@ impl Keys {
     }
 
     /// Returns the earliest ack deadline among the lingering messages, and its message.
-    pub(super) fn first_lingering(&self) -> Option<(Now, Sequence)> {
+    pub(super) fn first_lingering(&self) -> Option<(MonoTime, Sequence)> {
         self.lingering.first().copied()
     }
 

@@ -7,7 +7,7 @@
 use super::Keys;
 use super::backlog::Backlog;
 use trunkline_api::progress::state::{SavedKey, SavedKeys};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Sequence;
 
 impl Keys {
@@ -18,8 +18,8 @@ impl Keys {
         &mut self,
         saved: &SavedKeys,
         pending: Vec<Sequence>,
-        now: Now,
-        deadline: Now,
+        now: MonoTime,
+        deadline: MonoTime,
     ) {
         self.last_per_subject_end = self.last_per_subject_end.max(saved.lasts_end);
         for (name, saved_key) in &saved.keys {

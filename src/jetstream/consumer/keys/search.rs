@@ -10,14 +10,14 @@ use super::backlog::Scan;
 use super::{KeyLookup, Keys};
 use crate::consumer::RunState;
 use std::collections::VecDeque;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{Filter, Log, Sequence, SubjectId};
 
 #[derive(Debug, Default)]
 pub(super) struct Search {
     /// Restored pending messages whose keys are not known yet, in descending order.
     unkeyed: Vec<Sequence>,
-    restored_at: Now,
+    restored_at: MonoTime,
     /// The sequence at which the count continues.
     count_position: Option<Sequence>,
     /// The queue of keys waiting for a refill.
@@ -57,7 +57,7 @@ impl Keys {
     }
 
     /// Schedules [`Keys::prepare`] to find the keys of `pending`, which is in ascending order.
-    pub(super) fn start_key_lookup(&mut self, mut pending: Vec<Sequence>, now: Now) {
+    pub(super) fn start_key_lookup(&mut self, mut pending: Vec<Sequence>, now: MonoTime) {
         pending.reverse();
         self.search.unkeyed = pending;
         self.search.restored_at = now;

@@ -21,8 +21,8 @@ use ring::{Ring, RingEntry, RingEntryState};
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::slab::Slab;
@@ -118,7 +118,7 @@ pub(super) struct Pending {
     evicted: SlabList<QUEUE_LIST>,
     /// The entries awaiting an ack: one list per backoff step, oldest delivery first.
     ack_queues: Vec<SlabList<QUEUE_LIST>>,
-    delays: BTreeSet<(Now, u32)>,
+    delays: BTreeSet<(MonoTime, u32)>,
     /// The redelivery queue.
     redeliveries: SlabList<QUEUE_LIST>,
     redeliveries_len: usize,
@@ -176,12 +176,12 @@ impl Linked<UNRECORDED_LIST> for Unacked {
 
 impl Unacked {
     /// Returns the ack deadline, or `None` if no client is processing the message.
-    pub(super) fn ack_deadline(&self, waits: &AckWaits) -> Option<Now> {
+    pub(super) fn ack_deadline(&self, waits: &AckWaits) -> Option<MonoTime> {
         matches!(self.queue, WaitQueue::FirstAck | WaitQueue::Ack(_)).then(|| deadline(self, waits))
     }
 
     /// Returns the time since the delivery, or since the latest in-progress ack.
-    pub(super) fn time_in_flight(&self, now: Now) -> Duration {
+    pub(super) fn time_in_flight(&self, now: MonoTime) -> Duration {
         match self.timer {
             Timer::Since(since) => duration(nanos(now).saturating_sub(since)),
             Timer::Until(_) => Duration::ZERO,
@@ -225,7 +225,7 @@ impl Pending {
     #[inline]
     pub(super) fn growth_cost(&self) -> usize {
         if self.ring.is_crowded(1) {
-            price::OPERATION + self.slots.growth_cost()
+            cost::OPERATION + self.slots.growth_cost()
         } else {
             0
         }
@@ -314,7 +314,7 @@ impl Pending {
         first: Sequence,
         consumer_sequence: u64,
         count: u64,
-        now: Now,
+        now: MonoTime,
     ) {
         let count = usize::try_from(count).expect("the length of a batch fits in a usize");
         if self.ring.is_crowded(count) {
@@ -334,7 +334,7 @@ impl Pending {
         sequence: Sequence,
         consumer_sequence: u64,
         deliveries: u32,
-        now: Now,
+        now: MonoTime,
         waits: &AckWaits,
     ) {
         let last = self.ring.entries().back().map(|last| last.sequence);
@@ -453,7 +453,7 @@ impl Pending {
     }
 
     /// Schedules a message for redelivery at `until`.
-    pub(super) fn delay(&mut self, sequence: Sequence, until: Now) {
+    pub(super) fn delay(&mut self, sequence: Sequence, until: MonoTime) {
         if let Some(slot) = self.promote(sequence) {
             self.dequeue(slot);
             self.mark_unrecorded(slot);
@@ -463,7 +463,7 @@ impl Pending {
 
     /// Turns each message in the redelivery queue into a delay that has already expired, because
     /// progress records cannot represent that queue.
-    pub(super) fn convert_redeliveries_to_delays(&mut self, now: Now) {
+    pub(super) fn convert_redeliveries_to_delays(&mut self, now: MonoTime) {
         while let Some(sequence) = self.next_redelivery().map(|entry| entry.sequence) {
             self.delay(sequence, now);
         }
@@ -474,7 +474,7 @@ impl Pending {
     pub(super) fn renew_ack_wait(
         &mut self,
         sequence: Sequence,
-        now: Now,
+        now: MonoTime,
         waits: &AckWaits,
     ) -> bool {
         let slot = self.promote(sequence);
@@ -503,7 +503,7 @@ impl Pending {
     /// order.
     pub(super) fn collect_due(
         &self,
-        now: Now,
+        now: MonoTime,
         waits: &AckWaits,
         max: usize,
         due: &mut Vec<Sequence>,
@@ -528,7 +528,7 @@ impl Pending {
     }
 
     /// Returns when the next ack wait or delay expires.
-    pub(super) fn next_due(&self, waits: &AckWaits) -> Now {
+    pub(super) fn next_due(&self, waits: &AckWaits) -> MonoTime {
         let lists = self.ack_queues.iter().chain([&self.evicted]);
         let heads = lists.filter_map(SlabList::first);
         let deadlines = heads.map(|slot| deadline(&self.entries[slot], waits));
@@ -536,11 +536,11 @@ impl Pending {
         let deadlines =
             deadlines.chain(fresh.map(|ring_entry| first_deadline(ring_entry.delivered_at, waits)));
         let delay = self.delays.first().map(|(until, _)| *until);
-        deadlines.chain(delay).min().unwrap_or(Now::NEVER)
+        deadlines.chain(delay).min().unwrap_or(MonoTime::NEVER)
     }
 
     /// Returns when the last finite ack wait or delay expires.
-    pub(super) fn last_due(&self, waits: &AckWaits) -> Option<Now> {
+    pub(super) fn last_due(&self, waits: &AckWaits) -> Option<MonoTime> {
         let lists = self.ack_queues.iter().chain([&self.evicted]);
         let tails = lists.filter_map(SlabList::last);
         let deadlines = tails.map(|slot| deadline(&self.entries[slot], waits));
@@ -548,7 +548,10 @@ impl Pending {
         let deadlines =
             deadlines.chain(fresh.map(|ring_entry| first_deadline(ring_entry.delivered_at, waits)));
         let delay = self.delays.last().map(|(until, _)| *until);
-        deadlines.chain(delay).filter(|end| *end < Now::NEVER).max()
+        deadlines
+            .chain(delay)
+            .filter(|end| *end < MonoTime::NEVER)
+            .max()
     }
 
     /// Returns the number of messages whose delivery or timer is not yet recorded in the log.
@@ -585,7 +588,7 @@ impl Pending {
     /// Adds the oldest expired messages of the first backoff step to `due`.
     fn collect_first_step_due(
         &self,
-        now: Now,
+        now: MonoTime,
         waits: &AckWaits,
         max: usize,
         due: &mut Vec<Sequence>,
@@ -872,19 +875,19 @@ impl Pending {
 }
 
 /// Returns an entry's ack deadline.
-fn deadline(entry: &Unacked, waits: &AckWaits) -> Now {
+fn deadline(entry: &Unacked, waits: &AckWaits) -> MonoTime {
     match (entry.queue, entry.timer) {
         (WaitQueue::Ack(step), Timer::Since(since)) => from_nanos(expiry_nanos(
             since,
             waits.after_delivery(u32::from(step) + 1),
         )),
         (WaitQueue::FirstAck, Timer::Since(since)) => first_deadline(since, waits),
-        _ => Now::NEVER,
+        _ => MonoTime::NEVER,
     }
 }
 
 /// Returns the ack deadline of a first delivery.
-fn first_deadline(since: i64, waits: &AckWaits) -> Now {
+fn first_deadline(since: i64, waits: &AckWaits) -> MonoTime {
     from_nanos(expiry_nanos(since, waits.after_delivery(1)))
 }
 
@@ -894,15 +897,15 @@ fn expiry_nanos(since: i64, wait: Option<Duration>) -> i64 {
 }
 
 /// Converts a time on the shard's clock to the representation in [`Timer`].
-pub(super) fn nanos(now: Now) -> i64 {
+pub(super) fn nanos(now: MonoTime) -> i64 {
     i64::try_from(now.nanos()).unwrap_or(i64::MAX)
 }
 
 /// The inverse of `nanos`. A negative time maps to the start of the clock, so it has expired.
-fn from_nanos(nanos: i64) -> Now {
+fn from_nanos(nanos: i64) -> MonoTime {
     match nanos {
-        i64::MAX => Now::NEVER,
-        _ => Now::from_duration(duration(nanos)),
+        i64::MAX => MonoTime::NEVER,
+        _ => MonoTime::from_duration(duration(nanos)),
     }
 }
 

@@ -9,8 +9,8 @@ use crate::consumer::delivery::{BatchOutcome, MessageSource};
 use crate::consumer::keys::{KeyLookup, Keys};
 use crate::consumer::pending::Unacked;
 use crate::consumer::{RunState, SequencePair};
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{Log, Sequence, Stored};
 
 /// Maximum number of messages that one batch defers.
@@ -24,7 +24,7 @@ pub(in crate::consumer) struct InOrderSource<'a> {
     keys: &'a mut Keys,
     recorder: &'a mut Recorder,
     log: &'a Log,
-    now: Now,
+    now: MonoTime,
     deferred_cursor: trunkline_log::Cursor<'a>,
     lookahead: Lookahead<'a>,
     /// The key lookup of the peeked message. `None` if that message comes from a key's backlog of
@@ -57,7 +57,7 @@ impl<'a> MessageSource<'a> for InOrderSource<'a> {
                 self.outcome.searched_to = self.lookahead.searched_to();
                 break;
             };
-            let cost = price::OPERATION + message.subject.len() / price::SUBJECT_BYTES;
+            let cost = cost::OPERATION + message.subject.len() / cost::SUBJECT_BYTES;
             self.log.meter.count(cost);
             match self.keys.look_up(message.subject) {
                 // A message is not deferred before it is durable.
@@ -101,7 +101,7 @@ impl Progress {
         &'a mut self,
         lookahead: Lookahead<'a>,
         log: &'a Log,
-        now: Now,
+        now: MonoTime,
     ) -> Result<InOrderSource<'a>, Lookahead<'a>> {
         let Some(keys) = &mut self.keys else {
             return Err(lookahead);
@@ -139,7 +139,7 @@ impl Progress {
         cursor: &Cursor,
         is_short_of_memory: bool,
         log: &Log,
-        now: Now,
+        now: MonoTime,
     ) -> RunState {
         let Some(keys) = &mut self.keys else {
             return RunState::Idle;
@@ -170,7 +170,7 @@ impl Progress {
         sequence: Sequence,
         cursor: &mut Cursor,
         log: &Log,
-        now: Now,
+        now: MonoTime,
     ) -> bool {
         let keys = self.keys.as_mut().expect("the consumer orders keys");
         let KeyLookup::Busy(slot) = keys.look_up_stored(sequence, log) else {
@@ -198,7 +198,7 @@ impl Progress {
         &mut self,
         key_slot: u32,
         sequence: Sequence,
-        now: Now,
+        now: MonoTime,
     ) {
         let keys = self.keys.as_mut().expect("a key defers the message");
         keys.remove_deferred(key_slot, sequence);
@@ -212,7 +212,7 @@ impl Progress {
         &mut self,
         sequence: Sequence,
         log: &Log,
-        now: Now,
+        now: MonoTime,
     ) -> bool {
         let Some(keys) = &mut self.keys else {
             return false;
@@ -244,8 +244,8 @@ impl Progress {
     pub(in crate::consumer) fn ack_lingering(
         &mut self,
         sequence: Sequence,
-        deadline: Option<Now>,
-        now: Now,
+        deadline: Option<MonoTime>,
+        now: MonoTime,
     ) {
         if (self.keys.as_mut()).is_some_and(|keys| keys.handle_client_response(sequence, deadline))
         {
@@ -255,7 +255,7 @@ impl Progress {
 
     /// Makes a message linger. It is no longer pending, but its key stays busy, because its worker
     /// may still be processing it.
-    pub(super) fn linger(&mut self, entry: &Unacked, now: Now) {
+    pub(super) fn linger(&mut self, entry: &Unacked, now: MonoTime) {
         if let Some(keys) = &mut self.keys
             && let Some(deadline) = entry.ack_deadline(&self.ack_waits)
         {

@@ -12,7 +12,7 @@ use crate::json::{self, Time};
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_api::ledger::{Cause, CauseCounts, ConsumerLedger, LostWork};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Sequence;
 
 /// Minimum intervals between saves of lost work, and between advisories about it. An abandoned
@@ -68,12 +68,12 @@ pub(in crate::consumer) struct Ledger {
 struct LossState {
     work: LostWork,
     /// When `work` must be saved, if it has changed.
-    save_at: Option<Now>,
+    save_at: Option<MonoTime>,
     /// When the last save was due.
-    saved_at: Option<Now>,
+    saved_at: Option<MonoTime>,
     /// The latest cause, and the number of lost messages not yet reported in an advisory.
     unreported: Option<(Cause, u64)>,
-    next_advisory_at: Now,
+    next_advisory_at: MonoTime,
     /// The losses that are not yet in the stream's history.
     unrecorded: Vec<(Cause, u64)>,
     /// The lost messages that a worker may still hold, oldest loss first.
@@ -82,7 +82,7 @@ struct LossState {
 
 impl LossState {
     #[inline]
-    fn save_soon(&mut self, now: Now) {
+    fn save_soon(&mut self, now: MonoTime) {
         if self.save_at.is_none() {
             let earliest = self.saved_at.map(|at| at.min(now).after(SAVE_INTERVAL));
             self.save_at = earliest.max(Some(now));
@@ -216,7 +216,7 @@ impl Ledger {
 
     /// Counts an ack as late if its message is among the recently lost ones.
     #[inline]
-    pub(in crate::consumer) fn handle_late_ack(&mut self, sequence: Sequence, now: Now) {
+    pub(in crate::consumer) fn handle_late_ack(&mut self, sequence: Sequence, now: MonoTime) {
         if let Some(lost) = &mut self.lost
             && let Some(index) = lost
                 .late_ack_candidates
@@ -244,7 +244,7 @@ impl Ledger {
 
     /// Returns when to call [`Ledger::take_unsaved_state`].
     #[inline]
-    pub(in crate::consumer) fn save_due(&self) -> Option<Now> {
+    pub(in crate::consumer) fn save_due(&self) -> Option<MonoTime> {
         self.lost.as_ref()?.save_at
     }
 
@@ -257,9 +257,9 @@ impl Ledger {
 
     /// Returns when [`Ledger::poll_event`] will have an event.
     #[inline]
-    pub(in crate::consumer) fn next_deadline(&self) -> Now {
+    pub(in crate::consumer) fn next_deadline(&self) -> MonoTime {
         let unreported = self.lost.as_ref().filter(|lost| lost.unreported.is_some());
-        unreported.map_or(Now::NEVER, |lost| lost.next_advisory_at)
+        unreported.map_or(MonoTime::NEVER, |lost| lost.next_advisory_at)
     }
 
     pub(in crate::consumer) fn take_unrecorded(&mut self) -> Vec<(Cause, u64)> {
@@ -269,7 +269,7 @@ impl Ledger {
 
     /// Returns the advisory that is due, if any.
     #[inline]
-    pub(in crate::consumer) fn poll_event(&mut self, now: Now) -> Option<Event> {
+    pub(in crate::consumer) fn poll_event(&mut self, now: MonoTime) -> Option<Event> {
         let lost = self.lost.as_mut()?;
         let (cause, messages) = lost.unreported.take_if(|_| lost.next_advisory_at <= now)?;
         lost.next_advisory_at = now.after(ADVISORY_INTERVAL);

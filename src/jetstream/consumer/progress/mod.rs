@@ -26,7 +26,7 @@ use super::keys::Keys;
 use super::pending::{AckWaits, Pending};
 use super::{Moment, SequencePair, SequenceSet};
 use records::Recorder;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Sequence;
 
 #[derive(Debug)]
@@ -126,7 +126,7 @@ impl Progress {
     }
 
     /// Discards all delivery state, and restarts the cursor at `next`.
-    pub(super) fn reset(&mut self, next: Sequence, cursor: &mut Cursor, now: Now) {
+    pub(super) fn reset(&mut self, next: Sequence, cursor: &mut Cursor, now: MonoTime) {
         self.pending = Pending::default();
         self.given_up.clear();
         self.reset_from = self.reset_from.max(cursor.next());
@@ -152,7 +152,7 @@ impl Progress {
     }
 
     /// Handles a filter change. No record lists the messages that the old filter skipped.
-    pub(super) fn handle_filter_change(&mut self, now: Now) {
+    pub(super) fn handle_filter_change(&mut self, now: MonoTime) {
         if let Some(keys) = &mut self.keys {
             keys.handle_filter_change();
         }
@@ -167,7 +167,7 @@ impl Progress {
         &mut self,
         sequence: Sequence,
         deliveries: Option<u32>,
-        now: Now,
+        now: MonoTime,
     ) {
         self.advance_delivered(1, sequence, now);
         let consumer_sequence = self.delivered.consumer_sequence;
@@ -194,14 +194,14 @@ impl Progress {
     }
 
     /// Records a first delivery that happened before the restart, which the ledger does not count.
-    pub(super) fn recover_delivery(&mut self, sequence: Sequence, now: Now) {
+    pub(super) fn recover_delivery(&mut self, sequence: Sequence, now: MonoTime) {
         self.record_delivery(sequence, Some(1), now);
         self.ledger.uncount_delivery();
     }
 
     /// Records the delivery of a copy of a message that a newer one has displaced from the stream.
     /// The message counts as removed, and needs no ack.
-    pub(super) fn record_copy_delivery(&mut self, sequence: Sequence, now: Now) {
+    pub(super) fn record_copy_delivery(&mut self, sequence: Sequence, now: MonoTime) {
         self.advance_delivered(1, sequence, now);
         self.advance_floor_if_idle();
     }
@@ -221,7 +221,7 @@ impl Progress {
         sequences: &Sequences,
         count: u64,
         deferred_count: u64,
-        now: Now,
+        now: MonoTime,
     ) {
         let mut consumer_sequence = self.delivered.consumer_sequence + 1;
         let deferred_end = consumer_sequence + deferred_count;
@@ -249,14 +249,14 @@ impl Progress {
 
     /// Records a batch of deliveries that need no acks, ending with the message `last`.
     #[inline]
-    pub(super) fn record_batch_without_acks(&mut self, count: u64, last: Sequence, now: Now) {
+    pub(super) fn record_batch_without_acks(&mut self, count: u64, last: Sequence, now: MonoTime) {
         self.advance_delivered(count, last, now);
         self.ledger.record_ended(Disposition::Acknowledged, count);
         self.advance_floor_if_idle();
     }
 
     #[inline]
-    fn advance_delivered(&mut self, count: u64, last: Sequence, now: Now) {
+    fn advance_delivered(&mut self, count: u64, last: Sequence, now: MonoTime) {
         self.ledger.record_deliveries(count);
         self.delivered.consumer_sequence += count;
         self.delivered.stream_sequence = self.delivered.stream_sequence.max(last);
@@ -264,13 +264,13 @@ impl Progress {
     }
 
     /// Schedules a message for redelivery at `until`.
-    pub(super) fn delay(&mut self, sequence: Sequence, until: Now, now: Now) {
+    pub(super) fn delay(&mut self, sequence: Sequence, until: MonoTime, now: MonoTime) {
         self.pending.delay(sequence, until);
         self.recorder.mark_dirty(now);
     }
 
     /// Restarts a message's ack wait.
-    pub(super) fn renew_ack_wait(&mut self, sequence: Sequence, now: Now) {
+    pub(super) fn renew_ack_wait(&mut self, sequence: Sequence, now: MonoTime) {
         if self.pending.renew_ack_wait(sequence, now, &self.ack_waits) {
             self.recorder.mark_dirty(now);
         }
@@ -290,13 +290,13 @@ impl Progress {
     /// Undoes a delivery that reached no client, so that it does not count. This needs a record:
     /// otherwise, if it was the last allowed delivery, the next leader would give up on the
     /// message.
-    pub(super) fn undo_delivery(&mut self, sequence: Sequence, now: Now) {
+    pub(super) fn undo_delivery(&mut self, sequence: Sequence, now: MonoTime) {
         self.pending.undo_delivery(sequence);
         self.recorder.mark_urgent(now);
     }
 
     /// Makes the next record include which messages are queued for redelivery.
-    pub(super) fn record_due_messages(&mut self, now: Now) {
+    pub(super) fn record_due_messages(&mut self, now: MonoTime) {
         if self.pending.has_redeliveries() {
             self.pending.convert_redeliveries_to_delays(now);
             self.recorder.mark_dirty(now);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use trunkline_api::progress::state::{
     self, Changes, ConsumerState, Delivered, Positions, SavedWait,
 };
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Sequence;
 
 /// The changes that are not yet in the log.
@@ -26,7 +26,7 @@ pub(super) struct Recorder {
     /// order.
     unsorted_settled: Vec<(Sequence, Sequence)>,
     /// The deadline for the next record.
-    due: Option<Now>,
+    due: Option<MonoTime>,
     /// Whether the next record must be a full state.
     needs_full_state: bool,
     origin: ClockOrigin,
@@ -107,12 +107,12 @@ impl Recorder {
     }
 
     #[inline]
-    pub(super) fn mark_dirty(&mut self, now: Now) {
+    pub(super) fn mark_dirty(&mut self, now: MonoTime) {
         self.due.get_or_insert_with(|| now.after(SAVE_INTERVAL));
     }
 
     /// Makes the next record due immediately.
-    pub(super) fn mark_urgent(&mut self, now: Now) {
+    pub(super) fn mark_urgent(&mut self, now: MonoTime) {
         self.due = Some(now);
     }
 
@@ -127,13 +127,13 @@ impl Recorder {
         self.unsorted_settled.push((first, last));
     }
 
-    pub(super) fn record_given_up(&mut self, sequence: Sequence, now: Now) {
+    pub(super) fn record_given_up(&mut self, sequence: Sequence, now: MonoTime) {
         self.changes.given_up.insert(sequence);
         self.mark_dirty(now);
     }
 
     /// Records that these messages are no longer given up.
-    pub(super) fn record_forgotten(&mut self, first: Sequence, last: Sequence, now: Now) {
+    pub(super) fn record_forgotten(&mut self, first: Sequence, last: Sequence, now: MonoTime) {
         self.changes.given_up.remove_range(first, last);
         self.record_settled(first, last);
         self.mark_dirty(now);
@@ -167,21 +167,21 @@ impl Progress {
     }
 
     /// Pairs a time on the shard's clock with the corresponding wall-clock time.
-    pub(in crate::consumer) fn moment(&self, now: Now) -> Moment {
+    pub(in crate::consumer) fn moment(&self, now: MonoTime) -> Moment {
         let wall = self.recorder.origin.0 + i128::from(now.nanos());
         let wall = u64::try_from(wall).unwrap_or(0);
         Moment { now, wall }
     }
 
     /// Makes the next record a full state, because a delta cannot express what happened.
-    pub(in crate::consumer) fn request_full_record(&mut self, now: Now) {
+    pub(in crate::consumer) fn request_full_record(&mut self, now: MonoTime) {
         self.recorder.needs_full_state = true;
         self.recorder.mark_urgent(now);
     }
 
     /// Queues a confirmation to `reply` for when the ack is durable, unless `reply` is empty.
     #[inline]
-    pub(in crate::consumer) fn confirm_when_durable(&mut self, reply: &[u8], now: Now) {
+    pub(in crate::consumer) fn confirm_when_durable(&mut self, reply: &[u8], now: MonoTime) {
         if !reply.is_empty() {
             self.recorder.ack_replies.push(reply.into());
             self.recorder.mark_urgent(now);
@@ -194,7 +194,7 @@ impl Progress {
 
     /// Returns the deadline for the next record.
     #[inline]
-    pub(in crate::consumer) fn record_due(&self, cursor: &Cursor) -> Option<Now> {
+    pub(in crate::consumer) fn record_due(&self, cursor: &Cursor) -> Option<MonoTime> {
         // Write no record while a cumulative ack is only partly applied: after a crash, its
         // remaining messages would never be released. Also wait until the cursor has resolved its
         // start position.
@@ -204,7 +204,7 @@ impl Progress {
         let is_over_limit = self.pending.unrecorded_len() >= MAX_RECORD_DELIVERIES
             || self.recorder.ack_replies.len() >= MAX_ACK_REPLIES;
         if is_over_limit {
-            Some(Now::ZERO)
+            Some(MonoTime::ZERO)
         } else {
             self.recorder.due
         }
@@ -270,7 +270,7 @@ impl Progress {
         &mut self,
         state: &ConsumerState,
         mut is_stored: impl FnMut(Sequence) -> bool,
-        now: Now,
+        now: MonoTime,
     ) {
         self.delivered = state.positions.delivered;
         self.floor = state.positions.floor;

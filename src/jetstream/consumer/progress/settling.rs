@@ -5,7 +5,7 @@ use super::Disposition;
 use super::Progress;
 use crate::consumer::SequencePair;
 use crate::consumer::pending::Unacked;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Sequence;
 
 /// Whether the worker that holds a message has finished with it when it stops being pending.
@@ -47,7 +47,7 @@ impl Progress {
         sequence: Sequence,
         disposition: Disposition,
         worker: WorkerState,
-        now: Now,
+        now: MonoTime,
     ) -> Option<Unacked> {
         let entry = self.pending.remove(sequence)?;
         self.ledger.record_ended(disposition, 1);
@@ -82,7 +82,7 @@ impl Progress {
         &mut self,
         range: AckedRange,
         is_last: bool,
-        now: Now,
+        now: MonoTime,
     ) -> (Sequence, Sequence) {
         let count = range.last - range.first + 1;
         self.ledger.record_ended(Disposition::Acknowledged, count);
@@ -105,7 +105,7 @@ impl Progress {
         &mut self,
         sequence: Sequence,
         acked_consumer_seq: u64,
-        now: Now,
+        now: MonoTime,
     ) {
         self.forget_given_up_through(sequence, now);
         if sequence > self.floor.stream_sequence {
@@ -146,7 +146,11 @@ impl Progress {
 
     /// Marks a message that reached `max_deliver` as given up, so that a work queue or interest
     /// stream does not silently drop it. Returns its delivery count if it was pending.
-    pub(in crate::consumer) fn give_up(&mut self, sequence: Sequence, now: Now) -> Option<u64> {
+    pub(in crate::consumer) fn give_up(
+        &mut self,
+        sequence: Sequence,
+        now: MonoTime,
+    ) -> Option<u64> {
         let entry = self.settle(sequence, Disposition::GivenUp, WorkerState::Done, now)?;
         self.given_up.insert(sequence);
         self.recorder.record_given_up(sequence, now);
@@ -154,7 +158,11 @@ impl Progress {
     }
 
     /// Removes a message from the given-up set. Returns whether it was there.
-    pub(in crate::consumer) fn forget_given_up(&mut self, sequence: Sequence, now: Now) -> bool {
+    pub(in crate::consumer) fn forget_given_up(
+        &mut self,
+        sequence: Sequence,
+        now: MonoTime,
+    ) -> bool {
         let was_given_up = !self.given_up.is_empty() && self.given_up.remove(sequence);
         if was_given_up {
             self.recorder.record_forgotten(sequence, sequence, now);
@@ -163,7 +171,7 @@ impl Progress {
     }
 
     /// Removes all messages up to `last` from the given-up set.
-    pub(in crate::consumer) fn forget_given_up_through(&mut self, last: Sequence, now: Now) {
+    pub(in crate::consumer) fn forget_given_up_through(&mut self, last: Sequence, now: MonoTime) {
         if let Some(first) = self.given_up.first().filter(|first| *first <= last) {
             self.given_up.remove_range(first, last);
             self.recorder.record_forgotten(first, last, now);
@@ -172,7 +180,12 @@ impl Progress {
 
     /// Handles a purge that left no message before `first`, with the cursor at `next`. The purged
     /// messages count as delivered and acknowledged.
-    pub(in crate::consumer) fn handle_purge(&mut self, first: Sequence, next: Sequence, now: Now) {
+    pub(in crate::consumer) fn handle_purge(
+        &mut self,
+        first: Sequence,
+        next: Sequence,
+        now: MonoTime,
+    ) {
         let old_positions = (self.delivered, self.floor);
         let may_defer = self.keys.as_ref().is_some_and(|keys| keys.may_defer());
         let next = if may_defer { first } else { next };
@@ -193,7 +206,13 @@ impl Progress {
     /// Updates the ack floor and the next record after these messages have left the pending set.
     /// Call [`Progress::update_floor_if_keyed`] after the last range.
     #[inline]
-    fn record_settled(&mut self, first: Sequence, last: Sequence, are_recorded: bool, now: Now) {
+    fn record_settled(
+        &mut self,
+        first: Sequence,
+        last: Sequence,
+        are_recorded: bool,
+        now: MonoTime,
+    ) {
         if let Some(keys) = &mut self.keys {
             (first..=last).for_each(|sequence| keys.handle_settled(sequence));
             if are_recorded {

@@ -24,7 +24,7 @@ use crate::advisory::Event;
 use crate::json::Nanos;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::slab::Slab;
 use trunkline_protocols::events::client_info::ClientInfo;
 
@@ -74,9 +74,9 @@ pub(super) struct Request {
     bytes_left: i64,
     no_wait: bool,
     was_served: bool,
-    expires: Now,
+    expires: MonoTime,
     heartbeat: Duration,
-    next_heartbeat: Now,
+    next_heartbeat: MonoTime,
     /// The thresholds of the overflow policy. Zero means none.
     min_pending: i64,
     min_ack_pending: i64,
@@ -84,7 +84,7 @@ pub(super) struct Request {
     priority: u8,
     queue: u8,
     /// The request's key in `timers`. It is never later than the request's next deadline.
-    wake_at: Now,
+    wake_at: MonoTime,
     /// The last slice in which the reply subject was known to have a subscriber.
     interest_slice: u64,
     queue_links: Links,
@@ -99,7 +99,7 @@ pub(super) struct Requests {
     queues: [SlabList<QUEUE_LIST>; QUEUE_COUNT],
     /// The no-wait requests that end when there are no more messages.
     no_wait_list: SlabList<NO_WAIT_LIST>,
-    timers: BTreeSet<(Now, u32)>,
+    timers: BTreeSet<(MonoTime, u32)>,
     /// The total length of all reply subjects.
     reply_bytes: usize,
     /// The total number of messages that all requests still want. It is wider than a batch size, so
@@ -114,7 +114,7 @@ pub(super) struct Requests {
     /// The last slice that ended because nothing more could be delivered.
     last_idle_slice: u64,
     /// When a request that finds the queue full may next trigger a sweep of all requests.
-    next_sweep: Now,
+    next_sweep: MonoTime,
     policy: PriorityPolicy,
     pub(super) pins: Option<Box<Pins>>,
 }
@@ -193,10 +193,10 @@ impl Request {
     /// Whether the request ends when there are no more messages. A no-wait request with an expiry
     /// first waits for one message.
     fn ends_when_drained(&self) -> bool {
-        self.no_wait && (self.expires == Now::NEVER || self.was_served)
+        self.no_wait && (self.expires == MonoTime::NEVER || self.was_served)
     }
 
-    fn next_wake(&self, now: Now) -> Now {
+    fn next_wake(&self, now: MonoTime) -> MonoTime {
         let next_check = now.after(INTEREST_CHECK_INTERVAL);
         self.expires.min(self.next_heartbeat).min(next_check)
     }
@@ -243,7 +243,7 @@ impl Requests {
             declined_count: 0,
             slice_number: 0,
             last_idle_slice: 0,
-            next_sweep: Now::ZERO,
+            next_sweep: MonoTime::ZERO,
             max_len: max_waiting.min(REQUESTS_MAX),
             policy: config.priority_policy,
             pins: has_pins.then(|| Box::new(Pins::new(config))),
@@ -251,7 +251,7 @@ impl Requests {
     }
 
     /// Applies a new configuration. Waiting requests keep their order.
-    pub(super) fn update(&mut self, config: &ConsumerConfig, now: Now) {
+    pub(super) fn update(&mut self, config: &ConsumerConfig, now: MonoTime) {
         let policy = config.priority_policy;
         if std::mem::replace(&mut self.policy, policy) == policy {
             if let Some(pins) = &mut self.pins {
@@ -296,7 +296,7 @@ impl Requests {
 
     /// Returns whether there is space for another request, evicting the requests of departed
     /// clients if necessary.
-    pub(super) fn ensure_capacity(&mut self, now: Now, interest: &mut dyn Interest) -> bool {
+    pub(super) fn ensure_capacity(&mut self, now: MonoTime, interest: &mut dyn Interest) -> bool {
         if self.is_full() && (self.len() <= LOW_MEMORY_LIMIT || self.next_sweep <= now) {
             self.next_sweep = now.after(SWEEP_INTERVAL);
             self.drop_without_interest(interest);
@@ -309,9 +309,9 @@ impl Requests {
     }
 
     /// Appends a request to its queue.
-    pub(super) fn add(&mut self, request: &PullRequest, reply: ReplySubject, now: Now) {
+    pub(super) fn add(&mut self, request: &PullRequest, reply: ReplySubject, now: MonoTime) {
         let deadline_after = |nanos: i64| match nanos {
-            ..=0 => Now::NEVER,
+            ..=0 => MonoTime::NEVER,
             _ => now.after(Duration::from_nanos(nanos.unsigned_abs())),
         };
         self.reply_bytes += reply.len();
@@ -336,7 +336,7 @@ impl Requests {
             min_ack_pending: request.min_ack_pending,
             priority,
             queue,
-            wake_at: Now::ZERO,
+            wake_at: MonoTime::ZERO,
             interest_slice: 0,
             queue_links: Links::UNLINKED,
             no_wait_links: Links::UNLINKED,
@@ -369,7 +369,7 @@ impl Requests {
         &mut self,
         size: i64,
         counts: PendingCounts,
-        now: Now,
+        now: MonoTime,
         interest: &mut dyn Interest,
         budget: &mut usize,
         ended: &mut Vec<EndedRequest>,
@@ -442,13 +442,19 @@ impl Requests {
     }
 
     /// Records that a request received a message.
-    pub(super) fn serve(&mut self, key: u32, size: i64, now: Now, ended: &mut Vec<EndedRequest>) {
+    pub(super) fn serve(
+        &mut self,
+        key: u32,
+        size: i64,
+        now: MonoTime,
+        ended: &mut Vec<EndedRequest>,
+    ) {
         self.record_served(key, now);
         self.count_message(key, size, ended);
     }
 
     /// The part of [`Requests::serve`] that does not depend on the number of messages.
-    fn record_served(&mut self, key: u32, now: Now) {
+    fn record_served(&mut self, key: u32, now: MonoTime) {
         let request = &mut self.entries[key];
         let was_listed = request.ends_when_drained();
         request.was_served = true;
@@ -506,7 +512,7 @@ impl Requests {
     /// expired.
     pub(super) fn end_no_wait_requests(
         &mut self,
-        now: Now,
+        now: MonoTime,
         times_out: bool,
         ended: &mut Vec<EndedRequest>,
     ) {
@@ -528,7 +534,7 @@ impl Requests {
     /// then end when the next timer of any request fires, as in nats-server.
     pub(super) fn handle_timeouts(
         &mut self,
-        now: Now,
+        now: MonoTime,
         is_at_max_ack_pending: bool,
         interest: &mut dyn Interest,
         heartbeats: &mut Vec<ReplySubject>,
@@ -587,11 +593,11 @@ impl Requests {
     }
 
     /// Returns when [`Requests::handle_timeouts`] next has work to do.
-    pub(super) fn next_wake(&self) -> Now {
+    pub(super) fn next_wake(&self) -> MonoTime {
         let pin_expires_at = self
             .pins
             .as_ref()
-            .map_or(Now::NEVER, |pins| pins.expires_at());
+            .map_or(MonoTime::NEVER, |pins| pins.expires_at());
         self.timers
             .first()
             .map_or(pin_expires_at, |(wake, _)| pin_expires_at.min(*wake))
@@ -613,7 +619,7 @@ impl Requests {
     pub(super) fn take_for_transfer(
         &mut self,
         group: Option<&String>,
-        now: Now,
+        now: MonoTime,
     ) -> Vec<(ReplySubject, String)> {
         let mut transferred = Vec::new();
         while let Some(key) = self
@@ -624,7 +630,7 @@ impl Requests {
         {
             let request = &self.entries[key];
             let remaining_ns = Some(request.expires)
-                .filter(|at| *at < Now::NEVER)
+                .filter(|at| *at < MonoTime::NEVER)
                 .map(|at| at.since(now).as_nanos().max(1));
             // The heartbeat interval must be at most half of the expiry.
             let heartbeat = Some(request.heartbeat.as_nanos())
@@ -645,7 +651,7 @@ impl Requests {
         transferred
     }
 
-    fn schedule_timer(&mut self, key: u32, now: Now) {
+    fn schedule_timer(&mut self, key: u32, now: MonoTime) {
         let request = &mut self.entries[key];
         self.timers.remove(&(request.wake_at, key));
         request.wake_at = request.next_wake(now);

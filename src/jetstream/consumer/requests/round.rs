@@ -9,14 +9,14 @@
 use super::{EndedRequest, Interest, PINNED_QUEUE, ReplySubject, Requests};
 use crate::consumer::delivery::Recipients;
 use crate::consumer::delivery_batch::Acceptance;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// The state of distributing one batch. The caller must call [`Round::finish`].
 #[derive(Debug)]
 #[must_use = "the requests are not in order before it is finished"]
 pub(in crate::consumer) struct Round<'a> {
     requests: &'a mut Requests,
-    now: Now,
+    now: MonoTime,
     queue: usize,
     /// The request that gets the next message.
     current_key: u32,
@@ -34,7 +34,7 @@ impl Requests {
     /// Starts a round. Returns `None` if no request is waiting, or if a client must be pinned
     /// first.
     #[inline]
-    pub(in crate::consumer) fn start_round(&mut self, now: Now) -> Option<Round<'_>> {
+    pub(in crate::consumer) fn start_round(&mut self, now: MonoTime) -> Option<Round<'_>> {
         let queue = match &self.pins {
             Some(pins) => pins.is_set().then_some(PINNED_QUEUE)?,
             None => self

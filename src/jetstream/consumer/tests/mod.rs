@@ -223,7 +223,7 @@ fn append(log: &mut Log, letter: char) -> Sequence {
 
 fn moment(millis: u64) -> Moment {
     Moment {
-        now: Now::from_duration(Duration::from_millis(millis)),
+        now: MonoTime::from_duration(Duration::from_millis(millis)),
         wall: 1_000_000 * millis,
     }
 }

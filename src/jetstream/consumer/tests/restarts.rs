@@ -25,7 +25,7 @@ fn a_delivery_that_has_reached_no_client_neither_counts_nor_waits_after_a_crash(
     let mut world = World::new(config, &['a']);
     pull(&mut world, b"r1");
     world.note();
-    world.consumer.handle_undelivered(b"r1", 1, Now::ZERO);
+    world.consumer.handle_undelivered(b"r1", 1, MonoTime::ZERO);
     world.note();
 
     world.crash();

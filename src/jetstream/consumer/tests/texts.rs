@@ -395,7 +395,7 @@ fn only_many_overdue_letters_hold_their_messages_for_long() {
     };
     client.pull("r", "1");
     assert!(client.ack(1, "-NAK").contains(&"d letter".to_owned()));
-    client.consumer.handle_undelivered(b"r", 1, Now::ZERO);
+    client.consumer.handle_undelivered(b"r", 1, MonoTime::ZERO);
     client.pull("s", "1");
     assert!(is_held_until(&client, 5));
     client.ack(1, "+TERM");

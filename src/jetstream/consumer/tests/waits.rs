@@ -4,7 +4,7 @@
 use crate::consumer::pending::{AckWaits, Pending, Timer, Unacked, nanos};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::rng::Rng;
 use trunkline_log::Sequence;
 
@@ -30,8 +30,8 @@ impl Naive {
         }
     }
 
-    fn deadline(&self) -> Option<Now> {
-        let point = |at: i64| Now::from_duration(Duration::from_nanos(at.cast_unsigned()));
+    fn deadline(&self) -> Option<MonoTime> {
+        let point = |at: i64| MonoTime::from_duration(Duration::from_nanos(at.cast_unsigned()));
         match self.wait {
             _ if self.is_due => None,
             Timer::Since(since) => Some(point(since).after(WAIT)),
@@ -45,7 +45,7 @@ struct Both {
     model: BTreeMap<Sequence, Naive>,
     news: BTreeSet<Sequence>,
     waits: AckWaits,
-    now: Now,
+    now: MonoTime,
     next: Sequence,
     delivered: u64,
 }
@@ -144,7 +144,7 @@ impl Both {
         let again = model.values().filter(|naive| naive.deliveries > 1);
         assert_eq!(pending.redelivered(), again.count());
         let deadlines = || model.values().filter_map(Naive::deadline);
-        let next = deadlines().min().unwrap_or(Now::NEVER);
+        let next = deadlines().min().unwrap_or(MonoTime::NEVER);
         assert_eq!(pending.next_due(&self.waits), next);
         assert_eq!(pending.last_due(&self.waits), deadlines().max());
     }
@@ -162,7 +162,7 @@ fn pending_messages_behave_like_a_map() {
                 ack_wait: WAIT,
                 backoff: Vec::new(),
             },
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
             next: 1,
             delivered: 0,
         };
@@ -207,7 +207,7 @@ fn a_full_ring_gives_up_its_oldest_messages_with_their_waits() {
         ack_wait: WAIT,
         backoff: Vec::new(),
     };
-    let at = |micros| Now::from_duration(Duration::from_micros(micros));
+    let at = |micros| MonoTime::from_duration(Duration::from_micros(micros));
     let mut pending = Pending::default();
     for sequence in 1..=5000 {
         pending.record_delivery(sequence, sequence, 1, at(sequence), &waits);

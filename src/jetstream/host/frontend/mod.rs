@@ -34,7 +34,7 @@ use crate::stream::{Publication, Request, error_response};
 use stats_query::StatsQuery;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::ShardId;
 use trunkline_base::rng::Rng;
 
@@ -248,7 +248,7 @@ impl Frontend {
     }
 
     fn run_requests(&mut self) {
-        let slice_end = self.responder.meter.limit_after(price::SLICE);
+        let slice_end = self.responder.meter.limit_after(cost::SLICE);
         for _ in 0..REQUESTS_PER_SLICE {
             if self.is_blocked() || self.responder.meter.has_reached(slice_end) {
                 return;
@@ -256,7 +256,7 @@ impl Frontend {
             let Some((queued, _)) = self.queue.pop() else {
                 return;
             };
-            self.responder.meter.count(price::STREAM_REQUEST);
+            self.responder.meter.count(cost::STREAM_REQUEST);
             self.handle_queued(queued);
         }
     }
@@ -389,7 +389,7 @@ impl Frontend {
             ..
         } = &self.responder;
         let decision = self.catalog.decide(&request, server, time.wall);
-        meter.count(self.catalog.meter.take() + message.payload.len() * price::JSON_BYTE);
+        meter.count(self.catalog.meter.take() + message.payload.len() * cost::JSON_BYTE);
         match decision {
             Decision::Respond(payload) => self.respond(&forwarded, &payload),
             Decision::Reject(error) => self.reject(call, &forwarded, error),

@@ -16,7 +16,7 @@ use crate::host::table::StreamTable;
 use crate::ids::StreamId;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 #[derive(Debug, Default)]
 pub(super) struct ClusterUsage {
@@ -24,7 +24,7 @@ pub(super) struct ClusterUsage {
     local_bytes: BytesByTier,
     /// The streams whose usage has not been reported to the coordinator, and when to report it.
     unreported: BTreeSet<StreamId>,
-    report_at: Option<Now>,
+    report_at: Option<MonoTime>,
     /// The API request counts that have been reported to the coordinator.
     reported_requests: ApiCounts,
 }
@@ -62,7 +62,7 @@ impl ClusterUsage {
         id: StreamId,
         counted: &mut CountedUsage,
         total: BytesByTier,
-        now: Now,
+        now: MonoTime,
     ) {
         if let Some(share) = counted.share {
             self.local_bytes[share.tier][share.storage_index] += share.bytes;
@@ -78,15 +78,15 @@ impl ClusterUsage {
 
     /// Schedules a report to the coordinator if the host has counted more requests.
     #[inline]
-    pub(super) fn record_requests(&mut self, counts: ApiCounts, now: Now) {
+    pub(super) fn record_requests(&mut self, counts: ApiCounts, now: MonoTime) {
         if counts != self.reported_requests {
             self.report_at
                 .get_or_insert_with(|| now.after(REPORT_DELAY));
         }
     }
 
-    pub(super) fn next_deadline(&self) -> Now {
-        self.report_at.unwrap_or(Now::NEVER)
+    pub(super) fn next_deadline(&self) -> MonoTime {
+        self.report_at.unwrap_or(MonoTime::NEVER)
     }
 }
 
@@ -135,7 +135,7 @@ impl ClusterContext {
 impl ClusterContext {
     /// Recounts a stream's usage after it has done work.
     #[inline]
-    pub(in crate::host) fn recount(&mut self, slot: &mut StreamSlot, now: Now) {
+    pub(in crate::host) fn recount(&mut self, slot: &mut StreamSlot, now: MonoTime) {
         if let Some(open) = slot.as_open_mut()
             && let Some(claim) = &mut open.claim
             && claim.resize(open.stream.log().bytes(), false)

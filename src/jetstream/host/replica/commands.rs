@@ -23,7 +23,7 @@ use crate::json::Time;
 use crate::restored::Restored;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Group, Identity, Members, RaftLog};
 
@@ -296,7 +296,7 @@ impl Replicas {
         if self.retry_create_at > now {
             return;
         }
-        self.retry_create_at = Now::NEVER;
+        self.retry_create_at = MonoTime::NEVER;
         let retryable = self
             .missing
             .values()
@@ -425,7 +425,7 @@ impl StreamReplica {
             self.membership_changed_at = Some(Time::since_epoch(view.context.responder.time.wall));
         }
         self.assignment = assignment;
-        self.next_report_at = Now::ZERO;
+        self.next_report_at = MonoTime::ZERO;
         view.context.scheduler.busy.push(view.key);
         std::mem::take(&mut self.is_abandoned)
     }

@@ -19,15 +19,15 @@ use crate::host::view::StreamView;
 use crate::stream::{NO_RESPONDERS, Publication, weighted_get_bytes};
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::{Group, Identity};
 
 /// The gets waiting at one replica. They are numbered from 0 in arrival order.
 #[derive(Debug, Default)]
 pub(super) struct ConsistentGets {
     /// Each get with its deadline.
-    waiting: VecDeque<(Now, QueuedMessage)>,
+    waiting: VecDeque<(MonoTime, QueuedMessage)>,
     bytes: usize,
     /// The number of the first waiting get.
     first_number: u64,
@@ -66,7 +66,7 @@ impl ConsistentGets {
     }
 
     /// Collects the group's responses, and starts a round for the gets that are not covered yet.
-    fn advance_rounds(&mut self, group: &mut Group, now: Now) {
+    fn advance_rounds(&mut self, group: &mut Group, now: MonoTime) {
         if self.member != Some(group.identity()) {
             self.clear_rounds();
             self.member = Some(group.identity());
@@ -163,12 +163,12 @@ impl StreamReplica {
         &mut self,
         view: &mut StreamView<'_>,
         clients: &mut dyn Interest,
-    ) -> Now {
+    ) -> MonoTime {
         if let Some(replica) = self.member.as_mut().filter(|_| !self.is_abandoned) {
             (replica.group).respond_to_read_requests(view.context.responder.time.now);
         }
         let Some(mut gets) = self.consistent_gets.take() else {
-            return Now::NEVER;
+            return MonoTime::NEVER;
         };
         let wake_at = self.serve_gets(&mut gets, view, clients);
         self.consistent_gets = Some(gets).filter(|gets| !gets.waiting.is_empty());
@@ -180,10 +180,10 @@ impl StreamReplica {
         gets: &mut ConsistentGets,
         view: &mut StreamView<'_>,
         clients: &mut dyn Interest,
-    ) -> Now {
+    ) -> MonoTime {
         let now = view.context.responder.time.now;
         let is_member = matches!(self.stage, ReplicaStage::Member) && !self.is_abandoned;
-        let mut round_at = Now::NEVER;
+        let mut round_at = MonoTime::NEVER;
         let mut lacks_majority = false;
         // A replica that is receiving a snapshot requests no read index. A partly applied snapshot
         // is not a state that the stream ever had, and only a later index covers all of it.
@@ -196,10 +196,10 @@ impl StreamReplica {
             None => gets.clear_rounds(),
         }
         let applied = self.readable_index(view);
-        let slice_end = view.context.responder.meter.limit_after(price::SLICE);
+        let slice_end = view.context.responder.meter.limit_after(cost::SLICE);
         for _ in 0..GETS_PER_SLICE {
             let Some(&(deadline, _)) = gets.waiting.front() else {
-                return Now::NEVER;
+                return MonoTime::NEVER;
             };
             let index = gets.read_indexes.front().map(|(index, _)| *index);
             let is_ready = index.is_some_and(|index| Some(index) <= applied);
@@ -212,7 +212,7 @@ impl StreamReplica {
             }
             let get = gets.pop();
             view.context.cluster_mut().waiting_gets_bytes -= get.size();
-            view.context.responder.meter.count(price::STORE_MESSAGE);
+            view.context.responder.meter.count(cost::STORE_MESSAGE);
             if is_ready {
                 view.serve_gets(&get.as_publication(), &mut std::iter::empty(), clients);
             } else {
@@ -234,7 +234,7 @@ impl StreamReplica {
             }
         }
         view.context.scheduler.busy.push(view.key);
-        Now::NEVER
+        MonoTime::NEVER
     }
 
     /// The index up to which the stream has all entries. Returns `None` while it cannot serve

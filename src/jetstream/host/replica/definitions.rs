@@ -23,7 +23,7 @@ use crate::stream::Role;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// The catalog's definitions of one stream's consumers.
 #[derive(Debug, Default)]
@@ -41,9 +41,9 @@ struct Comparison {
     last_checked: String,
     /// The consumers in the last message that the catalog does not reflect yet, and when to resend.
     sent: BTreeSet<String>,
-    resend_at: Option<Now>,
+    resend_at: Option<MonoTime>,
     /// When the first message was sent since the catalog last reflected a change.
-    unconfirmed_since: Option<Now>,
+    unconfirmed_since: Option<MonoTime>,
 }
 
 /// Maximum number of consumers compared in one call, and the size at which a message to the meta
@@ -108,7 +108,7 @@ impl HostContext {
 
 impl StreamReplica {
     /// Runs a bounded part of the comparison. Returns when to run next.
-    pub(super) fn compare_definitions(&self, view: &mut StreamView<'_>) -> Now {
+    pub(super) fn compare_definitions(&self, view: &mut StreamView<'_>) -> MonoTime {
         let slot = &mut *view.slot;
         let now = view.context.responder.time.now;
         let cluster = view
@@ -123,12 +123,12 @@ impl StreamReplica {
             comparison,
         }) = cluster.definitions.get_mut(&number)
         else {
-            return Now::NEVER;
+            return MonoTime::NEVER;
         };
         let stream = slot.recovered_stream();
         let Some(stream) = stream.filter(|it| is_serving && it.role() == Role::Leading) else {
             *comparison = None;
-            return Now::NEVER;
+            return MonoTime::NEVER;
         };
         let state = comparison.get_or_insert_with(|| {
             let unchecked = by_name
@@ -144,7 +144,7 @@ impl StreamReplica {
             .unchecked
             .extend(stream.definitions().take_redefined());
         if state.unchecked.is_empty() && state.sent.is_empty() {
-            return Now::NEVER;
+            return MonoTime::NEVER;
         }
         let since = state.unconfirmed_since;
         let is_timed_out = since.is_some_and(|since| now.since(since) >= CATALOG_TIMEOUT);
@@ -199,7 +199,7 @@ impl StreamReplica {
         if has_more {
             view.context.scheduler.busy.push(view.key);
         }
-        state.resend_at.unwrap_or(Now::NEVER)
+        state.resend_at.unwrap_or(MonoTime::NEVER)
     }
 }
 

@@ -13,13 +13,13 @@ use crate::host::view::StreamView;
 use crate::stream::{NO_RESPONDERS, Publication, Role};
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 
 #[derive(Debug, Default)]
 pub(super) struct FollowerReads {
     /// Each item holds the Raft index that a get is waiting for, its deadline, and the get itself.
-    waiting: VecDeque<(u64, Now, QueuedMessage)>,
+    waiting: VecDeque<(u64, MonoTime, QueuedMessage)>,
     bytes: usize,
 }
 
@@ -45,10 +45,10 @@ impl FollowerReads {
         }
     }
 
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         self.waiting
             .front()
-            .map_or(Now::NEVER, |(_, deadline, _)| *deadline)
+            .map_or(MonoTime::NEVER, |(_, deadline, _)| *deadline)
     }
 }
 
@@ -109,7 +109,7 @@ impl StreamReplica {
             if reads.waiting.is_empty() {
                 *reads = FollowerReads::default();
             }
-            view.context.responder.meter.count(price::STREAM_REQUEST);
+            view.context.responder.meter.count(cost::STREAM_REQUEST);
             view.handle_request(&get.as_publication(), None, clients);
         }
         view.context.scheduler.busy.push(view.key);

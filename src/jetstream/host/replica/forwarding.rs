@@ -31,8 +31,8 @@ use crate::stream::{Publication, error_response};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::Frame;
 
 /// Requests that are waiting at their leader, for a subscription to the reply subject or for the
@@ -41,11 +41,11 @@ use trunkline_consensus::Frame;
 pub(super) struct PendingRequests {
     waiting: RequestQueue,
     bytes: usize,
-    poll_at: Option<Now>,
+    poll_at: Option<MonoTime>,
 }
 
 /// Requests, each with its stream and its arrival time.
-pub(super) type RequestQueue = VecDeque<(StreamId, Box<ClientRequest>, Now)>;
+pub(super) type RequestQueue = VecDeque<(StreamId, Box<ClientRequest>, MonoTime)>;
 
 /// A request that is about to be sent to a stream's leader: the leader's subject, the request and,
 /// for a pull request, the stream's id.
@@ -88,7 +88,7 @@ impl PendingRequests {
         for request in requests.into_iter().rev() {
             self.bytes += request.1.bytes();
             self.waiting.push_front(request);
-            self.poll_at = Some(Now::ZERO);
+            self.poll_at = Some(MonoTime::ZERO);
         }
     }
 
@@ -96,8 +96,8 @@ impl PendingRequests {
         self.waiting.is_empty()
     }
 
-    pub(super) fn next_deadline(&self) -> Now {
-        self.poll_at.unwrap_or(Now::NEVER)
+    pub(super) fn next_deadline(&self) -> MonoTime {
+        self.poll_at.unwrap_or(MonoTime::NEVER)
     }
 }
 
@@ -155,7 +155,7 @@ impl Replicas {
         context
             .responder
             .meter
-            .count(price::STREAM_REQUEST + bytes.len() * price::JSON_BYTE);
+            .count(cost::STREAM_REQUEST + bytes.len() * cost::JSON_BYTE);
         match messages::decode(bytes) {
             Some(ToReplica::Request(request)) if *request.account == *context.responder.account => {
                 let id = streams[key].id;
@@ -242,7 +242,7 @@ impl Replicas {
         context: &mut HostContext,
         id: StreamId,
         client_request: Box<ClientRequest>,
-        arrived_at: Now,
+        arrived_at: MonoTime,
         clients: &mut dyn Interest,
     ) -> Option<Box<ClientRequest>> {
         if streams
@@ -389,7 +389,7 @@ impl Relay<'_> {
         self.responder.requests.total += u64::from(call.is_counted());
         self.responder
             .meter
-            .count(message.payload.len() * price::JSON_BYTE);
+            .count(message.payload.len() * cost::JSON_BYTE);
         self.track_changed_streams(&call, &mut request);
         let cluster = &mut *self.cluster;
         let leader_subject =
@@ -523,7 +523,7 @@ impl Relay<'_> {
         }
     }
 
-    fn defer_request(&mut self, id: StreamId, request: Box<ClientRequest>, arrived_at: Now) {
+    fn defer_request(&mut self, id: StreamId, request: Box<ClientRequest>, arrived_at: MonoTime) {
         let now = self.responder.time.now;
         let pending = &mut self.cluster.pending_requests;
         if pending.bytes + request.bytes() > PENDING_BYTES_MAX {

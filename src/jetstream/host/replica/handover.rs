@@ -7,7 +7,7 @@
 use super::StreamReplica;
 use crate::host::view::StreamView;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Sequence;
 
 /// Once no message has arrived for this long, the leader assumes that all messages in flight have
@@ -21,13 +21,13 @@ const MAX_ANNOUNCE_WAIT: Duration = Duration::from_millis(300);
 pub(super) struct TransferAnnouncement {
     /// The id of the Raft member that will take over.
     successor: u64,
-    announced_at: Now,
+    announced_at: MonoTime,
     /// The stream's next sequence, and when it last changed.
-    last_append: (Sequence, Now),
+    last_append: (Sequence, MonoTime),
 }
 
 impl TransferAnnouncement {
-    pub(super) fn due_at(&self) -> Now {
+    pub(super) fn due_at(&self) -> MonoTime {
         self.last_append
             .1
             .after(QUIET_PERIOD)

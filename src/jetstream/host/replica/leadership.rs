@@ -26,8 +26,8 @@ use crate::json::Time;
 use crate::stream::{Role, SliceStatus};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::replica::{ENTRY_BYTES, Replica};
 use trunkline_consensus::{MembershipChange, Peer, Peers, majority, voters_needed};
 use trunkline_log::{Log, Rollback};
@@ -169,7 +169,7 @@ impl StreamReplica {
         let old_next_seq = stream.log().next_sequence();
         let status = replica.run_follower(stream, time.now);
         let stored_count = stream.log().next_sequence().saturating_sub(old_next_seq);
-        view.slot.steps += stored_count.min(MAX_COUNTED_MESSAGES) * price::STORE_MESSAGE as u64;
+        view.slot.steps += stored_count.min(MAX_COUNTED_MESSAGES) * cost::STORE_MESSAGE as u64;
         let stream = view.slot.recovered_stream().expect("the stream is open");
         let applied = stream.log().applied().index;
         // Without a leader, no replica can get further than what it knows to be committed.
@@ -354,7 +354,7 @@ impl StreamReplica {
 
     /// Whether the replica is transferring leadership, or is the leader while another server could
     /// take over.
-    pub(super) fn needs_leader_transfer(&self, known_peers: &Peers, now: Now) -> bool {
+    pub(super) fn needs_leader_transfer(&self, known_peers: &Peers, now: MonoTime) -> bool {
         let Some(Replica { group, .. }) = self.member.as_ref().filter(|_| !self.is_abandoned)
         else {
             return false;
@@ -468,7 +468,7 @@ impl StreamReplica {
 
     /// Applies the catalog's configuration on a leader, and reports its progress to the meta
     /// leader. Returns when to report again.
-    pub(super) fn report_as_leader(&mut self, view: &mut StreamView<'_>) -> Now {
+    pub(super) fn report_as_leader(&mut self, view: &mut StreamView<'_>) -> MonoTime {
         let time = view.context.responder.time;
         let assignment = Arc::clone(&self.assignment);
         let open = view
@@ -489,7 +489,7 @@ impl StreamReplica {
             self.leader_state.handover.take_if(|(_, deadline)| {
                 *deadline <= time.now && !view.slot.is_serving && self.leader_state.term == 0
             });
-            return Now::NEVER;
+            return MonoTime::NEVER;
         };
         let (since, _) = *self
             .leader_state
@@ -554,7 +554,7 @@ impl StreamReplica {
         let is_in_catalog =
             is_assignment_stable(&assignment) && voters().eq(assignment.voters.iter().copied());
         if !is_ahead && (is_in_catalog || !is_revision_applied && rejection.is_none()) {
-            return Now::NEVER;
+            return MonoTime::NEVER;
         }
         let voters: Vec<Peer> = voters().collect();
         let total_voters = group.map_or(1, |it| it.members().voters().count());
@@ -625,7 +625,7 @@ impl StreamReplica {
     }
 
     /// Reports a failed restore to the meta leader, which then deletes the stream.
-    fn report_failed_restore(&mut self, view: &mut StreamView<'_>, error: ApiError) -> Now {
+    fn report_failed_restore(&mut self, view: &mut StreamView<'_>, error: ApiError) -> MonoTime {
         let now = view.context.responder.time.now;
         let assignment = &self.assignment;
         if self.next_report_at <= now {
@@ -792,7 +792,7 @@ fn reason_to_hand_over(
     known_peers: &Peers,
     membership: MembershipChange,
     tenure: Duration,
-    now: Now,
+    now: MonoTime,
 ) -> Option<&'static str> {
     if replica.group.has_slower_disk(known_peers, now) {
         Some("another member has a faster disk")

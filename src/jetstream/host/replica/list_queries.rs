@@ -9,7 +9,7 @@ use crate::cluster::messages::{self, ControlMessage};
 use crate::cluster::subjects;
 use crate::host::view::StreamView;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::Peer;
 use trunkline_log::Position;
 
@@ -20,7 +20,7 @@ pub(super) struct ListQuery {
     from: Peer,
     /// Leadership is confirmed once the stream's log is committed up to this position.
     position: Position,
-    deadline: Now,
+    deadline: MonoTime,
 }
 
 /// After this time, the stream is reported without a leader. A list request waits 2 s for its
@@ -62,7 +62,7 @@ impl StreamReplica {
 
     /// Responds to the queries that are confirmed or have timed out. Returns the next deadline.
     #[inline]
-    pub(super) fn run_list_queries(&mut self, view: &mut StreamView<'_>) -> Now {
+    pub(super) fn run_list_queries(&mut self, view: &mut StreamView<'_>) -> MonoTime {
         loop {
             let slot = &mut *view.slot;
             let now = view.context.responder.time.now;
@@ -74,7 +74,7 @@ impl StreamReplica {
                 deadline,
             }) = oldest
             else {
-                return Now::NEVER;
+                return MonoTime::NEVER;
             };
             let open = slot.as_open().filter(|_| slot.is_serving);
             let is_confirmed = open.is_some_and(|it| it.stream.log().durable() >= position);

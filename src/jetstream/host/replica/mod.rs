@@ -67,8 +67,8 @@ use crate::stream::{SliceStatus, Stream, UnloggedState};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 use trunkline_consensus::link::Address;
 use trunkline_consensus::replica::Replica;
@@ -110,11 +110,11 @@ pub(super) struct StreamReplica {
     /// The stream's state that is not in its log, held until the stream is reopened.
     unlogged_state: Option<Box<UnloggedState>>,
     /// Since when no leader has been known, and whether an advisory has reported that.
-    leaderless: Option<(Now, bool)>,
+    leaderless: Option<(MonoTime, bool)>,
     /// Whether the meta leader has been notified that this replica has no leader.
     has_reported_status: bool,
     /// The earliest time to resend a report to the meta leader.
-    next_report_at: Now,
+    next_report_at: MonoTime,
     /// The replica has caught up at some point, so it serves direct gets.
     has_caught_up: bool,
     /// Until the replica has caught up: the index that it must reach to count as caught up.
@@ -150,13 +150,13 @@ enum ReplicaStage {
 struct LeaderState {
     /// The Raft term in which the stream took over.
     term: u64,
-    since: Option<(Now, Time)>,
+    since: Option<(MonoTime, Time)>,
     /// The catalog revision that was applied, and the log position at which that is durable.
     applied_revision: (u64, Position),
     /// A revision that was rejected, with the error.
     rejection: Option<(u64, ApiError)>,
     /// The target of a leadership transfer, and the deadline for the final commit.
-    handover: Option<(u64, Now)>,
+    handover: Option<(u64, MonoTime)>,
     /// The announcement that precedes `handover`.
     announcement: Option<handover::TransferAnnouncement>,
     stall: Option<uncommitted_responses::CommitStall>,
@@ -189,7 +189,7 @@ impl StreamReplica {
             unlogged_state: None,
             leaderless: None,
             has_reported_status: false,
-            next_report_at: Now::ZERO,
+            next_report_at: MonoTime::ZERO,
             has_caught_up: false,
             catch_up_target: None,
             reads: follower_reads::FollowerReads::default(),
@@ -306,7 +306,7 @@ impl StreamReplica {
             self.replay_held_frames(view);
         }
         let now = view.context.responder.time.now;
-        let mut wake_at = Now::NEVER;
+        let mut wake_at = MonoTime::NEVER;
         if matches!(view.slot.state, SlotState::Deleting(_) | SlotState::Deleted) {
             self.spare_log.take_if(|raft_log| raft_log.is_idle());
         } else if !self.is_abandoned {
@@ -334,7 +334,7 @@ impl StreamReplica {
             let cluster = view.context.cluster_mut();
             let number = self.assignment.number;
             wake_at = wake_at.min(replica.group.announce_commit(now));
-            if self.reads.next_deadline() < Now::NEVER {
+            if self.reads.next_deadline() < MonoTime::NEVER {
                 replica.group.expedite_commit(now);
             }
             for (peer, frame) in replica.group.outbox.drain(..) {
@@ -376,7 +376,11 @@ impl StreamReplica {
         }
 
         let announcement = self.leader_state.announcement.map(|it| it.due_at());
-        wake_at = wake_at.min(announcement.filter(|at| *at > now).unwrap_or(Now::NEVER));
+        wake_at = wake_at.min(
+            announcement
+                .filter(|at| *at > now)
+                .unwrap_or(MonoTime::NEVER),
+        );
         wake_at = wake_at.min(self.run_list_queries(view));
         self.run_reads(view, clients);
         let slot = &mut *view.slot;
@@ -384,7 +388,7 @@ impl StreamReplica {
         // If one of the stream's timers is due, the stream is already marked as busy.
         let stream_wake = Some(slot.wake_at)
             .filter(|wake_at| *wake_at > now)
-            .unwrap_or(Now::NEVER);
+            .unwrap_or(MonoTime::NEVER);
         if slot.wake_at <= now && slot.as_open().is_some() {
             view.context.scheduler.busy.push(view.key);
         }
@@ -404,7 +408,7 @@ impl StreamReplica {
             return None;
         }
         slot.steps +=
-            (price::OPERATION + frame.max_encoded_len() / price::COPIED_BYTES_PER_STEP) as u64;
+            (cost::OPERATION + frame.max_encoded_len() / cost::COPIED_BYTES_PER_STEP) as u64;
         if matches!(frame.body, Body::Repair(..)) && !self.is_abandoned {
             view.context.scheduler.busy.push(view.key);
             self.handle_repair_frame(view, frame);

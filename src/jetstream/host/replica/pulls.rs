@@ -21,29 +21,29 @@ use crate::host::view::StreamView;
 use crate::stream::Publication;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::fnv::fnv_1a_64;
 
 /// The state of a stream's pull requests that is shared with its other replicas.
 #[derive(Debug, Default)]
 pub(super) struct SharedPulls {
     /// The reply subjects of pull requests with heartbeats, and when each was last used.
-    heartbeat_clients: BTreeMap<Box<[u8]>, Now>,
+    heartbeat_clients: BTreeMap<Box<[u8]>, MonoTime>,
     /// The number of pull requests that were waiting at the last check.
     waiting_count: usize,
     /// A hash of the last list and its receivers. 0 while the followers have an empty list.
     sent_hash: u64,
-    check_at: Option<Now>,
+    check_at: Option<MonoTime>,
     /// The earliest time of the next check, which limits the share of CPU time that checks use.
-    earliest_check_at: Now,
+    earliest_check_at: MonoTime,
     /// The reply subjects received from another leader, each followed by a space, and that leader's
     /// term.
     inherited: String,
     inherited_term: u64,
     /// While a new leader is searching for those clients: the time of the next attempt, and the
     /// attempts left.
-    search: Option<(Now, u8)>,
+    search: Option<(MonoTime, u8)>,
 }
 
 /// Delay after a pull request before the leader checks whether it is still waiting.
@@ -66,7 +66,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_SEARCHES: u8 = 40;
 
 impl SharedPulls {
-    fn schedule_check(&mut self, at: Now) {
+    fn schedule_check(&mut self, at: MonoTime) {
         let at = at.max(self.earliest_check_at);
         self.check_at = Some(self.check_at.map_or(at, |scheduled| scheduled.min(at)));
     }
@@ -98,7 +98,7 @@ impl SharedPulls {
 
 impl StreamReplica {
     /// Records a pull request that has arrived at the leader.
-    pub(in crate::host) fn record_pull(&mut self, pull: &Publication<'_>, now: Now) {
+    pub(in crate::host) fn record_pull(&mut self, pull: &Publication<'_>, now: MonoTime) {
         if self.member.is_none() {
             return;
         }
@@ -144,10 +144,10 @@ impl StreamReplica {
         &mut self,
         view: &mut StreamView<'_>,
         clients: &mut dyn Interest,
-    ) -> Now {
+    ) -> MonoTime {
         let now = view.context.responder.time.now;
         let Some(mut pulls) = self.pulls.take_if(|_| view.slot.is_serving) else {
-            return Now::NEVER;
+            return MonoTime::NEVER;
         };
         if !pulls.inherited.is_empty() {
             // A leader that transfers leadership withdraws its list, but that message may still be
@@ -163,8 +163,8 @@ impl StreamReplica {
         } else if pulls.sent_hash != 0 {
             pulls.schedule_check(now.after(ENDED_PULL_DELAY));
         }
-        let next = pulls.search.map_or(Now::NEVER, |(at, _)| at);
-        let next = next.min(pulls.check_at.unwrap_or(Now::NEVER));
+        let next = pulls.search.map_or(MonoTime::NEVER, |(at, _)| at);
+        let next = next.min(pulls.check_at.unwrap_or(MonoTime::NEVER));
         self.pulls = Some(pulls);
         next
     }
@@ -198,7 +198,7 @@ impl StreamReplica {
         }
         let items = consumers.len() + replies.len();
         let group = &member.group;
-        view.context.responder.meter.count(items * price::LOOKUP);
+        view.context.responder.meter.count(items * cost::LOOKUP);
         pulls.earliest_check_at =
             now.after(COOLDOWN_PER_ITEM * u32::try_from(items).unwrap_or(u32::MAX));
         // A follower that has restarted needs the list again.

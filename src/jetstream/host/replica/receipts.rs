@@ -21,8 +21,8 @@ use crate::ids::StreamId;
 use crate::stream::{error_response, outcome_unknown};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::{Peer, Peers};
 use trunkline_log::Position;
 
@@ -35,14 +35,14 @@ pub(super) struct Tickets {
     last_ticket: u64,
     bytes: usize,
     /// When a server last went down.
-    server_lost_at: Option<Now>,
+    server_lost_at: Option<MonoTime>,
 }
 
 #[derive(Debug)]
 struct OpenTicket {
     subject: Box<str>,
     reply: Box<[u8]>,
-    created_at: Now,
+    created_at: MonoTime,
 }
 
 /// The receipts that a host owes, oldest first.
@@ -55,8 +55,8 @@ struct Receipt {
     ticket: u64,
     /// The response is sent once this stream has committed up to this position.
     commit_wait: Option<(StreamId, Position)>,
-    created_at: Now,
-    check_at: Now,
+    created_at: MonoTime,
+    check_at: MonoTime,
 }
 
 /// Maximum lifetime of a ticket. A request may wait this long for an election, and clients wait
@@ -101,7 +101,7 @@ pub(super) fn is_read_only(kind: Kind) -> bool {
 impl Tickets {
     /// Issues a ticket for a request, or returns 0 if it has no reply subject or too many tickets
     /// are open. `is_direct` means that the request goes straight to a stream's leader.
-    pub(super) fn issue(&mut self, request: &ClientRequest, is_direct: bool, now: Now) -> u64 {
+    pub(super) fn issue(&mut self, request: &ClientRequest, is_direct: bool, now: MonoTime) -> u64 {
         if request.reply.0.is_empty() || self.bytes >= MAX_TICKET_BYTES {
             return 0;
         }
@@ -126,7 +126,12 @@ impl Tickets {
         open.is_some()
     }
 
-    pub(super) fn handle_peers_changed(&mut self, old_peers: &Peers, new_peers: &Peers, now: Now) {
+    pub(super) fn handle_peers_changed(
+        &mut self,
+        old_peers: &Peers,
+        new_peers: &Peers,
+        now: MonoTime,
+    ) {
         let mut were_up = old_peers.servers.iter().filter(|(_, it)| it.is_up);
         let is_lost = were_up.any(|(peer, old)| {
             let new = new_peers.servers.get(peer);
@@ -153,20 +158,20 @@ impl Tickets {
     }
 
     /// When the oldest request in `open[index]` expires.
-    fn oldest_deadline(&self, index: usize) -> Option<Now> {
+    fn oldest_deadline(&self, index: usize) -> Option<MonoTime> {
         let (_, open) = self.open[index].first_key_value()?;
         let lost_at = self
             .server_lost_at
             .filter(|at| index == 0 && open.created_at <= *at);
-        let loss_deadline = lost_at.map_or(Now::NEVER, |at| at.after(RECEIPT_TIMEOUT));
+        let loss_deadline = lost_at.map_or(MonoTime::NEVER, |at| at.after(RECEIPT_TIMEOUT));
         Some(loss_deadline.min(open.created_at.after(TICKET_TIMEOUT)))
     }
 
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         let deadlines = (0..2).filter_map(|index| self.oldest_deadline(index));
         deadlines
             .min()
-            .map_or(Now::NEVER, |at| at.after(TIMER_SLACK))
+            .map_or(MonoTime::NEVER, |at| at.after(TIMER_SLACK))
     }
 
     /// Expires a bounded number of tickets.
@@ -182,7 +187,7 @@ impl Tickets {
                 return;
             };
             self.bytes -= open.bytes();
-            responder.meter.count(price::OPERATION);
+            responder.meter.count(cost::OPERATION);
             if let Some(call) = Call::parse(open.subject.as_bytes())
                 && self.may_be_lost(&open, &call)
             {
@@ -208,9 +213,9 @@ impl Tickets {
 }
 
 impl Receipts {
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         let first = self.0.front();
-        first.map_or(Now::NEVER, |it| it.check_at.after(TIMER_SLACK))
+        first.map_or(MonoTime::NEVER, |it| it.check_at.after(TIMER_SLACK))
     }
 }
 
@@ -221,7 +226,7 @@ impl ClusterContext {
         &mut self,
         request: &ClientRequest,
         commit_wait: Option<(StreamId, Position)>,
-        now: Now,
+        now: MonoTime,
     ) {
         let is_closed = request.origin == self.known_peers.me && self.tickets.close(request.ticket);
         if request.ticket > 0 && !is_closed && self.receipts.0.len() < RECEIPTS_MAX {
@@ -260,7 +265,7 @@ impl HostContext {
             } else {
                 due.entry(receipt.origin).or_default().push(receipt.ticket);
             }
-            self.responder.meter.count(price::OPERATION);
+            self.responder.meter.count(cost::OPERATION);
         }
         for (to, tickets) in due {
             let control = ControlMessage::Receipts(self.responder.account.to_string(), tickets);

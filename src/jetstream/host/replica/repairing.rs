@@ -15,7 +15,7 @@ use crate::stream::Role;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::backoff::Backoff;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::replica::{Donors, Repair};
 use trunkline_consensus::{ABSENT_WAIT, Body, Frame, Peer, Peers, RepairStep, Testimony};
 use trunkline_log::{FileOpKind, SliceStatus};
@@ -28,10 +28,10 @@ pub(super) struct RepairState {
     pub(super) stall_reason: Option<String>,
     /// Since when the replica has been following a leader while lacking a message that is not
     /// recorded as lost.
-    unrecorded_since: Option<Now>,
+    unrecorded_since: Option<MonoTime>,
     /// Since when the replica has been its group's leader, but unable to serve until the repair is
     /// done.
-    elected_at: Option<Now>,
+    elected_at: Option<MonoTime>,
     /// Limits how often a repair without progress reopens the stream.
     reopen_backoff: Backoff,
 }
@@ -53,7 +53,7 @@ impl RepairState {
 
     /// Call this while the replica is its group's leader but cannot serve. Returns whether it
     /// should let another member try now.
-    pub(super) fn should_yield_leadership(&mut self, now: Now) -> bool {
+    pub(super) fn should_yield_leadership(&mut self, now: MonoTime) -> bool {
         let is_due = self
             .elected_at
             .get_or_insert(now)
@@ -64,7 +64,7 @@ impl RepairState {
 
     /// Whether the leader has a message that this replica could not repair. That is assumed if the
     /// leader has not recorded the loss in time.
-    pub(super) fn lacks_leaders_message(&self, now: Now) -> bool {
+    pub(super) fn lacks_leaders_message(&self, now: MonoTime) -> bool {
         self.unrecorded_since
             .is_some_and(|since| since.after(LOSS_RECORD_TIMEOUT) <= now)
     }
@@ -131,7 +131,7 @@ impl StreamReplica {
         &mut self,
         view: &mut StreamView<'_>,
         status: &mut SliceStatus,
-    ) -> Now {
+    ) -> MonoTime {
         let is_open = self.member.is_some() && self.rollback.is_none();
         let stream = view.slot.recovered_stream().filter(|_| is_open);
         let Some(log) = stream.map(|it| it.log_mut()) else {
@@ -139,7 +139,7 @@ impl StreamReplica {
         };
         log.enable_repairs();
         if self.repairs.is_none() && log.damage().is_none() {
-            return Now::NEVER;
+            return MonoTime::NEVER;
         }
         self.repair(view, status)
     }
@@ -147,9 +147,9 @@ impl StreamReplica {
     /// Responds to repair requests while the stream is not open. A replica that has only lost its
     /// configuration still supplies its messages. One whose files cannot be opened has nothing to
     /// supply.
-    fn respond_without_files(&mut self, view: &mut StreamView<'_>) -> Now {
+    fn respond_without_files(&mut self, view: &mut StreamView<'_>) -> MonoTime {
         let (Some(repairs), Some(member)) = (&mut self.repairs, &mut self.member) else {
-            return Now::NEVER;
+            return MonoTime::NEVER;
         };
         let is_permanent = view.slot.failure().is_some_and(|it| it.is_permanent());
         let id = LogId::Stream(view.slot.id);
@@ -173,11 +173,11 @@ impl StreamReplica {
             Some(Salvage::Nothing) if is_permanent => repairs.exchange.reject(&mut member.group),
             Some(Salvage::Nothing | Salvage::Unknown) | None => {}
         }
-        Now::NEVER
+        MonoTime::NEVER
     }
 
     #[cold]
-    fn repair(&mut self, view: &mut StreamView<'_>, status: &mut SliceStatus) -> Now {
+    fn repair(&mut self, view: &mut StreamView<'_>, status: &mut SliceStatus) -> MonoTime {
         let known_peers = Arc::clone(view.context.known_peers());
         let now = view.context.responder.time.now;
         // A stale replica needs no repair, because it is about to get a full snapshot. The
@@ -256,7 +256,7 @@ impl StreamReplica {
         let wake_at = repairs
             .exchange
             .next_deadline()
-            .min(record_deadline.unwrap_or(Now::NEVER));
+            .min(record_deadline.unwrap_or(MonoTime::NEVER));
         let has_work = is_unrecorded || is_needed && is_repairing;
         if !has_work && repairs.exchange.is_idle() {
             self.repairs = None;

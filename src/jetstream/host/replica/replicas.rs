@@ -14,7 +14,7 @@ use crate::host::table::StreamTable;
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 #[derive(Debug)]
 pub(in crate::host) struct Replicas {
@@ -22,7 +22,7 @@ pub(in crate::host) struct Replicas {
     /// Streams that are placed here but could not be created or restored. Keyed by stream number,
     /// each with the reason.
     pub(super) missing: BTreeMap<u64, (Arc<Assignment>, ApiError)>,
-    pub(super) retry_create_at: Now,
+    pub(super) retry_create_at: MonoTime,
     pub(super) scrub: Scrub,
 }
 
@@ -53,7 +53,7 @@ impl Replicas {
         Replicas {
             by_key: Vec::new(),
             missing: BTreeMap::new(),
-            retry_create_at: Now::NEVER,
+            retry_create_at: MonoTime::NEVER,
             scrub: Scrub::default(),
         }
     }
@@ -74,7 +74,7 @@ impl Replicas {
     }
 
     /// The next time at which [`Replicas::run`] has work.
-    pub(in crate::host) fn next_deadline(&self, cluster: &ClusterContext) -> Now {
+    pub(in crate::host) fn next_deadline(&self, cluster: &ClusterContext) -> MonoTime {
         let local_deadline = self.retry_create_at.min(self.scrub.next_deadline());
         local_deadline
             .min(cluster.pending_requests.next_deadline())
@@ -90,7 +90,7 @@ impl Replicas {
     pub(in crate::host) fn any_needs_leader_transfer(
         &self,
         cluster: &ClusterContext,
-        now: Now,
+        now: MonoTime,
     ) -> bool {
         let mut replicas = self.by_key.iter().flatten();
         !cluster.uncommitted_responses.is_empty()

@@ -18,7 +18,7 @@ use crate::host::view::StreamView;
 use crate::host::{JetStreamAccount, StreamTotals};
 use std::ops::Bound;
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::cold::SortCold;
 use trunkline_consensus::{Peer, Peers};
 
@@ -57,7 +57,7 @@ impl StreamReplica {
         &self,
         known_peers: &Peers,
         include_leader: bool,
-        now: Now,
+        now: MonoTime,
     ) -> Cluster {
         let assignment = &self.assignment;
         let is_single = assignment.active == [known_peers.me]

@@ -27,8 +27,8 @@ use crate::interest::InterestId;
 use crate::stream::{Publication, error_response, outcome_unknown, publish_error_ack};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::cold::SortCold;
 use trunkline_base::failures::Outcome;
 use trunkline_base::subject::{Subject, handovers, orphans};
@@ -46,10 +46,10 @@ pub(super) struct Retirements {
     /// The streams' removed subscriptions, each with its key in `by_key`.
     removed_interests: BTreeMap<InterestId, (u32, SubscriptionRole)>,
     /// Delayed errors, oldest first: the time to send each, its subject and its payload.
-    errors: VecDeque<(Now, Box<[u8]>, Vec<u8>)>,
+    errors: VecDeque<(MonoTime, Box<[u8]>, Vec<u8>)>,
     /// Total size of the errors, and of the reply subjects of the waiting pull requests.
     bytes: usize,
-    check_at: Option<Now>,
+    check_at: Option<MonoTime>,
 }
 
 #[derive(Debug, Default)]
@@ -60,16 +60,16 @@ struct Retirement {
     outcome_unknown_ack: Vec<u8>,
     interest_ids: Vec<InterestId>,
     /// No other server can serve the stream before this time.
-    sole_leader_until: Now,
+    sole_leader_until: MonoTime,
     /// When the stream stopped serving, or when the last message arrived.
-    last_message_at: Now,
+    last_message_at: MonoTime,
     /// When the current quiet period ends, and the number of consecutive quiet periods.
-    quiet_periods: (Now, u8),
+    quiet_periods: (MonoTime, u8),
     /// Pull requests to end once the next leader is serving, and the deadline for that.
     pulls: Vec<ReplySubject>,
-    pulls_deadline: Now,
+    pulls_deadline: MonoTime,
     /// The servers hold back their clients until the next leader is serving, or until this time.
-    throttle_until: Option<Now>,
+    throttle_until: Option<MonoTime>,
 }
 
 /// How long an error is delayed, so that another leader's response can arrive first.
@@ -99,12 +99,12 @@ impl Retirements {
         self.by_key.contains_key(&key)
     }
 
-    pub(super) fn next_deadline(&self) -> Now {
-        self.check_at.unwrap_or(Now::NEVER)
+    pub(super) fn next_deadline(&self) -> MonoTime {
+        self.check_at.unwrap_or(MonoTime::NEVER)
     }
 
     /// Whether errors or pull requests are waiting, or more messages may be in flight.
-    pub(super) fn is_busy(&self, now: Now) -> bool {
+    pub(super) fn is_busy(&self, now: MonoTime) -> bool {
         let is_busy = |it: &Retirement| {
             it.throttle_until.is_some() || now < it.last_message_at.after(SHUTDOWN_QUIET_TIME)
         };
@@ -124,7 +124,7 @@ impl Retirements {
             })
     }
 
-    fn schedule_check(&mut self, at: Now) {
+    fn schedule_check(&mut self, at: MonoTime) {
         self.check_at = Some(self.next_deadline().min(at));
     }
 }
@@ -132,12 +132,14 @@ impl Retirements {
 impl StreamReplica {
     /// When all messages that were in flight to this leader have probably arrived. A stopping
     /// server does not wait for them.
-    pub(super) fn drained_at(&self, context: &HostContext) -> Now {
+    pub(super) fn drained_at(&self, context: &HostContext) -> MonoTime {
         let key = self
             .retirement_key
             .filter(|_| !context.scheduler.is_closing);
         let retirement = key.and_then(|key| context.cluster().retirements.by_key.get(&key));
-        retirement.map_or(Now::ZERO, |it| it.last_message_at.after(DRAIN_QUIET_TIME))
+        retirement.map_or(MonoTime::ZERO, |it| {
+            it.last_message_at.after(DRAIN_QUIET_TIME)
+        })
     }
 
     /// Asks all servers to hold back the publishes, pull requests and acks for a stream that is
@@ -251,7 +253,7 @@ impl StreamReplica {
             .retirement_key
             .and_then(|key| retirements.get_mut(&key))
         {
-            retirement.sole_leader_until = Now::ZERO;
+            retirement.sole_leader_until = MonoTime::ZERO;
         }
         pulls.sort_cold();
         pulls.dedup();
@@ -313,7 +315,7 @@ impl HostContext {
                 Some(ToReplica::Request(request)) => {
                     self.handle_late_request(key, request, is_sole_leader)
                 }
-                _ => self.responder.meter.count(price::OPERATION),
+                _ => self.responder.meter.count(cost::OPERATION),
             },
             _ if message.reply.is_empty() => {}
             SubscriptionRole::Pulls => self.end_pull_later(Some(key), message.reply.into()),
@@ -412,7 +414,7 @@ impl HostContext {
         let mut next_check = retirements
             .errors
             .front()
-            .map_or(Now::NEVER, |(at, ..)| *at);
+            .map_or(MonoTime::NEVER, |(at, ..)| *at);
         if next_check <= now {
             return;
         }
@@ -423,7 +425,7 @@ impl HostContext {
         let mut unthrottled = Vec::new();
         for (key, retirement) in &mut retirements.by_key {
             if let Some(until) = retirement.throttle_until {
-                let has_resigned = retirement.sole_leader_until == Now::ZERO;
+                let has_resigned = retirement.sole_leader_until == MonoTime::ZERO;
                 if until <= now
                     || has_resigned
                         && clients.has_system_receiver(retirement.leader_subject.as_bytes())

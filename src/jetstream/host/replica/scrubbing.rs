@@ -10,12 +10,12 @@ use crate::host::table::StreamTable;
 use crate::ids::StreamId;
 use crate::json::Time;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{CopyStatus, Log, Sequence, Storage};
 
 #[derive(Debug, Default)]
 pub(super) struct Scrub {
-    step_at: Option<Now>,
+    step_at: Option<MonoTime>,
     pass: Option<ScrubPass>,
     /// The streams up to this id have been visited in the current round.
     last_visited: Option<StreamId>,
@@ -53,12 +53,12 @@ fn is_scrubbed(log: &Log) -> bool {
 }
 
 impl Scrub {
-    pub(super) fn start(&mut self, now: Now) {
+    pub(super) fn start(&mut self, now: MonoTime) {
         self.step_at.get_or_insert_with(|| now.after(INITIAL_DELAY));
     }
 
-    pub(super) fn next_deadline(&self) -> Now {
-        self.step_at.unwrap_or(Now::NEVER)
+    pub(super) fn next_deadline(&self) -> MonoTime {
+        self.step_at.unwrap_or(MonoTime::NEVER)
     }
 
     pub(in crate::host) fn run(&mut self, streams: &mut StreamTable, context: &mut HostContext) {

@@ -29,7 +29,7 @@ use crate::host::view::StreamView;
 use crate::stream::{Role, SliceStatus, Stream};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Group, Identity, Member, Members, Peers, SavedMember, Suspicion};
 use trunkline_log::{Applied, PENDING_LOSS_STATE};
@@ -386,7 +386,7 @@ impl StreamReplica {
         &mut self,
         view: &mut StreamView<'_>,
         clients: &mut dyn Interest,
-    ) -> Now {
+    ) -> MonoTime {
         let now = view.context.responder.time.now;
         let stream = Arc::clone(&self.assignment);
         let Some(replica) = self

@@ -10,7 +10,7 @@
 use crate::cluster::messages::ReplicaStatus;
 use crate::stream::Stream;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::replica::{Replica, StateMachine};
 use trunkline_consensus::{Body, Group, RepairStep, Suspicion, Testimony};
 use trunkline_log::{Applied, Change, Log, RemovalProgress, Sequence, SliceStatus};
@@ -33,7 +33,7 @@ pub(super) struct StaleReplica {
     pub(super) lost_in_holes: Vec<(Sequence, Sequence)>,
     /// Until when the replica keeps reporting its fork (a history that has diverged) to the leader.
     /// `None` before the first report.
-    report_fork_until: Option<Now>,
+    report_fork_until: Option<MonoTime>,
     has_sent_testimony: bool,
     /// If the replica founds a new group: the next message to verify.
     pub(super) verify_cursor: Sequence,
@@ -115,7 +115,7 @@ impl StaleReplica {
     }
 
     pub(super) fn handle_fork_recorded(&mut self) {
-        self.report_fork_until = Some(Now::ZERO);
+        self.report_fork_until = Some(MonoTime::ZERO);
     }
 
     /// The previous member, if its entries continue `log`.
@@ -197,7 +197,7 @@ impl StaleReplica {
         gaps: &[(Sequence, Sequence)],
         joiner: &mut Group,
         leader: u64,
-        now: Now,
+        now: MonoTime,
     ) -> bool {
         if let Some(previous_member) = self
             .previous_member

@@ -18,8 +18,8 @@ use crate::host::view::StreamView;
 use crate::stream::PendingResponses;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::replica::MAX_COMMIT_WAIT;
 use trunkline_consensus::{Group, Identity};
 use trunkline_log::Position;
@@ -29,7 +29,7 @@ use trunkline_log::Position;
 #[derive(Debug, Default)]
 pub(super) struct UncommittedResponses {
     by_stream: BTreeMap<u64, Vec<HeldResponses>>,
-    check_at: Option<Now>,
+    check_at: Option<MonoTime>,
 }
 
 #[derive(Debug)]
@@ -37,7 +37,7 @@ struct HeldResponses {
     responses: PendingResponses,
     /// The member that proposed the entries, and its term at that time.
     proposer: Option<(Identity, u64)>,
-    since: Now,
+    since: MonoTime,
 }
 
 /// How long a leader has held responses without a commit or any other progress.
@@ -51,9 +51,9 @@ pub(super) struct CommitStall {
     /// How many of the most recent ticks passed without a commit by any other leader on this
     /// server.
     idle_ticks: u32,
-    server_committed_at: Now,
-    since: Now,
-    tick_at: Now,
+    server_committed_at: MonoTime,
+    since: MonoTime,
+    tick_at: MonoTime,
 }
 
 /// How long a former leader waits to learn the outcome from its successor.
@@ -71,7 +71,7 @@ const REQUEST_TIMEOUT_TICKS: u32 = 4;
 const MIN_PUBLISH_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl HeldResponses {
-    fn deadline(&self) -> Now {
+    fn deadline(&self) -> MonoTime {
         self.since
             .after(match self.responses.first_unresolved_entry() {
                 Some(_) => OUTCOME_TIMEOUT,
@@ -89,8 +89,8 @@ impl UncommittedResponses {
         self.by_stream.is_empty()
     }
 
-    pub(super) fn next_deadline(&self) -> Now {
-        self.check_at.unwrap_or(Now::NEVER)
+    pub(super) fn next_deadline(&self) -> MonoTime {
+        self.check_at.unwrap_or(MonoTime::NEVER)
     }
 
     /// Compares the entries of a stream's former leader with those that its group has committed.
@@ -111,7 +111,7 @@ impl UncommittedResponses {
                     }
                     _ => break,
                 }
-                self.check_at = Some(Now::ZERO);
+                self.check_at = Some(MonoTime::ZERO);
             }
         }
     }
@@ -122,7 +122,7 @@ impl UncommittedResponses {
         if self.next_deadline() > now {
             return;
         }
-        let mut next_check = Now::NEVER;
+        let mut next_check = MonoTime::NEVER;
         self.by_stream.retain(|_, held_sets| {
             held_sets.retain_mut(|held| {
                 if next_check > now {
@@ -130,7 +130,7 @@ impl UncommittedResponses {
                     let has_more =
                         held.responses
                             .release(deadline <= now, RESPONSES_PER_SLICE, |it| {
-                                responder.meter.count(price::OPERATION);
+                                responder.meter.count(cost::OPERATION);
                                 responder.respond(it.subject, it.headers, it.payload);
                             });
                     if !held.responses.is_empty() {
@@ -164,25 +164,25 @@ impl StreamReplica {
             let uncommitted = &mut view.context.cluster_mut().uncommitted_responses;
             let entry = uncommitted.by_stream.entry(self.assignment.number);
             entry.or_default().push(held);
-            uncommitted.check_at = Some(Now::ZERO);
+            uncommitted.check_at = Some(MonoTime::ZERO);
         }
         pulls
     }
 
     /// Gives up on the responses of a leader that commits nothing. Returns when to check again.
     #[inline]
-    pub(super) fn watch_stall(&mut self, view: &mut StreamView<'_>) -> Now {
+    pub(super) fn watch_stall(&mut self, view: &mut StreamView<'_>) -> MonoTime {
         let stream = view.slot.recovered_stream();
         let Some(stream) =
             stream.filter(|it| it.has_uncommitted_responses() && it.log().is_leading())
         else {
             self.leader_state.stall = None;
-            return Now::NEVER;
+            return MonoTime::NEVER;
         };
         let committed = stream.log().durable();
         let now = view.context.responder.time.now;
         let group = self.member.as_ref().map(|it| &it.group);
-        let server_committed_at = || group.map_or(Now::ZERO, Group::server_committed_at);
+        let server_committed_at = || group.map_or(MonoTime::ZERO, Group::server_committed_at);
         let committed = (committed, group.map_or(0, Group::committed));
         let has_progressed = |stall: &CommitStall| {
             let known_peers = view.context.known_peers();

@@ -44,7 +44,7 @@ use crate::stream::Publication;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 use trunkline_log::Storage;
 
@@ -92,7 +92,7 @@ struct OutgoingMove {
     to: ShardId,
     stage: MoveStage,
     /// When the move is cancelled. `NEVER` once the frontend has agreed.
-    deadline: Now,
+    deadline: MonoTime,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,9 +126,9 @@ impl Moves {
 
     /// The next time at which [`Moves::run`] has work.
     #[inline]
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         let deadlines = self.leaving.values().map(|leaving| leaving.deadline);
-        deadlines.min().unwrap_or(Now::NEVER)
+        deadlines.min().unwrap_or(MonoTime::NEVER)
     }
 }
 
@@ -225,9 +225,14 @@ impl Moves {
 
     /// Cancels the moves that have waited too long for the disk or the frontend.
     #[inline]
-    pub(super) fn run(&mut self, streams: &mut StreamTable, context: &mut HostContext, now: Now) {
+    pub(super) fn run(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        now: MonoTime,
+    ) {
         let is_due = |(key, leaving): (&u32, &OutgoingMove)| {
-            (leaving.deadline <= now && leaving.deadline < Now::NEVER).then_some(*key)
+            (leaving.deadline <= now && leaving.deadline < MonoTime::NEVER).then_some(*key)
         };
         while let Some(key) = self.leaving.iter().find_map(is_due) {
             self.cancel(streams, context, key);
@@ -276,7 +281,7 @@ impl Moves {
             self.cancel(streams, context, key);
             return false;
         };
-        leaving.deadline = Now::NEVER;
+        leaving.deadline = MonoTime::NEVER;
         streams[key].no_responder_requests.get_or_insert_default();
         let open = streams[key]
             .as_open()

@@ -68,7 +68,7 @@ fn searches_take_slices_and_count_their_work() {
         ("STREAM.PURGE.S", json!({"filter": "a.*.7"})),
     ] {
         let (longest, all) = world.steps_of(subject, &body.to_string());
-        assert!(longest <= 8 * price::SLICE, "{body}: {longest} at once");
+        assert!(longest <= 8 * cost::SLICE, "{body}: {longest} at once");
         assert!(all >= 4 * MESSAGES, "{body}: only {all}");
     }
 }
@@ -81,8 +81,8 @@ fn messages_with_deep_subjects_are_removed_in_slices() {
         world.time.wall += 1_000_000_000;
         let config = format!(r#"{{"name":"S","subjects":["a.>"]{IN_MEMORY},{limit}}}"#);
         let (longest, all) = world.steps_of("STREAM.UPDATE.S", &config);
-        assert!(longest <= 8 * price::SLICE, "{limit}: {longest} at once");
-        assert!(all >= 16 * price::SLICE, "{limit}: only {all}");
+        assert!(longest <= 8 * cost::SLICE, "{limit}: {longest} at once");
+        assert!(all >= 16 * cost::SLICE, "{limit}: only {all}");
     }
 }
 
@@ -103,7 +103,7 @@ fn a_batch_searches_no_longer_than_a_single_message() {
     };
     let (steps, answer) = commit(2);
     assert!(
-        steps > 10 * price::SLICE && answer.contains(r#""count":2"#),
+        steps > 10 * cost::SLICE && answer.contains(r#""count":2"#),
         "{steps}: {answer}"
     );
     assert!(commit(100).1.contains("10163"));

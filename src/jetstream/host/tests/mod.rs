@@ -16,7 +16,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject::{Subject, matches};
 use trunkline_log::FileError;
 use trunkline_log::{
@@ -195,7 +195,7 @@ impl World {
             is_disk_idle: false,
             is_disk_full: false,
             time: Moment {
-                now: Now::ZERO,
+                now: MonoTime::ZERO,
                 wall: 1_800_000_000_000_000_000,
             },
         };
@@ -934,7 +934,7 @@ fn an_idle_account_gives_its_cache_back() {
     assert_eq!(world.account.totals().cache_hits, 3);
     world.wait(10_000);
     assert_eq!(capacity.cache.used(), 0);
-    assert_eq!(world.account.poll_timeout(), Now::NEVER);
+    assert_eq!(world.account.poll_timeout(), MonoTime::NEVER);
     let answer = world.ask("$JS.API.DIRECT.GET.S", r#"{"seq":400}"#);
     assert!(answer.concat().ends_with("0400"));
     assert_eq!(world.account.totals().cache_hits, 3, "it was read");

@@ -8,7 +8,7 @@ use crate::stream::Publication;
 use crate::stream::headers::{self, HeaderName, PublishHeaders};
 use crate::stream::timers::Lifetime;
 use std::borrow::Cow;
-use trunkline_base::budget::{Meter, price};
+use trunkline_base::budget::{Meter, cost};
 use trunkline_base::subject::Subject;
 use trunkline_log::{NewMessage, Storage};
 use trunkline_protocols::protocol::headers as block;
@@ -89,7 +89,7 @@ impl<'a> CheckedMessage<'a> {
 
     /// Replaces the payload with the counter's new value.
     pub(super) fn set_counter_value(&mut self, value: String, meter: &Meter) {
-        meter.count(value.len() * price::JSON_BYTE);
+        meter.count(value.len() * cost::JSON_BYTE);
         self.payload = Cow::Owned(format!("{{\"val\":\"{value}\"}}").into_bytes());
         self.counter_value = Some(value);
     }

@@ -8,7 +8,7 @@ use crate::stream::Publication;
 use crate::stream::headers::{HeaderName, PublishHeaders};
 use crate::stream::scan::still_matches;
 use crate::stream::timers::{Lifetime, Schedules, check_schedule};
-use trunkline_base::budget::{MeterLimit, price};
+use trunkline_base::budget::{MeterLimit, cost};
 use trunkline_base::go_text::go_quote;
 use trunkline_base::subject::{Pattern, is_pedantic_publish};
 use trunkline_log::{Filter, ListingCursor, Log, Sequence};
@@ -67,7 +67,7 @@ const FORBIDDEN_COUNTER_HEADERS: [HeaderName; 6] = [
 
 /// Maximum steps that a publish, or a whole atomic batch, may spend searching for the last message
 /// of a pattern. The search cannot be interrupted, and this many steps take about 10 ms.
-pub(super) const MAX_SEARCH_STEPS: usize = 96 * price::SLICE;
+pub(super) const MAX_SEARCH_STEPS: usize = 96 * cost::SLICE;
 
 impl PublishChecks<'_> {
     /// Runs the checks that precede duplicate detection. Returns whether the message has a
@@ -208,7 +208,7 @@ impl PublishChecks<'_> {
     /// Validates the schedule headers, and returns whether the message has a schedule.
     pub(super) fn validate_schedule(&self) -> Result<bool, ApiError> {
         if self.publish_headers.has(HeaderName::Schedule) {
-            self.log.meter.count(price::SCHEDULE);
+            self.log.meter.count(cost::SCHEDULE);
         }
         check_schedule(self.message, self.publish_headers, self.config)
     }

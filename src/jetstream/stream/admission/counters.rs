@@ -13,7 +13,7 @@ use crate::stream::scan::NeedsRead;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_log::{Log, Lookup, Sequence};
 use trunkline_protocols::protocol::headers;
 
@@ -181,7 +181,7 @@ impl Counters {
             }
             Lookup::Damaged | Lookup::NotFound => (None, 0),
         };
-        log.meter.count(bytes * price::JSON_BYTE);
+        log.meter.count(bytes * cost::JSON_BYTE);
         self.values.insert(last_sequence, value);
         self.bytes += bytes;
         Ok(())
@@ -224,7 +224,7 @@ impl Counters {
         };
         let sources = json::write(&by_stream);
         log.meter
-            .count((sources.len() + message.payload.len()) * price::JSON_BYTE);
+            .count((sources.len() + message.payload.len()) * cost::JSON_BYTE);
         *header_block = headers::with(
             &headers::with(header_block, "Nats-Incr", delta.to_decimal().as_bytes()),
             SOURCES_HEADER,
@@ -241,7 +241,7 @@ impl Counters {
     ) -> Result<(), NotAccepted> {
         let mut result = Ok(());
         for message in batch.messages() {
-            log.meter.count(price::LOOKUP);
+            log.meter.count(cost::LOOKUP);
             let loaded = self.load(log, message.subject.as_bytes());
             result = result.and(loaded);
             if self.bytes > MAX_BATCH_COUNTER_BYTES {

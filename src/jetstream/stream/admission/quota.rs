@@ -12,7 +12,7 @@ use crate::capacity::Shortage;
 use crate::config::{Discard, StreamConfig};
 use crate::errors::{self, ApiError};
 use std::collections::BTreeMap;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_log::{FileError, Log, Sequence, Storage, SubjectId, SubjectState};
 
 /// Maximum total size of an account's open atomic batches. They are held in memory, whereas
@@ -183,7 +183,7 @@ impl AdmissionContext<'_> {
             (state.messages + arrivals.len() as u64).saturating_sub(messages_max),
             (state.bytes + bytes).saturating_sub(bytes_max),
         );
-        let steps = arrivals.len() * price::LOOKUP + search.visits / VISITS_PER_STEP;
+        let steps = arrivals.len() * cost::LOOKUP + search.visits / VISITS_PER_STEP;
         self.log.meter.count(steps);
         if search.needs_read && !search.is_done() {
             Err(NotAccepted::NeedsRead)
@@ -237,7 +237,7 @@ impl DisplacementSearch<'_> {
                 self.needs_read |= self.log.awaits_index();
                 return;
             };
-            self.visits += VISITS_PER_STEP * price::NODE;
+            self.visits += VISITS_PER_STEP * cost::NODE;
             self.messages += 1;
             self.bytes += bytes;
             self.last_displaced.insert(subject, sequence);

@@ -32,8 +32,8 @@ use crate::stream::{
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_api::ledger::Cause;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::subject::Pattern;
 use trunkline_log::{CLIENT_SEQUENCE_MAX, Change, Filter, NewMessage, SearchResult, Sequence};
 
@@ -52,7 +52,7 @@ pub(super) struct FillSession {
     /// (bounded units of work).
     removal: Option<Purge>,
     found: Option<FoundMessages>,
-    idle_deadline: Now,
+    idle_deadline: MonoTime,
 }
 
 /// The parts of a stream that records change.
@@ -172,11 +172,11 @@ impl TransferState {
 }
 
 impl FillSession {
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         if self.pending_chunks.is_empty() {
             self.idle_deadline
         } else {
-            Now::NEVER
+            MonoTime::NEVER
         }
     }
 
@@ -197,7 +197,7 @@ impl FillSession {
         self.records.len()
     }
 
-    fn handle_chunk(&mut self, chunk: &Publication<'_>, now: Now) -> Result<(), &'static str> {
+    fn handle_chunk(&mut self, chunk: &Publication<'_>, now: MonoTime) -> Result<(), &'static str> {
         let numbered = chunk.payload.split_first_chunk();
         let (_, bytes) = numbered
             .filter(|(number, _)| u64::from_le_bytes(**number) == self.next_chunk)
@@ -247,7 +247,7 @@ impl FillSession {
             let stream = &mut *target.follower.core;
             let state = match FillRecord::read(record) {
                 Some(FillRecord::Control(command)) => {
-                    stream.log.meter.count(record.len() * price::JSON_BYTE);
+                    stream.log.meter.count(record.len() * cost::JSON_BYTE);
                     match *command {
                         FillOrder::KeepConsumers(names) => self.consumers_to_keep = Some(names),
                         FillOrder::Consumer {
@@ -294,7 +294,7 @@ impl FillSession {
                 }
                 _ => return Err(restore_error("a record cannot be read")),
             };
-            target.follower.core.log.meter.count(price::OPERATION);
+            target.follower.core.log.meter.count(cost::OPERATION);
             match state.unwrap_or(SliceStatus::Reading) {
                 SliceStatus::Idle => (self.applied_bytes, self.removal) = (record_end, None),
                 state => return Ok(state),
@@ -333,11 +333,11 @@ impl FillTarget<'_> {
     /// Removes one consumer that is not in `consumers_to_keep`. Returns whether there was one.
     fn remove_next_consumer(&mut self, consumers_to_keep: &BTreeSet<String>) -> bool {
         let stream = &mut *self.follower.core;
-        stream.log.meter.count(price::STREAM_REQUEST);
+        stream.log.meter.count(cost::STREAM_REQUEST);
         stream
             .log
             .meter
-            .count(consumers_to_keep.len() * price::LOOKUP);
+            .count(consumers_to_keep.len() * cost::LOOKUP);
         let name = stream
             .consumers
             .names_after("")
@@ -366,7 +366,7 @@ impl FillTarget<'_> {
         stream
             .log
             .meter
-            .count(price::STORE_MESSAGE + bytes / price::COPIED_BYTES_PER_STEP);
+            .count(cost::STORE_MESSAGE + bytes / cost::COPIED_BYTES_PER_STEP);
         if !stream.config.sources.is_empty() {
             let sourcing = self.sourcing.get_or_insert_default();
             sourcing.learn_position(message.headers);
@@ -483,7 +483,7 @@ fn find(
         && ranges.len() < MAX_FOUND_RANGES
         && !stream.log.meter.has_reached(slice_end)
     {
-        stream.log.meter.count(price::OPERATION);
+        stream.log.meter.count(cost::OPERATION);
         match stream.log.next(next, &filter) {
             SearchResult::Message(sequence) if sequence <= last => {
                 match ranges.last_mut() {

@@ -23,7 +23,7 @@ use crate::stream::SliceStatus;
 use crate::stream::core::Core;
 use crate::stream::follower::Follower;
 use std::fmt::Debug;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_log::{Change, RemovalProgress, Sequence};
 
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl LegacyRestore {
         stream
             .log
             .meter
-            .count(price::STREAM_REQUEST + bytes.len() / price::COPIED_BYTES_PER_STEP);
+            .count(cost::STREAM_REQUEST + bytes.len() / cost::COPIED_BYTES_PER_STEP);
         let parts: Vec<&str> = name.splitn(4, '/').collect();
         if name.ends_with("meta.inf") && bytes.len() > META_BYTES_MAX {
             return Err(restore_error("a configuration is too long"));
@@ -150,7 +150,7 @@ impl LegacyRestore {
         from: Sequence,
         block_number: u32,
     ) -> SliceStatus {
-        follower.core.log.meter.count(price::TLS_RECORD);
+        follower.core.log.meter.count(cost::TLS_RECORD);
         let index = self
             .index
             .as_ref()
@@ -198,7 +198,7 @@ impl LegacyRestore {
                 .ok_or_else(|| restore_error(format_args!("block {block_number} is damaged")))?;
             let sequence = record.sequence;
             let time = record.time;
-            follower.core.log.meter.count(price::TLS_RECORD);
+            follower.core.log.meter.count(cost::TLS_RECORD);
             match record.content {
                 block::Content::Message(message)
                     if sequence >= follower.core.log.next_sequence() =>

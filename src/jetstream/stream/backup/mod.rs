@@ -33,7 +33,7 @@ use restore::Restore;
 use sending::OutgoingBackup;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 pub(super) use fill::FillTarget;
 pub(super) use restore::RestoreProgress;
@@ -77,11 +77,11 @@ impl TransferState {
     }
 
     /// Returns when a transfer next has work to do, unless an event arrives first.
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         let restore = self.restore.as_ref().map(|it| it.next_deadline());
         let deadlines = self.outgoing.values().map(|it| it.wake_at).chain(restore);
         let deadlines = deadlines.chain(self.fill.as_ref().map(|it| it.next_deadline()));
-        deadlines.min().unwrap_or(Now::NEVER)
+        deadlines.min().unwrap_or(MonoTime::NEVER)
     }
 }
 

@@ -32,8 +32,8 @@ use crate::stream::{
 };
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_log::{CLIENT_SEQUENCE_MAX, Change, MESSAGE_BYTES_MAX, NewMessage};
 
@@ -48,9 +48,9 @@ pub(super) struct Restore {
     /// its reply subject is the last one in the list.
     pending_replies: Vec<Vec<u8>>,
     has_last_chunk: bool,
-    /// Since when the server has been waiting for the client. `Now::NEVER` while the client waits
-    /// for the server.
-    idle_since: Now,
+    /// Since when the server has been waiting for the client. `MonoTime::NEVER` while the client
+    /// waits for the server.
+    idle_since: MonoTime,
     timeout: TransferTimeout,
     start: Time,
     bytes: u64,
@@ -196,12 +196,12 @@ impl TransferState {
                 restore_error("chunks come without waiting for their answers"),
             );
         }
-        if restore.idle_since < Now::NEVER {
+        if restore.idle_since < MonoTime::NEVER {
             let idle_time = stream.time.now.since(restore.idle_since);
             restore.timeout.record_pause(idle_time);
         }
         restore.has_last_chunk = chunk.payload.is_empty();
-        restore.idle_since = Now::NEVER;
+        restore.idle_since = MonoTime::NEVER;
         restore.bytes += chunk.payload.len() as u64;
         if restore.step == RestoreStep::Entries {
             restore.reader.feed(chunk.payload);
@@ -328,12 +328,12 @@ impl TransferState {
 }
 
 impl Restore {
-    pub(super) fn next_deadline(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> MonoTime {
         match self.step {
             RestoreStep::Entries | RestoreStep::Consumers if !self.has_last_chunk => {
                 self.idle_since.after(self.timeout.current())
             }
-            _ => Now::NEVER,
+            _ => MonoTime::NEVER,
         }
     }
 
@@ -382,7 +382,7 @@ impl Restore {
                     .core
                     .log
                     .meter
-                    .count(price::TLS_RECORD + bytes / price::TLS_RECORD_BYTES),
+                    .count(cost::TLS_RECORD + bytes / cost::TLS_RECORD_BYTES),
                 Next::Entry(entry) if expects_files => {
                     self.content.handle_file(follower.core, &entry, capacity)?
                 }
@@ -526,7 +526,7 @@ impl RestoredContent {
         stream
             .log
             .meter
-            .count(price::STREAM_REQUEST + entry.payload.len() * price::JSON_BYTE);
+            .count(cost::STREAM_REQUEST + entry.payload.len() * cost::JSON_BYTE);
         if self.state.is_some() {
             return self.handle_consumer(stream, entry);
         }
@@ -612,7 +612,7 @@ impl RestoredContent {
             },
         ));
         follower.core.log.meter.count(
-            price::STORE_MESSAGE + (headers.len() + payload.len()) / price::COPIED_BYTES_PER_STEP,
+            cost::STORE_MESSAGE + (headers.len() + payload.len()) / cost::COPIED_BYTES_PER_STEP,
         );
         if !follower.core.config.sources.is_empty() {
             self.positions.learn(headers);

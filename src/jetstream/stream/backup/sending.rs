@@ -22,8 +22,8 @@ use crate::stream::{
 };
 use std::fmt::Debug;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::subject::{is_pedantic_publish, is_publishable};
 use trunkline_log::{Lookup, Position, Sequence, ViewId, ViewItem};
 
@@ -37,7 +37,7 @@ pub(super) struct OutgoingBackup {
     waits_for: Position,
     /// The deadline for a subscriber to the deliver subject to appear. `None` once sending has
     /// started.
-    subscriber_deadline: Option<Now>,
+    subscriber_deadline: Option<MonoTime>,
     writer: Writer,
     /// The consumers not yet written, each with its progress record.
     consumers: Vec<(ConsumerConfig, Vec<u8>)>,
@@ -51,9 +51,9 @@ pub(super) struct OutgoingBackup {
     window: (usize, usize),
     sent_chunks: u64,
     /// The time of the latest progress.
-    last_progress_at: Now,
+    last_progress_at: MonoTime,
     timeout: TransferTimeout,
-    pub(super) wake_at: Now,
+    pub(super) wake_at: MonoTime,
 }
 
 const MAX_BACKUPS: u8 = 8;
@@ -201,7 +201,7 @@ impl Transfers<'_> {
             self.core
                 .log
                 .meter
-                .count(price::LOOKUP + progress.len() / price::COPIED_BYTES_PER_STEP);
+                .count(cost::LOOKUP + progress.len() / cost::COPIED_BYTES_PER_STEP);
             // Encoding has reset the consumer's unsaved changes, so this state must be saved too.
             // Later deltas are based on it.
             if !config.mem_storage || self.core.log.is_replicated() {
@@ -218,7 +218,7 @@ impl Transfers<'_> {
 }
 
 impl TransferState {
-    pub(super) fn handle_ack(&mut self, number: u8, now: Now) {
+    pub(super) fn handle_ack(&mut self, number: u8, now: MonoTime) {
         if let Some(backup) = self.outgoing.get_mut(&number) {
             let (available, max) = backup.window;
             if available == 0 {
@@ -354,7 +354,7 @@ impl OutgoingBackup {
                 stream
                     .log
                     .meter
-                    .count(price::OPERATION + chunk.len() / price::COPIED_BYTES_PER_STEP);
+                    .count(cost::OPERATION + chunk.len() / cost::COPIED_BYTES_PER_STEP);
                 send(OutboundMessage {
                     to: self.deliver_subject.clone(),
                     reply,
@@ -381,7 +381,11 @@ impl OutgoingBackup {
         result
     }
 
-    fn await_disk(&mut self, now: Now, interval: Duration) -> Result<Option<SliceStatus>, String> {
+    fn await_disk(
+        &mut self,
+        now: MonoTime,
+        interval: Duration,
+    ) -> Result<Option<SliceStatus>, String> {
         self.wake_at = now.after(interval);
         if self.last_progress_at.after(DISK_TIMEOUT) > now {
             Ok(Some(SliceStatus::Reading))
@@ -398,7 +402,7 @@ impl OutgoingBackup {
                 .map_err(|error| format!("500 {error}"))?;
             let name = format!("{CONSUMER_ENTRY}{}", config.name);
             let payload = &json::write(&BackupConsumer { config, state });
-            stream.log.meter.count(payload.len() * price::JSON_BYTE);
+            stream.log.meter.count(payload.len() * cost::JSON_BYTE);
             self.writer.add(&Entry {
                 name: name.as_bytes(),
                 time: self.start.nanos(),
@@ -450,7 +454,7 @@ impl OutgoingBackup {
         stream
             .log
             .meter
-            .count(price::LOOKUP + bytes / price::TLS_RECORD_BYTES);
+            .count(cost::LOOKUP + bytes / cost::TLS_RECORD_BYTES);
         stream.log.views().advance_past(view, sequence);
         Ok(true)
     }

@@ -31,7 +31,7 @@ use std::fmt::Debug;
 use std::ops::Bound;
 use std::sync::Arc;
 use trunkline_base::budget::Meter;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::slab::Slab;
 use trunkline_log::buffers::{IDLE_CAPACITY_BYTES, shrink};
 use trunkline_log::{Filter, Log, Position, Sequence};
@@ -49,7 +49,7 @@ pub struct Consumers {
     /// The run queue of consumers with work to do.
     ready: VecDeque<u32>,
     /// The next timer of each of the other consumers.
-    timers: BTreeSet<(Now, u32)>,
+    timers: BTreeSet<(MonoTime, u32)>,
     /// Push consumers without a subscriber.
     awaiting_subscriber: InterestWaiters,
     /// The hashes of the deliver subjects that were added to or removed from `awaiting_subscriber`,
@@ -95,12 +95,12 @@ struct ConsumerEntry {
     /// Whether the consumer is in `ready`. It is also set for a new consumer until its creation has
     /// been answered, because it must not deliver before then.
     is_ready: bool,
-    wake_at: Now,
+    wake_at: MonoTime,
     /// While the consumer has deliveries that wait for the log, its later outputs are held too,
     /// until the log is durable up to this position.
     held_until: Position,
     /// When to next renew the ack waits of held deliveries, or never if there are none.
-    renew_at: Now,
+    renew_at: MonoTime,
     /// The consumer's memory usage when last counted.
     accounted_bytes: usize,
 }
@@ -150,8 +150,10 @@ impl Consumers {
     }
 
     /// Returns when any consumer next has work to do, unless an event arrives first.
-    pub fn next_deadline(&self) -> Now {
-        self.timers.first().map_or(Now::NEVER, |(wake, _)| *wake)
+    pub fn next_deadline(&self) -> MonoTime {
+        self.timers
+            .first()
+            .map_or(MonoTime::NEVER, |(wake, _)| *wake)
     }
 
     /// Adds a consumer. It delivers nothing before [`Consumers::start`].
@@ -165,9 +167,9 @@ impl Consumers {
             consumer,
             created,
             is_ready: true,
-            wake_at: Now::NEVER,
+            wake_at: MonoTime::NEVER,
             held_until: Position::default(),
-            renew_at: Now::NEVER,
+            renew_at: MonoTime::NEVER,
             accounted_bytes: 0,
         }));
         self.names.insert(name, key);
@@ -402,7 +404,7 @@ impl Consumers {
         assert!(ready.iter().all(|key| entries[*key].is_ready));
 
         let waiting = entries.iter().map(|(key, entry)| (entry.wake_at, key));
-        let waiting = waiting.filter(|(wake, _)| *wake != Now::NEVER);
+        let waiting = waiting.filter(|(wake, _)| *wake != MonoTime::NEVER);
         assert_eq!(&waiting.collect::<BTreeSet<_>>(), timers);
     }
 }

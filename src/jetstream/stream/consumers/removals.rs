@@ -11,7 +11,7 @@ use super::{ConsumerEntry, Consumers};
 use crate::consumer::{Action, Claims, Event, MessageCopy, Moment, Output, Removal};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use trunkline_base::budget::{Meter, price};
+use trunkline_base::budget::{Meter, cost};
 use trunkline_base::subject::covers;
 use trunkline_log::{Filter, LeadingSegment, Log, Lookup, SearchResult, Sequence};
 
@@ -83,7 +83,7 @@ impl Consumers {
         if self.refiltered.is_empty() {
             return;
         }
-        log.meter.count(self.refiltered.len() * price::NODE);
+        log.meter.count(self.refiltered.len() * cost::NODE);
         self.refiltered.retain(|key| {
             let entry = &mut self.entries[*key];
             entry.consumer.forget(sequence, removal, time, &mut outputs);
@@ -127,7 +127,7 @@ impl Consumers {
                 && !consumer.needs_single_removals(oldest.last)
                 && !(may_copy && consumer.keeps_up_with(oldest.last))
         });
-        meter.count(self.len() * price::LOOKUP + pending_count);
+        meter.count(self.len() * cost::LOOKUP + pending_count);
         is_allowed
     }
 
@@ -229,7 +229,7 @@ impl Consumers {
         }
         for consumer in self.iter() {
             log.meter
-                .count(price::NODE + consumer.claim(&mut claims, is_work_done));
+                .count(cost::NODE + consumer.claim(&mut claims, is_work_done));
             if claims.are_all_needed() {
                 break;
             }
@@ -239,7 +239,7 @@ impl Consumers {
 
     /// Whether all consumers are past the messages up to `last`, on any subject.
     pub(in crate::stream) fn all_past(&self, log: &Log, last: Sequence) -> bool {
-        log.meter.count(self.len() * price::NODE);
+        log.meter.count(self.len() * cost::NODE);
         let has_unsent_delivery = self
             .outputs
             .release_after_send
@@ -276,7 +276,7 @@ impl Consumers {
             let entry = &mut self.entries[key];
             let consumer_filter = entry.consumer.filter();
             log.meter
-                .count((1 + consumer_filter.patterns().len()) * price::NODE);
+                .count((1 + consumer_filter.patterns().len()) * cost::NODE);
             let first = if is_subset(consumer_filter, purge_filter) {
                 first_remaining
             } else if purge_filter

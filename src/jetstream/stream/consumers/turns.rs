@@ -13,8 +13,8 @@ use crate::stream::scan::LoopBudget;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_log::{Filter, Log};
 
@@ -77,7 +77,7 @@ impl Consumers {
             && wake_at <= time.now
         {
             self.timers.pop_first();
-            self.entries[key].wake_at = Now::NEVER;
+            self.entries[key].wake_at = MonoTime::NEVER;
             self.wake(key);
         }
         if self.outputs.is_behind() {
@@ -123,7 +123,7 @@ impl Consumers {
         let entry = &mut *self.entries[key];
         let consumer = &mut entry.consumer;
         entry.is_ready = false;
-        let mut check_at = Now::NEVER;
+        let mut check_at = MonoTime::NEVER;
         if self.is_stopped {
             consumer.set_listening(false, time);
         } else if consumer.config().is_push() {
@@ -141,7 +141,7 @@ impl Consumers {
         let is_delivery = |output: &Output| matches!(output.action, Action::Deliver(_));
         let has_delivered = self.scratch_outputs.iter().any(is_delivery);
         if state == consumer::RunState::MoreWork && !has_delivered {
-            log.meter.count(price::SLICE / 2);
+            log.meter.count(cost::SLICE / 2);
         }
         // A new leader must know of a delivery, or it would repeat it immediately.
         let must_record = has_delivered && consumer.logs_deliveries(log.is_replicated());
@@ -162,14 +162,14 @@ impl Consumers {
         }
         let may_be_held =
             must_record || has_delivered && self.outputs.has_held_deliveries(entry.held_until);
-        if may_be_held && entry.renew_at == Now::NEVER {
+        if may_be_held && entry.renew_at == MonoTime::NEVER {
             entry.renew_at = consumer.next_renewal(time.now);
         }
         let wake_at = consumer.next_deadline().min(check_at).min(entry.renew_at);
         if wake_at != entry.wake_at {
             self.timers.remove(&(entry.wake_at, key));
             self.timers
-                .extend((wake_at < Now::NEVER).then_some((wake_at, key)));
+                .extend((wake_at < MonoTime::NEVER).then_some((wake_at, key)));
             entry.wake_at = wake_at;
         }
         self.drain_consumer_outputs(key, log);
@@ -181,16 +181,16 @@ impl Consumers {
     /// slow disk or for other replicas, so that time must count neither towards `ack_wait` nor,
     /// through timeouts, towards `max_deliver`.
     #[cold]
-    fn renew_ack_waits(&mut self, key: u32, log: &Log, now: Now) {
+    fn renew_ack_waits(&mut self, key: u32, log: &Log, now: MonoTime) {
         let entry = &mut *self.entries[key];
         let mut renewed = 0;
         for sequence in self.outputs.held_sequences(&entry.name, log) {
             entry.consumer.renew_ack_wait(sequence, now);
             renewed += 1;
         }
-        log.meter.count(renewed * price::OPERATION);
+        log.meter.count(renewed * cost::OPERATION);
         entry.renew_at = match renewed {
-            0 => Now::NEVER,
+            0 => MonoTime::NEVER,
             _ => entry.consumer.next_renewal(now),
         };
     }
@@ -218,7 +218,7 @@ impl Consumers {
                 Action::ReleaseIfMatching(_) => {}
                 Action::Event(event) => {
                     // The event may become an advisory within the same slice.
-                    log.meter.count(price::ERROR);
+                    log.meter.count(cost::ERROR);
                     self.events.push_back((Arc::clone(&entry.name), event));
                 }
                 Action::RecordLoss(cause, count) => {

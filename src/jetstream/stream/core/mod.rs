@@ -58,7 +58,7 @@ use atomic::AtomicJobs;
 use history::PendingEvents;
 use std::fmt::Debug;
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::Outcome;
 use trunkline_base::secrets::Secrets;
 use trunkline_log::{DroppedIndex, Log, LogState, NewMessage, Sequence};
@@ -190,7 +190,7 @@ impl Core {
             is_filling: false,
             damage: Damage::default(),
             time: Moment {
-                now: Now::ZERO,
+                now: MonoTime::ZERO,
                 wall: 0,
             },
             shortages: Shortages::default(),

@@ -9,7 +9,7 @@ use crate::consumer::Removal;
 use crate::stream::SliceStatus;
 use crate::stream::scan::{LoopBudget, NeedsRead, require_index_entry};
 use trunkline_api::ledger::Cause;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_log::{LeadingSegment, RemovalMode, Sequence, SubjectId};
 
 /// Maximum number of individual removals in one slice (a bounded amount of work). That many take
@@ -70,7 +70,7 @@ impl Core {
         self.ledger.count_removed(cause, count, self.time.wall);
         for sequence in first..=end {
             self.timers.remove(sequence);
-            self.log.meter.count(price::OPERATION);
+            self.log.meter.count(cost::OPERATION);
         }
         Ok(end)
     }

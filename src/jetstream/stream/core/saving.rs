@@ -6,7 +6,7 @@ use super::LOST_WORK_STATE;
 use crate::consumer::LOST_WORK_PREFIX;
 use crate::json;
 use crate::stream::saved::{Created, Damage, STREAM};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 impl Core {
     /// Writes the full value of a stream or consumer state. Returns `false` if there is nothing to
@@ -21,7 +21,7 @@ impl Core {
 
     /// Writes a full value, and charges the cost of serializing it.
     pub(in crate::stream) fn put_state(&mut self, name: &[u8], value: &[u8]) {
-        self.log.meter.count(value.len() * price::JSON_BYTE);
+        self.log.meter.count(value.len() * cost::JSON_BYTE);
         self.log.put_state(name, value);
     }
 

@@ -10,7 +10,7 @@ use crate::stream::consumers::ConsumerOutput;
 use crate::stream::{Publication, StreamEffect, StreamSubscription};
 use serde::Deserialize;
 use std::fmt::Debug;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 /// The error code with which a stream reports that too many messages are queued.
 const TOO_BUSY_CODE: u64 = 429;
@@ -117,7 +117,7 @@ impl Dispatcher<'_> {
             return;
         };
         let payload = &message.payload[..message.payload.len().min(MAX_RESPONSE_BYTES)];
-        self.core.log.meter.count(payload.len() * price::JSON_BYTE);
+        self.core.log.meter.count(payload.len() * cost::JSON_BYTE);
         let Ok(Acknowledgement { stream, error }) = serde_json::from_slice(payload) else {
             return;
         };

@@ -16,7 +16,7 @@
 
 use super::Follower;
 use crate::stream::admission::MessageIds;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::codec::{Decode, Encode};
 use trunkline_base::subject::Subject;
 use trunkline_log::{Change, Log, NewMessage, Sequence, Storage};
@@ -49,7 +49,7 @@ pub(in crate::stream) fn write_snapshot_ids(
     // The last run may still grow.
     let bound = end.or_else(|| ids.last_run_start()).unwrap_or_default();
     if let Some(next) = ids.save_run(*cursor, bound, &mut part) {
-        log.meter.count(part.len() / price::COPIED_BYTES_PER_STEP);
+        log.meter.count(part.len() / cost::COPIED_BYTES_PER_STEP);
         write_part(RUN, &part, out);
         *cursor = next;
         return true;
@@ -73,10 +73,7 @@ impl Follower<'_> {
             }
             RUN => {
                 let mut ids = ids?;
-                self.core
-                    .log
-                    .meter
-                    .count(payload.len() / 16 * price::LOOKUP);
+                self.core.log.meter.count(payload.len() / 16 * cost::LOOKUP);
                 // Merges the run into the IDs received so far.
                 ids.restore_run(
                     payload,

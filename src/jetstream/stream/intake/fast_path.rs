@@ -19,7 +19,7 @@ use crate::consumer::Moment;
 use crate::failures::{self, Failures};
 use crate::stream::admission::{Headroom, PlainMessage, PublishOutcome, Quota};
 use crate::stream::{MessageBatch, Publication};
-use trunkline_base::budget::{Meter, MeterLimit, price};
+use trunkline_base::budget::{Meter, MeterLimit, cost};
 use trunkline_base::subject::Subject;
 use trunkline_log::Messages;
 
@@ -146,7 +146,7 @@ impl Intake<'_> {
                 let needs_ack = !reply.is_empty() && !config.no_ack;
                 let mut duplicate_of = None;
                 if !id.is_empty() {
-                    log.meter.count(price::NODE);
+                    log.meter.count(cost::NODE);
                     let window = config.duplicate_window;
                     duplicate_of =
                         admission

@@ -4,7 +4,7 @@ use super::Intake;
 use crate::stream::admission::{MessageOrigin, NotAccepted};
 use crate::stream::scan::NeedsRead;
 use crate::stream::{Publication, Quota, SliceStatus};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject::Subject;
 use trunkline_log::Sequence;
 
@@ -22,7 +22,7 @@ impl Intake<'_> {
             if self.core.log.meter.has_reached(slice) {
                 return SliceStatus::More;
             }
-            self.core.log.meter.count(price::LOOKUP);
+            self.core.log.meter.count(cost::LOOKUP);
             let result = if self.core.awaits_removals() {
                 Err(NeedsRead)
             } else {
@@ -60,7 +60,7 @@ impl Intake<'_> {
             self.core
                 .log
                 .meter
-                .count(3 * fired.payload.len() / price::COPIED_BYTES_PER_STEP);
+                .count(3 * fired.payload.len() / cost::COPIED_BYTES_PER_STEP);
             match self.accept(&message, quota, MessageOrigin::Schedule) {
                 Err(NotAccepted::NeedsRead) => {
                     self.core.timers.schedules.requeue(due);

@@ -5,7 +5,7 @@ use super::Reader;
 use crate::api::{self, DigestRequest, DigestShown, FILL_RESPONSE_TYPE, MessageDigest, Server};
 use crate::errors::{ApiError, STREAM_GENERAL};
 use crate::stream::{Request, SliceStatus};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_log::Lookup;
 
 /// A digest request in progress. `bytes` counts the message bytes digested so far.
@@ -86,7 +86,7 @@ impl Digest {
                 Lookup::Damaged | Lookup::NotFound => return Err(unreadable_error()),
             };
             log.meter
-                .count(price::OPERATION + bytes / price::COPIED_BYTES_PER_STEP);
+                .count(cost::OPERATION + bytes / cost::COPIED_BYTES_PER_STEP);
             response.add(digest);
             response
                 .details

@@ -14,7 +14,7 @@ use crate::stream::scan::{SubjectWalk, WalkStep};
 use crate::stream::sourcing::{Sourcing, origins_info};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_log::{Filter, SearchResult, Sequence};
 
 /// The response to a request that created, updated or queried the stream.
@@ -217,7 +217,7 @@ impl StreamInfoJob {
             };
             walk.advance();
             core.log.subject_name(id, &mut name);
-            core.log.meter.count(price::LOOKUP + name.len());
+            core.log.meter.count(cost::LOOKUP + name.len());
             let name = String::from_utf8_lossy(&name).into_owned();
             self.total += usize::from(self.subjects.insert(name, state.count).is_none());
             if self.subjects.len() > self.offset.saturating_add(SUBJECTS_PAGE_SIZE) {

@@ -21,7 +21,7 @@ use crate::stream::core::Core;
 use crate::stream::timers::{Lifetime, StoredSchedule, Timers};
 use std::collections::VecDeque;
 use std::fmt::Debug;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_log::{CountCursor, Filter, Lookup, OwnerState, OwnerStateCursor, Sequence};
 
 const KEYS: u8 = 0;
@@ -155,7 +155,7 @@ impl MemoReader {
         };
         let log = &core.log;
         let lifetimes = &mut core.timers.lifetimes;
-        log.meter.count(part.len() / 16 * price::LOOKUP);
+        log.meter.count(part.len() / 16 * cost::LOOKUP);
         let stored = pairs(part).filter(|(sequence, _)| log.contains(*sequence));
         match *section {
             IDS => {
@@ -178,7 +178,7 @@ impl MemoReader {
     /// have ended it.
     fn resume_schedule(&mut self, core: &mut Core, sequence: Sequence, due: u64) -> SliceStatus {
         let log = &mut core.log;
-        log.meter.count(price::LOOKUP);
+        log.meter.count(cost::LOOKUP);
         let (subject_name, headers, time) = match log.get(sequence) {
             Lookup::Ready(stored) => (
                 stored.subject.to_vec(),

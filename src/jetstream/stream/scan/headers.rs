@@ -1,7 +1,7 @@
 //! Reads the headers of stored messages in order, while the stream is serving. *Control path.*
 
 use crate::stream::SliceStatus;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_log::{Log, Lookup, SearchResult, Sequence};
 
 /// A stored message that has headers, without its payload.
@@ -41,7 +41,7 @@ pub(in crate::stream) fn next_with_headers_from(
         // Treat an unreadable message as having no headers. The log itself reports the corruption.
         Lookup::Damaged | Lookup::NotFound => (Vec::new(), Vec::new(), 0),
     };
-    let cost = price::LOOKUP + headers.len() / price::COPIED_BYTES_PER_STEP;
+    let cost = cost::LOOKUP + headers.len() / cost::COPIED_BYTES_PER_STEP;
     log.meter.count(cost);
     *from = sequence + 1;
     Ok(Some(MessageHeaders {

@@ -4,7 +4,7 @@
 //! Between two slices, a subject may lose its last message, and its ID may be reused for another
 //! subject.
 
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_log::{Filter, ListingCursor, Log, Position, SubjectId, SubjectState};
 
 /// Visits the subjects that match a filter. Subjects that appear or disappear in the meantime may
@@ -83,7 +83,7 @@ impl SubjectWalk {
 pub(in crate::stream) fn still_matches(id: SubjectId, filter: &Filter, log: &Log) -> bool {
     let mut name = Vec::new();
     log.subject_name(id, &mut name);
-    let cost_per_pattern = price::NODE + name.len() / price::SUBJECT_BYTES;
+    let cost_per_pattern = cost::NODE + name.len() / cost::SUBJECT_BYTES;
     log.meter.count(filter.patterns().len() * cost_per_pattern);
     filter.matches(&name)
 }

@@ -26,7 +26,7 @@ use crate::consumer::Moment;
 use crate::failures::Failures;
 use std::any::Any;
 use std::fmt::Debug;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 pub use context::{Publish, ServiceContext, ServiceLog};
 pub use registry::{Founder, FounderEffect, ServiceFactory, Services, StateFormat};
@@ -62,7 +62,7 @@ pub trait Service: Any + Debug + Send {
     fn failures(&mut self) -> Option<&mut Failures>;
 
     /// Returns when [`Service::run`] next has work to do, unless an event arrives first.
-    fn next_deadline(&self, time: Moment) -> Now;
+    fn next_deadline(&self, time: Moment) -> MonoTime;
 
     /// Estimates the memory of clients, sessions and subscriptions.
     fn asset_bytes(&self) -> u64;

@@ -6,7 +6,7 @@ use crate::api::Server;
 use crate::consumer::Interest;
 use crate::stream::{OutboundMessage, Publication};
 use std::fmt::Debug;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::rng::Rng;
 use trunkline_log::SavedState;
 
@@ -57,17 +57,17 @@ pub trait Founder: Debug + Send {
     fn inbox(&self) -> &str;
 
     /// Returns when to call [`Founder::run`].
-    fn next_deadline(&self) -> Now;
+    fn next_deadline(&self) -> MonoTime;
 
     fn run(
         &mut self,
         server: &Server,
-        now: Now,
+        now: MonoTime,
         clients: &mut dyn Interest,
     ) -> Option<FounderEffect>;
 
     /// Handles a response. Returns a log message if an operator has to act.
-    fn handle_response(&mut self, response: &Publication<'_>, now: Now) -> Option<String>;
+    fn handle_response(&mut self, response: &Publication<'_>, now: MonoTime) -> Option<String>;
 }
 
 /// An action for the host of a [`Founder`] to execute.

@@ -22,15 +22,15 @@ use crate::stream::SliceStatus;
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_protocols::protocol::headers;
 
 /// An origin's progress in sending notices.
 #[derive(Debug)]
 pub(in crate::stream) struct NoticeSender {
     is_consistent: bool,
-    due_at: Now,
+    due_at: MonoTime,
     /// The name of the last consumer visited in this pass.
     last_visited: String,
 }
@@ -99,7 +99,7 @@ impl NoticeSender {
         };
         let resume_after = std::mem::take(&mut sender.last_visited);
         for (count, name) in (1..).zip(origin.consumers.names_after(&resume_after)) {
-            origin.log.meter.count(price::LOOKUP);
+            origin.log.meter.count(cost::LOOKUP);
             let config = origin.consumers.get(name).map(|it| it.config());
             if let Some(config) = config.filter(|it| may_feed_a_mirror(it)) {
                 let subject = config.deliver_subject.as_bytes();

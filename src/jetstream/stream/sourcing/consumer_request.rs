@@ -22,8 +22,8 @@ use crate::stream::effects::FeedId;
 use crate::stream::{OutboundMessage, Publication, StreamEffect, StreamSubscription};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::{Pattern, has_white_space, is_pedantic_publish};
 use trunkline_log::{CLIENT_SEQUENCE_MAX, Sequence};
@@ -348,7 +348,7 @@ impl Sourcing {
         stream
             .log
             .meter
-            .count(payload.map_or(0, <[u8]>::len) * price::JSON_BYTE);
+            .count(payload.map_or(0, <[u8]>::len) * cost::JSON_BYTE);
         match payload.and_then(|it| serde_json::from_slice::<CreateResponse>(it).ok()) {
             Some(CreateResponse {
                 error: Some(error), ..
@@ -536,7 +536,7 @@ impl Sourcing {
             has_progressed: false,
             delivered: 0,
             queue: Backlog::default(),
-            stuck_since: Now::NEVER,
+            stuck_since: MonoTime::NEVER,
             stalled: None,
         }));
         feed.error = None;

@@ -19,9 +19,9 @@ use crate::stream::intake::Intake;
 use crate::stream::scan::LoopBudget;
 use crate::stream::{OutboundMessage, Publication, Quota, SliceStatus};
 use std::time::Duration;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::bytes::write_decimal;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::subject::is_publishable;
 use trunkline_log::CLIENT_SEQUENCE_MAX;
 use trunkline_protocols::protocol::headers;
@@ -116,7 +116,7 @@ impl Sourcing {
                 .core
                 .log
                 .meter
-                .count(price::STORE_MESSAGE + message_bytes / price::COPIED_BYTES_PER_STEP);
+                .count(cost::STORE_MESSAGE + message_bytes / cost::COPIED_BYTES_PER_STEP);
             let quota = quota.after_growth(log_bytes_before, intake.core.log.bytes());
             let outcome = self.process_delivery(intake, id, &queued.publication(), &quota);
             let reading = self.feed(id).reading();
@@ -131,7 +131,7 @@ impl Sourcing {
             stuck_feeds = 0;
             has_progressed = true;
             if reading.queue.is_empty() {
-                (reading.queue, reading.stuck_since) = (Default::default(), Now::NEVER);
+                (reading.queue, reading.stuck_since) = (Default::default(), MonoTime::NEVER);
             } else {
                 self.backlogged.push_back(id)
             }

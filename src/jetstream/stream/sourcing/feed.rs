@@ -20,7 +20,7 @@ use crate::errors::{self, ApiError};
 use crate::json::{Nanos, Time};
 use crate::stream::admission::Backlog;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::subject::Transform;
 use trunkline_log::Sequence;
 
@@ -52,7 +52,7 @@ pub(super) struct Feed {
     /// consumer.
     pub(super) reading: Option<Box<ReadState>>,
     pub(super) request: Option<Box<PendingRequest>>,
-    pub(super) wake_at: Now,
+    pub(super) wake_at: MonoTime,
     /// The number of attempts since the feed last made progress.
     pub(super) failures: u32,
     /// How often the consumer has gone silent, possibly because of a slow link, since the feed last
@@ -63,7 +63,7 @@ pub(super) struct Feed {
     pub(super) error: Option<ApiError>,
     /// The number of messages remaining in the origin, as of the last delivery.
     pub(super) lag: u64,
-    pub(super) last_contact_at: Option<Now>,
+    pub(super) last_contact_at: Option<MonoTime>,
     pub(super) has_caught_up: bool,
     /// Whether the feed has ever had all of its origin's messages, so that any later gap is new.
     pub(super) has_reached_end: bool,
@@ -94,7 +94,7 @@ pub(super) struct PendingRequest {
     pub(super) level: u32,
     pub(super) reply: String,
     /// The latest attempts, each with its deliver subject and the time at which it was sent.
-    pub(super) attempts: Vec<(String, Now)>,
+    pub(super) attempts: Vec<(String, MonoTime)>,
 }
 
 /// The state of a feed that has a consumer on the origin.
@@ -113,9 +113,9 @@ pub(super) struct ReadState {
     /// The deliveries that the stream could not accept yet. `stuck_since` is when the queue last
     /// made progress.
     pub(super) queue: Backlog,
-    pub(super) stuck_since: Now,
+    pub(super) stuck_since: MonoTime,
     /// The outstanding flow control request, and since when heartbeats have been repeating it.
-    pub(super) stalled: Option<(Vec<u8>, Now)>,
+    pub(super) stalled: Option<(Vec<u8>, MonoTime)>,
 }
 
 impl Feed {
@@ -140,7 +140,7 @@ impl Feed {
             phase: FeedPhase::Waiting,
             reading: None,
             request: None,
-            wake_at: Now::NEVER,
+            wake_at: MonoTime::NEVER,
             failures: 0,
             silence_count: 0,
             response_latency: Duration::ZERO,
@@ -191,8 +191,9 @@ impl Feed {
         }
     }
 
-    pub(super) fn info(&self, now: Now) -> SourceInfo {
-        let since_contact = |at: Now| i64::try_from(now.since(at).as_nanos()).unwrap_or(i64::MAX);
+    pub(super) fn info(&self, now: MonoTime) -> SourceInfo {
+        let since_contact =
+            |at: MonoTime| i64::try_from(now.since(at).as_nanos()).unwrap_or(i64::MAX);
         SourceInfo {
             lag: self.lag,
             sequence: if self.is_mirror { 0 } else { self.position },

@@ -10,7 +10,7 @@ use crate::stream::intake::Intake;
 use crate::stream::{Publication, Quota, Role, SliceStatus};
 use std::collections::VecDeque;
 use std::fmt::Debug;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::SavedState;
 
 /// A stream's feeds, together with the publish path that stores their messages.
@@ -92,7 +92,7 @@ impl<'a> Feeds<'a> {
                     sourcing.delete_consumer(self.intake.core, id);
                 }
                 sourcing.disconnect(id);
-                sourcing.set_timer(id, Now::NEVER);
+                sourcing.set_timer(id, MonoTime::NEVER);
             }
             sourcing.serve_gets_for(None);
             sourcing.account = None;

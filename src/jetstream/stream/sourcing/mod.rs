@@ -44,8 +44,8 @@ use positions::Positions;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::{Log, Position};
 
 pub(super) use consistent_origin::{NoticeSender, reject_serving_mirror};
@@ -62,7 +62,7 @@ pub(super) struct Sourcing {
     /// The stream's account. Set once the feeds may run.
     account: Option<Box<str>>,
     /// The feeds' timers. Each feed has at most one.
-    timers: BTreeSet<(Now, FeedId)>,
+    timers: BTreeSet<(MonoTime, FeedId)>,
     /// The feeds that have queued deliveries. `queued_bytes` is the total size of those deliveries.
     backlogged: VecDeque<FeedId>,
     queued_bytes: usize,
@@ -101,8 +101,8 @@ impl Sourcing {
 
     /// Returns when a feed next has work to do, unless an event arrives first.
     #[inline]
-    pub(super) fn next_deadline(&self) -> Now {
-        self.timers.first().map_or(Now::NEVER, |(at, _)| *at)
+    pub(super) fn next_deadline(&self) -> MonoTime {
+        self.timers.first().map_or(MonoTime::NEVER, |(at, _)| *at)
     }
 
     /// Whether a flow control response is waiting for the log to become durable.
@@ -135,10 +135,7 @@ impl Sourcing {
             )
         };
         let mut desired: BTreeMap<String, Feed> = origins().map(|it| (it.key(), new(it))).collect();
-        stream
-            .log
-            .meter
-            .count(desired.len() * price::STREAM_REQUEST);
+        stream.log.meter.count(desired.len() * cost::STREAM_REQUEST);
         for (key, id) in self.by_key.clone() {
             if desired
                 .get(&key)
@@ -155,7 +152,7 @@ impl Sourcing {
                 self.delete_consumer(stream, id);
             }
             self.disconnect(id);
-            self.set_timer(id, Now::NEVER);
+            self.set_timer(id, MonoTime::NEVER);
             self.by_key.remove(&key);
             let old = self.feeds.remove(&id).expect("each key has its feed");
             self.positions.retire(&old);
@@ -169,7 +166,7 @@ impl Sourcing {
             self.feeds.insert(id, feed);
             self.by_key.insert(key, id);
             if self.account.is_some() {
-                self.set_timer(id, Now::ZERO);
+                self.set_timer(id, MonoTime::ZERO);
             }
         }
         self.update_direct_gets(stream);
@@ -179,7 +176,7 @@ impl Sourcing {
         if self.account.is_none() {
             self.account = Some(account.into());
             for id in self.feeds.keys().copied().collect::<Vec<_>>() {
-                self.set_timer(id, Now::ZERO);
+                self.set_timer(id, MonoTime::ZERO);
             }
         }
         if self.had_consistent_reads != intake.core.has_consistent_reads {
@@ -191,7 +188,7 @@ impl Sourcing {
             let Some((_, id)) = self.timers.first().copied().filter(|(at, _)| *at <= now) else {
                 return status;
             };
-            intake.core.log.meter.count(price::STREAM_REQUEST);
+            intake.core.log.meter.count(cost::STREAM_REQUEST);
             let feed = self.feed(id);
             match (feed.phase, feed.search_from) {
                 (_, Some(from)) => {
@@ -206,10 +203,11 @@ impl Sourcing {
         SliceStatus::More
     }
 
-    fn set_timer(&mut self, id: FeedId, at: Now) {
+    fn set_timer(&mut self, id: FeedId, at: MonoTime) {
         let previous = std::mem::replace(&mut self.feed(id).wake_at, at);
         self.timers.remove(&(previous, id));
-        self.timers.extend((at < Now::NEVER).then_some((at, id)));
+        self.timers
+            .extend((at < MonoTime::NEVER).then_some((at, id)));
     }
 
     /// Ends a feed's subscriptions, and drops its queued deliveries.

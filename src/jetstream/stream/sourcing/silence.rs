@@ -26,7 +26,7 @@ use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
 use crate::stream::{OutboundMessage, StreamEffect, StreamSubscription};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// The initial timeout, which is five heartbeats.
 const INITIAL_SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,7 +53,7 @@ impl Feed {
         }
     }
 
-    fn silence_deadline(&mut self, now: Now) -> Now {
+    fn silence_deadline(&mut self, now: MonoTime) -> MonoTime {
         self.last_contact_at
             .unwrap_or(now)
             .after(self.silence_timeout())

@@ -57,7 +57,7 @@ fn answer(stream: &mut Stream) -> String {
 }
 
 fn at(wall: u64) -> Moment {
-    let now = Now::from_duration(Duration::from_nanos(wall));
+    let now = MonoTime::from_duration(Duration::from_nanos(wall));
     Moment { now, wall }
 }
 

@@ -38,7 +38,7 @@ use crate::stream::scan::{MessageHeaders, NeedsRead};
 use jiff::tz::TimeZone;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject::is_publishable;
 use trunkline_log::{Log, Lookup, NewMessage, Sequence, Stored, SubjectId};
 use trunkline_protocols::protocol::headers;
@@ -404,7 +404,7 @@ impl Schedules {
 
     /// Adds the schedule of a stored message. Its first occurrence is at or after `from`.
     fn add(&mut self, log: &Log, stored: StoredSchedule<'_>, from: u64, unchecked_messages: u64) {
-        log.meter.count(price::SCHEDULE);
+        log.meter.count(cost::SCHEDULE);
         let StoredSchedule {
             sequence,
             subject,
@@ -580,7 +580,7 @@ impl Schedules {
         self.fired_up_to = self.fired_up_to.max((due, sequence));
         // Set the next time before publishing, because the message may end its own schedule.
         self.times.set(sequence, next.unwrap_or(now + RETRY_NANOS));
-        log.meter.count(price::SCHEDULE);
+        log.meter.count(cost::SCHEDULE);
         Ok(content.map(|(block, payload)| ScheduledMessage {
             target: parsed.target.to_vec(),
             headers: parsed.publish_headers_for(&block, &subject, next),

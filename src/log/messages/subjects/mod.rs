@@ -28,7 +28,7 @@ use node::{Details, Node, NodePayload};
 use pins::Pins;
 use std::collections::VecDeque;
 use tokens::Tokens;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::bytes::bytes_eq;
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::KeyedHasher;
@@ -157,7 +157,7 @@ impl Subjects {
     /// removing a node costs more than visiting one.
     #[inline]
     pub(super) fn take_steps(&mut self) -> usize {
-        std::mem::take(&mut self.uncharged_changes) * 2 * price::NODE
+        std::mem::take(&mut self.uncharged_changes) * 2 * cost::NODE
     }
 
     /// The approximate memory, excluding the message lists. It includes unused slab capacity,

@@ -8,7 +8,7 @@ use crate::go_json::{Time, rtt, text, uptime};
 use crate::pages::subsz::SubscriptionDetail;
 use crate::query::Subscriptions;
 use serde::Serialize;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_protocols::wire::tls::peer::{PeerCertificate, hex};
 use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
@@ -88,7 +88,7 @@ impl<'a> ConnectionEntry<'a> {
         details: IncludedDetails,
         record: &ConnectionRecord,
         subscriptions: &[SubscriptionRecord],
-        now: Now,
+        now: MonoTime,
     ) -> ConnectionEntry<'a> {
         let mut entry = ConnectionEntry::new(context, details, record, now);
         match details.subscriptions {
@@ -141,7 +141,7 @@ impl<'a> ConnectionEntry<'a> {
         context: &'a MonitorContext,
         details: IncludedDetails,
         record: &ConnectionRecord,
-        now: Now,
+        now: MonoTime,
     ) -> ConnectionEntry<'a> {
         let account = context.account_name(record.account);
         let name_tag = context.account_tag(record.account);

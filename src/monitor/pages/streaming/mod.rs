@@ -17,7 +17,7 @@ use hyper::StatusCode;
 use serde::Serialize;
 use snapshot::{Channel, Client, Snapshot};
 use std::collections::BTreeMap;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::streaming::{ChannelLimits, Streaming};
 use trunkline_jetstream::json::is_default;
 use trunkline_os::machine::usage;
@@ -207,8 +207,8 @@ impl<'a> Serverz<'a> {
             role,
             node_id,
             now: Time(context.now()),
-            start_time: Time(context.time_of_day(Now::ZERO)),
-            uptime: uptime(server.clock.now().since(Now::ZERO)),
+            start_time: Time(context.time_of_day(MonoTime::ZERO)),
+            uptime: uptime(server.clock.now().since(MonoTime::ZERO)),
             clients: counts.clients,
             subscriptions: counts.subscriptions + offline,
             channels: channels.len(),

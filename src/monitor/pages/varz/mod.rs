@@ -16,7 +16,7 @@ use mqtt::Mqtt;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_configuration::claims::unverified_claims;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::config::listening_host;
@@ -266,7 +266,7 @@ impl<'a> Varz<'a> {
         let totals = Totals::from_shards(counts);
         let options = &server_state.options;
         let info = &server_state.info;
-        let start = context.time_of_day(Now::ZERO);
+        let start = context.time_of_day(MonoTime::ZERO);
         let file = options.config_file.as_ref();
         Varz {
             server_id: &info.server_id,
@@ -308,7 +308,7 @@ impl<'a> Varz<'a> {
             write_deadline: nanos(options.write_deadline),
             start: Time(start),
             now: Time(context.now()),
-            uptime: uptime(server_state.clock.now().since(Now::ZERO)),
+            uptime: uptime(server_state.clock.now().since(MonoTime::ZERO)),
             mem: usage::resident_bytes(),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             gomaxprocs: counts.len(),

@@ -21,7 +21,7 @@ use crate::protocol::message::Message;
 use crate::protocol::route::delivery::is_ack;
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 pub const STORED_ID_MAX: u16 = 0x7fff;
 
@@ -39,7 +39,7 @@ pub struct Window {
     /// While nonzero, stored messages are queued too.
     pub stored_pauses: u16,
     /// The time of the current call.
-    pub now: Now,
+    pub now: MonoTime,
     last_id: u16,
     in_flight: VecDeque<u16>,
     /// Stored messages for which `PUBREC` was received, but `PUBREL` has not been sent.
@@ -66,7 +66,7 @@ pub struct WindowSettings {
 struct QueuedPacket {
     packet: Box<[u8]>,
     id_offset: usize,
-    expires_at: Now,
+    expires_at: MonoTime,
     /// The offset of the expiry value in the packet, or 0.
     expiry_offset: usize,
 }
@@ -94,7 +94,7 @@ impl QueuedPacket {
     }
 
     /// Reduces the expiry in the packet by the whole seconds that it spent in the queue.
-    fn update_expiry(&mut self, now: Now) {
+    fn update_expiry(&mut self, now: MonoTime) {
         if self.expiry_offset > 0 {
             let remaining = self.expires_at.since(now);
             let seconds = remaining.as_secs() + u64::from(remaining.subsec_nanos() > 0);
@@ -111,7 +111,7 @@ impl Window {
             settings,
             live_pauses: 0,
             stored_pauses: 0,
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
             last_id: u16::MAX,
             in_flight: VecDeque::new(),
             awaiting_pubrel: VecDeque::new(),
@@ -303,7 +303,7 @@ impl Window {
             let remaining = expiry.map(|seconds| seconds.saturating_sub(delivery.age_seconds));
             let after = |seconds: u32| self.now.after(Duration::from_secs(seconds.into()));
             let waiting = QueuedPacket {
-                expires_at: remaining.map_or(Now::NEVER, after),
+                expires_at: remaining.map_or(MonoTime::NEVER, after),
                 expiry_offset: if remaining.is_some() && settings.version == Version::V5 {
                     delivery.expiry_offset(&packet, id_offset)
                 } else {

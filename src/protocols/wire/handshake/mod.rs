@@ -34,7 +34,7 @@ use super::websocket::upgrade::UpgradeInfo;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::{self, Outcome, Reason};
 use trunkline_configuration::config::tls::HandshakeFirst;
 use websocket::Upgrade;
@@ -180,9 +180,9 @@ pub struct Handshake {
     phase: Phase,
     /// Received bytes that no phase has consumed yet.
     buffer: Vec<u8>,
-    deadline: Now,
+    deadline: MonoTime,
     /// The deadline for the WebSocket upgrade request.
-    upgrade_deadline: Now,
+    upgrade_deadline: MonoTime,
     /// Whether the TLS handshake comes before `INFO`.
     is_tls_first: bool,
     wants_tls: bool,
@@ -222,8 +222,8 @@ impl Handshake {
             listener_policy,
             phase: Phase::Start,
             buffer: Vec::new(),
-            deadline: Now::ZERO,
-            upgrade_deadline: Now::ZERO,
+            deadline: MonoTime::ZERO,
+            upgrade_deadline: MonoTime::ZERO,
             is_tls_first: false,
         }
     }
@@ -239,7 +239,7 @@ impl Handshake {
     }
 
     /// When to call [`Handshake::advance`] even if no bytes arrive.
-    pub fn deadline(&self) -> Now {
+    pub fn deadline(&self) -> MonoTime {
         self.deadline
     }
 
@@ -250,7 +250,7 @@ impl Handshake {
 
     /// Returns the next step, or `None` if more bytes or time are needed. Appends any output to
     /// `outgoing`.
-    pub fn advance(&mut self, now: Now, outgoing: &mut Vec<u8>) -> Option<Step> {
+    pub fn advance(&mut self, now: MonoTime, outgoing: &mut Vec<u8>) -> Option<Step> {
         loop {
             match self.poll_phase(now, outgoing) {
                 PollResult::Continue => {}
@@ -284,7 +284,7 @@ impl Handshake {
         }
     }
 
-    fn poll_phase(&mut self, now: Now, outgoing: &mut Vec<u8>) -> PollResult {
+    fn poll_phase(&mut self, now: MonoTime, outgoing: &mut Vec<u8>) -> PollResult {
         match self.phase {
             Phase::Start => self.start(now),
             Phase::AwaitTlsFirst => self.await_tls_first(now),
@@ -297,7 +297,7 @@ impl Handshake {
         }
     }
 
-    fn start(&mut self, now: Now) -> PollResult {
+    fn start(&mut self, now: MonoTime) -> PollResult {
         if let Some(websocket) = &self.listener_policy.websocket {
             self.upgrade_deadline = now.after(websocket.timeout());
             return self.expect_proxy_header(now);
@@ -319,7 +319,7 @@ impl Handshake {
         }
     }
 
-    fn await_tls_first(&mut self, now: Now) -> PollResult {
+    fn await_tls_first(&mut self, now: MonoTime) -> PollResult {
         if !self.buffer.is_empty() {
             self.expect_proxy_header(now)
         } else if now >= self.deadline {
@@ -330,7 +330,7 @@ impl Handshake {
         }
     }
 
-    fn send_info(&mut self, now: Now) -> PollResult {
+    fn send_info(&mut self, now: MonoTime) -> PollResult {
         match &self.listener_policy.tls {
             Some(tls) if self.listener_policy.allow_non_tls => {
                 let timeout = tls.timeout();
@@ -358,7 +358,7 @@ impl Handshake {
         }
     }
 
-    fn expect_proxy_header(&mut self, now: Now) -> PollResult {
+    fn expect_proxy_header(&mut self, now: MonoTime) -> PollResult {
         if !self.listener_policy.proxy_protocol {
             return self.enter_phase(Phase::StartTls);
         }
@@ -368,7 +368,7 @@ impl Handshake {
         })
     }
 
-    fn detect_tls(&mut self, now: Now) -> PollResult {
+    fn detect_tls(&mut self, now: MonoTime) -> PollResult {
         if self.buffer.is_empty() && now < self.deadline {
             return PollResult::Wait;
         }
@@ -379,7 +379,7 @@ impl Handshake {
         }
     }
 
-    fn read_proxy_header(&mut self, was_recognized: bool, now: Now) -> PollResult {
+    fn read_proxy_header(&mut self, was_recognized: bool, now: MonoTime) -> PollResult {
         match proxy::parse(&self.buffer) {
             Ok(Header::Partial { is_recognized }) => {
                 if is_recognized && !was_recognized {
@@ -405,7 +405,7 @@ impl Handshake {
         }
     }
 
-    fn after_proxy_header(&mut self, now: Now) {
+    fn after_proxy_header(&mut self, now: MonoTime) {
         self.phase = Phase::StartTls;
         if let Some(tls) = &self.listener_policy.tls
             && self.listener_policy.allow_non_tls
@@ -418,7 +418,7 @@ impl Handshake {
         }
     }
 
-    fn start_tls(&mut self, now: Now) -> PollResult {
+    fn start_tls(&mut self, now: MonoTime) -> PollResult {
         let tls = self.listener_policy.tls.clone().filter(|_| self.wants_tls);
         let Some(tls) = tls else {
             return self.after_tls(None);
@@ -439,7 +439,7 @@ impl Handshake {
         }
     }
 
-    fn advance_tls(&mut self, now: Now, outgoing: &mut Vec<u8>) -> PollResult {
+    fn advance_tls(&mut self, now: MonoTime, outgoing: &mut Vec<u8>) -> PollResult {
         let Phase::Tls(handshake) = &mut self.phase else {
             return PollResult::Wait;
         };
@@ -494,7 +494,7 @@ impl Handshake {
         PollResult::Emit(Step::Reject(rejection))
     }
 
-    fn set_deadline(&mut self, now: Now, timeout: Duration) {
+    fn set_deadline(&mut self, now: MonoTime, timeout: Duration) {
         self.deadline = now.after(timeout);
     }
 }

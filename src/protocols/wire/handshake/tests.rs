@@ -8,8 +8,8 @@ use trunkline_configuration::config::Tls;
 const HEADER: &[u8] = b"PROXY TCP4 192.0.2.7 192.0.2.8 5000 4222\r\n";
 const OPEN_PLAIN: &str = "open";
 
-fn at(ms: u64) -> Now {
-    Now::ZERO.after(Duration::from_millis(ms))
+fn at(ms: u64) -> MonoTime {
+    MonoTime::ZERO.after(Duration::from_millis(ms))
 }
 
 fn listener_policy(
@@ -31,7 +31,7 @@ fn listener_policy(
 }
 
 /// Runs all steps that are possible now, and returns a summary of each.
-fn steps(handshake: &mut Handshake, now: Now) -> Vec<String> {
+fn steps(handshake: &mut Handshake, now: MonoTime) -> Vec<String> {
     let mut outgoing = Vec::new();
     let mut steps = Vec::new();
     while let Some(step) = handshake.advance(now, &mut outgoing) {
@@ -81,7 +81,7 @@ fn short(step: &Step) -> String {
 }
 
 /// Runs the TLS handshake after its first step.
-fn shake_hands(handshake: &mut Handshake, peer: &mut Peer, now: Now) -> String {
+fn shake_hands(handshake: &mut Handshake, peer: &mut Peer, now: MonoTime) -> String {
     let mut outgoing = Vec::new();
     for _ in 0..10 {
         handshake.handle_input(&peer.take_output());

@@ -6,7 +6,7 @@ use crate::wire::tls::stream::{KeysExhausted, Opened, Stream};
 use crate::wire::websocket::framing::Framing;
 use crate::wire::websocket::upgrade::{self, REQUEST_BYTES_MAX};
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// A partially received upgrade request.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ impl Upgrade {
 
 impl Handshake {
     /// Responds to the upgrade request once it is complete.
-    pub(super) fn upgrade(&mut self, now: Now, outgoing: &mut Vec<u8>) -> PollResult {
+    pub(super) fn upgrade(&mut self, now: MonoTime, outgoing: &mut Vec<u8>) -> PollResult {
         let Phase::Upgrade(mut upgrade) = std::mem::replace(&mut self.phase, Phase::Done) else {
             return PollResult::Wait;
         };

@@ -17,7 +17,7 @@
 mod block;
 
 use super::stages::{DecodeResult, Reader, StreamEnd};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 const IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
 const COMPRESSED: u8 = 0;
@@ -127,7 +127,7 @@ impl S2 {
         self.plain.clear();
         decode(&self.partial_chunk, &mut self.plain)?;
         // An S2 block is charged like a TLS record.
-        let steps = price::TLS_RECORD + self.plain.len() / price::TLS_RECORD_BYTES;
+        let steps = cost::TLS_RECORD + self.plain.len() / cost::TLS_RECORD_BYTES;
         if !self.plain.is_empty() {
             let consumed = session.read(&mut self.plain);
             result.unread.extend_from_slice(&self.plain[consumed..]);

@@ -29,7 +29,7 @@ use super::tls::stream::{CloseReason, KeysExhausted, Opened, Stream};
 use super::websocket::codec::Codec;
 use super::websocket::framing::Framing;
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// The stages of one connection.
 #[derive(Debug, Default)]
@@ -125,7 +125,7 @@ impl Stages {
     }
 
     /// Returns the next handshake step, or `None` if more bytes or time are needed.
-    pub fn advance(&mut self, now: Now) -> Option<Step> {
+    pub fn advance(&mut self, now: MonoTime) -> Option<Step> {
         let handshake = self.handshake.as_mut()?;
         handshake.advance(now, &mut self.outgoing)
     }

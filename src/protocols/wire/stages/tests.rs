@@ -51,7 +51,7 @@ fn secure() -> (Stages, Peer) {
         ..ListenerPolicy::default()
     }));
     for _ in 0..10 {
-        match stages.advance(Now::ZERO) {
+        match stages.advance(MonoTime::ZERO) {
             Some(Step::SendInfo(_)) => assert_eq!(seal(&mut stages, b"INFO"), b"INFO"),
             Some(Step::Open(established)) => {
                 let (info, rest) = stages.establish(established);
@@ -115,10 +115,13 @@ fn a_connection_without_tls_has_no_stages_after_its_proxy_header() {
         proxy_protocol: true,
         ..ListenerPolicy::default()
     }));
-    assert!(matches!(stages.advance(Now::ZERO), Some(Step::SendInfo(_))));
+    assert!(matches!(
+        stages.advance(MonoTime::ZERO),
+        Some(Step::SendInfo(_))
+    ));
     let handshake = stages.handshake().expect("it is not over");
     handshake.handle_input(b"PROXY UNKNOWN\r\nPING\r\n");
-    let Some(Step::Open(established)) = stages.advance(Now::ZERO) else {
+    let Some(Step::Open(established)) = stages.advance(MonoTime::ZERO) else {
         panic!("the header is whole");
     };
     assert_eq!(

@@ -36,7 +36,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::Tls;
 use trunkline_configuration::config::tls::{HandshakeFirst, TlsVersion};
 
@@ -185,7 +185,7 @@ impl Acceptor {
     }
 
     /// Counts a new handshake, and returns whether `connection_rate_limit` allows it.
-    pub fn admit_handshake(&self, now: Now) -> bool {
+    pub fn admit_handshake(&self, now: MonoTime) -> bool {
         self.rate_limiter
             .as_ref()
             .is_none_or(|rate| rate.allow(now))

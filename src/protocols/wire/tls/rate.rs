@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 const WINDOW: Duration = Duration::from_secs(1);
 /// The number of low bits of `RateLimiter::state` that hold the count. The other bits hold the end
@@ -32,13 +32,13 @@ impl RateLimiter {
     }
 
     /// Counts a new handshake, and returns whether it is allowed.
-    pub(super) fn allow(&self, now: Now) -> bool {
+    pub(super) fn allow(&self, now: MonoTime) -> bool {
         let now_ms = millis(now);
         let next_state = |state: u64| {
             let window_end_ms = state >> COUNT_BITS;
             let count = state & COUNT_MAX;
             if state == 0 || now_ms > window_end_ms {
-                Some((now_ms + millis(Now::ZERO.after(WINDOW))) << COUNT_BITS | 1)
+                Some((now_ms + millis(MonoTime::ZERO.after(WINDOW))) << COUNT_BITS | 1)
             } else {
                 Some(window_end_ms << COUNT_BITS | (count + 1).min(COUNT_MAX))
             }
@@ -62,16 +62,16 @@ impl RateLimiter {
     }
 }
 
-fn millis(now: Now) -> u64 {
-    u64::try_from(now.since(Now::ZERO).as_millis()).unwrap_or(u64::MAX)
+fn millis(now: MonoTime) -> u64 {
+    u64::try_from(now.since(MonoTime::ZERO).as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn at(ms: u64) -> Now {
-        Now::ZERO.after(Duration::from_millis(ms))
+    fn at(ms: u64) -> MonoTime {
+        MonoTime::ZERO.after(Duration::from_millis(ms))
     }
 
     #[test]

@@ -13,7 +13,7 @@ use super::failure::alert_text;
 use super::record::{ContentType, HEADER_BYTES, Opener, RecordError, Sealer, record_len};
 use super::side::Keys;
 use rustls::{AlertDescription, ExtractedSecrets, ProtocolVersion};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 
 /// Maximum number of consecutive records without data. A peer that sends more is only wasting CPU
 /// time.
@@ -51,9 +51,9 @@ impl Opened<'_> {
     /// The cost of opening this record, in budget steps.
     pub fn cost(&self) -> usize {
         match self {
-            Opened::Data(plain) => price::TLS_RECORD + plain.len() / price::TLS_RECORD_BYTES,
-            Opened::KeyUpdate => price::TLS_RECORD + price::TLS_KEYS,
-            Opened::Nothing => price::TLS_RECORD,
+            Opened::Data(plain) => cost::TLS_RECORD + plain.len() / cost::TLS_RECORD_BYTES,
+            Opened::KeyUpdate => cost::TLS_RECORD + cost::TLS_KEYS,
+            Opened::Nothing => cost::TLS_RECORD,
         }
     }
 }

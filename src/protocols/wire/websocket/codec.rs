@@ -9,7 +9,7 @@
 //! event loop).
 
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
-use trunkline_base::budget::{Budget, price};
+use trunkline_base::budget::{Budget, cost};
 
 /// The trailer of every compressed message, which is omitted on the wire.
 const DEFLATE_TRAILER: &[u8] = &[0, 0, 0xff, 0xff];
@@ -79,9 +79,9 @@ impl Codec {
             .deflater
             .get_or_insert_with(|| Compress::new(Compression::fast(), false));
         deflater.reset();
-        self.budget.charge(price::DEFLATION);
+        self.budget.charge(cost::DEFLATION);
         for slice in slices {
-            self.budget.charge(slice.len() * price::DEFLATED_BYTE);
+            self.budget.charge(slice.len() * cost::DEFLATED_BYTE);
             deflate_some(deflater, slice, FlushCompress::None, out);
         }
         deflate_some(deflater, &[], FlushCompress::Sync, out);

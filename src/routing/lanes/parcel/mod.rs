@@ -35,7 +35,7 @@ use crate::interest::{InterestUpdate, Scope};
 use bytes::Bytes;
 use std::any::Any;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::limits;
 use trunkline_protocols::protocol::message::UniformBatch;
@@ -52,7 +52,7 @@ pub struct Parcel {
     shared_bytes: usize,
     /// The values of the `HostMessage` items, until they are taken.
     host_messages: Vec<Option<Box<dyn Any + Send>>>,
-    sealed_at: Now,
+    sealed_at: MonoTime,
 }
 
 /// One item of a parcel.
@@ -202,11 +202,11 @@ impl Parcel {
     /// Creates an empty parcel from a recycled buffer.
     pub(super) fn with_buffer(mut packed: Vec<u8>) -> Parcel {
         packed.clear();
-        Parcel::sealed(packed, Now::ZERO)
+        Parcel::sealed(packed, MonoTime::ZERO)
     }
 
     /// Creates a parcel from packed items that have no shared tails.
-    pub(super) fn sealed(packed: Vec<u8>, sealed_at: Now) -> Parcel {
+    pub(super) fn sealed(packed: Vec<u8>, sealed_at: MonoTime) -> Parcel {
         Parcel {
             packed,
             shared_tails: Vec::new(),
@@ -218,13 +218,13 @@ impl Parcel {
 
     /// Stamps the parcel. Nothing is packed into it afterwards.
     #[inline]
-    pub(super) fn seal(&mut self, now: Now) {
+    pub(super) fn seal(&mut self, now: MonoTime) {
         self.sealed_at = now;
     }
 
     /// The stamp: when the push of the parcel began.
     #[inline]
-    pub fn sealed_at(&self) -> Now {
+    pub fn sealed_at(&self) -> MonoTime {
         self.sealed_at
     }
 

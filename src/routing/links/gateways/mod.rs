@@ -18,7 +18,7 @@ use super::{LinkKind, shuffle};
 use crate::auth::ServerCredentials;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ClientNumber;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::rng::Rng;
@@ -102,7 +102,7 @@ struct InboundLink {
 
 impl Gateways {
     /// `seed` randomizes the order of URLs and the backoff between dials.
-    pub fn new(setup: GatewaySetup, seed: u64, now: Now) -> Gateways {
+    pub fn new(setup: GatewaySetup, seed: u64, now: MonoTime) -> Gateways {
         let mut gateways = Gateways {
             setup,
             neighbours: Neighbours::default(),
@@ -135,7 +135,7 @@ impl Gateways {
     }
 
     /// Applies a new configuration.
-    pub fn reload(&mut self, setup: GatewaySetup, now: Now) {
+    pub fn reload(&mut self, setup: GatewaySetup, now: MonoTime) {
         let url_changed = setup.local_info.gateway_url != self.setup.local_info.gateway_url;
         self.setup = setup;
         self.apply_options(now);
@@ -191,14 +191,14 @@ impl Gateways {
     }
 
     /// When the next dial is due ([`Gateways::next_dial`]).
-    pub fn deadline(&self) -> Option<Now> {
+    pub fn deadline(&self) -> Option<MonoTime> {
         let entries = self.clusters.values().filter(|_| !self.is_lame_duck);
         entries.filter_map(|cluster| cluster.retries.due_at()).min()
     }
 
     /// Takes a dial that is due. The caller must follow up with [`Gateways::handle_dialled`] or
     /// [`Gateways::handle_dial_failure`].
-    pub fn next_dial(&mut self, now: Now) -> Option<GatewayDial> {
+    pub fn next_dial(&mut self, now: MonoTime) -> Option<GatewayDial> {
         let at = self.deadline().filter(|at| *at <= now)?;
         let mut entries = self.clusters.iter_mut();
         let (name, cluster) = entries.find(|(_, entry)| entry.retries.due_at() == Some(at))?;
@@ -250,7 +250,7 @@ impl Gateways {
         &mut self,
         dial: &GatewayDial,
         handshake: Handshake,
-        now: Now,
+        now: MonoTime,
     ) -> Option<LinkInfo> {
         let cluster = find_dialling(&mut self.clusters, dial)?;
         let link = Link::with_number(dial.id);
@@ -268,7 +268,7 @@ impl Gateways {
     }
 
     /// Handles a dial in which every URL failed.
-    pub fn handle_dial_failure(&mut self, dial: &GatewayDial, reason: &str, now: Now) {
+    pub fn handle_dial_failure(&mut self, dial: &GatewayDial, reason: &str, now: MonoTime) {
         let Some(cluster) = find_dialling(&mut self.clusters, dial) else {
             return;
         };
@@ -296,7 +296,11 @@ impl Gateways {
     ///
     /// # Errors
     /// If the link is rejected. The text is also sent to that server.
-    pub fn handle_inbound(&mut self, handshake: Handshake, now: Now) -> Result<LinkInfo, String> {
+    pub fn handle_inbound(
+        &mut self,
+        handshake: Handshake,
+        now: MonoTime,
+    ) -> Result<LinkInfo, String> {
         let info = &handshake.info;
         let local_name = &self.setup.options.name;
         if !self.may_link(&info.gateway) || self.inbound.len() >= INBOUND_MAX {
@@ -340,7 +344,7 @@ impl Gateways {
     }
 
     /// Records a cluster's URLs. A new cluster is dialled at once.
-    pub fn learn(&mut self, info: &RouteInfo, now: Now) {
+    pub fn learn(&mut self, info: &RouteInfo, now: MonoTime) {
         let name = &info.gateway;
         let urls = advertised_urls(info);
         let has_capacity = self.clusters.len() < CLUSTERS_MAX || self.clusters.contains_key(name);
@@ -352,7 +356,7 @@ impl Gateways {
     }
 
     /// Handles an event that a shard reported for a link.
-    pub fn handle_link_event(&mut self, number: ClientNumber, event: &LinkEvent, now: Now) {
+    pub fn handle_link_event(&mut self, number: ClientNumber, event: &LinkEvent, now: MonoTime) {
         let mut entries = self.clusters.iter_mut();
         let Some((name, cluster)) = entries.find(|(_, entry)| entry.retries.has_link(number))
         else {
@@ -438,7 +442,7 @@ impl Gateways {
 
     /// Applies the configured list of clusters. A cluster that was removed from the list is treated
     /// as discovered, unless unknown clusters are rejected.
-    fn apply_options(&mut self, now: Now) {
+    fn apply_options(&mut self, now: MonoTime) {
         let options = &self.setup.options;
         for cluster in self.clusters.values_mut() {
             let previous = std::mem::take(&mut cluster.configured);
@@ -544,7 +548,7 @@ impl Gateways {
 }
 
 impl RemoteCluster {
-    fn new(now: Now) -> RemoteCluster {
+    fn new(now: MonoTime) -> RemoteCluster {
         RemoteCluster {
             configured: Vec::new(),
             learnt: Vec::new(),
@@ -579,7 +583,7 @@ impl RemoteCluster {
 
     /// Schedules the next dial. After a stable link ends, another server of the cluster is dialled
     /// at once.
-    fn schedule_dial(&mut self, use_backoff: bool, rng: &mut Rng, now: Now) {
+    fn schedule_dial(&mut self, use_backoff: bool, rng: &mut Rng, now: MonoTime) {
         let retries = &mut self.retries;
         let backoff = retries
             .backoff

@@ -4,7 +4,7 @@ use super::*;
 use crate::links::tests::met;
 use trunkline_configuration::config::gateway::RemoteGateway;
 
-const NOW: Now = Now::ZERO;
+const NOW: MonoTime = MonoTime::ZERO;
 const ENDED: LinkEvent = LinkEvent::Ended { was_silent: false };
 
 fn info(cluster: &str) -> RouteInfo {

@@ -5,7 +5,7 @@ use super::{Membership, Rejection, Remote};
 use crate::links::dials::{DialFailure, Target};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::host_port;
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
@@ -21,7 +21,7 @@ pub struct Departure {
     pub id: String,
     /// Its route address, as `host:port`.
     address: String,
-    pub at: Now,
+    pub at: MonoTime,
     pub reason: &'static str,
 }
 
@@ -48,7 +48,7 @@ pub struct DuplicateName {
     pub addresses: Vec<String>,
     /// For this server's own name, the time of the last handshake that revealed the duplicate. Such
     /// a server gets no link, so nothing signals when it is gone.
-    pub last_seen_at: Option<Now>,
+    pub last_seen_at: Option<MonoTime>,
 }
 
 /// History that cannot be derived from the current links.
@@ -58,11 +58,11 @@ pub(super) struct MeshHistory {
     pub(super) departures: VecDeque<Departure>,
     /// Other servers with this server's name, by ID, with their address and the time of their last
     /// handshake.
-    name_clashes: BTreeMap<String, (String, Now)>,
+    name_clashes: BTreeMap<String, (String, MonoTime)>,
 }
 
 impl MeshHistory {
-    pub(super) fn record_departure(&mut self, remote: &Remote, now: Now) {
+    pub(super) fn record_departure(&mut self, remote: &Remote, now: MonoTime) {
         let info = &remote.info;
         self.departures
             .retain(|entry| entry.name != info.server_name);
@@ -111,14 +111,14 @@ impl Membership {
         &mut self,
         info: &RouteInfo,
         peer_address: SocketAddr,
-        now: Now,
+        now: MonoTime,
     ) -> Result<(), Rejection> {
         let host = peer_address.ip().to_canonical().to_string();
         self.record_name_clash(info, host_port(&host, info.port), now);
         self.check_name(info)
     }
 
-    pub(super) fn record_name_clash(&mut self, info: &RouteInfo, address: String, now: Now) {
+    pub(super) fn record_name_clash(&mut self, info: &RouteInfo, address: String, now: MonoTime) {
         if self.check_name(info).is_ok() {
             return;
         }

@@ -4,7 +4,7 @@
 use super::{Effect, Membership};
 use crate::links::dials::TargetOrigin;
 use crate::links::link::{LinkCommand, RouteSlot};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::cluster::RouteUrl;
 use trunkline_protocols::protocol::route::greeting::{GossipMode, RouteInfo};
 
@@ -50,7 +50,7 @@ impl Membership {
         }
     }
 
-    pub(super) fn learn(&mut self, info: &RouteInfo, origin: TargetOrigin, now: Now) {
+    pub(super) fn learn(&mut self, info: &RouteInfo, origin: TargetOrigin, now: MonoTime) {
         let url = RouteUrl::parse(&info.ip).ok();
         if let Some(url) = url.filter(|_| info.server_id != self.setup.local_info.server_id) {
             let login = self.login().filter(|_| info.auth_required);

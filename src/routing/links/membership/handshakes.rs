@@ -13,7 +13,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::go_text::go_quote;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::cluster::{Compression, POOL_SIZE_MAX};
@@ -53,7 +53,7 @@ impl Membership {
         &mut self,
         dial: DialId,
         info: &RouteInfo,
-        now: Now,
+        now: MonoTime,
     ) -> Result<(), DialFailure> {
         let target = self.dials.get_mut(dial).ok_or(DialFailure::NotNeeded)?;
         if info.server_id == self.setup.local_info.server_id {
@@ -119,7 +119,7 @@ impl Membership {
         &mut self,
         dial: DialId,
         handshake: Handshake,
-        now: Now,
+        now: MonoTime,
     ) -> Result<LinkInfo, DialFailure> {
         let target = self.dials.get_mut(dial).ok_or(DialFailure::NotNeeded)?;
         let State::Dialling(Some(slot)) = target.state.clone() else {
@@ -131,7 +131,7 @@ impl Membership {
         Ok(self.register(handshake, slot, origin, Some(dial), now))
     }
 
-    pub fn handle_dial_failure(&mut self, dial: DialId, failure: &DialFailure, now: Now) {
+    pub fn handle_dial_failure(&mut self, dial: DialId, failure: &DialFailure, now: MonoTime) {
         let log_record = self
             .dials
             .record_failure(dial, failure, &self.setup.options, now);
@@ -148,7 +148,7 @@ impl Membership {
         &mut self,
         remote_name: &str,
         is_dynamic: bool,
-        now: Now,
+        now: MonoTime,
     ) -> Result<(), Rejection> {
         let local = &mut self.setup.local_info;
         if remote_name == local.cluster {
@@ -186,7 +186,7 @@ impl Membership {
     pub fn handle_inbound(
         &mut self,
         handshake: Handshake,
-        now: Now,
+        now: MonoTime,
     ) -> Result<LinkInfo, Rejection> {
         let info = &handshake.info;
         if info.server_id == self.setup.local_info.server_id || self.setup.local_info.ldm {
@@ -244,7 +244,7 @@ impl Membership {
         slot: RouteSlot,
         origin: TargetOrigin,
         dial: Option<DialId>,
-        now: Now,
+        now: MonoTime,
     ) -> LinkInfo {
         let mut info = handshake.info;
         if info.ip.is_empty() {

@@ -8,7 +8,7 @@ use super::Membership;
 use crate::auth::ServerCredentials;
 use crate::links::dials::TargetOrigin;
 use crate::links::link::{LinkCloseReason, LinkCommand, LinkEvent};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::cluster::Login;
 
 impl Membership {
@@ -32,7 +32,7 @@ impl Membership {
         &mut self,
         credentials: &ServerCredentials,
         reason: LinkCloseReason,
-        now: Now,
+        now: MonoTime,
     ) {
         self.close_replica_links_with(credentials, reason);
         let mut closed = Vec::new();

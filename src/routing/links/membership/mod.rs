@@ -31,7 +31,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ClientNumber;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::cluster::{Cluster, Compression, RouteUrl};
@@ -105,7 +105,7 @@ struct Remote {
 #[derive(Debug)]
 struct EstablishedLink {
     link: Link,
-    since: Now,
+    since: MonoTime,
     /// `None` for an inbound link.
     dial: Option<DialId>,
     address: SocketAddr,
@@ -116,7 +116,7 @@ struct EstablishedLink {
 
 impl Membership {
     /// `seed` randomizes the backoff between dials.
-    pub fn new(setup: ClusterSetup, seed: u64, now: Now) -> Membership {
+    pub fn new(setup: ClusterSetup, seed: u64, now: MonoTime) -> Membership {
         let mut dials = Dials::new(seed);
         for url in &setup.options.routes {
             dials.configure(url, now);
@@ -168,7 +168,7 @@ impl Membership {
     }
 
     /// When the next dial is due ([`Membership::next_dial`]).
-    pub fn deadline(&self) -> Option<Now> {
+    pub fn deadline(&self) -> Option<MonoTime> {
         self.dials
             .next_deadline()
             .filter(|_| !self.setup.local_info.ldm)
@@ -176,14 +176,14 @@ impl Membership {
 
     /// Takes a dial that is due. The caller must follow up with [`Membership::handle_dialled`] or
     /// [`Membership::handle_dial_failure`].
-    pub fn next_dial(&mut self, now: Now) -> Option<Dial> {
+    pub fn next_dial(&mut self, now: MonoTime) -> Option<Dial> {
         // There is no deadline in lame duck mode, so no dial starts then.
         self.deadline()?;
         self.dials.start_next(now)
     }
 
     /// Handles an event that a shard reported for a link.
-    pub fn handle_link_event(&mut self, number: ClientNumber, event: LinkEvent, now: Now) {
+    pub fn handle_link_event(&mut self, number: ClientNumber, event: LinkEvent, now: MonoTime) {
         match event {
             LinkEvent::ReplicaLinkRequested(name_hash, [local_shard, remote_shard]) => {
                 return self.request_replica_link(name_hash, local_shard, remote_shard);
@@ -244,7 +244,7 @@ impl Membership {
     }
 
     /// Applies a new configuration. The cluster name is kept.
-    pub fn reload(&mut self, mut setup: ClusterSetup, now: Now) {
+    pub fn reload(&mut self, mut setup: ClusterSetup, now: MonoTime) {
         let previous = &self.setup.local_info;
         setup.local_info.cluster.clone_from(&previous.cluster);
         setup.local_info.cluster_dynamic = previous.cluster_dynamic;
@@ -276,7 +276,7 @@ impl Membership {
     }
 
     /// Dials newly configured routes, and closes the links of removed ones.
-    fn apply_routes(&mut self, now: Now) {
+    fn apply_routes(&mut self, now: MonoTime) {
         let routes = &self.setup.options.routes;
         for url in routes {
             self.dials.configure(url, now);
@@ -324,7 +324,7 @@ impl Membership {
         connectivity(self.remotes.get(server))
     }
 
-    fn schedule_dials(&mut self, now: Now) {
+    fn schedule_dials(&mut self, now: MonoTime) {
         let remotes = &self.remotes;
         self.dials
             .schedule(|server| connectivity(remotes.get(server)), now);

@@ -16,7 +16,7 @@ use crate::auth::ServerCredentials;
 use crate::links::link::{Link, LinkCloseReason, LinkCommand};
 use std::net::SocketAddr;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_base::ids::{ClientNumber, ShardId};
 use trunkline_base::log::Level;
@@ -60,7 +60,7 @@ struct OpenLink {
     server_id: String,
     shards: [u8; 2],
     link: Link,
-    since: Now,
+    since: MonoTime,
     credentials: ServerCredentials,
 }
 
@@ -124,7 +124,7 @@ impl Membership {
         &mut self,
         handshake: Handshake,
         shards: [u8; 2],
-        now: Now,
+        now: MonoTime,
     ) -> Result<ReplicaLinkInfo, Rejection> {
         let server_id = handshake.info.server_id;
         let remote = self.remotes.get(&server_id).ok_or(Rejection::Duplicate)?;
@@ -202,7 +202,7 @@ impl Membership {
         &mut self,
         server_id: String,
         requested: [u8; 2],
-        now: Now,
+        now: MonoTime,
     ) {
         // The remote lists its own shard first, so swap the two.
         let shards = [requested[1], requested[0]];

@@ -11,7 +11,7 @@ use crate::router::{
     Counters, OutboxLimits, Published, Publisher, ShownSubject, Traffic, Unwatched,
 };
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
@@ -185,9 +185,9 @@ impl Server {
     /// Each shard processes what the other has packed.
     fn exchange(&mut self) {
         for from in [0, 1] {
-            self.shards[from].lanes.push(|| Now::ZERO);
+            self.shards[from].lanes.push(|| MonoTime::ZERO);
             let router = &mut self.shards[1 - from];
-            router.lanes.start_drain(|| Now::NEVER);
+            router.lanes.start_drain(|| MonoTime::NEVER);
             while let Some((peer, parcel)) = router.lanes.next_arrival() {
                 let mut batch = None;
                 let mut memo = CacheHint::default();

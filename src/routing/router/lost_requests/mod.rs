@@ -22,8 +22,8 @@ use crate::links::LinkKind;
 use request_log::{Event, Matcher, PAGE_ENTRIES, RETENTION, RequestLog, SUBJECT_BYTES_MAX};
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::route::delivery::is_direct_get_response;
@@ -53,7 +53,7 @@ pub(super) struct OpenRequests {
     down_links: Vec<Slot>,
     matchers: VecDeque<Matcher>,
     unserved_gets: Vec<LostRequest>,
-    check_at: Option<Now>,
+    check_at: Option<MonoTime>,
 }
 
 /// The requests sent on one link.
@@ -65,8 +65,8 @@ pub(super) struct LinkRequests {
     /// The account of the last request. Its responses are known to arrive on this link.
     account: AccountId,
     get_kind: GetKind,
-    last_request_at: Now,
-    lost_at: Now,
+    last_request_at: MonoTime,
+    lost_at: MonoTime,
 }
 
 /// The kinds of direct get in a request log, which determine what may count as a response.
@@ -85,7 +85,7 @@ impl OpenRequests {
             .position(|entry| entry.link == Some(link))
     }
 
-    fn schedule_check(&mut self, at: Now) {
+    fn schedule_check(&mut self, at: MonoTime) {
         self.check_at = Some(self.check_at.map_or(at, |current| current.min(at)));
     }
 
@@ -94,27 +94,27 @@ impl OpenRequests {
     }
 
     #[cold]
-    fn start_log(&mut self, link: Slot, account: AccountId, now: Now) -> usize {
+    fn start_log(&mut self, link: Slot, account: AccountId, now: MonoTime) -> usize {
         self.by_link.push(LinkRequests {
             link: Some(link),
             request_log: RequestLog::default(),
             account,
             get_kind: GetKind::None,
             last_request_at: now,
-            lost_at: Now::NEVER,
+            lost_at: MonoTime::NEVER,
         });
         self.rebalance_pages();
         self.schedule_check(now.after(RETENTION));
         self.by_link.len() - 1
     }
 
-    fn schedule_loss(&mut self, index: usize, now: Now) {
+    fn schedule_loss(&mut self, index: usize, now: MonoTime) {
         let at = self.by_link[index].lost_at.min(now.after(LOST_GRACE));
         self.by_link[index].lost_at = at;
         self.schedule_check(at);
     }
 
-    pub(super) fn handle_link_closed(&mut self, link: Slot, now: Now) {
+    pub(super) fn handle_link_closed(&mut self, link: Slot, now: MonoTime) {
         self.down_links.retain(|other| *other != link);
         if let Some(index) = self.index_of(link) {
             self.by_link[index].link = None;
@@ -167,7 +167,7 @@ impl OpenRequests {
                 reply: message.reply().into(),
                 kind: RequestKind::DirectGet,
             });
-            self.schedule_check(Now::ZERO);
+            self.schedule_check(MonoTime::ZERO);
         }
     }
 }
@@ -292,7 +292,7 @@ impl Router {
         open.down_links.extend(is_down.then_some(link));
         match open.index_of(link) {
             Some(index) if is_down => open.schedule_loss(index, self.now),
-            Some(index) => open.by_link[index].lost_at = Now::NEVER,
+            Some(index) => open.by_link[index].lost_at = MonoTime::NEVER,
             None => {}
         }
     }
@@ -328,7 +328,7 @@ impl Router {
         let mut lost = std::mem::take(&mut open.unserved_gets);
         if let Some(matcher) = open.matchers.front_mut() {
             lost.extend(matcher.step(LOST_PER_SLICE, now));
-            self.interest.budget.charge(PAGE_ENTRIES * price::OPERATION);
+            self.interest.budget.charge(PAGE_ENTRIES * cost::OPERATION);
             if matcher.is_done() {
                 open.matchers.pop_front();
             }
@@ -350,7 +350,7 @@ impl Links {
     }
 
     /// When [`Router::take_lost_requests`] has something to do.
-    pub fn lost_requests_due_at(&self) -> Option<Now> {
+    pub fn lost_requests_due_at(&self) -> Option<MonoTime> {
         self.open_requests.check_at
     }
 }

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 
 /// How long entries are kept. A leader gives up on pending responses within this time, so older
@@ -50,7 +50,7 @@ struct Page {
     /// concatenated in `subjects`.
     entries: Vec<(AccountId, u16, Event)>,
     subjects: Vec<u8>,
-    written_at: Now,
+    written_at: MonoTime,
 }
 
 /// Matches a log's responses with its requests, from the newest entry to the oldest.
@@ -72,7 +72,7 @@ impl RequestLog {
         subject: &[u8],
         event: Event,
         pages_max: usize,
-        now: Now,
+        now: MonoTime,
     ) {
         let len = u16::try_from(subject.len()).ok();
         let Some(len) = len.filter(|_| subject.len() <= SUBJECT_BYTES_MAX) else {
@@ -94,7 +94,7 @@ impl RequestLog {
     }
 
     #[cold]
-    fn start_page(&mut self, pages_max: usize, now: Now) {
+    fn start_page(&mut self, pages_max: usize, now: MonoTime) {
         let mut spare = None;
         while self.0.len() >= pages_max || self.0.front().is_some_and(|page| page.is_expired(now)) {
             spare = self.0.pop_front();
@@ -111,7 +111,7 @@ impl RequestLog {
 }
 
 impl Page {
-    fn is_expired(&self, now: Now) -> bool {
+    fn is_expired(&self, now: MonoTime) -> bool {
         self.written_at.after(RETENTION) <= now
     }
 }
@@ -130,7 +130,7 @@ impl Matcher {
 
     /// Matches one page, and returns nothing. Once all pages are done, each call returns up to
     /// `max` lost requests, oldest first.
-    pub(super) fn step(&mut self, max: usize, now: Now) -> Vec<LostRequest> {
+    pub(super) fn step(&mut self, max: usize, now: MonoTime) -> Vec<LostRequest> {
         let Some(page) = self
             .request_log
             .0
@@ -179,11 +179,11 @@ mod tests {
             subject.as_bytes(),
             event,
             pages_max,
-            Now::ZERO,
+            MonoTime::ZERO,
         );
     }
 
-    fn lost(request_log: RequestLog, now: Now) -> Vec<String> {
+    fn lost(request_log: RequestLog, now: MonoTime) -> Vec<String> {
         let mut matching = Matcher::new(request_log);
         let mut all = Vec::new();
         while !matching.is_done() {
@@ -200,14 +200,14 @@ mod tests {
         (0..5).for_each(|_| push(&mut request_log, "same", ASKED, 4));
         push(&mut request_log, "same", Event::Responses(3), 4);
         push(&mut request_log, "other", Event::Responses(1), 4);
-        assert_eq!(lost(request_log, Now::ZERO), ["same", "same"]);
+        assert_eq!(lost(request_log, MonoTime::ZERO), ["same", "same"]);
     }
 
     #[test]
     fn old_requests_are_forgotten() {
         let mut request_log = RequestLog::default();
         push(&mut request_log, "old", ASKED, 4);
-        assert!(lost(request_log, Now::ZERO.after(RETENTION)).is_empty());
+        assert!(lost(request_log, MonoTime::ZERO.after(RETENTION)).is_empty());
     }
 
     #[test]
@@ -225,7 +225,7 @@ mod tests {
                 }
                 assert!(request_log.0.len() <= pages_max);
             }
-            let lost = lost(request_log, Now::ZERO);
+            let lost = lost(request_log, MonoTime::ZERO);
             assert!(open.ends_with(&lost));
             assert!(pages_max < 100 || lost == open);
         }

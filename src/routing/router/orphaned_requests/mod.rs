@@ -18,8 +18,8 @@ use super::delivery_hooks::{Unwatched, Watch};
 use super::{Origin, Publisher, Router, Sender};
 use crate::interest::{Audience, CacheHint, Scope};
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::subject::orphans::{self, LISTENER_SUBJECT, is_for_leader};
 use trunkline_protocols::protocol::message::Message;
 
@@ -38,7 +38,7 @@ const REPLY_OVERHEAD_BYTES: usize = 48;
 pub(super) struct WaitingOrphans {
     groups: Vec<OrphanGroup>,
     bytes: usize,
-    poll_at: Option<Now>,
+    poll_at: Option<MonoTime>,
 }
 
 /// Orphaned requests that arrived together. `subject` includes the prefix.
@@ -47,12 +47,12 @@ struct OrphanGroup {
     subject: Vec<u8>,
     replies: Vec<Box<[u8]>>,
     bytes: usize,
-    expires_at: Now,
+    expires_at: MonoTime,
 }
 
 impl WaitingOrphans {
     /// Queues an orphaned request, unless the queue is full.
-    fn enqueue(&mut self, subject: &[u8], reply: &[u8], now: Now) {
+    fn enqueue(&mut self, subject: &[u8], reply: &[u8], now: MonoTime) {
         let expires_at = now.after(WAIT_MAX);
         let is_same_group =
             |last: &OrphanGroup| last.expires_at == expires_at && last.subject == subject;
@@ -141,7 +141,7 @@ impl Router {
             .filter(|single| needs_response(&single.first))
         {
             if must_wait {
-                self.charge(price::OPERATION);
+                self.charge(cost::OPERATION);
                 self.orphans
                     .enqueue(&subject, single.first.reply(), self.now);
                 continue;
@@ -158,7 +158,7 @@ impl Router {
     }
 
     /// When [`Router::report_waiting_orphans`] has something to do.
-    pub fn orphans_due_at(&self) -> Option<Now> {
+    pub fn orphans_due_at(&self) -> Option<MonoTime> {
         self.orphans.poll_at
     }
 
@@ -189,7 +189,7 @@ impl Router {
     /// Whether a former leader on any server listens to `subject`, which includes the prefix.
     fn has_orphan_listener(&mut self, subject: &[u8]) -> bool {
         let system = self.interest.accounts().system();
-        self.charge(price::LOOKUP);
+        self.charge(cost::LOOKUP);
         self.interest
             .has_subscription(system, LISTENER_SUBJECT.as_bytes(), true)
             && self.interest.has_recipients(
@@ -200,7 +200,7 @@ impl Router {
     }
 
     fn publish_orphan(&mut self, scope: Scope, message: Message<'_>, hint: &mut CacheHint) {
-        self.charge(price::OPERATION + message.tail.len() / price::COPIED_BYTES_PER_STEP);
+        self.charge(cost::OPERATION + message.tail.len() / cost::COPIED_BYTES_PER_STEP);
         let publisher = Publisher {
             sender: Sender::server(self.lanes.shard()),
             scope,

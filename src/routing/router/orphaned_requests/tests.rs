@@ -61,8 +61,8 @@ fn with_orphans(count: usize) -> Router {
         };
         let request = Message::write(b"S.a", b"inbox", b"", b"hi", &mut tail);
         from.publish(publisher, &UniformBatch::single(request), None);
-        from.lanes.push(|| Now::ZERO);
-        to.lanes.start_drain(|| Now::NEVER);
+        from.lanes.push(|| MonoTime::ZERO);
+        to.lanes.start_drain(|| MonoTime::NEVER);
         while let Some((_, parcel)) = to.lanes.next_arrival() {
             for item in parcel.items() {
                 if let Item::Messages(carried) = item {
@@ -128,7 +128,7 @@ fn waiting_orphans_stay_within_their_limit() {
     for _ in 0..count {
         router
             .orphans
-            .enqueue(subject.as_bytes(), b"inbox", Now::ZERO);
+            .enqueue(subject.as_bytes(), b"inbox", MonoTime::ZERO);
     }
     assert!(router.orphans.bytes <= WAITING_BYTES_MAX);
     let kept = router.orphans.groups[0].replies.len();

@@ -12,7 +12,7 @@
 use super::{Outbox, Outboxes};
 use crate::lanes::{Pause, Sender};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::{
     BYTES_PER_PAUSE_CREDIT, PAUSED_PUBLISHERS_MAX, PUBLISHER_PAUSE, STALL_BYTES_PER_MILLI,
@@ -73,7 +73,7 @@ impl Outboxes {
 impl Outbox {
     /// A pause proportional to the bytes added since the last one, so a publisher that adds little
     /// hardly waits.
-    fn proportional_pause(&self, now: Now) -> Pause {
+    fn proportional_pause(&self, now: MonoTime) -> Pause {
         let last_pause = self
             .last_pause
             .filter(|(at, _)| now.since(*at) < STUCK_TIMEOUT);

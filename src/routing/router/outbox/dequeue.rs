@@ -3,7 +3,7 @@
 
 use super::{CREDIT_MAX, Outboxes};
 use crate::router::send_batch::SendBatch;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::{BATCH_BYTES, SPARE_BATCHES_MAX};
 
@@ -95,7 +95,7 @@ impl Outboxes {
     }
 
     /// When the batch in flight last made progress. `None` if no batch is in flight.
-    pub fn stuck_since(&self, slot: Slot) -> Option<Now> {
+    pub fn stuck_since(&self, slot: Slot) -> Option<MonoTime> {
         let outbox = &self.slots[slot.index()];
         outbox.in_flight.then_some(outbox.progress_at)
     }

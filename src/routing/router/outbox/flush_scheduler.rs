@@ -19,7 +19,7 @@
 use super::{Outbox, Outboxes};
 use crate::lanes::{Pause, Sender};
 use std::collections::VecDeque;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::SEND_QUANTUM_BYTES;
 
@@ -41,7 +41,7 @@ pub(super) struct SendQueue {
     quantum_left: usize,
     /// Publishers in a long pause. `paused_until` is when the first of these pauses times out.
     paused: Vec<Sender>,
-    paused_until: Now,
+    paused_until: MonoTime,
 }
 
 impl Default for SendQueue {
@@ -54,7 +54,7 @@ impl Default for SendQueue {
             current: None,
             quantum_left: 0,
             paused: Vec::new(),
-            paused_until: Now::ZERO,
+            paused_until: MonoTime::ZERO,
         }
     }
 }

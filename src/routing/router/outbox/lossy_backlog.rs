@@ -18,7 +18,7 @@ use crate::lanes::{Pause, Sender};
 use crate::router::SendBatch;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::Slot;
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::subject::INBOX_PREFIX;
@@ -30,7 +30,7 @@ use trunkline_protocols::protocol::headers;
 /// Maximum number of entries in a lossy backlog. Each costs memory and time beyond its bytes.
 const ENTRIES_MAX: usize = 100_000;
 /// The cost of adding one message to a lossy backlog, in budget steps.
-const ENTRY_STEPS: usize = 2 * price::LOOKUP;
+const ENTRY_STEPS: usize = 2 * cost::LOOKUP;
 
 pub(super) type LossyBacklogs = BTreeMap<Slot, LossyBacklog>;
 
@@ -130,7 +130,7 @@ impl Outboxes {
         }
         let progress = BacklogProgress {
             dropped: backlog.dropped - dropped_before,
-            steps: entry_count * ENTRY_STEPS + batch.len() / price::COPIED_BYTES_PER_STEP,
+            steps: entry_count * ENTRY_STEPS + batch.len() / cost::COPIED_BYTES_PER_STEP,
         };
         backlog.refill(outbox);
         self.recycle(batch);

@@ -38,7 +38,7 @@ use move_gate::Gate;
 use mqtt_windows::Windows;
 use sink::Sinks;
 use std::collections::VecDeque;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::limits::{
     BYTES_PER_PAUSE_CREDIT, OUTBOX_SHARE_BYTES, PAUSE_CREDIT_MAX, PUBLISHER_PAUSE,
@@ -67,7 +67,7 @@ pub struct Outboxes {
     limits: OutboxLimits,
     /// The number of pending bytes above which an outbox slows publishers.
     share: usize,
-    now: Now,
+    now: MonoTime,
     work_lists: WorkLists,
     send_queue: SendQueue,
     /// Pending requests to pause a publisher. The queue is FIFO, so that a throttle and its release
@@ -135,12 +135,12 @@ struct Outbox {
     is_heavy: bool,
     dialect: Dialect,
     /// When the kernel last accepted bytes, or was given the batch in flight.
-    progress_at: Now,
+    progress_at: MonoTime,
     /// The credit that this outbox may spend on pausing publishers, measured in the drained bytes
     /// that earn it.
     credit: usize,
     /// When the outbox last paused a publisher, and the byte count of `traffic` at that time.
-    last_pause: Option<(Now, u64)>,
+    last_pause: Option<(MonoTime, u64)>,
     /// The publishers that this outbox has paused. They resume when `pending` falls to
     /// `resume_below`.
     paused_publishers: Vec<Sender>,
@@ -149,7 +149,7 @@ struct Outbox {
     /// The message count of `traffic` when a batch was last taken for sending. `delivered_at` is
     /// when a batch with new messages was last taken.
     messages_taken: u64,
-    delivered_at: Option<Now>,
+    delivered_at: Option<MonoTime>,
 }
 
 impl Outboxes {
@@ -158,7 +158,7 @@ impl Outboxes {
             slots: Vec::new(),
             limits,
             share: share(limits),
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
             work_lists: WorkLists::default(),
             send_queue: SendQueue::default(),
             pauses: VecDeque::new(),
@@ -193,12 +193,12 @@ impl Outboxes {
         result
     }
 
-    pub(super) fn now(&self) -> Now {
+    pub(super) fn now(&self) -> MonoTime {
         self.now
     }
 
     /// Sets the current time for the rest of this turn.
-    pub fn set_now(&mut self, now: Now) {
+    pub fn set_now(&mut self, now: MonoTime) {
         self.now = now;
     }
 
@@ -284,7 +284,7 @@ impl Outboxes {
     }
 
     /// When messages were last sent to a connection. `None` if it has received none.
-    pub fn delivered_at(&self, slot: Slot) -> Option<Now> {
+    pub fn delivered_at(&self, slot: Slot) -> Option<MonoTime> {
         self.slots[slot.index()].delivered_at
     }
 

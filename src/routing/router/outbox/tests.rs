@@ -116,10 +116,10 @@ fn a_connection_that_takes_one_byte_is_not_stuck() {
     let mut outboxes = opened();
     fill(&mut outboxes, 1000);
     let _batch = outboxes.take_batch(SLOT).expect("a batch");
-    assert_eq!(outboxes.stuck_since(SLOT), Some(Now::ZERO));
-    let later = Now::ZERO.after(STUCK_TIMEOUT);
+    assert_eq!(outboxes.stuck_since(SLOT), Some(MonoTime::ZERO));
+    let later = MonoTime::ZERO.after(STUCK_TIMEOUT);
     outboxes.set_now(later);
-    assert_eq!(outboxes.stuck_since(SLOT), Some(Now::ZERO));
+    assert_eq!(outboxes.stuck_since(SLOT), Some(MonoTime::ZERO));
     outboxes.record_sent(SLOT, 1);
     assert_eq!(outboxes.stuck_since(SLOT), Some(later));
 }
@@ -139,7 +139,7 @@ fn the_share_of_an_outbox_follows_a_new_limit() {
 
 /// Asks for a pause every [`PUBLISHER_PAUSE`] until none is granted. Returns how many were granted,
 /// and the time.
-fn pauses_granted(outboxes: &mut Outboxes, from: Now) -> (usize, Now) {
+fn pauses_granted(outboxes: &mut Outboxes, from: MonoTime) -> (usize, MonoTime) {
     let mut now = from;
     for granted in 0..1000 {
         outboxes.set_now(now);
@@ -172,7 +172,7 @@ fn near_its_limit_it_stalls_a_publisher_by_the_bytes_that_it_adds() {
 fn pauses_cost_credit_that_only_draining_earns() {
     let mut outboxes = opened();
     fill(&mut outboxes, OUTBOX_SHARE_BYTES * 3);
-    let (granted, now) = pauses_granted(&mut outboxes, Now::ZERO);
+    let (granted, now) = pauses_granted(&mut outboxes, MonoTime::ZERO);
     assert_eq!(granted, CREDIT_MAX / BYTES_PER_PAUSE_CREDIT);
     let _batch = outboxes.take_batch(SLOT).expect("a batch");
     outboxes.record_sent(SLOT, BYTES_PER_PAUSE_CREDIT * 2);
@@ -183,10 +183,10 @@ fn pauses_cost_credit_that_only_draining_earns() {
 fn near_the_limit_pauses_are_free_but_not_for_the_stuck() {
     let mut outboxes = opened();
     fill(&mut outboxes, LIMITS.pending / 4 * 3 + 1);
-    let (granted, now) = pauses_granted(&mut outboxes, Now::ZERO);
+    let (granted, now) = pauses_granted(&mut outboxes, MonoTime::ZERO);
     let free = STUCK_TIMEOUT.as_micros() / PUBLISHER_PAUSE.as_micros();
     assert_eq!(granted as u128, free, "until it counts as stuck");
-    assert_eq!(now.since(Now::ZERO), STUCK_TIMEOUT);
+    assert_eq!(now.since(MonoTime::ZERO), STUCK_TIMEOUT);
 }
 
 #[test]

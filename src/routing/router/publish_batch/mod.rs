@@ -23,7 +23,7 @@ use crate::interest::{
     Branch, CacheHint, Recipients, RemoteStream, Scope, SubscriptionId, is_batchable,
 };
 use crate::lanes::{ForwardedPublishBatch, Routing};
-use trunkline_base::budget::{Budget, price};
+use trunkline_base::budget::{Budget, cost};
 use trunkline_base::bytes::bytes_eq;
 use trunkline_base::ids::{ShardSet, Slot};
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
@@ -143,7 +143,7 @@ impl Router {
             }
             offsets.push(offset);
             traffic.count(message.size());
-            self.charge(price::OPERATION);
+            self.charge(cost::OPERATION);
             if self.is_spent() || offsets.len() == MESSAGES_MAX {
                 break;
             }
@@ -194,7 +194,7 @@ impl Router {
             }
             traffic.count(size);
             count += 1;
-            self.charge(price::OPERATION);
+            self.charge(cost::OPERATION);
             if self.is_spent() {
                 break;
             }

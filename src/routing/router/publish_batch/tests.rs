@@ -12,7 +12,7 @@ use crate::router::{
 };
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
@@ -120,7 +120,7 @@ impl Server {
             router.outboxes.finish_batch(ROUTE, batch);
         }
         link_directory::close_link(router, ROUTE);
-        router.set_now(Now::ZERO.after(Duration::from_secs(1)));
+        router.set_now(MonoTime::ZERO.after(Duration::from_secs(1)));
         (0..8).for_each(|_| lost.extend(router.take_lost_requests()));
         (bytes, lost)
     }
@@ -160,7 +160,7 @@ impl Server {
     /// Lets each shard process what the other has packed.
     fn exchange(&mut self, steps: u32) {
         self.seconds += 2;
-        let at = |seconds| Now::ZERO.after(Duration::from_secs(seconds));
+        let at = |seconds| MonoTime::ZERO.after(Duration::from_secs(seconds));
         for router in &mut self.routers {
             router.lanes.push(|| at(self.seconds));
         }

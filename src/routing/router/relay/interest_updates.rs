@@ -13,7 +13,7 @@ use crate::links::{InterestSource, LinkKind};
 use crate::router::{LinkPolicy, Outboxes, announcer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::Mappings;
 use trunkline_protocols::protocol::route::writer;
@@ -189,13 +189,13 @@ pub(super) fn apply_change(router: &mut Router, account: AccountId, change: &Wei
         accounts: router.interest.accounts(),
         outboxes: &mut router.outboxes,
         gateway_name: relay.gateway.as_ref().map_or("", |(name, _)| name),
-        steps: price::SUBSCRIPTION,
+        steps: cost::SUBSCRIPTION,
     };
     for slot in leafs
         .chain(&relay.inbound_gateways)
         .take_while(|_| !is_masked)
     {
-        line_writer.steps += price::OPERATION;
+        line_writer.steps += cost::OPERATION;
         let link = router.links.get_mut(*slot);
         if let Some(link) = link.filter(|link| link.as_recipient().is_affected_by(change)) {
             let weight = table.weight(change.name, link.as_recipient());
@@ -259,7 +259,7 @@ pub(in crate::router) fn send_weight(
         accounts: router.interest.accounts(),
         outboxes: &mut router.outboxes,
         gateway_name: gateway.map_or("", |(name, _)| name),
-        steps: price::LOOKUP,
+        steps: cost::LOOKUP,
     };
     if let Some(link) = router.links.get_mut(slot) {
         let weight = match (link.kind, origin) {
@@ -296,7 +296,7 @@ pub fn send_next_relayed_interest(
         accounts: router.interest.accounts(),
         outboxes: &mut router.outboxes,
         gateway_name: relay.gateway.as_ref().map_or("", |(name, _)| name),
-        steps: price::LOOKUP,
+        steps: cost::LOOKUP,
     };
     let has_more =
         line_writer.send_next(&relay.tables, &mut router.links, slot, cursor, old_policy);
@@ -407,8 +407,7 @@ impl InterestWriter<'_> {
             let is_withdrawn = old_policy.is_some_and(imports) && !imports(&link.policy);
             for (origin, weight) in table.spokes(name) {
                 if is_withdrawn {
-                    self.steps +=
-                        price::LOOKUP + entry.pattern.len() / price::COPIED_BYTES_PER_STEP;
+                    self.steps += cost::LOOKUP + entry.pattern.len() / cost::COPIED_BYTES_PER_STEP;
                     link.send_interest(entry, origin, 0, self.accounts, self.outboxes);
                 } else {
                     self.send_to_route(link, entry, origin, weight);
@@ -422,7 +421,7 @@ impl InterestWriter<'_> {
 
     /// Sends a weight to a leaf node or gateway.
     fn send_to_edge(&mut self, link: &mut OpenLink, entry: LedgerEntry<'_>, weight: u64) {
-        self.steps += price::LOOKUP + entry.pattern.len() / price::COPIED_BYTES_PER_STEP;
+        self.steps += cost::LOOKUP + entry.pattern.len() / cost::COPIED_BYTES_PER_STEP;
         if !link.policy.should_announce(entry.account, entry.pattern) {
             return;
         }
@@ -451,7 +450,7 @@ impl InterestWriter<'_> {
         origin: &[u8],
         weight: u64,
     ) {
-        self.steps += price::LOOKUP + entry.pattern.len() / price::COPIED_BYTES_PER_STEP;
+        self.steps += cost::LOOKUP + entry.pattern.len() / cost::COPIED_BYTES_PER_STEP;
         if route.policy.imports(entry.account, entry.pattern) {
             let weight = u32::try_from(weight).unwrap_or(u32::MAX);
             route.send_interest(entry, origin, weight, self.accounts, self.outboxes);

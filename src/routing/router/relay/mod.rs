@@ -39,8 +39,8 @@ use reply_routes::ReplyRoutes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::route::marks::ReplyMark;
 
@@ -61,7 +61,7 @@ pub(super) struct Relay {
     /// The name of this server's gateway, and the mark (routing prefix) for its reply subjects.
     gateway: Option<(String, ReplyMark)>,
     /// When each account last got a new subscription that is announced to gateways.
-    subscribed_at: BTreeMap<AccountId, Now>,
+    subscribed_at: BTreeMap<AccountId, MonoTime>,
     reply_routes: ReplyRoutes,
     /// The context of the message being routed.
     context: MessageContext,
@@ -97,7 +97,7 @@ pub struct Edge {
     pub round_trip: Duration,
     /// When the link opened. It is later than the `opened_at` of every link then known with the
     /// same account and origin.
-    pub opened_at: Now,
+    pub opened_at: MonoTime,
     pub has_list_started: bool,
     /// Whether the link has been sent the whole subscription list.
     pub is_synced: bool,
@@ -284,7 +284,7 @@ pub(super) fn index_next_pattern(router: &mut Router, cursor: &mut LedgerCursor)
             weight,
         ));
     });
-    router.interest.budget.charge(price::NODE);
+    router.interest.budget.charge(cost::NODE);
     for (account, name, weight) in found {
         interest_updates::set_client_weight(router, account, &name, weight);
     }

@@ -19,7 +19,7 @@ use crate::router::LimitExceeded;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::codec::{Decode, Encode};
 use trunkline_base::ids::{AccountId, ShardSet};
 
@@ -164,7 +164,7 @@ pub fn withdraw_relayed(router: &mut Router, relayed: &mut RelayedInterest) -> b
             // reader, which must then see their removal.
             sync_readers(router, relayed);
         } else if let Some((key, before)) = relayed.weights.pop_first() {
-            router.interest.budget.charge(price::OPERATION);
+            router.interest.budget.charge(cost::OPERATION);
             broadcast_weight_change(router, relayed, &key, before, 0, relayed.readers_of(&key));
         }
         if router.interest.budget.is_spent() {
@@ -176,7 +176,7 @@ pub fn withdraw_relayed(router: &mut Router, relayed: &mut RelayedInterest) -> b
 
 /// Sends a link's next name to the new readers.
 pub fn sync_readers(router: &mut Router, relayed: &mut RelayedInterest) {
-    router.interest.budget.charge(price::OPERATION);
+    router.interest.budget.charge(cost::OPERATION);
     let (readers, last) = relayed.catching_up.take().unzip();
     let all_readers = router.links.readers_for(relayed.kind);
     let readers = readers.unwrap_or_else(|| all_readers.without(relayed.synced));
@@ -212,7 +212,7 @@ fn broadcast_weight_change(
         encoded.extend_from_slice(origin.as_deref().unwrap_or_default());
         let update = InterestUpdate::new(Layer::interest_table(*account), name, &encoded, after);
         router.lanes.announce_change(&update);
-        router.interest.budget.charge(price::SUBSCRIPTION);
+        router.interest.budget.charge(cost::SUBSCRIPTION);
     }
     if readers.contains(local_shard) {
         let change = WeightChange {

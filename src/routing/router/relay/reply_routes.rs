@@ -21,8 +21,8 @@ use crate::interest::{CacheHint, InterestUpdate, Layer, Recipients, ReplyRoute, 
 use crate::links::{InterestSource, LinkKind};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::codec::{Decode, Encode};
 use trunkline_base::ids::{AccountId, ClientNumber, Slot};
 use trunkline_base::subject::{Pattern, is_imported_reply, matches};
@@ -39,7 +39,7 @@ pub(super) struct ReplyRoutes {
     counts: BTreeMap<LinkKey, usize>,
     /// Expiry time, link, account and reply subject of each route, in the order of insertion. It
     /// may include routes that were already removed.
-    expiry_queue: VecDeque<(Now, LinkKey, AccountId, Box<[u8]>)>,
+    expiry_queue: VecDeque<(MonoTime, LinkKey, AccountId, Box<[u8]>)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -92,7 +92,7 @@ impl Links {
 
     /// When `expire_reply_routes` has something to do.
     #[inline]
-    pub fn next_reply_route_expiry(&self) -> Option<Now> {
+    pub fn next_reply_route_expiry(&self) -> Option<MonoTime> {
         Some(self.reply_routes()?.expiry_queue.front()?.0)
     }
 
@@ -195,7 +195,7 @@ pub(in crate::router) fn apply_reply_route(router: &mut Router, update: &Interes
         .take_varints()
         .expect("four varints follow the mark");
     let [number, is_accepted_leaf, is_detour, expires_at] = numbers;
-    let expires_at = Now::ZERO.after(Duration::from_nanos(expires_at));
+    let expires_at = MonoTime::ZERO.after(Duration::from_nanos(expires_at));
     let link = LinkKey {
         number: ClientNumber(number),
         is_accepted_leaf: is_accepted_leaf > 0,
@@ -309,7 +309,7 @@ fn reply_routes_on(
     router
         .interest
         .budget
-        .charge(routes.by_subject.len() * price::NODE);
+        .charge(routes.by_subject.len() * cost::NODE);
     found
 }
 

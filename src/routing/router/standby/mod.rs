@@ -29,8 +29,8 @@ use hashbrown::HashTable;
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::limits::SHARDS_MAX;
@@ -57,7 +57,7 @@ pub struct SharedInterest {
 struct Table {
     parts: Vec<Arc<HashTable<OwnedUpdate>>>,
     /// Per shard, the seal time of its last parcel that was applied to the table.
-    last_sealed_at: Vec<Now>,
+    last_sealed_at: Vec<MonoTime>,
     hasher: KeyedHasher,
 }
 
@@ -78,7 +78,7 @@ struct OwnedUpdate {
 pub(super) struct Standby {
     stage: Stage,
     /// The table's `last_sealed_at` when this shard took its snapshot. Empty without a snapshot.
-    snapshot_sealed_at: Vec<Now>,
+    snapshot_sealed_at: Vec<MonoTime>,
     /// Whether the parcel being processed is already in the table or the snapshot.
     is_parcel_in_table: bool,
     /// The next shard, if it is on standby and this one has never had a session.
@@ -111,7 +111,7 @@ impl SharedInterest {
         );
         let table = Table {
             parts: std::iter::repeat_n(Arc::default(), PART_COUNT).collect(),
-            last_sealed_at: vec![Now::ZERO; SHARDS_MAX],
+            last_sealed_at: vec![MonoTime::ZERO; SHARDS_MAX],
             hasher: KeyedHasher::default(),
         };
         let table = Arc::new(Mutex::new(table));
@@ -307,7 +307,7 @@ fn replay(router: &mut Router, updates_max: usize) {
             router.interest.is_on_standby = false;
             return;
         };
-        router.interest.budget.charge(price::OPERATION);
+        router.interest.budget.charge(cost::OPERATION);
         router
             .interest
             .apply_peer_update(update.from, &update.as_update());

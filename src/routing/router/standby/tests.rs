@@ -13,7 +13,7 @@ const NUMBERS: u32 = 12;
 
 /// Processes up to `parcels` parcels. `between` runs after each item.
 fn drain(router: &mut Router, parcels: u32, mut between: impl FnMut(&mut Router)) {
-    router.lanes.start_drain(|| Now::NEVER);
+    router.lanes.start_drain(|| MonoTime::NEVER);
     for _ in 0..parcels {
         let Some((from, parcel)) = router.lanes.next_arrival() else {
             return;
@@ -51,7 +51,7 @@ proptest! {
     #[test]
     fn a_shard_can_leave_at_any_moment(seed in any::<u64>()) {
         let mut rng = Rng::from_seed(seed);
-        let mut now = Now::ZERO;
+        let mut now = MonoTime::ZERO;
         // Two shards have subscriptions, the third has an index, and three are on standby.
         let mut all = routers(6, 1000);
         let shared = SharedInterest::new(ShardId(3));

@@ -20,7 +20,7 @@ use crate::account::ExportId;
 use crate::router::PULL_SUFFIX;
 use std::hash::BuildHasher;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::KeyedHasher;
@@ -108,7 +108,7 @@ struct Entry {
     /// The size charged against the limits.
     bytes: usize,
     tag: u64,
-    timeout_started_at: Now,
+    timeout_started_at: MonoTime,
     list: u32,
     next: u32,
     previous: u32,
@@ -173,7 +173,7 @@ impl Replies {
     pub(super) fn insert(
         &mut self,
         pending: PendingResponse,
-        now: Now,
+        now: MonoTime,
     ) -> Result<u32, PendingResponse> {
         let bytes = entry_bytes(&pending);
         let account = pending.importer.index();
@@ -256,7 +256,7 @@ impl Replies {
     }
 
     /// Restarts an entry's timeout, after one of several responses arrived.
-    pub(super) fn refresh(&mut self, key: u32, now: Now) {
+    pub(super) fn refresh(&mut self, key: u32, now: MonoTime) {
         self.unlink(key);
         self.entries[key].timeout_started_at = now;
         self.append(key);
@@ -325,13 +325,13 @@ impl Replies {
     }
 
     /// When the next entry expires.
-    pub(super) fn deadline(&self) -> Option<Now> {
+    pub(super) fn deadline(&self) -> Option<MonoTime> {
         let key = self.next_to_expire()?;
         Some(self.expiry(key))
     }
 
     /// Removes and returns an expired entry, if there is one.
-    pub(super) fn pop_expired(&mut self, now: Now) -> Option<PendingResponse> {
+    pub(super) fn pop_expired(&mut self, now: MonoTime) -> Option<PendingResponse> {
         let key = self.next_to_expire()?;
         if self.expiry(key) > now {
             return None;
@@ -375,7 +375,7 @@ impl Replies {
             .min_by_key(|key| self.expiry(*key))
     }
 
-    fn expiry(&self, key: u32) -> Now {
+    fn expiry(&self, key: u32) -> MonoTime {
         let entry = &self.entries[key];
         entry.timeout_started_at.after(entry.pending.threshold)
     }

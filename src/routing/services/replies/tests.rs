@@ -18,8 +18,8 @@ fn awaited(importer: u32, reply: &str, threshold: u64) -> PendingResponse {
     }
 }
 
-fn at(second: u64) -> Now {
-    Now::ZERO.after(Duration::from_secs(second))
+fn at(second: u64) -> MonoTime {
+    MonoTime::ZERO.after(Duration::from_secs(second))
 }
 
 #[derive(Clone, Debug)]
@@ -135,7 +135,7 @@ proptest! {
 fn a_subject_that_was_not_handed_out_finds_nothing() {
     let mut replies = Replies::new(Secrets::from_seed(3));
     let key = replies
-        .insert(awaited(1, "i", 120), Now::ZERO)
+        .insert(awaited(1, "i", 120), MonoTime::ZERO)
         .expect("there is room");
     let subject = replies.subject(key);
     assert_eq!(subject.len(), "_R_.123456.".len() + NUMBER_LEN);
@@ -159,7 +159,7 @@ fn among_too_many_none_is_looked_for_by_a_wildcard() {
     let pattern = Pattern::new(b"i.*").expect("valid");
     for number in 0..=RESPONSES_SEARCHED_MAX {
         assert_eq!(replies.find_matching(AccountId(1), pattern).len(), number);
-        let begun = replies.insert(awaited(1, &format!("i.{number}"), 120), Now::ZERO);
+        let begun = replies.insert(awaited(1, &format!("i.{number}"), 120), MonoTime::ZERO);
         begun.expect("there is room");
     }
     assert_eq!(replies.find_matching(AccountId(1), pattern).len(), 0);
@@ -172,7 +172,7 @@ fn the_next_number_does_not_follow_from_those_before() {
     let mut replies = Replies::new(Secrets::from_seed(3));
     let mut tags = std::collections::HashSet::new();
     for _ in 0..2000 {
-        let begun = replies.insert(awaited(1, "i", 120), Now::ZERO);
+        let begun = replies.insert(awaited(1, "i", 120), MonoTime::ZERO);
         let key = begun.expect("there is room");
         let subject = replies.subject(key);
         // The slot is always the same, so only the random part differs.
@@ -195,16 +195,16 @@ fn an_account_at_its_limit_takes_nothing_from_others() {
     let mut replies = Replies::new(Secrets::from_seed(3));
     let long = "r".repeat(4_000);
     let mut keys = Vec::new();
-    while let Ok(key) = replies.insert(awaited(1, &long, 5), Now::ZERO) {
+    while let Ok(key) = replies.insert(awaited(1, &long, 5), MonoTime::ZERO) {
         keys.push(key);
     }
     let each = RESPONSE_BYTES + long.len();
     assert_eq!(keys.len(), ACCOUNT_RESPONSES_BYTES_MAX / each);
-    let others = replies.insert(awaited(2, &long, 1), Now::ZERO);
+    let others = replies.insert(awaited(2, &long, 1), MonoTime::ZERO);
     others.expect("another account has its own room");
     assert_eq!(replies.len(), keys.len() + 1, "nothing made room");
     replies.remove(keys[0]).expect("it is waited for");
-    let again = replies.insert(awaited(1, &long, 5), Now::ZERO);
+    let again = replies.insert(awaited(1, &long, 5), MonoTime::ZERO);
     again.expect("there is room again");
 }
 
@@ -216,7 +216,7 @@ fn expensive_all_accounts_together_are_bounded_and_memory_comes_back() {
     for importer in 0..12 {
         let mut begun = 0;
         while replies
-            .insert(awaited(importer, &long, 5), Now::ZERO)
+            .insert(awaited(importer, &long, 5), MonoTime::ZERO)
             .is_ok()
         {
             begun += 1;

@@ -448,7 +448,7 @@ mod tests {
     use rustix::fs::fstat;
     use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
     use std::os::fd::{AsFd, RawFd};
-    use trunkline_base::clock::Now;
+    use trunkline_base::clock::MonoTime;
     use trunkline_os::clock::Clock;
 
     fn id(slot: u32) -> ConnectionId {
@@ -533,7 +533,7 @@ mod tests {
         // SAFETY: the bytes are static.
         unsafe { ring.send(near.as_fd(), id(0), b"+OK\r\n") };
         ring.linger(1, max_wait).expect("the ring works");
-        assert!(clock.now().since(Now::ZERO) >= max_wait);
+        assert!(clock.now().since(MonoTime::ZERO) >= max_wait);
 
         let mut events = Vec::new();
         ring.submit_and_reap(&buffers, &mut events)

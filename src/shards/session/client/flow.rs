@@ -7,7 +7,7 @@ use super::Client;
 use super::login::LoginStage;
 use crate::session::role::Context;
 use std::time::Duration;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_configuration::config::flow::SlowPolicy;
 use trunkline_protocols::protocol::op::Op;
 use trunkline_protocols::protocol::parser::{self, LineCache, Step};
@@ -87,7 +87,7 @@ impl Client {
         let mut message_count = 0;
         for _ in 0..MAX_SCAN_OPS {
             let rest = Some(&bytes[offset..]).filter(|rest| !rest.is_empty())?;
-            context.router.charge(price::NODE);
+            context.router.charge(cost::NODE);
             let (size, len) = match parser::next_uniform(rest, &limits, &mut line_cache, false) {
                 Some((uniform, len)) => (Some(uniform.first.size()), len),
                 None => match parser::parse_other(rest, &limits) {

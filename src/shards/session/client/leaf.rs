@@ -20,7 +20,7 @@ use crate::session::liveness::round_trip;
 use crate::session::role::{Context, Handled};
 use crate::session::settings::Settings;
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::config::cluster::Compression;
@@ -304,7 +304,7 @@ impl Client {
     }
 
     /// When the client's JWT expires, and the close reason to use then.
-    pub(in crate::session) fn login_expiry(&self) -> (Now, CloseReason) {
+    pub(in crate::session) fn login_expiry(&self) -> (MonoTime, CloseReason) {
         self.login.expiry
     }
 

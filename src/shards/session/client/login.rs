@@ -14,8 +14,8 @@ use crate::session::liveness::round_trip;
 use crate::session::role::{Context, Handled};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
 use trunkline_configuration::claims::authorization::Grant;
 use trunkline_configuration::model::Secret;
@@ -35,9 +35,9 @@ const CALLOUT_GRACE: Duration = Duration::from_secs(1);
 pub(super) struct Login {
     pub(super) stage: LoginStage,
     /// The authentication deadline.
-    pub(super) deadline: Option<Now>,
+    pub(super) deadline: Option<MonoTime>,
     /// When a JWT that the client logged in with expires, and the close reason to use then.
-    pub(super) expiry: (Now, CloseReason),
+    pub(super) expiry: (MonoTime, CloseReason),
     /// The check in flight. No input is handled while there is one.
     check: Option<Box<PendingCheck>>,
 }
@@ -97,7 +97,7 @@ impl Login {
                 LoginStage::AwaitingConnect
             },
             deadline: None,
-            expiry: (Now::NEVER, CloseReason::UserExpired),
+            expiry: (MonoTime::NEVER, CloseReason::UserExpired),
             check: None,
         }
     }
@@ -211,10 +211,10 @@ impl Client {
             let options = &self.user.profile.options;
             let fields = [&options.token, &options.password, &options.jwt];
             let bytes: usize = fields.iter().map(|it| it.expose_bytes().len()).sum();
-            context.router.charge(bytes * price::JSON_BYTE);
+            context.router.charge(bytes * cost::JSON_BYTE);
         }
         if directory.accepts_jwts() && !matches!(verdict, Verdict::Granted(_)) {
-            context.router.charge(price::TEMPLATES);
+            context.router.charge(cost::TEMPLATES);
         }
         match verdict {
             Verdict::Granted(identity) => self.handle_authenticated(identity, purpose, context),
@@ -252,13 +252,13 @@ impl Client {
         let options = &self.user.profile.options;
         for signed in [&options.signature, &options.jwt] {
             if !signed.is_empty() {
-                context.router.charge(price::SIGNATURE);
+                context.router.charge(cost::SIGNATURE);
             }
         }
         if !options.proxy_signature.is_empty() {
             context
                 .router
-                .charge(directory.proxy_count() * price::SIGNATURE);
+                .charge(directory.proxy_count() * cost::SIGNATURE);
         }
     }
 
@@ -459,9 +459,7 @@ impl Client {
         if let (Some(UserName::Token(_)), Some(permissions)) =
             (&identity.name, &identity.permissions)
         {
-            context
-                .router
-                .charge(permissions.size() * price::PERMISSION);
+            context.router.charge(permissions.size() * cost::PERMISSION);
         }
         self.login.deadline = None;
         match purpose {

@@ -35,8 +35,8 @@ use super::throttle::Throttle;
 use bytes::Bytes;
 use login::{Login, LoginStage};
 use reload::PendingPermissions;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ClientNumber, ConnectionId};
 use trunkline_base::limits::UNAUTHENTICATED_BYTES_MAX;
 use trunkline_base::log::Level;
@@ -62,7 +62,7 @@ pub struct Client {
     intake: Intake,
     liveness: Liveness,
     /// When the client last published, subscribed, or sent `CONNECT`.
-    active_at: Now,
+    active_at: MonoTime,
     /// Whether the client has sent its first `PING`, which also triggers an `INFO` with its
     /// account.
     has_pinged: bool,
@@ -78,7 +78,7 @@ pub struct Client {
     may_drop_messages: bool,
     unacked: unacked::Unacked,
     /// Since when the next message has been waiting for a stream's new leader.
-    awaits_leader_since: Option<Now>,
+    awaits_leader_since: Option<MonoTime>,
 }
 
 impl Client {
@@ -214,7 +214,7 @@ impl Client {
                 lookahead.next_hint(&mut self.user.member.match_cache);
                 self.user.publish(&uniform, shared.as_ref(), context);
                 consumed += len;
-                context.router.charge(uniform.count * price::OPERATION);
+                context.router.charge(uniform.count * cost::OPERATION);
                 if context.router.is_spent() {
                     consumed -= uncount_deferred(&uniform, len, context, published);
                     break;
@@ -528,10 +528,10 @@ fn uncount_deferred(
 /// The base cost of an operation, excluding the work that it triggers.
 pub(super) fn op_cost(op: &Op<'_>) -> usize {
     match op {
-        Op::Connect(_) => price::CONNECT,
-        Op::Publish(_) | Op::PublishNonCanonical(_) => price::OPERATION,
+        Op::Connect(_) => cost::CONNECT,
+        Op::Publish(_) | Op::PublishNonCanonical(_) => cost::OPERATION,
         // The sid is looked up, even if nothing changes.
-        Op::Subscribe { .. } | Op::Unsubscribe { .. } => price::LOOKUP,
-        Op::Ping | Op::Pong | Op::Ok | Op::Err(_) | Op::Info(_) => price::OPERATION,
+        Op::Subscribe { .. } | Op::Unsubscribe { .. } => cost::LOOKUP,
+        Op::Ping | Op::Pong | Op::Ok | Op::Err(_) | Op::Info(_) => cost::OPERATION,
     }
 }

@@ -12,7 +12,7 @@ use crate::session::intake::Intake;
 use crate::session::role::{CloseInfo, Context, Handled, Role};
 use crate::session::session_move::MoveError;
 use crate::session::settings::Settings;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::protocol::info::{InfoReason, ServerInfo};
@@ -105,12 +105,12 @@ impl Role for Client {
     }
 
     fn handle_clock_step(&mut self, context: &Context<'_>) {
-        if self.login.expiry.0 < Now::NEVER {
+        if self.login.expiry.0 < MonoTime::NEVER {
             self.login.expiry = self.user.login_expiry(context);
         }
     }
 
-    fn deadline(&self) -> Now {
+    fn deadline(&self) -> MonoTime {
         let (expires_at, _) = self.login.expiry;
         let timer_at = self
             .device

@@ -15,7 +15,7 @@ use crate::session::role::Context;
 use crate::session::settings::Settings;
 use bytes::Bytes;
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::failures::Outcome;
 use trunkline_base::subject::Mapped;
 use trunkline_jetstream::api::{Call, Kind};
@@ -141,7 +141,7 @@ impl ConnectedUser {
             permissions: Arc::clone(granted.shared_permissions()),
             purpose,
         };
-        context.router.charge(price::STREAM_REQUEST);
+        context.router.charge(cost::STREAM_REQUEST);
         (context.requests.checks).push((self.endpoint.id, Check::GrantLookup(Box::new(lookup))));
     }
 
@@ -164,10 +164,10 @@ impl ConnectedUser {
             .ok_or(NotAllowed::Reject(CLUSTER_NOT_AVAILABLE))?;
         let grants = permissions.grants().expect("the user has grants");
         let parses_body = attempt.subject.starts_with(b"$JS.");
-        let steps = permissions.publish_check_cost() + account.services.cost() + price::ERROR;
+        let steps = permissions.publish_check_cost() + account.services.cost() + cost::ERROR;
         let bytes = attempt.headers.len() + if parses_body { attempt.body.len() } else { 0 };
         (context.router)
-            .charge(steps + grants.entries.len() * price::NODE + bytes * price::JSON_BYTE);
+            .charge(steps + grants.entries.len() * cost::NODE + bytes * cost::JSON_BYTE);
         if parses_body && attempt.body.len() > MAX_BODY_BYTES {
             return Err(NotAllowed::Reject(trunkline_jetstream::errors::BAD_REQUEST));
         }
@@ -405,7 +405,7 @@ impl ConnectedUser {
         let sid = context.router.interest.subscription(id).sid.clone();
         context
             .router
-            .charge(body.len() / price::COPIED_BYTES_PER_STEP);
+            .charge(body.len() / cost::COPIED_BYTES_PER_STEP);
         context.router.outboxes.write(slot, |out| {
             client::write_head_for(!headers.is_empty(), reply, sid.as_slice(), out);
             write_tail(out, b"", headers, body);

@@ -7,7 +7,7 @@
 use super::ConnectedUser;
 use crate::session::role::Context;
 use bytes::Bytes;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::TRACE_HEADERS_BYTES_MAX;
 use trunkline_base::subject::{is_publishable, user_inbox};
@@ -53,7 +53,7 @@ impl ConnectedUser {
             let header_bytes = message.headers().len().min(TRACE_HEADERS_BYTES_MAX);
             context
                 .router
-                .charge(price::TRACE_HEADER_BYTE * header_bytes);
+                .charge(cost::TRACE_HEADER_BYTE * header_bytes);
             match self.trace_action_for(message.headers(), message.subject, message.size(), context)
             {
                 TraceAction::Drop => {}
@@ -90,7 +90,7 @@ impl ConnectedUser {
                     context.traces.end(context.router);
                 }
             }
-            context.router.charge(price::ERROR);
+            context.router.charge(cost::ERROR);
             if context.router.defer_rest(uniform, count) {
                 break;
             }

@@ -23,8 +23,8 @@ use super::settings::Settings;
 use super::status::ServerStatus;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::log::Level;
 use trunkline_base::subject::user_inbox;
@@ -88,13 +88,13 @@ impl ConnectedUser {
     }
 
     /// When the user must be disconnected because a JWT expires, and the close reason.
-    pub(super) fn login_expiry(&self, context: &Context<'_>) -> (Now, CloseReason) {
+    pub(super) fn login_expiry(&self, context: &Context<'_>) -> (MonoTime, CloseReason) {
         let Some(user) = self.profile.token_user() else {
-            return (Now::NEVER, CloseReason::UserExpired);
+            return (MonoTime::NEVER, CloseReason::UserExpired);
         };
         let now = context.status.wall.at(context.now);
         let to_deadline = |end: Duration| match end {
-            Duration::MAX => Now::NEVER,
+            Duration::MAX => MonoTime::NEVER,
             end => context.now.after(end.saturating_sub(now)),
         };
         if user.account_expires_at < user.expires_at {
@@ -184,7 +184,7 @@ impl ConnectedUser {
         // so charge for that.
         if let (Some(_), Some(granted)) = (self.profile.token_user(), &self.granted) {
             let size = granted.permissions().size();
-            context.router.charge(size * price::PERMISSION_FREED);
+            context.router.charge(size * cost::PERMISSION_FREED);
         }
         self.set_permissions(None, context);
         self.leave_account(context);
@@ -377,7 +377,7 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) -> bool {
         let steps = permissions.subscribe_check_cost() + permissions.overlap_check_cost();
-        context.router.charge(price::LOOKUP + steps);
+        context.router.charge(cost::LOOKUP + steps);
         let interest = &context.router.interest;
         // The subscription may have had its last delivery in the meantime, and its ID may have been
         // reused. A reused ID cannot belong to this client, because its input is not being handled.

@@ -7,7 +7,7 @@ use crate::session::failures;
 use crate::session::port::is_for_session_stores;
 use crate::session::role::Context;
 use std::borrow::Cow;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject::{
     IMPORTED_REPLY_PREFIX, Mapped, is_for_replication, is_imported_reply, is_publishable,
 };
@@ -137,11 +137,11 @@ impl ConnectedUser {
         let reply = message.reply();
         let headers = message.headers();
         let payload = message.payload();
-        context.router.charge(headers.len() / price::HEADER_BYTES);
+        context.router.charge(headers.len() / cost::HEADER_BYTES);
         if let Some(headers) = envelope::clear_ids(headers) {
             context
                 .router
-                .charge(payload.len() / price::COPIED_BYTES_PER_STEP);
+                .charge(payload.len() / cost::COPIED_BYTES_PER_STEP);
             let mut tail = Vec::new();
             let message = Message::write(message.subject, reply, &headers, payload, &mut tail);
             self.publish_with_header_checks(&UniformBatch::single(message), None, context);

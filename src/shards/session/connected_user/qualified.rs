@@ -5,7 +5,7 @@
 use super::ConnectedUser;
 use crate::grants::AckRoute;
 use crate::session::role::Context;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::bytes::count_dots;
 use trunkline_jetstream::consumer::parse_ack;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
@@ -132,7 +132,7 @@ impl ConnectedUser {
         }
         context
             .router
-            .charge(message.size() / price::COPIED_BYTES_PER_STEP);
+            .charge(message.size() / cost::COPIED_BYTES_PER_STEP);
         let subject = pull_subject.as_deref().unwrap_or(subject);
         let reply = reply.as_deref().unwrap_or_else(|| message.reply());
         let message = Message::write(subject, reply, message.headers(), payload, &mut tail);
@@ -184,7 +184,7 @@ impl ConnectedUser {
         }
         context
             .router
-            .charge(copy.len() / price::COPIED_BYTES_PER_STEP);
+            .charge(copy.len() / cost::COPIED_BYTES_PER_STEP);
         let Some((first, _)) = PublishBatchReader::new(&copy, ClientVerbs, limits).next() else {
             return ConsumedBatch::default();
         };

@@ -7,7 +7,7 @@
 use super::ConnectedUser;
 use crate::session::role::Context;
 use crate::session::settings::Settings;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_configuration::model::Auth;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::sender;
@@ -79,9 +79,9 @@ impl ConnectedUser {
                 self.profile.identity.verified_name(),
                 &mut headers,
             );
-            let steps = headers.len() / price::HEADER_BYTES
-                + original.size() / price::COPIED_BYTES_PER_STEP;
-            context.router.charge(price::OPERATION + steps);
+            let steps =
+                headers.len() / cost::HEADER_BYTES + original.size() / cost::COPIED_BYTES_PER_STEP;
+            context.router.charge(cost::OPERATION + steps);
             let message = Message::write(
                 original.subject,
                 original.reply(),

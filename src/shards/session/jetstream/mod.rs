@@ -31,8 +31,8 @@ use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
 use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
@@ -71,7 +71,7 @@ pub struct JetStreamSession {
     /// shards. Each has the number of NATS messages that the port had received before it.
     host_messages: VecDeque<(u64, HostMessage)>,
     /// The deadline that was reported to the shard.
-    wake_at: Now,
+    wake_at: MonoTime,
 }
 
 /// The account's streams as the port's receiver, with a fixed current time.
@@ -187,7 +187,7 @@ impl Interest for ClientInterest<'_> {
 
     fn exists(&mut self, subject: &[u8]) -> bool {
         self.router
-            .charge(price::NODE + subject.len() / price::SUBJECT_BYTES);
+            .charge(cost::NODE + subject.len() / cost::SUBJECT_BYTES);
         self.router.has_interest(self.account, subject)
     }
 
@@ -246,7 +246,7 @@ impl JetStreamSession {
             port: Port::open(id, account, context),
             intake,
             host_messages: VecDeque::new(),
-            wake_at: Now::NEVER,
+            wake_at: MonoTime::NEVER,
         }
     }
 
@@ -281,7 +281,7 @@ impl JetStreamSession {
             let mut clients = ClientInterest::new(context.router, self.account);
             self.jetstream
                 .handle_host_message(message, time, &mut clients);
-            let steps = price::STREAM_REQUEST + self.jetstream.take_steps();
+            let steps = cost::STREAM_REQUEST + self.jetstream.take_steps();
             context.router.charge(steps);
             if context.router.is_spent() {
                 self.intake.fall_behind();
@@ -379,7 +379,7 @@ impl JetStreamSession {
         }
         let time = self.time(context);
         loop {
-            context.router.charge(price::LOOKUP);
+            context.router.charge(cost::LOOKUP);
             let mut clients = ClientInterest::new(context.router, self.account);
             self.jetstream.run(time, &mut clients);
             self.flush_outputs(context);
@@ -465,12 +465,12 @@ fn apply_output(
         Output::Interest(change) => port.change_interest(&change, context),
         Output::Gate(change) => switch::change_gate(change, port, account, slot, context.router),
         Output::ToShard(to, message) => {
-            context.router.charge(price::OPERATION);
+            context.router.charge(cost::OPERATION);
             let lanes = &mut context.router.lanes;
             lanes.send_host_message(to, account, Box::new(message));
         }
         Output::ToCoordinator(event) => {
-            context.router.charge(price::OPERATION);
+            context.router.charge(cost::OPERATION);
             context.send_host_message(COORDINATOR_SHARD, account, Box::new(event));
         }
         Output::SystemMessage(subject, payload) => {
@@ -546,12 +546,12 @@ impl Role for JetStreamSession {
         self.intake.fall_behind();
     }
 
-    fn deadline(&self) -> Now {
+    fn deadline(&self) -> MonoTime {
         self.wake_at
     }
 
     fn tick(&mut self, context: &mut Context<'_>) -> Handled {
-        self.wake_at = Now::NEVER;
+        self.wake_at = MonoTime::NEVER;
         if self.intake.is_open() {
             self.run_streams(context);
         }

@@ -5,7 +5,7 @@
 //! is of another kind. Several clients can share a message batch, so even clients that wait for
 //! each response benefit.
 
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_jetstream::stream::{MessageBatch, Publication};
 use trunkline_routing::router::SinkBatch;
 
@@ -47,7 +47,7 @@ impl<'a> SinkRun<'a> {
     /// The cost in steps of the messages after the first.
     #[inline]
     pub(super) fn cost(&self) -> usize {
-        (self.consumed() - 1) * price::BATCHED_MESSAGE + self.bytes / price::COPIED_BYTES_PER_STEP
+        (self.consumed() - 1) * cost::BATCHED_MESSAGE + self.bytes / cost::COPIED_BYTES_PER_STEP
     }
 }
 

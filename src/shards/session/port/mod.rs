@@ -23,8 +23,8 @@ use super::role::Context;
 use super::subscriptions::{Subscribe, Subscriptions};
 use std::collections::BTreeSet;
 use throttles::{Throttles, is_remote_publisher};
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::log::Level;
 use trunkline_base::subject::Subject;
@@ -205,7 +205,7 @@ impl Port {
         &mut self,
         receiver: &impl Receiver,
         context: &mut Context<'_>,
-    ) -> Now {
+    ) -> MonoTime {
         let next = self.throttles.update(receiver, context);
         while let Some(due) = self.throttles.poll_notice() {
             self.send_throttle_notice(due, context);
@@ -238,7 +238,7 @@ impl Port {
             &outbound.payload,
             &mut self.tail,
         );
-        router.charge(price::OPERATION + message.tail.len() / price::COPIED_BYTES_PER_STEP);
+        router.charge(cost::OPERATION + message.tail.len() / cost::COPIED_BYTES_PER_STEP);
         context
             .services
             .publish_as_server(router, self.account, &message);
@@ -261,7 +261,7 @@ impl Port {
         }
         self.tail.clear();
         let message = Message::write(subject.as_bytes(), b"", b"", payload, &mut self.tail);
-        router.charge(price::OPERATION + message.tail.len() / price::COPIED_BYTES_PER_STEP);
+        router.charge(cost::OPERATION + message.tail.len() / cost::COPIED_BYTES_PER_STEP);
         let sender = Sender::server(router.lanes.shard());
         context
             .services
@@ -432,14 +432,14 @@ fn deliver<'a>(
     context: &mut Context<'_>,
 ) {
     let cost = if message.subject.starts_with(b"$JS.API.") {
-        price::STREAM_REQUEST
+        cost::STREAM_REQUEST
     } else {
-        price::STORE_MESSAGE
+        cost::STORE_MESSAGE
     };
     let size = message.headers.len() + message.payload.len();
     context
         .router
-        .charge(cost + size / price::COPIED_BYTES_PER_STEP);
+        .charge(cost + size / cost::COPIED_BYTES_PER_STEP);
     // An import's transform may produce an invalid subject.
     let Some(subject) = Subject::new(message.subject) else {
         context.router.counters.dropped_no_interest += 1;

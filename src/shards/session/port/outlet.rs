@@ -5,7 +5,7 @@ use super::{Port, is_for_session_stores, is_jetstream_control_subject};
 use crate::session::client::mqtt::agent::is_api_response_subject;
 use crate::session::failures;
 use crate::session::role::Context;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::failures::Failure;
 use trunkline_jetstream::history::Event;
 use trunkline_jetstream::stream::{Outgoing, Outlet};
@@ -68,8 +68,8 @@ impl Outlet for PortOutlet<'_, '_> {
             payload: message.payload,
         };
         router.charge(
-            price::OPERATION
-                + (tail.headers.len() + tail.payload.len()) / price::COPIED_BYTES_PER_STEP,
+            cost::OPERATION
+                + (tail.headers.len() + tail.payload.len()) / cost::COPIED_BYTES_PER_STEP,
         );
         let subjects = (subject, message.display_subject);
         // The delivery batch looks each inbox's recipient up once. `None` means that it cannot
@@ -89,7 +89,7 @@ impl Outlet for PortOutlet<'_, '_> {
     fn count_failure(&mut self, mut failure: Failure) {
         let context = &mut *self.context;
         failure.scope.account = context.settings.accounts.name(self.port.account).to_owned();
-        context.router.charge(price::LOOKUP);
+        context.router.charge(cost::LOOKUP);
         context.requests.failures.add(failure, context.now);
     }
 

@@ -20,8 +20,8 @@ use crate::session::role::Context;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::capacity::Capacity;
 use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::lanes::Pause;
@@ -71,18 +71,18 @@ struct Backlog {
     publishers: Feeders,
     /// The pending bytes at the last check, and when they last decreased.
     pending_bytes: u64,
-    drained_at: Now,
+    drained_at: MonoTime,
     is_stuck: bool,
-    renew_at: Now,
-    release_at: Now,
+    renew_at: MonoTime,
+    release_at: MonoTime,
     /// Set while other servers throttle their clients for this stream.
     remote: Option<RemoteThrottle>,
 }
 
 #[derive(Debug, Default)]
 struct RemoteThrottle {
-    notified_at: Option<Now>,
-    caught_up_at: Option<Now>,
+    notified_at: Option<MonoTime>,
+    caught_up_at: Option<MonoTime>,
 }
 
 /// Whether a message came from another server that can throttle its publisher.
@@ -144,7 +144,7 @@ impl Throttles {
             remote: None,
         });
         backlog.record_pending_bytes(pending_bytes, now);
-        context.router.charge(price::LOOKUP);
+        context.router.charge(cost::LOOKUP);
         if !backlog.is_stuck && is_remote_publisher(burst.sender, context) {
             backlog.remote.get_or_insert_default();
         }
@@ -157,15 +157,19 @@ impl Throttles {
     }
 
     /// Lifts and renews throttles. Returns when this is next due, unless a stream drains earlier.
-    pub(super) fn update(&mut self, receiver: &impl Receiver, context: &mut Context<'_>) -> Now {
+    pub(super) fn update(
+        &mut self,
+        receiver: &impl Receiver,
+        context: &mut Context<'_>,
+    ) -> MonoTime {
         if self.backlogs.is_empty() {
-            return Now::NEVER;
+            return MonoTime::NEVER;
         }
         let now = context.now;
         let high_water = high_water_mark(&context.settings.capacity);
-        context.router.charge(self.backlogs.len() * price::NODE);
+        context.router.charge(self.backlogs.len() * cost::NODE);
         let outboxes = &mut context.router.outboxes;
-        let mut next_due = Now::NEVER;
+        let mut next_due = MonoTime::NEVER;
         self.backlogs.retain(|id, backlog| {
             backlog.record_pending_bytes(receiver.waiting_bytes(*id), now);
             let has_caught_up = backlog.pending_bytes <= high_water / 4 * 3;
@@ -216,11 +220,11 @@ impl Backlog {
     fn update_remote_throttle(
         &mut self,
         capacity: Option<u64>,
-        now: Now,
+        now: MonoTime,
         notify: impl FnOnce(Option<u64>),
-    ) -> Now {
+    ) -> MonoTime {
         let Some(remote) = &mut self.remote else {
-            return Now::NEVER;
+            return MonoTime::NEVER;
         };
         remote.caught_up_at = capacity.map(|_| remote.caught_up_at.unwrap_or(now));
         if self.is_stuck
@@ -230,7 +234,7 @@ impl Backlog {
         {
             self.remote = None;
             notify(None);
-            return Now::NEVER;
+            return MonoTime::NEVER;
         }
         let interval = capacity.map_or(RENEW_INTERVAL, |_| REMOTE_RELEASE_INTERVAL);
         if remote
@@ -243,7 +247,7 @@ impl Backlog {
         remote.notified_at.unwrap_or(now).after(interval)
     }
 
-    fn record_pending_bytes(&mut self, pending_bytes: u64, now: Now) {
+    fn record_pending_bytes(&mut self, pending_bytes: u64, now: MonoTime) {
         if pending_bytes < std::mem::replace(&mut self.pending_bytes, pending_bytes) {
             self.drained_at = now;
         }

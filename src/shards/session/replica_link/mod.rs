@@ -23,8 +23,8 @@ use super::route::SendQueue;
 use super::settings::Settings;
 use bytes::Bytes;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
@@ -43,7 +43,7 @@ pub struct ReplicaLink {
     server_name: String,
     liveness: PeerLiveness,
     watchdog: Watchdog,
-    ping_at: Now,
+    ping_at: MonoTime,
     /// Number of ping intervals that have ended since the last byte was received.
     silent_intervals: u32,
 }
@@ -154,11 +154,11 @@ impl Role for ReplicaLink {
         let consumed = consumed.map_err(|_| CloseReason::ProtocolViolation)?;
         context
             .router
-            .charge(consumed / price::COPIED_BYTES_PER_STEP);
+            .charge(consumed / cost::COPIED_BYTES_PER_STEP);
         Ok(consumed)
     }
 
-    fn deadline(&self) -> Now {
+    fn deadline(&self) -> MonoTime {
         self.ping_at.min(self.watchdog.check_at())
     }
 

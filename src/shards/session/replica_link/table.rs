@@ -15,8 +15,8 @@ use crate::session::role::Context;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_consensus::link::{Address, Channel, Incoming, Malformed};
 use trunkline_consensus::{Body, Frame, Peer, PeerLiveness, SnapshotStep};
@@ -65,8 +65,8 @@ struct OpenReplicaLink {
 
 #[derive(Debug)]
 struct MissingLink {
-    since: Now,
-    request_at: Now,
+    since: MonoTime,
+    request_at: MonoTime,
 }
 
 /// Bounds of the backoff between requests for a link, within which the backoff equals the time for
@@ -136,7 +136,7 @@ impl ReplicaLinks {
         if link.timer.record_frame_sent(now) {
             context.requests.changed.push(link.id);
         }
-        let steps = price::OPERATION + frame.max_encoded_len() / price::COPIED_BYTES_PER_STEP;
+        let steps = cost::OPERATION + frame.max_encoded_len() / cost::COPIED_BYTES_PER_STEP;
         context.router.charge(steps);
         let mut outbox = Outbox(&mut context.router.outboxes, link.id.slot);
         if link.channel.send(target, frame, &mut outbox, now) {
@@ -165,7 +165,7 @@ impl ReplicaLinks {
                 shard,
                 is_hosted,
             };
-            context.router.charge(price::OPERATION);
+            context.router.charge(cost::OPERATION);
             context.send_host_message(other, account, Box::new(message));
         }
     }
@@ -191,7 +191,7 @@ impl ReplicaLinks {
         bytes: &[u8],
         liveness: &PeerLiveness,
         router: &mut Router,
-        now: Now,
+        now: MonoTime,
     ) -> Result<usize, Malformed> {
         let index = self.index_of(id).expect("a link is listed until it ends");
         let link = &mut self.open[index];
@@ -226,7 +226,7 @@ impl ReplicaLinks {
                     }
                 }
             }
-            router.charge(price::LOOKUP);
+            router.charge(cost::LOOKUP);
             if router.is_spent() {
                 break;
             }
@@ -251,7 +251,7 @@ impl ReplicaLinks {
         id: ConnectionId,
         info: &ReplicaLinkInfo,
         memory_budget: u64,
-        now: Now,
+        now: MonoTime,
     ) -> Rc<Timer> {
         let timer = Rc::default();
         let mut channel = Box::new(Channel::new(info.round_trip, now));
@@ -272,7 +272,7 @@ impl ReplicaLinks {
         timer
     }
 
-    pub(super) fn remove(&mut self, id: ConnectionId, now: Now) {
+    pub(super) fn remove(&mut self, id: ConnectionId, now: MonoTime) {
         let Some(link) = self.index_of(id).map(|index| self.open.remove(index)) else {
             return;
         };

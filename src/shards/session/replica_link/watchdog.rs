@@ -14,7 +14,7 @@ use crate::session::route::SendQueue;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::PeerLiveness;
 
 /// Watches one link for silence. The link table starts its timer, and the session runs it.
@@ -29,7 +29,7 @@ pub(super) struct Watchdog {
 
 #[derive(Debug, Default)]
 pub(super) struct Timer {
-    check_at: Cell<Option<Now>>,
+    check_at: Cell<Option<MonoTime>>,
     /// Whether a frame was sent since the last check.
     has_sent: Cell<bool>,
 }
@@ -58,7 +58,7 @@ const MIN_SILENCE_TIMEOUT: Duration = PeerLiveness::LATE_AFTER.saturating_mul(2)
 impl Timer {
     /// Records a sent frame. Returns whether the session has a new deadline.
     #[inline]
-    pub(super) fn record_frame_sent(&self, now: Now) -> bool {
+    pub(super) fn record_frame_sent(&self, now: MonoTime) -> bool {
         self.has_sent.set(true);
         let starts_timer = self.check_at.get().is_none();
         if starts_timer {
@@ -78,8 +78,8 @@ impl Watchdog {
         }
     }
 
-    pub(super) fn check_at(&self) -> Now {
-        self.timer.check_at.get().unwrap_or(Now::NEVER)
+    pub(super) fn check_at(&self) -> MonoTime {
+        self.timer.check_at.get().unwrap_or(MonoTime::NEVER)
     }
 
     #[inline]
@@ -100,7 +100,7 @@ impl Watchdog {
         &mut self,
         are_heartbeats_late: bool,
         timeouts: Timeouts,
-        now: Now,
+        now: MonoTime,
     ) -> LinkHealth {
         let has_sent = self.timer.has_sent.take();
         let next_check_at = now.after(CHECK_INTERVAL);
@@ -140,7 +140,7 @@ mod tests {
     /// The number of the check that abandons a link that stays silent after one frame.
     fn lost_at(are_heartbeats_late: bool, kernel: impl Fn(u32) -> SendQueue) -> Option<u32> {
         let mut watch = Watchdog::new(Rc::default());
-        assert!(watch.timer.record_frame_sent(Now::ZERO));
+        assert!(watch.timer.record_frame_sent(MonoTime::ZERO));
         (1..100).find(|check| {
             let finding = watch.check(are_heartbeats_late, TIMEOUTS, watch.check_at());
             watch.handle_send_queue(kernel(*check));
@@ -170,15 +170,16 @@ mod tests {
     fn the_timer_ends_when_the_link_is_heard_after_its_last_frame() {
         let mut watch = Watchdog::new(Rc::default());
         assert!(
-            watch.timer.record_frame_sent(Now::ZERO) && !watch.timer.record_frame_sent(Now::ZERO)
+            watch.timer.record_frame_sent(MonoTime::ZERO)
+                && !watch.timer.record_frame_sent(MonoTime::ZERO)
         );
         for finding in [LinkHealth::Alive, LinkHealth::Silent, LinkHealth::Alive] {
             if finding == LinkHealth::Alive {
                 watch.record_received();
             }
-            assert!(watch.check_at() < Now::NEVER);
+            assert!(watch.check_at() < MonoTime::NEVER);
             assert_eq!(watch.check(false, TIMEOUTS, watch.check_at()), finding);
         }
-        assert_eq!(watch.check_at(), Now::NEVER);
+        assert_eq!(watch.check_at(), MonoTime::NEVER);
     }
 }

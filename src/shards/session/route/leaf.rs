@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::Outcome;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
@@ -59,7 +59,7 @@ pub(super) struct Leaf {
     /// created.
     pub(super) has_stale_imports: bool,
     /// The remote server's last `-ERR`, and when it arrived.
-    last_error: Option<(String, Now)>,
+    last_error: Option<(String, MonoTime)>,
 }
 
 /// A subscription that a stream import makes in the exporting account: the account, the pattern
@@ -95,7 +95,7 @@ impl Leaf {
         self.client.description()
     }
 
-    pub(super) fn login_expiry(&self) -> (Now, CloseReason) {
+    pub(super) fn login_expiry(&self) -> (MonoTime, CloseReason) {
         self.client.login_expiry()
     }
 }
@@ -107,7 +107,7 @@ impl Route {
         &mut self,
         origin: &Arc<[u8]>,
         context: &mut Context<'_>,
-    ) -> Result<(LinkPolicy, Now), CloseReason> {
+    ) -> Result<(LinkPolicy, MonoTime), CloseReason> {
         let name = self.info.share.pinned_account().unwrap_or_default();
         let accounts = &context.settings.accounts;
         let Some(account) = accounts.find_by_name(name.as_bytes()) else {
@@ -306,7 +306,7 @@ impl Route {
             leaf.user().stamp(&mut headers);
         }
         context.router.charge(
-            headers.len() / price::HEADER_BYTES + message.size() / price::COPIED_BYTES_PER_STEP,
+            headers.len() / cost::HEADER_BYTES + message.size() / cost::COPIED_BYTES_PER_STEP,
         );
         let stamped = Message::write(
             message.subject,
@@ -424,7 +424,7 @@ impl Route {
     /// is closed too.
     #[cold]
     fn admit_response(&mut self, subject: &[u8], context: &mut Context<'_>) -> bool {
-        context.router.charge(price::ERROR);
+        context.router.charge(cost::ERROR);
         let link = context.router.links.get(self.endpoint.id.slot);
         let leaf_policy = link.and_then(|link| link.policy.leaf.as_ref());
         let is_withheld = leaf_policy.is_none_or(|leaf_policy| leaf_policy.blocks_import(subject));
@@ -487,7 +487,7 @@ impl Route {
             .map_or(0, |it| {
                 let rules = &it.definition().subscribe;
                 let entries = rules.deny.len() + rules.allow.as_ref().map_or(0, Vec::len);
-                it.subscribe_check_cost() + entries * price::NODE
+                it.subscribe_check_cost() + entries * cost::NODE
             });
         let is_admitted =
             link.is_some_and(|link| link.policy.admits_subscription(account, pattern, queue));
@@ -649,7 +649,7 @@ impl Route {
         text: &[u8],
         context: &mut Context<'_>,
     ) -> Handled {
-        context.router.charge(price::ERROR);
+        context.router.charge(cost::ERROR);
         let text = String::from_utf8_lossy(&text[..text.len().min(MAX_ERROR_BYTES)]);
         let reason = format!("Leafnode Error {text}");
         if reason.contains("Loop detected") {
@@ -772,7 +772,7 @@ fn import_subscriptions_for(
     let text = pattern.as_bytes();
     context
         .router
-        .charge(imports.len() * (price::NODE + text.len() / price::COPIED_BYTES_PER_STEP));
+        .charge(imports.len() * (cost::NODE + text.len() / cost::COPIED_BYTES_PER_STEP));
     let imported = imports
         .iter()
         .filter(|import| import.from != account)

@@ -5,7 +5,7 @@
 //! confirmation, and "not found" as a missing key.
 
 use crate::session::port::is_for_session_stores;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_jetstream::stream::{NO_RESPONDERS, lost_publish_ack};
 use trunkline_protocols::events::client_info::FAST_BATCH_SUFFIX;
 use trunkline_routing::router::{RequestKind, Router};
@@ -15,7 +15,7 @@ use trunkline_routing::services::Services;
 pub(crate) fn respond_to_lost_requests(router: &mut Router, services: &mut Services) {
     let mut publish_response = None;
     for lost in router.take_lost_requests() {
-        router.charge(price::LOOKUP);
+        router.charge(cost::LOOKUP);
         // Skip reply subjects on which an error could be mistaken for a request or an ack. Also
         // skip fast batches, in which most messages get no response of their own.
         let reply = &*lost.reply;

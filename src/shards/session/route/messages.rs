@@ -8,7 +8,7 @@ use super::{Route, traces};
 use crate::session::failures;
 use crate::session::role::Context;
 use bytes::Bytes;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
@@ -76,9 +76,9 @@ impl Route {
             );
             self.endpoint
                 .record_failure(failure.with_count(count as u64).with_detail(&text), context);
-            context.router.charge(price::ERROR);
+            context.router.charge(cost::ERROR);
         }
-        context.router.charge(count * price::OPERATION);
+        context.router.charge(count * cost::OPERATION);
         context
             .router
             .counters
@@ -102,7 +102,7 @@ impl Route {
         else {
             return false;
         };
-        context.router.charge(price::LOOKUP);
+        context.router.charge(cost::LOOKUP);
         // A Trunkline server has already sent the reply to the other recipients.
         let subject = if self.info.is_trunkline {
             subject
@@ -186,7 +186,7 @@ impl Route {
         for single in uniform.iter_single() {
             context
                 .router
-                .charge(single.first.tail.len() / price::COPIED_BYTES_PER_STEP);
+                .charge(single.first.tail.len() / cost::COPIED_BYTES_PER_STEP);
             let mut tail = Vec::new();
             let annotated = copy_state.annotate(&single.first, &mut tail);
             let annotated = annotated.filter(|annotated| {
@@ -238,7 +238,7 @@ impl Route {
         let name = context.settings.accounts.name(account);
         let router = &mut *context.router;
         let slot = self.endpoint.id.slot;
-        router.charge(price::LOOKUP + message.tail.len() / price::COPIED_BYTES_PER_STEP);
+        router.charge(cost::LOOKUP + message.tail.len() / cost::COPIED_BYTES_PER_STEP);
         let (reply_mark, subject) = ReplyMark::split(message.subject).unzip();
         let local_mark = router.links.local_mark();
         let is_leaf = self.kind.is_leaf();
@@ -457,7 +457,7 @@ impl Route {
         context: &mut Context<'_>,
     ) {
         let router = &mut *context.router;
-        router.charge(message.tail.len() / price::COPIED_BYTES_PER_STEP);
+        router.charge(message.tail.len() / cost::COPIED_BYTES_PER_STEP);
         let headers = message.headers();
         let payload = message.payload();
         let parts = TailParts {
@@ -575,7 +575,7 @@ impl Route {
         match &self.cached_account {
             Some((cached_name, account)) if cached_name == name => Some(*account),
             _ => {
-                context.router.charge(price::LOOKUP);
+                context.router.charge(cost::LOOKUP);
                 let pinned = self.info.share.pinned_account().map(str::as_bytes);
                 let account = context
                     .settings

@@ -71,8 +71,8 @@ pub use pings::SendQueue;
 use remote_interest::{IgnoreReason, RemoteInterest};
 pub(crate) use route_move::DepartedLink;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::BATCH_BYTES;
 use trunkline_base::log::Level;
@@ -121,7 +121,7 @@ pub struct Route {
     /// again.
     changed_names: DirtyInterest,
     /// When incremental work resumes.
-    work_at: Now,
+    work_at: MonoTime,
     pings: Pings,
     monitor: PeerMonitor,
     /// Number of `PONG`s that are waiting for the end of the listing.
@@ -135,7 +135,7 @@ pub struct Route {
     /// message.
     tail_buffer: Vec<u8>,
     received: Traffic,
-    active_at: Now,
+    active_at: MonoTime,
     /// The `INFO` bytes received since the last ping.
     info_bytes: usize,
     api_subscriptions: [api_subscriptions::ApiSubscriptions; 2],
@@ -158,8 +158,8 @@ enum LinkState {
 pub struct RouteRecord {
     /// Includes the latest round-trip time.
     pub info: LinkInfo,
-    pub started_at: Now,
-    pub active_at: Now,
+    pub started_at: MonoTime,
+    pub active_at: MonoTime,
     pub pending: usize,
     pub received: Traffic,
     pub sent: Traffic,
@@ -260,7 +260,7 @@ impl Route {
     pub fn record(&self, router: &Router) -> RouteRecord {
         let slot = self.endpoint.id.slot;
         let outboxes = &router.outboxes;
-        let sent_at = outboxes.delivered_at(slot).unwrap_or(Now::ZERO);
+        let sent_at = outboxes.delivered_at(slot).unwrap_or(MonoTime::ZERO);
         RouteRecord {
             info: self.info.clone(),
             started_at: self.endpoint.started_at,
@@ -297,7 +297,7 @@ impl Route {
     }
 
     fn handle_op(&mut self, op: RouteOp<'_>, context: &mut Context<'_>) -> Handled {
-        context.router.charge(price::OPERATION);
+        context.router.charge(cost::OPERATION);
         match op {
             RouteOp::Messages { account, uniform } => {
                 self.publish(account, &uniform, None, QueueGroups::default(), context);
@@ -318,7 +318,7 @@ impl Route {
                 let uniform = UniformBatch::single(message.canonicalize_tail(&mut tail));
                 context
                     .router
-                    .charge(uniform.first.tail.len() / price::COPIED_BYTES_PER_STEP);
+                    .charge(uniform.first.tail.len() / cost::COPIED_BYTES_PER_STEP);
                 message_origin::set_origin(context.router, origin);
                 self.publish(account, &uniform, None, groups, context);
                 message_origin::set_origin(context.router, b"");
@@ -399,7 +399,7 @@ impl Route {
         // An account that is not loaded yet is not the system account.
         let effective_account = account.unwrap_or(AccountId::GLOBAL);
         if update.weight > 0 && !policy.exports(effective_account, update.pattern, update.queue) {
-            context.router.charge(price::PERMISSION);
+            context.router.charge(cost::PERMISSION);
             return context.log.debug(|| {
                 let pattern = quoted(update.pattern);
                 let text =
@@ -436,7 +436,7 @@ impl Route {
 
     fn log_ignored(&self, result: Result<(), IgnoreReason>, context: &mut Context<'_>) {
         if let Err(reason) = result {
-            context.router.charge(price::ERROR);
+            context.router.charge(cost::ERROR);
             let text = format!("A subscription of the remote server is ignored: {reason}");
             self.endpoint.log_rate_limited(&text, context);
             let failure = failures::rejected_subscription(
@@ -449,7 +449,7 @@ impl Route {
     }
 
     fn handle_remote_info(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
-        context.router.charge(price::CONNECT + json.len());
+        context.router.charge(cost::CONNECT + json.len());
 
         let Ok(info) = serde_json::from_slice::<Box<RouteInfo>>(json) else {
             return Err(self.reject("Invalid INFO", context));
@@ -481,7 +481,7 @@ impl Route {
     fn send_owed_pong(&mut self, context: &mut Context<'_>) {
         if self.listing.is_none() {
             self.pongs_owed -= 1;
-            context.router.charge(price::OPERATION);
+            context.router.charge(cost::OPERATION);
             self.send(reply::PONG, context);
         }
     }
@@ -572,7 +572,7 @@ impl Route {
         self.work_at = loop {
             let router = &mut *context.router;
             if self.state != LinkState::Open {
-                break Now::NEVER;
+                break MonoTime::NEVER;
             } else if !self.changed_names.is_empty() {
                 link_move::resend_changed_interest(router, slot, &mut self.changed_names);
             } else if self
@@ -598,7 +598,7 @@ impl Route {
             } else if self.pongs_owed > 0 {
                 self.send_owed_pong(context);
             } else {
-                break Now::NEVER;
+                break MonoTime::NEVER;
             }
             if context.router.is_spent() {
                 break context.now;

@@ -7,14 +7,14 @@
 use super::SendQueue;
 use crate::session::settings::Settings;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_consensus::PeerLiveness;
 use trunkline_routing::links::LinkInfo;
 
 #[derive(Debug)]
 pub(super) struct PeerMonitor {
     liveness: PeerLiveness,
-    pub(super) check_at: Now,
+    pub(super) check_at: MonoTime,
     /// Whether the server counted as down at the last check. `None` until the detector has seen it.
     is_down: Option<bool>,
 }
@@ -26,7 +26,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(125);
 impl PeerMonitor {
     /// The monitor is inactive for a link that cannot lead to a server of the same JetStream
     /// cluster.
-    pub(super) fn new(info: &LinkInfo, settings: &Settings, now: Now) -> PeerMonitor {
+    pub(super) fn new(info: &LinkInfo, settings: &Settings, now: MonoTime) -> PeerMonitor {
         if settings.options.has_replicas() && info.is_trunkline && !info.kind().is_leaf() {
             PeerMonitor {
                 liveness: settings.capacity.liveness.handle_for(&info.server_name),
@@ -36,24 +36,24 @@ impl PeerMonitor {
         } else {
             PeerMonitor {
                 liveness: PeerLiveness::default(),
-                check_at: Now::NEVER,
+                check_at: MonoTime::NEVER,
                 is_down: None,
             }
         }
     }
 
     #[inline]
-    pub(super) fn record_bytes(&self, now: Now) {
+    pub(super) fn record_bytes(&self, now: MonoTime) {
         self.liveness.record_bytes(now);
     }
 
-    pub(super) fn record_send_queue(&self, queue: SendQueue, now: Now) {
+    pub(super) fn record_send_queue(&self, queue: SendQueue, now: MonoTime) {
         self.liveness
             .record_tcp_info(queue.silence, queue.is_unacked, now);
     }
 
     /// Returns whether the socket's TCP state should be queried now.
-    pub(super) fn poll_probe(&mut self, now: Now) -> bool {
+    pub(super) fn poll_probe(&mut self, now: MonoTime) -> bool {
         if self.check_at > now {
             return false;
         }
@@ -68,7 +68,7 @@ impl PeerMonitor {
 
     /// Returns the new state if it has changed since the last call: `true` if the remote server is
     /// down. It is down if it is silent and the failure detector no longer watches it.
-    pub(super) fn poll_down_change(&mut self, now: Now) -> Option<bool> {
+    pub(super) fn poll_down_change(&mut self, now: MonoTime) -> Option<bool> {
         let is_watched = self.liveness.is_watched();
         let was_down = self.is_down.or_else(|| is_watched.then_some(false))?;
         let is_down = !is_watched && self.liveness.last_received_at().after(PROBE_DELAY) <= now;

@@ -6,7 +6,7 @@
 //! shard had when the flush began.
 
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 /// The kernel's view of a link's TCP send queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,9 +26,9 @@ pub struct SendQueue {
 pub(super) struct Pings {
     /// The last measurement.
     send_queue: SendQueue,
-    pub(super) next_at: Now,
+    pub(super) next_at: MonoTime,
     /// When the oldest unanswered `PING` was sent.
-    pub(super) sent_at: Option<Now>,
+    pub(super) sent_at: Option<MonoTime>,
     /// Number of pings that were due since the last byte was received.
     pub(super) pings_out: u32,
     sent: u64,
@@ -43,7 +43,7 @@ pub(super) struct Pings {
 impl Pings {
     /// `has_pinged` is set if this server dialled the route, and so already sent one `PING` in the
     /// handshake.
-    pub(super) fn new(has_pinged: bool, first_at: Now) -> Pings {
+    pub(super) fn new(has_pinged: bool, first_at: MonoTime) -> Pings {
         Pings {
             send_queue: SendQueue::default(),
             next_at: first_at,
@@ -70,7 +70,7 @@ impl Pings {
         has_progressed
     }
 
-    pub(super) fn record_ping(&mut self, now: Now) {
+    pub(super) fn record_ping(&mut self, now: MonoTime) {
         self.sent += 1;
         self.sent_at.get_or_insert(now);
     }

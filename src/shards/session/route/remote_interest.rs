@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::route::{InterestOp, WEIGHT_MAX};
@@ -166,7 +166,7 @@ impl RemoteInterest {
         let weight = match subscription {
             Some(_) if update.origin.is_empty() && !is_tracked => update.weight,
             _ => {
-                router.charge(price::SUBSCRIPTION);
+                router.charge(cost::SUBSCRIPTION);
                 self.track_by_name(name(), update, subscription.as_ref(), &router.interest)?
             }
         };
@@ -311,9 +311,9 @@ impl RemoteInterest {
     /// exported.
     fn check_exports_from(&mut self, from: u32, router: &mut Router) -> Result<(), IgnoreReason> {
         let mut rejected = Vec::new();
-        let mut steps = CHECK_BATCH_SIZE as usize * price::QUEUE_PICK;
+        let mut steps = CHECK_BATCH_SIZE as usize * cost::QUEUE_PICK;
         let check = |account, pattern: &[u8], queue: &[u8]| {
-            steps += price::PERMISSION;
+            steps += cost::PERMISSION;
             if !self.exports(account, pattern, queue, router) {
                 rejected.push((account, pattern.to_vec(), queue.to_vec()));
             }
@@ -382,7 +382,7 @@ impl RemoteInterest {
         if let Some(from) = self.check_cursor {
             return self.check_exports_from(from, router);
         }
-        router.charge(price::SUBSCRIPTION);
+        router.charge(cost::SUBSCRIPTION);
         let last = self.apply_cursors.pop();
         let Some((name, origins)) = last.and_then(|last| self.next_tracked(&last)) else {
             return Ok(());
@@ -426,7 +426,7 @@ impl RemoteInterest {
         while !router.is_spent()
             && let Some((_, origins)) = self.by_name.pop_first()
         {
-            router.charge(price::OPERATION * origins.weights.len());
+            router.charge(cost::OPERATION * origins.weights.len());
         }
         while !router.is_spent()
             && let Some((account, subject)) = self.led_subjects.pop_first()

@@ -10,7 +10,7 @@ use crate::session::endpoint::Endpoint;
 use crate::session::role::{CloseInfo, Context, Handled, Role};
 use crate::session::settings::Settings;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
 use trunkline_protocols::protocol::info::ServerInfo;
@@ -89,12 +89,12 @@ impl Role for Route {
         }
     }
 
-    fn deadline(&self) -> Now {
+    fn deadline(&self) -> MonoTime {
         // Only the login of a leaf node can expire.
         let expires_at = self
             .leaf
             .as_ref()
-            .map_or(Now::NEVER, |leaf| leaf.login_expiry().0);
+            .map_or(MonoTime::NEVER, |leaf| leaf.login_expiry().0);
         if self.state == LinkState::Waiting {
             return expires_at;
         }

@@ -11,7 +11,7 @@ use super::Route;
 use crate::session::failures;
 use crate::session::role::Context;
 use crate::session::settings::Settings;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::log::Level;
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
@@ -66,7 +66,7 @@ impl Route {
     }
 
     pub fn log_oversized(&self, oversized: &Oversized, context: &mut Context<'_>) {
-        context.router.charge(price::ERROR);
+        context.router.charge(cost::ERROR);
         let text = format!(
             "Dropped a message of {} bytes on {}: the max_payload of the other server is {}",
             oversized.size,

@@ -12,7 +12,7 @@ use super::Route;
 use crate::session::failures;
 use crate::session::role::Context;
 use crate::session::settings::Settings;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::failures::Outcome;
 use trunkline_jetstream::api::Call;
 use trunkline_jetstream::errors::{CLUSTER_NOT_AVAILABLE, NOT_ENABLED_FOR_ACCOUNT};
@@ -54,7 +54,7 @@ impl Route {
         let settings = context.settings;
         let system = settings.accounts.system();
         let headers = message.headers();
-        let steps = price::LOOKUP + headers.len() * price::JSON_BYTE;
+        let steps = cost::LOOKUP + headers.len() * cost::JSON_BYTE;
         context.router.charge(steps);
         // A leaf node that is a nats-server with JetStream also executes the request itself, so
         // this server drops it.

@@ -8,7 +8,7 @@ use super::messages::CrossingKind;
 use crate::session::failures;
 use crate::session::role::Context;
 use bytes::Bytes;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::failures::Outcome;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::TRACE_HEADERS_BYTES_MAX;
@@ -64,7 +64,7 @@ impl Route {
     ) -> usize {
         for (single, count) in uniform.iter_single().zip(1..) {
             let header_bytes = single.first.headers().len().min(TRACE_HEADERS_BYTES_MAX);
-            let steps = price::ERROR + price::TRACE_HEADER_BYTE * header_bytes;
+            let steps = cost::ERROR + cost::TRACE_HEADER_BYTE * header_bytes;
             context.router.charge(steps);
             match self.trace_action_for(account, &single.first, context) {
                 TraceAction::Drop => {}
@@ -99,7 +99,7 @@ impl Route {
         if is_ack(message.reply()) || !may_request_trace(account, &original, context) {
             return self.publish_to_all(account, message, context);
         }
-        context.router.charge(price::ERROR);
+        context.router.charge(cost::ERROR);
         match self.trace_action_for(account, &original.first, context) {
             TraceAction::Drop => {}
             TraceAction::Untraced => self.publish_to_all(account, message, context),

@@ -14,8 +14,8 @@ use crate::session::close::CloseReason;
 use crate::session::role::{Context, Handled};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::OpenLink;
@@ -71,8 +71,10 @@ impl<'a> TwinInfo<'a> {
     }
 }
 
-fn opened_at(link: &OpenLink) -> Now {
-    link.edge.as_ref().map_or(Now::ZERO, |edge| edge.opened_at)
+fn opened_at(link: &OpenLink) -> MonoTime {
+    link.edge
+        .as_ref()
+        .map_or(MonoTime::ZERO, |edge| edge.opened_at)
 }
 
 /// Returns the verdict for the open `link`, given its twin `other`.
@@ -102,7 +104,7 @@ impl Route {
         account: AccountId,
         origin: &Arc<[u8]>,
         context: &mut Context<'_>,
-    ) -> Result<Now, CloseReason> {
+    ) -> Result<MonoTime, CloseReason> {
         let edge = self.info.edge.as_ref();
         let this = TwinInfo {
             kind: self.kind,
@@ -144,7 +146,7 @@ impl Route {
         if let Some((link, (account, origin))) = link.zip(link.and_then(OpenLink::leaf_identity)) {
             for twin in links.leafs_with_origin(account, origin) {
                 worst_verdict = worst_verdict.max(compare_links(link, twin)?);
-                steps += price::OPERATION;
+                steps += cost::OPERATION;
             }
         }
         context.router.charge(steps);

@@ -13,8 +13,8 @@ use crate::session::role::{FileCompletion, FileRequest, WalRequest};
 use crate::shard::sessions::Sessions;
 use crate::shard::{Effect, Shard};
 use bytes::Bytes;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_jetstream::file_work::WalEvent;
 use trunkline_jetstream::ids::{LogId, StreamId};
@@ -81,8 +81,8 @@ impl ShardWal {
 
     /// The WAL's next timer, if any.
     #[inline]
-    pub(in crate::shard) fn deadline(&self) -> Option<Now> {
-        Some(self.wal.next_time()).filter(|at| *at < Now::NEVER)
+    pub(in crate::shard) fn deadline(&self) -> Option<MonoTime> {
+        Some(self.wal.next_time()).filter(|at| *at < MonoTime::NEVER)
     }
 
     pub(super) fn check_invariants(&self) {
@@ -229,7 +229,7 @@ impl Sessions {
         let now = self.now;
         let state = &mut self.members.jetstream_accounts.wal;
         for (session, request) in self.requests.wal.drain(..) {
-            self.router.charge(price::LOOKUP);
+            self.router.charge(cost::LOOKUP);
             let owner = |stream| Owner::new(session, LogId::Stream(StreamId(stream)));
             match request {
                 WalRequest::File { log, op, deferral } => {

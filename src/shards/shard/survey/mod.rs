@@ -31,7 +31,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 pub use streams::{AccountStreams, StreamCursor, UnservedStreams};
 pub use subjects::{Branch, SubjectLevel};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::{Reason, RecentFailure, RowKey};
 use trunkline_base::histogram::Histogram;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
@@ -93,7 +93,7 @@ pub enum StatsQuery {
     /// The failures that are recent at `now`, starting after the row `after`.
     Failures {
         after: Option<Box<RowKey>>,
-        now: Now,
+        now: MonoTime,
     },
     /// Totals over each account's streams.
     StreamTotals { from: AccountId },

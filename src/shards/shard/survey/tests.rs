@@ -6,7 +6,7 @@ use crate::session::settings::Settings;
 use crate::shard::Effect;
 use std::net::SocketAddr;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::limits::{
     CLOSED_SUBSCRIPTIONS_MAX, MONITOR_SUBJECTS_PER_TURN, MONITOR_SUBSCRIBERS_PER_SUBJECT,
 };
@@ -211,7 +211,7 @@ fn connections_are_chosen_by_number_user_and_account() {
 
 #[test]
 fn a_record_says_what_happened_and_when() {
-    let at = |seconds| Now::ZERO.after(Duration::from_secs(seconds));
+    let at = |seconds| MonoTime::ZERO.after(Duration::from_secs(seconds));
     let mut shard = monitored();
     shard.set_now(at(1));
     let listener = shard.connect(ClientNumber(1), SocketAddr::from(([10, 0, 0, 9], 77)));
@@ -288,7 +288,7 @@ fn a_record_says_what_happened_and_when() {
 fn connections_are_ranked_by_any_figure_of_their_records() {
     let mut shard = monitored();
     let ids: Vec<ConnectionId> = (1..=3).map(|number| join(&mut shard, number)).collect();
-    shard.set_now(Now::ZERO.after(Duration::from_secs(1)));
+    shard.set_now(MonoTime::ZERO.after(Duration::from_secs(1)));
     say(&mut shard, ids[0], "SUB a 1\r\nSUB b 2\r\n");
     say(
         &mut shard,
@@ -466,7 +466,7 @@ fn closed_connections_are_remembered_with_reason_and_subscriptions() {
     for sid in 0..=CLOSED_SUBSCRIPTIONS_MAX {
         say(&mut shard, id, &format!("SUB a.{sid} q {sid}\r\n"));
     }
-    shard.set_now(Now::ZERO.after(Duration::from_secs(4)));
+    shard.set_now(MonoTime::ZERO.after(Duration::from_secs(4)));
     shard.hang_up(id, CloseReason::ClientClosed);
     let rejected = shard.reject_over_limit(
         ClientNumber(10),
@@ -483,7 +483,7 @@ fn closed_connections_are_remembered_with_reason_and_subscriptions() {
     );
     assert_eq!(
         closed[0].stopped_at,
-        Now::ZERO.after(Duration::from_secs(4))
+        MonoTime::ZERO.after(Duration::from_secs(4))
     );
     assert_eq!(
         closed[0].record.subscriptions,

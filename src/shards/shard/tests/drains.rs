@@ -1,7 +1,7 @@
 //! Tests that messages published before an `UNSUB` are delivered, which clients rely on to drain.
 
 use super::{Driven, QUIET};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 
 #[test]
 fn pong_waits_until_earlier_messages_are_on_their_lane() {
@@ -12,7 +12,7 @@ fn pong_waits_until_earlier_messages_are_on_their_lane() {
     assert_eq!(here.heard(reader), "PONG\r\n");
     let bystander = there.join(QUIET);
     let writer = there.join(QUIET);
-    there.shard.drain_lanes(|| Now::NEVER);
+    there.shard.drain_lanes(|| MonoTime::NEVER);
     // The reader's shard does not run.
     let mut pongs = 0;
     for _ in 0..MESSAGES {
@@ -25,7 +25,7 @@ fn pong_waits_until_earlier_messages_are_on_their_lane() {
     // A client that knows of the messages may tell the reader, which then drains.
     let mut heard = String::new();
     for _ in 0..=MESSAGES {
-        here.shard.drain_lanes(|| Now::NEVER);
+        here.shard.drain_lanes(|| MonoTime::NEVER);
         heard += &here.heard(reader);
         there.finish_turn();
         pongs += there.heard(writer).matches("PONG").count();
@@ -36,7 +36,7 @@ fn pong_waits_until_earlier_messages_are_on_their_lane() {
     assert_eq!(pongs, MESSAGES, "the answers come together");
     assert_eq!(there.heard(bystander), "PONG\r\n");
     // In the turn that reaps the `UNSUB`, the shard drains the lanes first.
-    here.shard.drain_lanes(|| Now::NEVER);
+    here.shard.drain_lanes(|| MonoTime::NEVER);
     here.say(reader, "UNSUB 1\r\nPING\r\n");
     heard += &here.heard(reader);
     assert_eq!(heard, "MSG a 1 1\r\nx\r\n".repeat(MESSAGES) + "PONG\r\n");

@@ -58,7 +58,7 @@ fn many_clients_are_told_in_slices_and_closed_one_by_one() {
         last = now;
     }
     assert!(driven.shard.sessions.slots.client(late).is_none() && is_deserted(&mut driven));
-    assert!(driven.now.since(trunkline_base::clock::Now::ZERO) <= Duration::from_secs(31));
+    assert!(driven.now.since(trunkline_base::clock::MonoTime::ZERO) <= Duration::from_secs(31));
 }
 
 #[test]

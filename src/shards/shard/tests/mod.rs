@@ -15,7 +15,7 @@ use super::{Effect, Shard};
 use crate::session::settings::Settings;
 use std::net::SocketAddr;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ClientNumber, ConnectionId};
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::Options;
@@ -27,7 +27,7 @@ use trunkline_routing::lanes::{self, Lanes};
 #[derive(Debug)]
 struct Driven {
     shard: Shard,
-    now: Now,
+    now: MonoTime,
     connected: u64,
     effects: Vec<Effect>,
 }
@@ -55,7 +55,7 @@ impl Driven {
     fn on(lanes: Lanes, settings: Settings) -> Driven {
         Driven {
             shard: Shard::new(settings, lanes, Secrets::from_seed(1)),
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
             connected: 0,
             effects: Vec::new(),
         }

@@ -24,7 +24,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::rng::Rng;
 
 #[derive(Clone)]
@@ -41,7 +41,7 @@ const OF_RUN: usize = usize::MAX;
 /// Limits the time for which an attempt is repeated. The time of a storm does not count.
 pub(super) struct Deadline {
     app: App,
-    since: Now,
+    since: MonoTime,
     pause: Duration,
 }
 
@@ -63,7 +63,7 @@ impl App {
         RefMut::map(self.stage(), |stage| stage.model.stream(stream))
     }
 
-    pub(super) fn now(&self) -> Now {
+    pub(super) fn now(&self) -> MonoTime {
         self.stage().cluster.now
     }
 

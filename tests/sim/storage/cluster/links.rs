@@ -11,7 +11,7 @@ use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::{ClientNumber, ShardId};
 use trunkline::config::cluster::Compression;
 use trunkline::links::{AccountShare, Link, LinkInfo, RouteSlot};
@@ -33,7 +33,7 @@ struct Cable {
     ends: [End; 2],
     is_cut: bool,
     /// No new connection is made before.
-    cut_until: Now,
+    cut_until: MonoTime,
 }
 
 #[derive(Debug, Default)]
@@ -43,11 +43,11 @@ struct End {
     plug: Option<(u32, usize)>,
     /// What it has sent: a part of a line or message, and whole ones with their arrival times.
     partial: Vec<u8>,
-    whole: VecDeque<(Now, Vec<u8>)>,
+    whole: VecDeque<(MonoTime, Vec<u8>)>,
     /// Nothing that it sends arrives before.
-    stalled_until: Now,
+    stalled_until: MonoTime,
     /// When its kernel has last had a packet of the other one.
-    packet_at: Now,
+    packet_at: MonoTime,
 }
 
 const SYSTEM: &str = "$SYS";
@@ -74,7 +74,7 @@ impl Links {
                     ..End::default()
                 }),
                 is_cut: true,
-                cut_until: Now::ZERO,
+                cut_until: MonoTime::ZERO,
             })
         });
         Links {
@@ -87,7 +87,7 @@ impl Links {
     }
 
     /// Holds up what `from` sends to `to`.
-    pub(in crate::storage) fn stall(&mut self, from: usize, to: usize, until: Now) {
+    pub(in crate::storage) fn stall(&mut self, from: usize, to: usize, until: MonoTime) {
         for cable in &mut self.cables[cables_between(from, to)] {
             let end = cable
                 .ends
@@ -103,7 +103,7 @@ impl Links {
         &mut self,
         one: usize,
         other: usize,
-        until: Now,
+        until: MonoTime,
         rngs: &mut Rngs,
     ) {
         self.replica_links.cut(one, other, rngs);
@@ -116,7 +116,7 @@ impl Links {
     }
 
     /// Breaks all links of two servers.
-    pub(in crate::storage) fn sever(&mut self, one: usize, other: usize, until: Now) {
+    pub(in crate::storage) fn sever(&mut self, one: usize, other: usize, until: MonoTime) {
         for cable in &mut self.cables[cables_between(one, other)] {
             cable.is_cut = true;
             cable.cut_until = until;
@@ -126,11 +126,11 @@ impl Links {
     pub(super) fn heal(&mut self) {
         self.replica_links.heal();
         for cable in &mut self.cables {
-            cable.cut_until = Now::ZERO;
+            cable.cut_until = MonoTime::ZERO;
             cable
                 .ends
                 .iter_mut()
-                .for_each(|end| end.stalled_until = Now::ZERO);
+                .for_each(|end| end.stalled_until = MonoTime::ZERO);
         }
     }
 
@@ -138,7 +138,7 @@ impl Links {
     pub(super) fn step(
         &mut self,
         servers: &mut [Server],
-        now: Now,
+        now: MonoTime,
         rngs: &mut Rngs,
     ) -> Checked<bool> {
         let mut is_busy = false;
@@ -188,7 +188,7 @@ impl Links {
         index: usize,
         side: usize,
         servers: &mut [Server],
-        now: Now,
+        now: MonoTime,
     ) -> Checked {
         let ends = &mut self.cables[index].ends;
         let arrival = now.after(ends.iter().map(|it| servers[it.server].latency).sum());
@@ -229,7 +229,7 @@ impl Links {
 
 impl Cable {
     /// Answers for the kernel of one side. That of a paused process still acknowledges packets.
-    fn measure(&mut self, side: usize, servers: &mut [Server], now: Now) {
+    fn measure(&mut self, side: usize, servers: &mut [Server], now: MonoTime) {
         let other = &self.ends[1 - side];
         let hears = other.stalled_until <= now && !servers[other.server].is_dark;
         let end = &mut self.ends[side];
@@ -246,7 +246,13 @@ impl Cable {
     }
 
     /// Takes what one side has sent to the other one, and then the news that it has gone.
-    fn carry(&mut self, side: usize, servers: &mut [Server], now: Now, rngs: &mut Rngs) -> bool {
+    fn carry(
+        &mut self,
+        side: usize,
+        servers: &mut [Server],
+        now: MonoTime,
+        rngs: &mut Rngs,
+    ) -> bool {
         let [first, second] = &mut self.ends;
         let (from, to) = if side == 0 {
             (first, second)
@@ -274,7 +280,7 @@ impl Cable {
             socket.has_ended = chance(&mut rngs.kernel, 30);
             return true;
         }
-        let has_arrived = |(arrival, _): &(Now, Vec<u8>)| *arrival <= now;
+        let has_arrived = |(arrival, _): &(MonoTime, Vec<u8>)| *arrival <= now;
         let is_busy = from.whole.front().is_some_and(has_arrived);
         while chance(&mut rngs.kernel, 85)
             && from.whole.front().is_some_and(has_arrived)

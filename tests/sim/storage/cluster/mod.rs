@@ -19,13 +19,13 @@ use crate::chance::{Rngs, range};
 use links::Links;
 use moves::Moves;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 #[derive(Debug)]
 pub(super) struct Cluster {
     pub(super) servers: Vec<Server>,
     pub(super) links: Links,
-    pub(super) now: Now,
+    pub(super) now: MonoTime,
     pub(super) rngs: Rngs,
     moves: Moves,
     pub(super) are_streams_moved: bool,
@@ -56,7 +56,7 @@ impl Cluster {
         Cluster {
             servers: (0..plan.servers).map(server).collect(),
             links,
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
             moves: Moves::new(rngs.schedule.next_u64()),
             rngs,
             are_streams_moved: true,
@@ -65,7 +65,7 @@ impl Cluster {
     }
 
     /// Everything goes on a little. If nothing can, the time does, at most until `limit`.
-    pub(super) fn step(&mut self, limit: Now) -> Checked {
+    pub(super) fn step(&mut self, limit: MonoTime) -> Checked {
         let now = self.now;
         let rngs = &mut self.rngs;
         let mut is_busy = self.links.step(&mut self.servers, now, rngs)?;
@@ -89,14 +89,14 @@ impl Cluster {
                 _ => SLEEP_MAX,
             };
             let times = self.servers.iter().map(|it| it.next_time(now));
-            let next = times.fold(limit.min(now.after(longest)), Now::min);
+            let next = times.fold(limit.min(now.after(longest)), MonoTime::min);
             self.now = self.now.max(next);
         }
         Ok(())
     }
 
     /// Ends a server, which begins again at `until`.
-    pub(super) fn end(&mut self, place: usize, how: End, until: Now) {
+    pub(super) fn end(&mut self, place: usize, how: End, until: MonoTime) {
         self.servers[place].end(how, self.now, &mut self.rngs);
         self.servers[place].down_until = until;
     }
@@ -106,7 +106,7 @@ impl Cluster {
         self.links.heal();
         self.servers.iter_mut().for_each(Server::heal);
         if let Some(place) = left_out {
-            self.servers[place].down_until = Now::NEVER;
+            self.servers[place].down_until = MonoTime::NEVER;
         }
     }
 }

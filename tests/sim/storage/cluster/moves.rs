@@ -3,7 +3,7 @@
 
 use crate::chance::{chance, pick};
 use crate::storage::server::Server;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::ShardId;
 use trunkline::base::rng::Rng;
 
@@ -30,7 +30,7 @@ impl Moves {
     }
 
     /// Now and then a shard gives its active streams to other shards, or a route.
-    pub(super) fn step(&mut self, server: &mut Server, now: Now) {
+    pub(super) fn step(&mut self, server: &mut Server, now: MonoTime) {
         let count = u32::try_from(server.host.shards.len()).expect("few");
         if let Some(rng) = &mut self.of_routes
             && server.paused_until <= now

@@ -7,7 +7,7 @@ use crate::storage::rules::Checked;
 use crate::storage::server::Server;
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::{ClientNumber, ShardId};
 use trunkline::consensus::Peer;
 use trunkline::consensus::link::Tap;
@@ -45,10 +45,10 @@ struct End {
     socket: usize,
     tap: Tap,
     /// Bytes on a slow path, with their arrival times. They go on to `sent` then.
-    delayed: VecDeque<(Now, Vec<u8>)>,
+    delayed: VecDeque<(MonoTime, Vec<u8>)>,
     sent: VecDeque<u8>,
     /// When its kernel has last had a packet of the other one.
-    packet_at: Now,
+    packet_at: MonoTime,
 }
 
 impl ReplicaLinks {
@@ -75,7 +75,7 @@ impl ReplicaLinks {
         servers: &mut [Server],
         route: impl Fn(usize, usize) -> Route,
         wiretap: &mut Wiretap,
-        now: Now,
+        now: MonoTime,
         rngs: &mut Rngs,
     ) -> Checked<bool> {
         self.take_requests(servers);
@@ -160,7 +160,7 @@ impl ReplicaLinks {
                 tap: Tap::default(),
                 delayed: VecDeque::new(),
                 sent: VecDeque::new(),
-                packet_at: Now::ZERO,
+                packet_at: MonoTime::ZERO,
             }
         });
         self.open.push(Connection {
@@ -177,7 +177,7 @@ impl Connection {
         side: usize,
         servers: &mut [Server],
         tap: &mut Wiretap,
-        now: Now,
+        now: MonoTime,
     ) -> Checked {
         let other = self.ends[1 - side].server;
         let end = &mut self.ends[side];
@@ -232,7 +232,7 @@ impl Connection {
 }
 
 impl End {
-    fn release_delayed(&mut self, now: Now) {
+    fn release_delayed(&mut self, now: MonoTime) {
         let arrivals = self.delayed.iter().map(|(arrival, _)| *arrival);
         let arrived = arrivals.take_while(|arrival| *arrival <= now).count();
         for (_, bytes) in self.delayed.drain(..arrived) {
@@ -241,7 +241,7 @@ impl End {
     }
 
     /// Answers for its kernel, whose packets may pass in each direction.
-    fn measure(&mut self, sends: bool, hears: bool, servers: &mut [Server], now: Now) {
+    fn measure(&mut self, sends: bool, hears: bool, servers: &mut [Server], now: MonoTime) {
         if hears {
             self.packet_at = now;
         }

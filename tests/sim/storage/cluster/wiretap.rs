@@ -4,7 +4,7 @@ use crate::storage::rules::{Checked, Rule};
 use crate::storage::seen::{Seen, trace, trace_level};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::consensus::link::Address;
 use trunkline::consensus::{Body, Frame, Peer, ReadIndex, SnapshotStep};
 use trunkline::jetstream::cluster::PREFIX;
@@ -18,7 +18,7 @@ pub(in crate::storage) struct Wiretap {
     pub(super) victim: Option<usize>,
     /// A majority has forgotten what was committed, so Raft's rules cannot hold.
     pub(in crate::storage) has_fork: bool,
-    pub(in crate::storage) last_frame_at: Now,
+    pub(in crate::storage) last_frame_at: MonoTime,
     /// Requests for pre-votes so far. A leader that hands over causes none.
     pub(in crate::storage) campaigns: u64,
     pub(in crate::storage) seen: Seen,
@@ -164,7 +164,7 @@ impl Wiretap {
     }
 
     /// Takes a line or a message that a start of a server has sent.
-    pub(super) fn hear(&mut self, sent: &[u8], server: usize, boot: u32, now: Now) -> Checked {
+    pub(super) fn hear(&mut self, sent: &[u8], server: usize, boot: u32, now: MonoTime) -> Checked {
         let Some((tokens, bytes, frame)) = frame_in(sent) else {
             return Ok(());
         };

@@ -10,7 +10,7 @@ use super::shown::{Compared, Shown, exactly, total, within};
 use super::stream::{Message, Record, Retention};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::jetstream::ledger::{Cause, ConsumerLedger, LostWork, StreamLedger};
 
 /// A consumer's lost work is on a healthy disk after a second, and one more pause of the run.
@@ -43,7 +43,7 @@ pub(super) struct ConsumerTally {
 #[derive(Debug, Default)]
 pub(in crate::storage) struct Losses {
     shown: u64,
-    changed_at: Now,
+    changed_at: MonoTime,
     /// No later server may show less.
     stored: u64,
 }
@@ -62,7 +62,7 @@ impl Losses {
         self.stored = self.shown;
     }
 
-    fn follow(&mut self, lost: &LostWork, now: Now) -> Compared {
+    fn follow(&mut self, lost: &LostWork, now: MonoTime) -> Compared {
         if total(lost) != self.shown {
             self.shown = total(lost);
             self.changed_at = now;

@@ -8,7 +8,7 @@ use crate::storage::rules::{Checked, Rule};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 #[derive(Debug)]
 pub(in crate::storage) struct Consumer {
@@ -26,7 +26,7 @@ pub(in crate::storage) struct Consumer {
     has_lost_deliveries: bool,
     /// Naks for deliveries of an earlier life: how many, and since when. The server may take them
     /// for a delivery that is on its way.
-    late_naks: BTreeMap<u64, (u32, Now)>,
+    late_naks: BTreeMap<u64, (u32, MonoTime)>,
     /// By client, the last message that it got for the first time.
     lasts: BTreeMap<usize, u64>,
     /// Messages of which a client has said that they are done.
@@ -90,9 +90,9 @@ struct Delivered {
     /// The highest count. Deliveries to different clients may arrive in any order.
     count: u64,
     /// Earlier it must not come again, but for those that clients have asked for.
-    not_before: Now,
+    not_before: MonoTime,
     /// So many times, and since when.
-    asked_for: (u32, Now),
+    asked_for: (u32, MonoTime),
 }
 
 impl Consumer {

@@ -23,7 +23,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use stream::{Message, Record};
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 #[derive(Debug)]
 pub(super) struct Model {
@@ -34,7 +34,7 @@ pub(super) struct Model {
 /// The present moment of a run, and what its faults excuse.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Context {
-    pub(super) now: Now,
+    pub(super) now: MonoTime,
     /// Orders all that clients say and hear.
     pub(super) tick: u64,
     /// The time from one end of a single server to the next. A cluster has only one.
@@ -54,7 +54,7 @@ pub(super) struct Context {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Life {
     pub(super) number: u32,
-    pub(super) began: Now,
+    pub(super) began: MonoTime,
 }
 
 /// The stream that a message was published to, and its number there. Each payload begins with it,

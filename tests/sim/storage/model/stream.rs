@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 #[derive(Debug)]
 pub(in crate::storage) struct Record {
@@ -40,7 +40,7 @@ pub(in crate::storage) struct Record {
     /// Requests whose clients still wait.
     pub(in crate::storage) open_requests: u32,
     /// When a client has last got a delivery or sent an ack.
-    pub(in crate::storage) busy_at: Now,
+    pub(in crate::storage) busy_at: MonoTime,
     pub(in crate::storage) tally: StreamTally,
     pub(in crate::storage) losses: Losses,
     pub(super) rested: Option<Rested>,
@@ -85,7 +85,7 @@ pub(in crate::storage) struct Message {
     pub(in crate::storage) publisher: Option<(usize, u32)>,
     /// When it was made: the tick, the time and the life.
     pub(in crate::storage) tick: u64,
-    pub(in crate::storage) sent: Now,
+    pub(in crate::storage) sent: MonoTime,
     pub(in crate::storage) life: u32,
     /// How often it was sent, and how often the answer said that it is not stored.
     pub(in crate::storage) attempts: u32,
@@ -102,7 +102,7 @@ pub(in crate::storage) struct Seen {
     pub(in crate::storage) message: usize,
     /// When a client has seen it first.
     pub(in crate::storage) tick: u64,
-    pub(in crate::storage) at: Now,
+    pub(in crate::storage) at: MonoTime,
     pub(in crate::storage) is_acknowledged: bool,
 }
 
@@ -129,7 +129,7 @@ impl Record {
             consumers: Vec::new(),
             winners: Vec::new(),
             open_requests: 0,
-            busy_at: Now::ZERO,
+            busy_at: MonoTime::ZERO,
             tally: StreamTally::default(),
             losses: Losses::default(),
             rested: None,

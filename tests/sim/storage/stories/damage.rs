@@ -17,7 +17,7 @@ use crate::storage::seen::trace;
 use crate::storage::server::End;
 use serde_json::json;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 #[test]
 fn damage_of_one_server_at_a_time_loses_nothing() {
@@ -189,7 +189,11 @@ async fn go_on_without(app: &App, last: usize) -> Checked {
         let cluster = &mut app.stage().cluster;
         let was_up = cluster.servers[last].is_up();
         cluster.heal((!was_up).then_some(last));
-        cluster.servers[last].paused_until = if was_up { Now::NEVER } else { Now::ZERO };
+        cluster.servers[last].paused_until = if was_up {
+            MonoTime::NEVER
+        } else {
+            MonoTime::ZERO
+        };
     }
     let end = app.now().after(Duration::from_secs(app.pick(&[0, 3, 10])));
     while app.now() < end {

@@ -6,7 +6,7 @@ use crate::storage::app::consuming::{Reply, Workers};
 use crate::storage::rules::Checked;
 use crate::storage::server::End;
 use serde_json::json;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 #[test]
 fn an_ack_from_before_a_crash_counts_no_deliveries() {
@@ -29,7 +29,7 @@ async fn late_ack(app: App) -> Checked {
         last = workers.next().await;
     }
 
-    app.stage().cluster.end(0, End::PowerCut, Now::ZERO);
+    app.stage().cluster.end(0, End::PowerCut, MonoTime::ZERO);
     app.await_health().await?;
     workers.reply(&last, Reply::Ack);
     app.look("S").await.map(drop)

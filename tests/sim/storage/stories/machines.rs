@@ -11,7 +11,7 @@ use crate::storage::rules::{Checked, Rule};
 use crate::storage::server::End;
 use serde_json::{Value, json};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 const HOUR_NANOS: u64 = 3_600_000_000_000;
 const ALL: [usize; 3] = [0, 1, 2];
@@ -64,7 +64,7 @@ async fn fork(app: App) -> Checked {
     change_some(&app).await?;
 
     if app.chance(30) {
-        app.stage().cluster.servers[keeper].paused_until = Now::NEVER;
+        app.stage().cluster.servers[keeper].paused_until = MonoTime::NEVER;
     } else {
         end_somehow(&app, keeper)
     }
@@ -73,8 +73,8 @@ async fn fork(app: App) -> Checked {
         let cluster = &mut app.stage().cluster;
         cluster.servers[restored].disks.put_back(&backup);
         cluster.links.wiretap.has_fork = true;
-        cluster.servers[restored].down_until = Now::ZERO;
-        cluster.servers[absent].down_until = Now::ZERO;
+        cluster.servers[restored].down_until = MonoTime::ZERO;
+        cluster.servers[absent].down_until = MonoTime::ZERO;
     }
     change_some(&app).await?;
 

@@ -11,7 +11,7 @@ use crate::storage::server::End;
 use crate::storage::workloads::archive::Archive;
 use serde_json::{Value, json};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::consensus::ABSENT_WAIT;
 
 #[test]
@@ -48,7 +48,7 @@ async fn link_is_down(app: App) -> Checked {
     create(&app, json!({})).await?;
     publish(&app).await?;
     wipe(&app, 1);
-    app.stage().cluster.links.sever(0, 2, Now::NEVER);
+    app.stage().cluster.links.sever(0, 2, MonoTime::NEVER);
     app.sleep(Duration::from_secs(5)).await;
     start(&app, 1);
     let until_pause = Duration::from_millis(app.range(300, 900).into());

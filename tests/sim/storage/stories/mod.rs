@@ -34,7 +34,7 @@ use super::server::End;
 use super::world::World;
 use serde_json::{Value, json};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 const SEEDS: u64 = 15;
 
@@ -126,7 +126,7 @@ async fn publish(app: &App) -> Checked<u64> {
 
 /// The server stays down until the faults end.
 fn end(app: &App, place: usize, how: End) {
-    app.stage().cluster.end(place, how, Now::NEVER);
+    app.stage().cluster.end(place, how, MonoTime::NEVER);
 }
 
 fn heal(app: &App) {

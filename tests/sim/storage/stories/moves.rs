@@ -12,7 +12,7 @@ use crate::storage::rules::{Checked, Rule};
 use crate::storage::server::End;
 use serde_json::json;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::consensus::Peer;
 
 #[test]
@@ -175,7 +175,7 @@ async fn target_is_distant(app: App) -> Checked {
         if group.is_some_and(|it| !it.is_catching_up) {
             break;
         }
-        let end = moved_at.map_or(Now::NEVER, |it| it.after(Duration::from_secs(10)));
+        let end = moved_at.map_or(MonoTime::NEVER, |it| it.after(Duration::from_secs(10)));
         Rule::Progress.check(app.now() < end, || "the learner never votes".to_owned())?;
     }
     info(&app, |it| !servers_in(it).contains(&old[2]))

@@ -10,7 +10,7 @@ use crate::server_lines::{self, Line};
 use crate::storage::server::{Server, options_of};
 use serde_json::{Value, json};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::ClientNumber;
 use trunkline::base::keyed;
 use trunkline::config::cluster::Compression;
@@ -59,7 +59,7 @@ struct World {
     /// What the hub has said to the leaf node while that logs in.
     greeting: Option<Vec<u8>>,
     carried: usize,
-    now: Now,
+    now: MonoTime,
     rngs: Rngs,
 }
 
@@ -81,7 +81,7 @@ impl World {
                  jetstream {{ store_dir: \"/sim\", domain: {name}, max_file_store: 1G }}\n"
             ));
             let mut server = Server::new(name, options, rngs.faults.next_u64());
-            server.begin(Now::ZERO, &mut rngs);
+            server.begin(MonoTime::ZERO, &mut rngs);
             let words =
                 format!("CONNECT {{\"verbose\":false,\"headers\":true}}\r\nSUB {name} 1\r\n");
             server.host.connect(CLIENT, &words, &mut rngs);
@@ -93,7 +93,7 @@ impl World {
             ways: [(); 2].map(|()| Narrow::new(BYTES_PER_SECOND, delay)),
             greeting: Some(Vec::new()),
             carried: 0,
-            now: Now::ZERO,
+            now: MonoTime::ZERO,
             rngs,
         };
         let connect = LeafConnect {
@@ -248,7 +248,7 @@ impl World {
     }
 
     /// Everything goes on a little. If nothing can, the time does, at most until `end`.
-    fn step(&mut self, end: Now) {
+    fn step(&mut self, end: MonoTime) {
         let mut next = end;
         let mut is_busy = false;
         for side in [HUB, LEAF] {
@@ -258,7 +258,11 @@ impl World {
             is_busy |= server.disks.can_work();
             (0..4).for_each(|_| server.disks.work(&mut server.host));
             for line in server.host.log.iter_mut().flat_map(|log| log.drain(..)) {
-                println!("{:?} {}: {line}", self.now.since(Now::ZERO), NAMES[side]);
+                println!(
+                    "{:?} {}: {line}",
+                    self.now.since(MonoTime::ZERO),
+                    NAMES[side]
+                );
             }
             is_busy |= self.carry(side) || self.servers[side].host.has_work();
             next = next.min(self.servers[side].next_time(self.now));

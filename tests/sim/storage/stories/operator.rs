@@ -10,7 +10,7 @@ use crate::storage::server::End;
 use crate::storage::verdicts::Survey;
 use serde_json::{Value, json};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::jetstream::cluster::report::ReplicaReport;
 use trunkline::shard::survey::{StatsPage, StatsQuery, StreamCursor};
 
@@ -109,7 +109,10 @@ pub(super) fn partition(app: &App, side: &[usize]) {
     trace(app.now(), || format!("{side:?} are cut off"));
     for other in (0..app.plan.servers).filter(|it| !side.contains(it)) {
         for one in side {
-            app.stage().cluster.links.sever(*one, other, Now::NEVER);
+            app.stage()
+                .cluster
+                .links
+                .sever(*one, other, MonoTime::NEVER);
         }
     }
 }
@@ -123,7 +126,7 @@ pub(super) fn wipe(app: &App, place: usize) {
 }
 
 pub(super) fn start(app: &App, place: usize) {
-    app.stage().cluster.servers[place].down_until = Now::ZERO;
+    app.stage().cluster.servers[place].down_until = MonoTime::ZERO;
 }
 
 /// Publishes to `S` through these servers in turn. Returns how many messages are acknowledged.

@@ -11,7 +11,7 @@ use crate::storage::seen::trace;
 use crate::storage::server::End;
 use serde_json::{Value, json};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 #[test]
 fn expensive_long_outages_during_moves_lose_nothing() {
@@ -71,9 +71,9 @@ fn strike(app: &App, all: &[usize]) {
     trace(app.now(), || format!("FAULT {kind} of n{one} and n{other}"));
     match kind {
         0 => end(app, one, app.pick(&[End::Stopped, End::Killed])),
-        1 => app.stage().cluster.servers[one].paused_until = Now::NEVER,
-        2 => app.stage().cluster.links.sever(one, other, Now::NEVER),
-        3 => app.stage().cluster.links.stall(one, other, Now::NEVER),
+        1 => app.stage().cluster.servers[one].paused_until = MonoTime::NEVER,
+        2 => app.stage().cluster.links.sever(one, other, MonoTime::NEVER),
+        3 => app.stage().cluster.links.stall(one, other, MonoTime::NEVER),
         4 => {
             let latency = Duration::from_millis(app.range(0, 80).into());
             app.stage().cluster.servers[one].latency = latency;

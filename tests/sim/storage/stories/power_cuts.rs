@@ -11,7 +11,7 @@ use crate::storage::rules::{Checked, Rule};
 use crate::storage::server::End;
 use serde_json::{Value, json};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::log::RELEASED_SEQUENCES_MAX;
 
 #[test]
@@ -115,7 +115,7 @@ async fn publish_and_flush(app: &App) -> Checked<u64> {
 
 async fn publish_without_flush(app: &App) -> Checked {
     for server in &mut app.stage().cluster.servers {
-        server.stall(Stall::All, Now::NEVER);
+        server.stall(Stall::All, MonoTime::NEVER);
     }
     let end = app.now().after(Duration::from_secs(1));
     for _ in 0..app.range(3, 12) {
@@ -136,7 +136,7 @@ async fn leave_messages_with_paused_leader(app: &App) -> Checked<u64> {
     let flushed = publish_and_flush(app).await?;
     publish_without_flush(app).await?;
     restart(app, &[(leader + 2) % 3], End::PowerCut);
-    app.stage().cluster.servers[leader].paused_until = Now::NEVER;
+    app.stage().cluster.servers[leader].paused_until = MonoTime::NEVER;
     app.sleep(Duration::from_secs(4)).await;
     end(app, leader, End::Killed);
     Ok(flushed)

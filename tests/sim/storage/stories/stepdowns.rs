@@ -12,7 +12,7 @@ use crate::storage::tasks::Inbox;
 use crate::storage::verdicts::Survey;
 use serde_json::{Value, json};
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 /// One step of a script. Its result is what the client can compare.
 #[derive(Clone, Copy)]
@@ -271,7 +271,7 @@ async fn schedules_are_due(app: App) -> Checked {
         app.insist("STREAM.LEADER.STEPDOWN.S", &Value::Null).await?;
     } else {
         app.sleep(Duration::from_millis(3)).await;
-        app.stage().cluster.servers[leader].paused_until = Now::NEVER;
+        app.stage().cluster.servers[leader].paused_until = MonoTime::NEVER;
     }
     app.sleep(Duration::from_secs(10)).await;
     heal(&app);

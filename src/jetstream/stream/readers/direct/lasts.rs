@@ -15,7 +15,7 @@ use crate::stream::readers::Reader;
 use crate::stream::readers::get::to_timestamp;
 use crate::stream::scan::{LoopBudget, SubjectWalk, WalkStep, still_matches};
 use std::collections::{BTreeSet, VecDeque};
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::subject::Pattern;
 use trunkline_log::{
     Filter, Log, Position, SearchResult, Sequence, SubjectId, SubjectState, ViewId,
@@ -284,7 +284,7 @@ impl LiveSearch {
             }
             SearchResult::Message(sequence) if !log.is_indexed(sequence) => SliceStatus::Reading,
             SearchResult::Message(sequence) => {
-                log.meter.count(price::LOOKUP);
+                log.meter.count(cost::LOOKUP);
                 self.subjects.extend(log.subject_of(sequence));
                 (self.next_unscanned, self.new_messages) = (sequence + 1, self.new_messages + 1);
                 SliceStatus::More

@@ -9,7 +9,7 @@ use crate::api::MessageRequest;
 use crate::json::write_time;
 use crate::stream::SliceStatus;
 use lasts::MultiLast;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::bytes::write_decimal;
 use trunkline_log::{CountCursor, Filter, Log, Lookup, SearchResult, Sequence, Stored, ViewId};
 
@@ -253,7 +253,7 @@ impl Reader<'_> {
             Lookup::NotFound => return SendOutcome::Gone,
         };
         if self.expiry.is_expired(&stored) {
-            self.log.meter.count(price::LOOKUP);
+            self.log.meter.count(cost::LOOKUP);
             return SendOutcome::Gone;
         }
         let size = stored.subject.len() + stored.headers().len() + stored.payload().len();
@@ -270,7 +270,7 @@ impl Reader<'_> {
         }
         self.log
             .meter
-            .count(price::LOOKUP + size / price::COPIED_BYTES_PER_STEP);
+            .count(cost::LOOKUP + size / cost::COPIED_BYTES_PER_STEP);
         SendOutcome::Sent(size as u64)
     }
 }

@@ -17,7 +17,7 @@ use super::codec::{Codec, InflateError, InflateState};
 use super::head::{CONTROL_BYTES_MAX, FrameHeader, Opcode, PartialHeader, Violation, unmask};
 use crate::wire::stages::{DecodeResult, Reader, StreamEnd};
 use std::sync::Arc;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::Websocket;
 
@@ -161,7 +161,7 @@ impl Framing {
                     result.end = Some(self.handle_end(end));
                 }
             }
-            if !session.charge(price::OPERATION) || !result.unread.is_empty() {
+            if !session.charge(cost::OPERATION) || !result.unread.is_empty() {
                 break;
             }
         }
@@ -202,7 +202,7 @@ impl Framing {
             codec.inflate_part(message, part, max, |chunk| {
                 feed_session(chunk, session, unread)
             })?;
-            session.charge(part.len() * price::COMPRESSED_BYTE);
+            session.charge(part.len() * cost::COMPRESSED_BYTE);
         } else {
             let consumed = session.read(part);
             unread.extend_from_slice(&part[consumed..]);
@@ -264,7 +264,7 @@ impl Framing {
                     codec.finish_inflate(message, max, |chunk| {
                         feed_session(chunk, session, unread)
                     })?;
-                    session.charge(price::TLS_RECORD);
+                    session.charge(cost::TLS_RECORD);
                 }
             }
         }
@@ -427,7 +427,7 @@ fn inflated_max(policy: &Policy, is_authenticated: bool) -> usize {
 
 /// Passes inflated bytes to the session, and buffers those that exceed its budget.
 fn feed_session(chunk: &mut [u8], session: &mut impl Reader, unread: &mut Vec<u8>) {
-    let has_budget = session.charge(chunk.len() / price::INFLATED_BYTES);
+    let has_budget = session.charge(chunk.len() / cost::INFLATED_BYTES);
     let consumed = if !chunk.is_empty() && unread.is_empty() && has_budget {
         session.read(chunk)
     } else {

@@ -21,7 +21,7 @@ mod move_gate;
 use super::Outboxes;
 use crate::lanes::{Pause, Sender};
 use std::collections::VecDeque;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::{BATCH_BYTES, OUTBOX_SHARE_BYTES};
 use trunkline_base::subject::orphans;
@@ -178,7 +178,7 @@ impl Outboxes {
         let pending_before = sink.pending_bytes;
         sink.pending_bytes += bytes;
         sink.received += count as u64;
-        sink.credit += 2 * (count * price::STORE_MESSAGE + bytes / price::COPIED_BYTES_PER_STEP);
+        sink.credit += 2 * (count * cost::STORE_MESSAGE + bytes / cost::COPIED_BYTES_PER_STEP);
         if !std::mem::replace(&mut sink.is_notified, true) {
             unread.push(slot);
         }

@@ -18,8 +18,8 @@ use crate::session::settings::Settings;
 use crate::session::subscriptions::{Subscribe, Subscriptions};
 use serde_json::Value;
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
@@ -66,9 +66,9 @@ pub struct Agent {
     account: AccountId,
     subscriptions: Subscriptions,
     /// The earliest [`StoreChannel::next_tick_at`].
-    next_tick_at: Now,
-    last_used_at: Now,
-    ticked_at: Now,
+    next_tick_at: MonoTime,
+    last_used_at: MonoTime,
+    ticked_at: MonoTime,
 }
 
 /// Returns a nonzero random number.
@@ -87,7 +87,7 @@ pub(super) fn publish_privately(
 ) -> bool {
     let mut tail = Vec::with_capacity(payload.len() + 16);
     let message = Message::write(subject, b"", b"", payload, &mut tail);
-    router.charge(price::STORE_MESSAGE + payload.len() / price::COPIED_BYTES_PER_STEP);
+    router.charge(cost::STORE_MESSAGE + payload.len() / cost::COPIED_BYTES_PER_STEP);
     let publisher = Publisher {
         sender: Sender::server(router.lanes.shard()),
         scope: Scope::published(account),
@@ -436,7 +436,7 @@ impl Agent {
         uplink.outage.has_old_store = false;
         context
             .router
-            .charge(usize::try_from(bytes).unwrap_or(usize::MAX) / price::COPIED_BYTES_PER_STEP);
+            .charge(usize::try_from(bytes).unwrap_or(usize::MAX) / cost::COPIED_BYTES_PER_STEP);
         self.tick_soon(context);
         if (1..layout.count).contains(&configured_store_count(context)) {
             let text = format!(
@@ -515,7 +515,7 @@ impl Role for Agent {
         while let Some(batch) = context.router.outboxes.take_from_sink(slot) {
             for message in (0..).map_while(|index| batch.get(index)) {
                 context.router.charge(
-                    price::STORE_MESSAGE + message.payload.len() / price::COPIED_BYTES_PER_STEP,
+                    cost::STORE_MESSAGE + message.payload.len() / cost::COPIED_BYTES_PER_STEP,
                 );
                 match Frame::read(message.payload) {
                     _ if message.key == RESPONSES_SID => {
@@ -534,7 +534,7 @@ impl Role for Agent {
         Ok(())
     }
 
-    fn deadline(&self) -> Now {
+    fn deadline(&self) -> MonoTime {
         self.next_tick_at
     }
 

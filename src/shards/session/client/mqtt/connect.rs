@@ -18,8 +18,8 @@ use crate::grants::PublishAttempt;
 use crate::session::client::Client;
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::{Context, Handled};
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::mqtt::Mqtt;
 use trunkline_configuration::model::Secret;
 use trunkline_mqtt::client_id_hash;
@@ -56,7 +56,7 @@ impl Client {
         body: &[u8],
         context: &mut Context<'_>,
     ) -> Handled {
-        context.router.charge(price::CONNECT);
+        context.router.charge(cost::CONNECT);
         self.active_at = context.now;
         let parsed = device_of(&mut self.device).read_connect(&mut self.user, body, context);
         // `parsed` is `true` if the client wants to sign a nonce. Otherwise, log in at once.
@@ -205,7 +205,7 @@ impl Client {
         let device = self.device();
         device.stage = Stage::Claiming;
         device.token = agent::random_id(context.router);
-        device.check_at = Now::NEVER;
+        device.check_at = MonoTime::NEVER;
         // A server-assigned ID is unique, so this claim cannot fail.
         let cannot_fail = device.has_assigned_id
             && device.is_clean()

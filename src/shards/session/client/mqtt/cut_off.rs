@@ -29,7 +29,7 @@ use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
 use trunkline_mqtt::channel::{agent_subject, notice_subject, store_subject};
@@ -244,7 +244,7 @@ pub(super) fn publish_wills(account: AccountId, index: u8, context: &mut Context
             return;
         };
         store.leave_requests_seen += 1;
-        context.router.charge(price::OPERATION);
+        context.router.charge(cost::OPERATION);
         let encoded = bytes.clone();
         if let Some(Request::Leave {
             token,

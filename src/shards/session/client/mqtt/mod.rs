@@ -54,8 +54,8 @@ use output::send_packet;
 use requests::PendingResponse;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::limits::UNAUTHENTICATED_BYTES_MAX;
 use trunkline_configuration::config::mqtt::Mqtt;
 use trunkline_mqtt::records::SessionSettings;
@@ -85,13 +85,13 @@ pub(crate) struct Device {
     version: Version,
     /// Input that could not be handled yet.
     buffer: Vec<u8>,
-    received_at: Now,
+    received_at: MonoTime,
     /// The keep-alive time in seconds, or 0 for none.
     keep_alive: u16,
     /// When the device next checks its timeouts, and since when it has been waiting for the session
     /// store.
-    check_at: Now,
-    waiting_since: Now,
+    check_at: MonoTime,
+    waiting_since: MonoTime,
     is_throttled: bool,
     /// Another connection has claimed the session. The device closes at its next check.
     is_taken_over: bool,
@@ -118,7 +118,7 @@ pub(crate) struct Device {
     /// session store. Otherwise 0. It is reset to 0 once the session store grants the session.
     cut_off_connect_time: u64,
     /// When to request the retained messages that the device missed during an outage.
-    catch_up_at: Now,
+    catch_up_at: MonoTime,
     store_id: u64,
     will: Option<Box<[u8]>>,
     filters: FilterSet,
@@ -159,14 +159,14 @@ enum Stage {
 }
 
 impl Device {
-    pub(super) fn new(now: Now) -> Box<Device> {
+    pub(super) fn new(now: MonoTime) -> Box<Device> {
         Box::new(Device {
             stage: Stage::New,
             version: Version::V311,
             buffer: Vec::new(),
             received_at: now,
             keep_alive: 0,
-            check_at: Now::NEVER,
+            check_at: MonoTime::NEVER,
             waiting_since: now,
             is_throttled: false,
             is_taken_over: false,
@@ -182,7 +182,7 @@ impl Device {
             token: 0,
             generation: UNCLAIMED,
             cut_off_connect_time: 0,
-            catch_up_at: Now::NEVER,
+            catch_up_at: MonoTime::NEVER,
             store_id: 0,
             will: None,
             filters: FilterSet::default(),
@@ -241,22 +241,22 @@ impl Device {
     }
 
     /// Starts the `CONNECT` timeout once the connection is open.
-    pub(super) fn start(&mut self, now: Now, login_deadline: Option<Now>) {
+    pub(super) fn start(&mut self, now: MonoTime, login_deadline: Option<MonoTime>) {
         self.received_at = now;
         self.check_at = login_deadline.unwrap_or_else(|| now.after(CONNECT_TIMEOUT));
     }
 
-    pub(super) fn deadline(&self) -> Now {
+    pub(super) fn deadline(&self) -> MonoTime {
         self.check_at.min(self.keep_alive_deadline())
     }
 
-    fn keep_alive_deadline(&self) -> Now {
+    fn keep_alive_deadline(&self) -> MonoTime {
         match self.keep_alive {
             // MQTT allows one and a half times the keep-alive time.
             1.. if self.stage == Stage::Connected => self
                 .received_at
                 .after(Duration::from_millis(u64::from(self.keep_alive) * 1500)),
-            _ => Now::NEVER,
+            _ => MonoTime::NEVER,
         }
     }
 }
@@ -407,7 +407,7 @@ impl Client {
             }
             context
                 .router
-                .charge(2 * price::OPERATION + body.len() / price::COPIED_BYTES_PER_STEP);
+                .charge(2 * cost::OPERATION + body.len() / cost::COPIED_BYTES_PER_STEP);
             match self.device().stage {
                 Stage::New => self.handle_mqtt_connect(body, context)?,
                 _ => self.handle_packet(head.first_byte, body, context)?,
@@ -485,7 +485,7 @@ impl Client {
         if device.check_at > now {
             return Ok(());
         }
-        device.check_at = Now::NEVER;
+        device.check_at = MonoTime::NEVER;
         match device.stage {
             Stage::New | Stage::Challenged => Err(CloseReason::AuthenticationTimeout),
             // The login has its own timeout.

@@ -20,7 +20,7 @@ use crate::session::connected_user::{ConnectedUser, PublishBlocked, is_reserved_
 use crate::session::failures;
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_mqtt::layout::StoreSet;
 use trunkline_mqtt::records::{Added, Content, Request};
 use trunkline_mqtt::{StoreFailure, client_id_hash};
@@ -229,7 +229,7 @@ impl Device {
             return Err(TOO_LARGE);
         }
         user.stamp(headers);
-        context.router.charge(headers.len() / price::HEADER_BYTES);
+        context.router.charge(headers.len() / cost::HEADER_BYTES);
         let reply = if properties.is_empty() {
             None
         } else if !user.allows_envelope(&subject, b"", headers, context) {

@@ -16,8 +16,8 @@ use crate::session::client::Client;
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::{Context, Handled};
 use std::time::Duration;
-use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
+use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
 use trunkline_mqtt::StoreFailure;
@@ -258,7 +258,7 @@ impl Device {
                 ..claim
             };
             let bytes = stores.count_ones() as usize * join.subscriptions.len();
-            context.router.charge(bytes / price::COPIED_BYTES_PER_STEP);
+            context.router.charge(bytes / cost::COPIED_BYTES_PER_STEP);
             // The first store (bit 0) gets a claim, and all others a join.
             uplink.push(stores & !1, &Request::Join { claim, join });
             stores &= 1;
@@ -394,7 +394,7 @@ impl Device {
             }
         } else if self.stage == Stage::Claiming || self.awaited_count > 0 {
             // The store sends in order, so any traffic from it means progress towards our response.
-            let deadline: Now = (self.waiting_since.max(received_at))
+            let deadline: MonoTime = (self.waiting_since.max(received_at))
                 .after(mqtt_options(context).session_store_timeout());
             if deadline > context.now {
                 self.check_at = deadline;
@@ -405,7 +405,7 @@ impl Device {
             }
         }
         if self.catch_up_at <= context.now {
-            self.catch_up_at = Now::NEVER;
+            self.catch_up_at = MonoTime::NEVER;
             self.catch_up(user, context)?;
         }
         self.check_at = self.check_at.min(self.catch_up_at);
@@ -626,7 +626,7 @@ impl Device {
             return Err(log_takeover(user, context));
         }
         self.is_taken_over = true;
-        self.check_at = Now::NEVER;
+        self.check_at = MonoTime::NEVER;
         self.schedule_check(user, TAKEOVER_GRACE, context);
         Ok(())
     }

@@ -21,7 +21,7 @@ use super::{Device, mqtt_options};
 use crate::session::connected_user::ConnectedUser;
 use crate::session::failures;
 use crate::session::role::Context;
-use trunkline_base::budget::price;
+use trunkline_base::budget::cost;
 use trunkline_mqtt::layout::StoreSet;
 use trunkline_mqtt::records::{Record, Request, Subscription, to_bytes};
 use trunkline_protocols::protocol::mqtt::delivery::QueueMode;
@@ -66,7 +66,7 @@ impl Device {
         // queue.
         let max_qos = if self.is_tracked { 0 } else { 2 };
         for entry in filters {
-            context.router.charge(price::LOOKUP);
+            context.router.charge(cost::LOOKUP);
             let subscription = Subscription {
                 options: entry.options.granted(max_qos).0,
                 ..entry.subscription()
@@ -185,7 +185,7 @@ impl Device {
             .map(|entry| to_bytes(&entry.subscription()))
             .collect();
         for bytes in unqueued {
-            context.router.charge(price::LOOKUP);
+            context.router.charge(cost::LOOKUP);
             let entry =
                 Subscription::read(&mut &bytes[..]).expect("the subscription was just encoded");
             if self.is_tracked
@@ -296,7 +296,7 @@ impl Device {
         identifier: u32,
         context: &mut Context<'_>,
     ) -> Result<(), MqttError> {
-        context.router.charge(price::LOOKUP + filter_text.len());
+        context.router.charge(cost::LOOKUP + filter_text.len());
         let Some(topic::Filter { group, pattern }) = topic::to_filter(filter_text) else {
             let message = format!(
                 "Invalid topic filter {:.200?}",
@@ -436,7 +436,7 @@ impl Device {
     ) -> Result<(), MqttError> {
         check_filter_count(filters)?;
         for (text, _) in filters {
-            context.router.charge(price::LOOKUP + text.len());
+            context.router.charge(cost::LOOKUP + text.len());
             let Some(topic::Filter { group, pattern }) = topic::to_filter(text) else {
                 self.respond_in_order(
                     user,

@@ -11,7 +11,7 @@
 use super::cut_off::Outage;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_mqtt::channel::{Channel, FrameKind, generation_of};
 use trunkline_mqtt::layout::{StoreSet, store_indexes, stores_below};
@@ -79,7 +79,7 @@ pub(crate) struct StoreChannel {
     pub(crate) has_events: bool,
     /// Whether the store has responded on this channel, and when it last did.
     pub(super) is_open: bool,
-    pub(super) received_at: Now,
+    pub(super) received_at: MonoTime,
     /// How long the agent has run without receiving anything from the store.
     pub(super) silence: Duration,
     /// Number of large frames that were credited to this store as signs of life since its own last
@@ -88,10 +88,10 @@ pub(crate) struct StoreChannel {
     /// See [`HEARTBEAT_INTERVAL_BYTES`].
     pub(super) bytes_since_heartbeats: u64,
     /// When the agent next sends a heartbeat, or tries to open the channel.
-    pub(super) next_tick_at: Now,
+    pub(super) next_tick_at: MonoTime,
     /// The backoff after the last attempt to open the channel.
     pub(super) backoff: Duration,
-    pub(super) may_create_at: Now,
+    pub(super) may_create_at: MonoTime,
     /// The store's subject. Empty until the first frame is sent.
     pub(super) subject: String,
     pub(super) match_cache: CacheHint,
@@ -224,7 +224,7 @@ impl Uplink {
 
     /// Counts a large frame as a sign of life from all stores. On a slow link, their responses
     /// queue behind such frames.
-    pub(super) fn credit_large_frame(&mut self, now: Now) {
+    pub(super) fn credit_large_frame(&mut self, now: MonoTime) {
         let max_frames = MAX_LARGE_FRAMES_PER_STORE * self.stores.len();
         for store in self
             .stores
@@ -236,7 +236,7 @@ impl Uplink {
     }
 
     /// The earliest of the times at which each store last sent something.
-    pub(super) fn oldest_received_at(&self) -> Now {
+    pub(super) fn oldest_received_at(&self) -> MonoTime {
         let times = self.stores.iter().map(|store| store.received_at);
         times.min().expect("an uplink has at least one store")
     }
@@ -261,7 +261,7 @@ impl Uplink {
         store.is_open = false;
         store.leave_requests_seen = 0;
         store.backoff = Duration::ZERO;
-        store.next_tick_at = Now::ZERO;
+        store.next_tick_at = MonoTime::ZERO;
         for (_, bytes) in std::mem::take(&mut store.leave_requests) {
             store.send_leave(
                 &Request::read(&mut &bytes[..]).expect("this agent encoded the request"),
@@ -415,7 +415,7 @@ impl Uplink {
 
     /// Confirms the filters. Only an agent with connections requests a lease, because new
     /// subscriptions wait for every agent that holds one.
-    pub(super) fn renew_lease(&mut self, now: Now) {
+    pub(super) fn renew_lease(&mut self, now: MonoTime) {
         let request = self
             .lease
             .renew_request((self.connection_count > 0).then_some(now));

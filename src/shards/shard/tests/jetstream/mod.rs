@@ -7,7 +7,7 @@ use crate::shard::survey::{StatsPage, StatsQuery, StreamCursor};
 use crate::shard::tests::{Driven, QUIET};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_configuration::config::{Jetstream, Options};
 use trunkline_configuration::model::JetstreamLimits;
@@ -158,6 +158,11 @@ fn an_idle_host_has_nothing_to_do() {
     for driven in &shards {
         assert!(!driven.shard.has_jobs());
         let soon = driven.now.after(Duration::from_secs(1));
-        assert!(driven.shard.deadline().is_none_or(|at: Now| at >= soon));
+        assert!(
+            driven
+                .shard
+                .deadline()
+                .is_none_or(|at: MonoTime| at >= soon)
+        );
     }
 }

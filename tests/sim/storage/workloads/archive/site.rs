@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline::archive::archiver::{Archiver, ArchiverConfig, Deletions};
 use trunkline::archive::{Error, Settings, StreamListing};
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::AccountId;
 use trunkline::jetstream::ids::StreamId;
 use trunkline::log::tap::{TapChunk, TapError, TapRequest, TappedStream};
@@ -37,7 +37,7 @@ pub(super) struct Site {
     /// `None` until the server knows its cluster.
     archiver: Option<Archiver>,
     /// The numbers of the streams of the last list, and when that was taken.
-    listed: (Vec<u64>, Now),
+    listed: (Vec<u64>, MonoTime),
     /// These two are in files of the store.
     pub(super) claim: Option<String>,
     deletions: Deletions,
@@ -87,7 +87,7 @@ impl Site {
     }
 
     /// Why it does not call all changes archived that its streams had at this time.
-    pub(super) fn lag(&self, since: Now) -> Option<String> {
+    pub(super) fn lag(&self, since: MonoTime) -> Option<String> {
         let is_level = self.is_running()
             && self.listed.1 > since.after(SETTINGS.interval)
             && (self.archiver.as_ref())
@@ -231,7 +231,7 @@ impl Site {
         let objects = &mut self.shared.borrow_mut().objects.0;
         match bytes {
             Some(_) if is_lost => None,
-            Some(bytes) => objects.insert(name, (bytes, nanos(EPOCH + now.since(Now::ZERO)))),
+            Some(bytes) => objects.insert(name, (bytes, nanos(EPOCH + now.since(MonoTime::ZERO)))),
             None => objects.remove(&name),
         };
         if self.fails() {

@@ -9,7 +9,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 use trunkline::archive::archiver::Job;
 use trunkline::archive::{Bucket, Error, Host, ListedObject};
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::log::tap::{TapChunk, TapError, TapRequest};
 
 /// The server and the bucket, as the thread of a job reaches them.
@@ -109,7 +109,7 @@ impl Host for Remote {
         call(Some(Duration::from_millis(20)), |_| ());
     }
 
-    fn now(&self) -> Now {
+    fn now(&self) -> MonoTime {
         call(None, |site| site.app.now()).unwrap_or_default()
     }
 

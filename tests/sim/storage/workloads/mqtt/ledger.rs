@@ -6,7 +6,7 @@
 use super::plan::DevicePlan;
 use super::wire::Publish;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 /// Counts what all devices say and hear.
 pub(super) type Tick = u64;
@@ -45,7 +45,7 @@ pub(super) struct Connection {
     pub(super) is_clean_start: bool,
     pub(super) accepted_at: Option<Tick>,
     /// When its device ceased to use it.
-    pub(super) ended_at: Option<Now>,
+    pub(super) ended_at: Option<MonoTime>,
     /// Its device has given it up without closing it.
     pub(super) is_abandoned: bool,
     pub(super) has_said_goodbye: bool,

@@ -35,7 +35,7 @@ use std::cell::{RefCell, RefMut};
 use std::fmt::Debug;
 use std::rc::Rc;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 use trunkline::base::rng::Rng;
 
 pub(in crate::storage) use plan::Plan;
@@ -44,7 +44,7 @@ struct Devices {
     app: App,
     plan: Plan,
     rng: Rng,
-    now: Now,
+    now: MonoTime,
     ticks: Tick,
     devices: Vec<Device>,
     /// All that there have been. The place of a message is its number.

@@ -12,7 +12,7 @@ use crate::storage::server::End;
 use crate::storage::world::Stage;
 use serde_json::json;
 use std::time::Duration;
-use trunkline::base::clock::Now;
+use trunkline::base::clock::MonoTime;
 
 const STREAM: &str = "FLOOD";
 /// What may wait for the disks of the server.
@@ -40,7 +40,7 @@ pub(super) async fn run(app: &App) -> Checked {
             Mutant::OneQueue => Stall::All,
             _ => Stall::Stream(STREAM),
         };
-        server.stall(stall, Now::NEVER);
+        server.stall(stall, MonoTime::NEVER);
     }
     app.spawn(flood(app.clone()));
     pass(app, Duration::from_secs(1)).await;
@@ -51,7 +51,7 @@ pub(super) async fn run(app: &App) -> Checked {
     }
     app.stage().cluster.heal(None);
     app.await_state(Rule::Answered, |stage| {
-        let open = stage.clients.unanswered(began..Now::NEVER, true);
+        let open = stage.clients.unanswered(began..MonoTime::NEVER, true);
         let is_over = open.is_empty() && stage.model.stream(STREAM).messages.len() == MESSAGES;
         (!is_over).then(|| format!("no answer to {open:?}"))
     })
@@ -72,7 +72,7 @@ pub(super) async fn run(app: &App) -> Checked {
         format!("{rejected} messages were refused")
     })?;
     if !app.plan.streams.in_memory {
-        app.stage().cluster.end(0, End::PowerCut, Now::ZERO);
+        app.stage().cluster.end(0, End::PowerCut, MonoTime::ZERO);
     }
     app.look(STREAM).await.map(drop)
 }
@@ -133,7 +133,7 @@ async fn ask_beside_the_flood(app: &App) -> Checked {
             .request(&mut stage.cluster, 0, subject, "", b"");
     }
     pass(app, TIMEOUT / 2).await;
-    let mut open = app.stage().clients.unanswered(began..Now::NEVER, true);
+    let mut open = app.stage().clients.unanswered(began..MonoTime::NEVER, true);
     open.retain(|it| it.starts_with("in.0."));
     Rule::Slowed.check(open.is_empty(), || format!("{open:?} wait for the flood"))
 }
