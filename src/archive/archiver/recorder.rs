@@ -34,7 +34,7 @@ pub(super) struct CheckpointBuilder {
     /// The records and time of this writer's last checkpoint. `None` before the first.
     last_written: Option<(EncodedRecords, MonoTime)>,
     base: Option<BaseCheckpoint>,
-    /// When the bucket first failed since the last stored checkpoint.
+    /// The value of `listed_at` when the bucket first failed since the last stored checkpoint.
     failed_since: Option<u64>,
     due: CheckpointDue,
     pub(super) is_in_flight: bool,

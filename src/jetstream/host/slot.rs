@@ -59,7 +59,8 @@ pub(super) struct StreamSlot {
     /// In a cluster: whether this replica is serving as the leader, and so subscribes to the
     /// stream's subjects.
     pub(super) is_serving: bool,
-    /// Whether removing the stream sets its files aside instead of deleting them.
+    /// Whether removing the stream while its files are not open sets them aside instead of deleting
+    /// them. For an open stream, its log decides.
     pub(super) sets_files_aside: bool,
     /// In a cluster: whether this replica may serve direct gets.
     pub(super) serves_reads: bool,

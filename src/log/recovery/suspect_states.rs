@@ -1,9 +1,10 @@
 //! Determines which states (named values in the log) may have lost a record to damage. *Control
 //! path.*
 //!
-//! Damaged bytes often still show what kind of record they were. A message or commit affects no
-//! state. A state record with a recognisable name affects that state. Anything else is a *gap*,
-//! which may have held any record.
+//! Damaged bytes often still show what kind of record they were. A message, removal, erasure or
+//! commit affects no state. A state record with a recognisable name affects that state. Unless its
+//! error can be corrected, it is also a *gap*, as is anything unrecognisable. A gap may have held
+//! any record.
 //!
 //! Only the kind and name of a damaged record are used.
 

@@ -12,7 +12,8 @@ pub struct Sender {
     pub(super) connection: ConnectionId,
 }
 
-/// The kind of publisher. It is preserved when a message crosses to another shard or account.
+/// The kind of publisher. It is preserved when a message crosses to another shard or account,
+/// except that `Link` becomes `Response` for the response of a service import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     Client = 0,

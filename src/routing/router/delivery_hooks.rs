@@ -16,7 +16,8 @@ pub trait Watch {
     /// Attributes the following deliveries to this queue group. Empty for plain subscriptions.
     fn enter_group(&mut self, name: &[u8]);
 
-    /// Called for each matching subscription. `miss` is `None` if it got the message.
+    /// Reports the outcome of a delivery to a subscription. `miss` is `None` if it got the message,
+    /// or would have got a trace-only one. For streams, see `on_stream_match`.
     fn on_delivery(&mut self, slot: Slot, subscription: SubscriptionId, miss: Option<MissReason>);
 
     /// Sends a copy to another shard. `picks` names the queue groups for which that shard chooses a

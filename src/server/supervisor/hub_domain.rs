@@ -26,8 +26,8 @@ impl Broker<'_> {
         may_defer.then_some(POLL_INTERVAL)
     }
 
-    /// Switches to the hub's JetStream, once it is clear that this server shares the hub's domain
-    /// and has no streams.
+    /// Switches to the hub's JetStream if this server shares the hub's domain and knows of no
+    /// streams. A cluster member first waits up to `META_WAIT` for the meta group's state.
     pub(super) fn advance_hub_domain(&mut self) {
         let settings = &self.running.settings;
         let now = self.clock.now();

@@ -126,8 +126,8 @@ pub(super) struct StreamReplica {
     held_frames: Option<Box<replica_move::HeldFrames>>,
     /// List requests that are waiting for a majority to confirm its leadership, oldest first.
     list_requests: VecDeque<list_queries::ListQuery>,
-    /// The replica's key in `Retirements`, which responds to late messages. Set if it has ever
-    /// stopped serving.
+    /// The replica's key in `Retirements`, which responds to late messages. Set when it announces a
+    /// handover or stops serving, and cleared when it moves to another shard.
     retirement_key: Option<u32>,
     /// `None` before the first pull request.
     pulls: Option<Box<pulls::SharedPulls>>,

@@ -36,8 +36,8 @@ pub(super) struct RepairState {
     reopen_backoff: Backoff,
 }
 
-/// How long a follower waits for the leader to record a message as lost. The leader does so as soon
-/// as it finds that it lacks the message too.
+/// How long a follower waits for the leader to record a message as lost. The leader does so once it
+/// has failed to repair the message too.
 const LOSS_RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
 const MAX_LEADER_REPAIR_WAIT: Duration = Duration::from_secs(2);

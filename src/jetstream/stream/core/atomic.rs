@@ -3,7 +3,8 @@
 //!
 //! Each such removal is an *atomic job*: it is written in the same commit batch (group commit) as
 //! its change. The exception is a removal that needs an index which cannot be read. That job is
-//! saved in the log instead, and resumed by the next leader or after a restart.
+//! saved in the log instead, and resumed by the next leader or after a restart. A displacement is
+//! not saved, because a new leader applies the per-subject limit anyway.
 
 use super::{Core, Purge};
 use crate::config::Retention;
