@@ -5,8 +5,8 @@
 //! Edge cases
 //!
 //! - Once a message is redelivered to a second worker after the ack wait, the first worker cannot
-//!   unblock its key. Its ack settles the message, but the key waits for the second worker. Its
-//!   other responses are ignored.
+//!   unblock its key. Its ack settles the message, but the key stays blocked until the second
+//!   worker responds or its ack wait expires. The first worker's other responses are ignored.
 //! - If a crash loses a delivery that was already recorded, the message is redelivered after its
 //!   ack wait.
 //! - After a filter change, a blocked key gets all matching messages that follow its in-flight

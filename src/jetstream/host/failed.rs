@@ -4,8 +4,8 @@
 //! keeps its subjects, if a checkpoint records them. Publishes and all requests except a delete get
 //! an error. Opening the files is retried with backoff.
 //!
-//! Publishes and API requests get error 10194, and pull requests get status 503. `STREAM.LIST`
-//! shows the stream under `offline`.
+//! For publishes and API requests, that is error 10194. Pull requests and direct gets get
+//! status 503. `STREAM.LIST` shows the stream under `offline`.
 //!
 //! Invariant: an offline stream is never mistaken for a missing or an empty one.
 

@@ -153,7 +153,8 @@ const INTEREST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The counts that a request's `min_pending` and `min_ack_pending` are compared with.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingCounts {
-    /// The number of undelivered messages, including the one being delivered.
+    /// The number of undelivered messages, including the one being delivered. Messages that per-key
+    /// ordering has deferred do not count.
     pub(super) pending: u64,
     pub(super) ack_pending: usize,
 }

@@ -6,8 +6,8 @@
 //! anything that a deposed leader has sent.
 //!
 //! The copy covers durable consumers, even with `mem_storage`, and ephemeral consumers that have an
-//! `inactive_threshold` above five seconds and no `mem_storage`. A memory stream confirms a change
-//! to such a consumer once the catalog has it, or after `CATALOG_TIMEOUT`.
+//! `inactive_threshold` above five seconds and neither `mem_storage` nor `direct`. A memory stream
+//! confirms a change to such a consumer once the catalog has it, or after `CATALOG_TIMEOUT`.
 //!
 //! Invariant: a stream takes definitions from the catalog only when it starts without any data.
 //! From then on its own log is authoritative, except for a consumer that was deleted while the

@@ -62,7 +62,7 @@ impl Core {
     }
 
     /// Removes, range by range, the messages displaced by a batch that ends at `newest`. Stops at
-    /// the first message that a consumer still needs. The stream must have no per-subject limit.
+    /// the first message that a consumer may still need. The stream must have no per-subject limit.
     #[inline]
     pub(super) fn displace_ranges(&mut self, newest: Sequence) {
         for _ in 0..RANGES_MAX {
@@ -78,8 +78,8 @@ impl Core {
     }
 
     /// Returns the first range of messages before `newest` that `max_msgs` and `max_bytes`
-    /// displace. Returns `None` if there are none, if the excess is no larger than a single message
-    /// would cause, or if the messages must be removed one by one.
+    /// displace. Returns `None` if there are none, if the excess is about as small as a single
+    /// message would cause, or if the messages must be removed one by one.
     #[inline]
     fn oldest_excess(&self, newest: Sequence) -> Option<(Sequence, Sequence, Cause)> {
         let (max_messages, max_bytes) = self.limits().max_totals()?;

@@ -8,9 +8,9 @@ use trunkline_log::Storage;
 /// Maximum size of a stream's messages that wait for the disk.
 const MAX_QUEUED_BYTES: u64 = 64 << 20;
 
-/// The same limit for paced publishers (those that the stream slows down by pausing reads from
-/// them). They are paused long before they reach it. Many publishers together can still reach it,
-/// because no client can be paused before its first message has arrived.
+/// The same limit for paced publishers (those that are paused when their stream falls behind). They
+/// are paused long before they reach it. Many publishers together can still reach it, because no
+/// client can be paused before its first message has arrived.
 const MAX_PACED_QUEUED_BYTES: u64 = 256 << 20;
 
 /// A stream may always queue this much, so that a flood in other streams cannot block a quiet one.

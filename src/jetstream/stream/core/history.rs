@@ -1,6 +1,5 @@
 //! Produces the events of a stream's history, which records who changed the stream and what was
-//! removed. A message is unfinished if a consumer has yet to deliver it or get its ack. *Control
-//! path.*
+//! removed. A removed message is *unfinished* if it still had to be processed. *Control path.*
 //!
 //! An event passes through two queues. In `uncounted`, it waits for the removals that it caused and
 //! for the consumers to recount their backlogs. In `uncommitted`, it waits for the log to commit
@@ -157,7 +156,7 @@ impl Core {
                 true
             }
             Action::Purged => self.config.retention == Retention::Limits,
-            // A work queue keeps the messages that a consumer has abandoned. Deleting such a
+            // A work queue keeps the messages that a consumer has given up on. Deleting such a
             // message loses nothing.
             Action::MessageDeleted => {
                 self.config.retention == Retention::Limits || durables().next().is_some()
