@@ -26,8 +26,8 @@ pub(super) struct FreeSpaceReport {
     free: [i64; 2],
     /// The bytes of entries that its disk can accept at one time.
     disk: i64,
-    /// The slack: the free bytes, by limit and on disk, that will remain once the server's follower
-    /// replicas have caught up.
+    /// The slack: the free bytes that will remain once the server's follower replicas have caught
+    /// up. For files, it is the lower of what the limit and the disk allow.
     slack: [i64; 2],
     /// Per other server: the streams that this server leads with a member there, and the streams
     /// that it follows from there.

@@ -87,7 +87,7 @@ impl Hosts {
                 self.streams_per_shard.get(shard).copied(),
             )
         };
-        // Only a replicated stream has a Raft group, and so a group number above 0.
+        // The group number is 0 only if the stream has always had a single replica.
         let fixed_shard =
             (stream.group > 0).then(|| stream.ordinal.map_or(stream.number, u64::from));
         let fixed_shard =

@@ -61,7 +61,7 @@ pub enum Directive {
     ReplicaLink(Box<NewLink<ReplicaLinkInfo>>),
     /// Apply a command to the link with this number.
     LinkCommand(ClientNumber, LinkCommand),
-    /// Run a command from the system services.
+    /// Run a command on the shard, and pass its outcome to the request's callback.
     Run(CommandRequest),
     /// Move a client to another shard.
     Move(MoveRequest),

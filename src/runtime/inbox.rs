@@ -1,10 +1,11 @@
 //! Queues received bytes until their sessions process them, and schedules connections fairly. *Hot
 //! path.*
 //!
-//! The shard processes a connection's input until the connection has used up its share of the turn,
-//! which is one pass of the event loop ([`trunkline_base::limits::TIME_SLICE_STEPS`]). The rest of
-//! its bytes wait. Connections that have not had a share since their bytes arrived go before those
-//! that need another one. So a flooding client waits for the others, and they do not wait for it.
+//! The shard processes a connection's input until the connection has used up its share
+//! ([`trunkline_base::limits::TIME_SLICE_STEPS`]) of the turn, which is one pass of the event loop.
+//! The rest of its bytes wait. Connections that have not had a share since their bytes arrived go
+//! before those that need another one. So a flooding client waits for the others, and they do not
+//! wait for it.
 //!
 //! Invariants
 //! - A connection's bytes are processed in the order in which they arrived.

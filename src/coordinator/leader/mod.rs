@@ -86,8 +86,8 @@ pub(super) struct MetaLeader {
     pub(super) rebalancing: Rebalancing,
     pending_responses: PendingResponses,
     round: Option<Round>,
-    /// Whether the next round starts with upkeep. It is cleared after a round in which upkeep made
-    /// changes, so that requests get a turn.
+    /// Whether the next round starts with upkeep even if requests are waiting. It is cleared after
+    /// a round in which upkeep made changes, so that requests get a turn.
     is_upkeep_due: bool,
 }
 

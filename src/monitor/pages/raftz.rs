@@ -55,8 +55,8 @@ struct Group {
     applied: u64,
     #[serde(skip_serializing_if = "is_default")]
     catching_up: bool,
-    /// A Trunkline extension: whether the group is quiescent: all members have all entries, so it
-    /// sends no heartbeats.
+    /// A Trunkline extension: whether the group is quiescent. All of its live members then have all
+    /// entries, and it sends no heartbeats.
     #[serde(skip_serializing_if = "is_default")]
     resting: bool,
     #[serde(skip_serializing_if = "is_default")]

@@ -142,8 +142,8 @@ impl Restarts {
     }
 
     /// Downgrades the alerts that planned restarts explain, and adds the notice. `joining` is this
-    /// server's name if it may still be joining its cluster, which is the case until it sees
-    /// another server leave. `snapshot_at` is when the streams were sampled, which precedes `now`.
+    /// server's name, unless it has seen another server leave. It counts only for `ELECTION_TIME`
+    /// after startup. `snapshot_at` is when the streams were sampled, which precedes `now`.
     pub(super) fn suppress(
         &self,
         alerts: &mut Vec<Alert>,

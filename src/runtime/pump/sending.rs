@@ -24,8 +24,9 @@ use trunkline_shards::session::close::CloseReason;
 /// Maximum size of a load that is sent through the ring, where one system call covers all loads of
 /// a turn. A larger load is sent immediately, while it is still in the CPU cache.
 const MAX_RING_SEND_BYTES: usize = 8 * 1024;
-/// If a turn has at most this many loads, even the small ones bypass the ring. Otherwise their
-/// completions would cost the shard another turn before it sleeps.
+/// If a turn has at most this many loads, even the small ones bypass the ring, unless the shard is
+/// about to linger. Through the ring, their completions would cost the shard another turn before it
+/// sleeps.
 const MAX_DIRECT_SENDS: usize = 4;
 /// Maximum number of buffers for staged loads that a shard keeps for reuse. `MAX_SPARE_BYTES`
 /// limits the size of each.

@@ -81,8 +81,8 @@ async fn apply_silence(
 }
 
 /// Checks that the requester may delete the stream, since deleting it would end its alerts anyway.
-/// `Explain` does not look up the stream, so it cannot check a grant that covers only some streams.
-/// The user's session has already done that (`Authorizer::authorize_silence`).
+/// `Explain` does not look up the stream, so it cannot check a grant that is narrowed to some
+/// subjects. The user's session has already done that (`Authorizer::authorize_silence`).
 async fn check_may_silence(
     context: &MonitorContext,
     account: &str,

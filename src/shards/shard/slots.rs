@@ -44,7 +44,7 @@ struct SlotMeta {
     generation: u32,
     /// The version of the settings that the session follows.
     settings_version: u32,
-    /// The shard's count of pushes to other shards, as of the session's last step.
+    /// The shard's count of complete pushes to other shards, as of the session's last step.
     last_step_push: u64,
 }
 
@@ -85,8 +85,8 @@ impl Slots {
         }
     }
 
-    /// Returns a session that is about to take a step. Records the shard's current push count,
-    /// because the step's messages for other shards leave with the next push.
+    /// Returns a session that is about to take a step. Records the shard's count of complete
+    /// pushes, because the step's messages for other shards have all left only after the next one.
     #[inline]
     pub(super) fn start_step(&mut self, id: ConnectionId, pushes: u64) -> Option<&mut Session> {
         if !self.matches_generation(id) {

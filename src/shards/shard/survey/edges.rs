@@ -54,8 +54,8 @@ pub struct EdgeCursor {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EdgeRecord {
     pub link: RouteRecord,
-    /// The subscriptions by account. An inbound gateway has an empty entry for each account that
-    /// has been announced to it.
+    /// The subscriptions by account. An inbound gateway has an entry, possibly empty, for each
+    /// account that has been announced to it.
     pub accounts: BTreeMap<AccountId, AccountInterest>,
 }
 
