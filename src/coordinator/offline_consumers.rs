@@ -1,8 +1,9 @@
 //! Lists the consumers of an unavailable stream, from the definitions in the catalog (the meta
 //! group's state). *Control path.*
 //!
-//! `CONSUMER.LIST` reports them under `missing`, as `STREAM.LIST` does for the stream. If no
-//! definition is known, `CONSUMER.LIST` and `CONSUMER.NAMES` fail with error 10118.
+//! `CONSUMER.LIST` reports them under `missing`, as `STREAM.LIST` does for the stream. If the
+//! stream is offline and no definition is known, `CONSUMER.LIST` and `CONSUMER.NAMES` fail with
+//! error 10118.
 
 use super::catalog::Catalog;
 use super::definitions;

@@ -98,7 +98,8 @@ impl StreamReader {
                 if has_status(&message, "408") {
                     return Ok(None);
                 }
-                // These statuses only end the pull. After any other, the consumer is recreated.
+                // Like 408, these statuses only end the pull. After any other, the consumer is
+                // recreated.
                 let pull_full_statuses = ["409 Message Size", "409 Batch Completed"];
                 if !pull_full_statuses
                     .iter()

@@ -205,8 +205,7 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
     }
     let subjects = || config.subjects.iter().map(String::as_str);
     patterns::check_size(subjects())?;
-    // The caller has already charged this work by the size of the request, so this meter's count is
-    // discarded.
+    // The size of the request bounds this work, so the meter is not read.
     let meter = Meter::default();
     let patterns = Patterns::from_indexed(subjects());
     let comparison = Comparison::new(&meter);

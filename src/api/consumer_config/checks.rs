@@ -298,8 +298,7 @@ fn check_filters(config: &ConsumerConfig) -> Result<(), ApiError> {
         &errors::CONSUMER_EMPTY_FILTER,
     )?;
     patterns::check_size(config.filters())?;
-    // The caller has already charged this work by the size of the request, so this meter's count is
-    // discarded.
+    // The size of the request bounds this work, so the meter is not read.
     let meter = Meter::default();
     let comparison = Comparison::new(&meter);
     let patterns = Patterns::from_indexed(config.filters());

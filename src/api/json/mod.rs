@@ -25,8 +25,8 @@ pub fn write(value: &impl Serialize) -> Vec<u8> {
     escape_html(serde_json::to_vec(value).unwrap_or_default())
 }
 
-/// Whether a request body looks like JSON options. For a request that needs no options, nats-server
-/// ignores a body that does not look like JSON.
+/// Whether a request body looks like JSON options. If all options of a request are optional,
+/// nats-server ignores any other body.
 pub fn has_options(body: &[u8]) -> bool {
     matches!(body.trim_ascii_start(), [b'{' | b'[', ..])
 }

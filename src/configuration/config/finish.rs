@@ -200,9 +200,10 @@ pub(super) struct OptionConflict {
 impl TlsFlags {
     /// Applies the TLS flags on top of `file_tls`, the settings from the configuration file.
     ///
-    /// The flags replace the block's certificates, `ca_file`, `verify`, TLS versions and
-    /// algorithms. They keep its other settings, such as `timeout` and `handshake_first`.
-    /// `--tls=false` disables TLS.
+    /// The flags replace the block's certificates, `ca_file` and `verify`, but `verify` stays on
+    /// with `verify_and_map`. They reset the minimum TLS version, the cipher suites and the curves
+    /// to their defaults. They keep the block's other settings, such as `timeout` and
+    /// `handshake_first`. `--tls=false` disables TLS.
     ///
     /// # Errors
     /// If the certificate or key flag is missing. The message matches nats-server's.

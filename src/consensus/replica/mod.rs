@@ -163,8 +163,8 @@ impl Replica {
         let has_memory =
             self.applying.is_some() || self.group.budget_share.may_apply(log.pending_bytes());
         if log.write_error().is_some() || !has_memory || log.awaits_messages() {
-            // `Reading` means that the work is blocked for now, here by the disk or by missing
-            // messages.
+            // `Reading` means that the work is blocked for now, here by a write error, a lack of
+            // memory or missing messages.
             return SliceStatus::Reading;
         }
         match self.run_receiver(machine, now) {

@@ -8,7 +8,8 @@
 //! backlog.
 //!
 //! A leader with a slow disk keeps committing through its followers' disks. It transfers leadership
-//! once its disk lags behind another voter's by `peer_timeout`, so it stays if all disks are slow.
+//! once its disk has lagged behind another voter's for the same timeout, so it stays if all disks
+//! are slow.
 //!
 //! Invariant: silence is measured in ticks that actually ran, so a pause of this server adds none.
 

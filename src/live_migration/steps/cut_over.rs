@@ -98,8 +98,8 @@ async fn close_and_open<'a>(
         Phase::Closing,
     )
     .await?;
-    // If no other cut-over is under way, it is certain that no copy is open, even without reading
-    // the record.
+    // Only if no other cut-over is under way is it certain, without reading the record, that no
+    // copy is open.
     let mut is_sole_run =
         fence_epoch_max.is_none() && lock.previous_phase.is_none_or(|it| it == Phase::Open);
     let decided = async {

@@ -1,8 +1,8 @@
 //! Handles the streams and consumers that applications create or delete during the cut-over.
 //!
-//! Some applications do that constantly, so waiting for a quiet moment would never end. So the
-//! cut-over handles such changes only once. A later change is equivalent to one just after the new
-//! side has opened, and the `watch` step reports it.
+//! Some applications do that constantly, so waiting for a quiet moment would never end. The
+//! cut-over therefore handles such changes only once. A later change is equivalent to one just
+//! after the new side has opened, and the `watch` step reports it.
 
 use super::closing::{Closer, ClosingStream};
 use super::flows::Flows;

@@ -77,8 +77,6 @@ pub(super) async fn drained_origin<'a>(
 /// Whether a stream has consumed everything from its quiesced origins, to the extent required.
 pub(super) fn has_drained(stream: &StreamInfo, ends: &OriginEnds) -> bool {
     let mut origins = stream.sources.iter().chain(&stream.mirror);
-    // How much evidence is needed depends on the stream: the more its position depends on the
-    // source's info, the stricter the check.
     origins.all(|it| match end_of(it, ends) {
         None => true,
         Some(_) if stream.config.parsed.republish.is_some() => has_caught_up(it, ends),

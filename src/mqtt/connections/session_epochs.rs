@@ -14,7 +14,7 @@ use crate::store_protocol::records::{Claim, ConnectionEvent, Join, Stamp};
 use trunkline_protocols::protocol::mqtt::Reason;
 
 /// Width of the counter in an epoch. The bits above it hold the first store's run number, which
-/// increases each time that the store starts.
+/// increases when the store stamps its first claim after a start.
 const EPOCH_COUNTER_BITS: u32 = 40;
 
 #[derive(Debug, Default)]

@@ -6,9 +6,10 @@
 //! has left permanently, the queue is kept for a while, and goes to any session store that has a
 //! member.
 //!
-//! A persistent member keeps the messages that it has received but not acknowledged, unless another
-//! member is connected here. Once the last member has left, its unacknowledged QoS 1 messages move
-//! too. If no peer accepts them within about a minute, they are dropped with a warning.
+//! A member's unacknowledged QoS 1 messages return to the queue when its session ends, or when it
+//! disconnects while another member is connected here. QoS 2 messages never return. If no member is
+//! left and no peer accepts the queued messages within about a minute, they are dropped with a
+//! warning.
 //!
 //! While an offer has no receipt, its messages can be delivered twice, even with QoS 2, if:
 //!

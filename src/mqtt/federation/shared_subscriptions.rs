@@ -9,8 +9,8 @@
 //! too.
 //!
 //! A connected local member is always preferred, even if the members elsewhere are idle. Peer
-//! messages travel in 4 KiB fragments, so every server on the path needs a `max_payload` of at
-//! least that.
+//! messages travel in fragments of up to 4 KiB, or the sender's `max_payload` if that is less.
+//! Every server on the path must accept that size.
 //!
 //! A message can reach one member on each of several sides if:
 //!

@@ -11,8 +11,9 @@
 //!    count.
 //!
 //! The new streams get the first stream's current replica count and placement. Spreading is
-//! postponed, and the reason logged, while a server of the cluster is down, the account's stream
-//! limit is too low, or the first stream's remaining capacity is less than its size.
+//! postponed, and the reason logged, while a server of the cluster is down or runs an earlier
+//! release, the account's stream limit is too low, or the first stream's remaining capacity is less
+//! than its size.
 //!
 //! Invariant: only the target and the count are in the log. Everything else is rebuilt from the
 //! reports.

@@ -304,7 +304,7 @@ record! {
 record! {
     /// The first session store's ordering stamp for a connection and its session.
     struct Stamp {
-        /// The epoch (`epoch`) of the connection that created the session.
+        /// The epoch of the connection that created the session.
         birth_epoch: u64,
         /// The connection's epoch, which orders the connections of a spread account. 0 if the
         /// account has one store.
