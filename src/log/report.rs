@@ -35,8 +35,8 @@ pub type FileOffset = (u32, u32);
 pub enum Suspicion {
     /// One of its records was lost, and no later value replaces it.
     Lost,
-    /// Records of unknown kind were lost after its value. `first` and `last` are the numbers of its
-    /// changes that precede the first and the last of those gaps.
+    /// Gaps (damage that may have held any record) follow its value. `first` and `last` are the
+    /// numbers of its changes that precede the first and the last of those gaps.
     Gaps { first: usize, last: usize },
 }
 

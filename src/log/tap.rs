@@ -21,8 +21,8 @@ use std::collections::BTreeSet;
 /// is a little-endian `u64`.
 pub const ERASED_STATE: &[u8] = b".erased";
 
-/// Maximum number of recorded ranges. Beyond it, the tap is detached, and the reader must start
-/// over.
+/// Maximum number of recorded ranges. When it is reached, the tap is detached, and the reader must
+/// start over.
 const REMOVED_RANGES_MAX: usize = 1 << 18;
 
 /// The changes that a log has recorded for its reader.

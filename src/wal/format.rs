@@ -114,8 +114,8 @@ pub(crate) struct BatchHeader {
     pub(crate) oldest: u64,
     /// A bit mask of the slots of the other files that may contain later batches.
     pub(crate) spares: u64,
-    /// An upper bound on the stamps in this and all earlier batches. Stamps order the state records
-    /// of members.
+    /// An upper bound on the stamps in this and all earlier batches. Stamps order a member's
+    /// records across all WALs.
     pub(crate) stamp: u64,
     /// Whether this batch supersedes the member records of all earlier server runs.
     pub(crate) supersedes: bool,

@@ -124,7 +124,7 @@ impl Stream {
     }
 
     /// Handles an absent voter's report of where its log ends. The possible loss is withdrawn once
-    /// all such voters have reported. Leader only.
+    /// all such voters have confirmed that they had no further messages. Leader only.
     pub fn handle_testimony(&mut self, testimony: &Testimony) {
         self.core.handle_testimony(testimony);
     }

@@ -40,8 +40,8 @@ pub(crate) struct Checkpoints {
     pub(crate) has_draft_file: bool,
     /// Whether a checkpoint is due, but waiting for a segment's compaction.
     is_waiting: bool,
-    /// The change count and total segment length at the last checkpoint. `None` unless that
-    /// checkpoint was written during a stop, and needs no successor.
+    /// The change count and total segment length at the last checkpoint, if that checkpoint is good
+    /// enough for a stop. A stop writes no new one while both still match.
     pub(crate) last: Option<(u64, u64)>,
     /// The size of the last checkpoint, if it has a body.
     pub(crate) last_bytes: u64,

@@ -185,8 +185,8 @@ impl StateLocations {
         self.values.first().map(|(file, _)| *file)
     }
 
-    /// Registers a state whose only record is damaged, and lies in `file`. This keeps the file from
-    /// being removed until the log's owner has rewritten or removed the state.
+    /// Registers a state that is known only from damage in `file`. This keeps the file from being
+    /// removed until the log's owner has rewritten or removed the state.
     pub(crate) fn track_lost(&mut self, name: &[u8], file: FileNumber) {
         if self.latest(name).is_none() || self.is_removed(name) {
             self.put(name, b"", file);

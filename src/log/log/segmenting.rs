@@ -6,11 +6,12 @@
 //! A segment is closed at the first of these limits:
 //!
 //! - an eighth of its stream's bytes, clamped to between 8 and 64 MiB;
-//! - a sixteenth of the size that the limits and the disk allow the stream to reach, but at least
-//!   1 MiB;
+//! - a sixteenth of the size that the limits and the disk allow the stream to reach, with a minimum
+//!   of 1 MiB, or just 64 KiB while the disk is full;
 //! - 65,536 sequences.
 //!
-//! During a burst with `written`, it may grow to three times that length, but by at most 16 MiB.
+//! During a burst with `written`, an unreplicated log's segment may grow to three times that
+//! length, but by at most 16 MiB.
 
 use super::Log;
 use crate::format::file_op::FileNumber;

@@ -79,8 +79,8 @@ impl Messages {
             found.extend(self.subjects.find(subject));
             return true;
         }
-        // A pattern without wildcards visits fewer nodes than it has bytes, so this budget suffices
-        // for any number of such patterns.
+        // A pattern without wildcards visits no more nodes than it has bytes, so this budget
+        // suffices for any number of such patterns.
         let visits_max = NODES_PER_SLICE as usize + filter.pattern_bytes();
         let mut visits_left = visits_max;
         let is_complete = search::find_matching(&self.subjects, filter, &mut visits_left, found);

@@ -1,4 +1,4 @@
-//! Finds the intact records in files that could not be opened, because no header records their salt
+//! Finds the intact records in files that startup gave up on, because no header records their salt
 //! (the seed of their checksums). *In `trunkline store repair`.*
 //!
 //! Any bytes are valid under some salt, but two consecutive records are valid under the same one

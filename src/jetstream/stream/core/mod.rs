@@ -23,7 +23,7 @@
 //!   [`Core::drop_segments`] and [`Core::drop_all`]. A service uses a `ServiceLog` for this, and a
 //!   batch of publishes uses `Arrivals`. Only a message that no consumer wants may be appended and
 //!   removed within one call without notification. Consumers are also not notified of the removal
-//!   of a released (acked) message that no consumer still needs.
+//!   of a released message that no consumer still needs.
 //! - When a call into a consumer returns, the messages that it released are removed, or have a job
 //!   queued.
 

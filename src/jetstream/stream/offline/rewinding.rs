@@ -64,8 +64,8 @@ pub fn rewind_consumers(
     rewound_count
 }
 
-/// Returns the progress of a consumer that has delivered nothing, or `None` if its deliver policy
-/// does not depend on where the stream ends, so that it needs no saved progress.
+/// Returns the progress of a consumer that has delivered nothing, or `None` if the consumer can
+/// resolve its start by itself.
 fn initial_progress(
     config: &ConsumerConfig,
     last: Sequence,
@@ -92,9 +92,9 @@ fn encode_progress(progress: &PortableProgress, config: &ConsumerConfig) -> Save
     }
 }
 
-/// Raises the stream's limits in `states`, so that restored messages displace no others. The array
-/// gives the amounts that the stream holds. A limit that is below its amount is increased by that
-/// amount. Returns the changed keys and their new values.
+/// Raises the stream's limits in `states`, so that restored messages displace no others.
+/// `messages`, `bytes` and `max_per_subject` are the amounts that the stream holds. A limit that is
+/// below its amount is increased by that amount. Returns the changed keys and their new values.
 pub fn raise_limits(
     states: &mut States,
     messages: u64,

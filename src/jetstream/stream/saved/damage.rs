@@ -1,8 +1,8 @@
 //! How a stream copes when corruption has destroyed records of its configuration or its consumers.
 //! *Control path.*
 //!
-//! - A configuration that may be outdated is *unconfirmed*. The stream works, but limits and
-//!   retention remove no message until a user updates the stream.
+//! - A configuration that may be outdated is *unconfirmed*. The stream works, but neither its
+//!   limits nor interest retention remove a message until a user updates the stream.
 //! - A consumer that has lost a record is *offline* until a user recreates or deletes it. An
 //!   interest stream keeps all messages in the meantime.
 //! - A consumer that may have lost a record resumes at a position where it skips no message.

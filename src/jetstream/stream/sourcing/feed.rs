@@ -70,8 +70,8 @@ pub(super) struct Feed {
     /// Whether a source's position was restored after a restart or an election.
     pub(super) is_resumed: bool,
     pub(super) has_consistent_origin: bool,
-    /// Whether an origin with consistent reads has rejected the mirror. If so, the mirror's further
-    /// requests for a consumer do not offer to serve direct gets.
+    /// Whether an origin with consistent reads has rejected the mirror. Until it has a consumer,
+    /// the mirror's requests then no longer offer to serve direct gets.
     pub(super) gets_were_rejected: bool,
 }
 

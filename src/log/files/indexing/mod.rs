@@ -47,8 +47,8 @@ pub enum Pinned {
     /// The entries of segments that have lost a message. For a log with one or two messages per
     /// subject, whose removals follow no order.
     Changed,
-    /// All entries. For a log with a per-subject limit slightly above two, where each subject keeps
-    /// a list of its messages. Every log starts this way.
+    /// All entries. For a log with a small per-subject limit above two, where each subject keeps a
+    /// list of its messages. Every log starts this way.
     #[default]
     All,
 }

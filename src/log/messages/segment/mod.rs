@@ -71,8 +71,8 @@ pub(crate) struct Segment {
     is_evicted: bool,
     /// Whether the summary omits the per-subject rows.
     is_cold: bool,
-    /// The blocks of postings (a cold segment's messages, sorted by subject) that are currently
-    /// loaded, by block index.
+    /// The blocks of postings (a cold segment's messages, sorted by subject) that are loaded while
+    /// the segment is evicted, by block index.
     postings: BTreeMap<usize, Box<[Posting]>>,
     /// Whether a message was removed since the segment was created or last evicted.
     pub(crate) has_new_removals: bool,
