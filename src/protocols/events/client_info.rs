@@ -96,7 +96,7 @@ pub type Describe<'a> = &'a dyn Fn(Detail) -> ClientInfo;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detail {
-    /// All fields, for a service whose import has `share` set.
+    /// All fields. A service gets them if its import has `share` set.
     Full,
     /// Only the account and the round-trip time.
     Minimal,

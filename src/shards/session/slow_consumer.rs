@@ -24,7 +24,7 @@ pub struct SlowConsumer {
     pub backlog_sample: Option<BacklogSample>,
 }
 
-/// The subject and subscription that account for most of the pending bytes.
+/// The subject and subscription that dominate a sample of the pending bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BacklogSample {
     /// The most frequent subject, as delivered. `None` if there are many subjects with few messages

@@ -92,8 +92,8 @@ impl Subscriptions {
     }
 
     /// Ends a subscription after `max` deliveries in total, or immediately if `max` is `None` or
-    /// already reached. If `trace_peer` is given, the end is logged as a trace line of that
-    /// connection.
+    /// already reached. If `trace_peer` is given, an immediate end is logged as a trace line of
+    /// that connection.
     pub(super) fn end_after(
         &mut self,
         sid: &[u8],

@@ -277,8 +277,8 @@ fn tls_info(connection: &CommonState) -> Result<TlsInfo, Failure> {
     })
 }
 
-/// Checks what rustls does not: that a required client certificate is present, and that it is
-/// pinned if pins are configured.
+/// Checks the pinned certificates, which rustls does not. Also rejects a client without a
+/// certificate, if one is required.
 fn check_client(acceptor: &Acceptor, peer: &[PeerCertificate]) -> Result<(), Failure> {
     let leaf = peer.first();
     if acceptor.verifies_clients() && leaf.is_none() {

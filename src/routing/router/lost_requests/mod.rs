@@ -213,7 +213,7 @@ impl<W: Watch> Delivering<'_, W> {
         let is_down = self.links.open_requests.is_down(link);
         // The subscriptions of a server that is down linger for a while. If the subject has another
         // subscriber, that may be the stream's next leader, which will respond. The request is then
-        // not logged.
+        // not logged, unless it is a direct get.
         let has_others =
             || fanout.links.len() > 1 || !fanout.targets.is_empty() || !fanout.shards.is_empty();
         if is_down && kind != RequestKind::DirectGet && has_others() {

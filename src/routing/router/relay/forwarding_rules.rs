@@ -46,7 +46,7 @@ impl Links {
 
     /// Whether a message may be forwarded on `link`. The kind of `link` must accept messages from
     /// the kind of link that received it, and the message must not return to its origin (the leaf
-    /// cluster that it came from).
+    /// cluster that it came from), except to a leaf node in another account.
     #[inline]
     pub(in crate::router) fn may_forward(&self, link: &OpenLink, routing: &Routing) -> bool {
         let Some(relay) = &self.relay else {

@@ -1,5 +1,5 @@
 //! Relays interest and messages between links, on a server with leaf nodes or gateways. Every shard
-//! has a `Relay`. The shards that can host links also have the interest tables
+//! has a `Relay`. The shards that are prepared for links also have the interest tables
 //! (docs/decisions/0026).
 //!
 //! | file | contents |

@@ -1,10 +1,10 @@
 //! Replicates the subscriptions behind a link into the interest tables of all shards. *Runs when
 //! the link announces a change.*
 //!
-//! Each shard that can host links has its own interest tables, and is called a *reader*. The tables
-//! hold a weight (a number of subscriptions) for each name (a pattern and an optional queue group).
-//! A reader learns the subscriptions of other shards' clients as any shard does. It learns those
-//! behind their links through the announcements here, which arrive before any message that is
+//! Each shard that is prepared for links has its own interest tables, and is called a *reader*. The
+//! tables hold a weight (a number of subscriptions) for each name (a pattern and an optional queue
+//! group). A reader learns the subscriptions of other shards' clients as any shard does. It learns
+//! those behind their links through the announcements here, which arrive before any message that is
 //! published later.
 //!
 //! Invariant: a reader is sent a change only if it has the previous weight. A new reader is sent a

@@ -184,7 +184,7 @@ impl Client {
             if let Some((uniform, len)) =
                 parser::next_uniform(rest, &limits, &mut line_cache, allows_uniform_batches)
             {
-                // Try to route the following messages as one publish batch, with a single lookup.
+                // Try to route the following messages as one publish batch.
                 if backoff.is_due(&uniform, consumed, len, bytes.len())
                     && allows_uniform_batches
                     && !needs_per_message_check

@@ -4,8 +4,9 @@
 //! Invariants
 //! - A client receives either what the old configuration allows or what the new one allows, never a
 //!   mixture. Forbidden subscriptions are ended first, and only then do the new permissions take
-//!   effect. Until then, the client's input is not handled, and it keeps its old identity. The same
-//!   holds while a changed password is being verified.
+//!   effect. Until then, the client's input is not handled, and the old permissions stay in force,
+//!   although its profile already has the new identity. While a changed password is being verified,
+//!   its input is not handled either, and it keeps its old identity.
 //! - A client that is still logging in is checked against the new configuration once it has sent
 //!   its credentials.
 

@@ -46,8 +46,8 @@ pub(super) const ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(25);
 /// Maximum number of pending announcements. Beyond it, ID conflicts are left to the session store.
 const MAX_CONFLICTS: usize = 1 << 16;
 /// While more than this many bytes are queued for the session store, transient connections (those
-/// that opened and closed during the outage) are not reported to it. This leaves capacity for
-/// retained messages.
+/// that opened and closed during the outage) are not reported to it, unless they have a will. This
+/// leaves capacity for retained messages.
 const MAX_TRANSIENT_BACKLOG_BYTES: u64 = 1 << 20;
 
 /// The outage state of an uplink (an agent's channels to its session stores) whose session store
