@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Set once a write to standard output has failed.
+/// Set once a write to standard output has failed, other than with a broken pipe.
 static HAS_FAILED: AtomicBool = AtomicBool::new(false);
 
 /// Prints to standard output. On failure the command continues, because a conversion must not stop

@@ -18,8 +18,8 @@ pub struct Server {
     pub domain: String,
     pub ack_format: AckFormat,
     pub owners: crate::owners::AccountOwners,
-    /// Distinguishes this JetStream from those that it reaches over links to other sites. `None` if
-    /// there are no such links.
+    /// Distinguishes this JetStream from those behind its links. `None` for a server without
+    /// routes, gateways or leaf nodes.
     pub site: Option<u32>,
     pub streaming: Option<Arc<Streaming>>,
     pub unknown_fields: UnknownFields,

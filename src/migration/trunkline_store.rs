@@ -89,7 +89,8 @@ impl TrunklineStore {
         let Some(mut stream) = read_portable(&log, trunkline_disk::SERVICES) else {
             return Ok(None);
         };
-        // The end of the log was lost. Skip the sequences that clients may already have seen.
+        // The end of the log may have been lost. Skip the sequences that clients may already have
+        // seen.
         if unflushed_end.is_some() {
             stream.last += RELEASED_SEQUENCES_MAX;
         }

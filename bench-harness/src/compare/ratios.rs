@@ -1,6 +1,6 @@
-//! Computes the ratios between two servers' metrics in one scenario, and their median and range
-//! over the rounds. The servers of a round run within seconds of each other, so a temporary
-//! slowdown of the machine barely affects a ratio.
+//! Computes the ratios between two servers' metrics in one case (a scenario at one load), and their
+//! median and range over the rounds. The servers of a round run within seconds of each other, so a
+//! temporary slowdown of the machine barely affects a ratio.
 
 use crate::record::{Ratios, Record, Round, Spread};
 use crate::report::difference::{

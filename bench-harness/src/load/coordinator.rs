@@ -310,8 +310,8 @@ impl Coordinator<'_> {
     /// Waits for the outstanding deliveries and replies of a phase.
     fn drain(&mut self, plan: PhasePlan) -> Result<WaitResult, LoadError> {
         let is_warm_up = self.phase == Phase::WarmUp;
-        // With `--role`, the publishers run in another process, so the subscribers cannot know how
-        // many messages to expect.
+        // With `--role subscribers`, the publishers run in another process, so the subscribers
+        // cannot know how many messages to expect.
         let has_remote_publishers = self.settings.role == Some(Role::Subscribers);
         if has_remote_publishers {
             let end_ns = plan.end_ns + WARM_UP_PAUSE_NS / 2;

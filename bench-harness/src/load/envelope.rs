@@ -2,8 +2,8 @@
 //! *Hot path.*
 //!
 //! These depend only on a message's publisher, class and sequence. A subscriber can therefore
-//! regenerate them from the stamp in the payload, which holds these three values, and detect any
-//! that were changed, dropped or added.
+//! regenerate them from its own class and the stamp in the payload, and detect any that were
+//! changed, dropped or added.
 
 use crate::rng::Rng;
 use crate::scenario::Scenario;

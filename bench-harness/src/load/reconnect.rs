@@ -21,8 +21,8 @@ const ATTEMPT_TIMEOUT_NS: u64 = 2_000_000_000;
 /// The servers of `target` in their order, followed by the others that `greeting` advertises.
 pub(super) fn pool(target: &Target, greeting: &Greeting) -> Vec<Target> {
     let mut pool: Vec<Target> = target.servers().map(Target::without_cluster).collect();
-    // Only plain TCP clients use the servers in `connect_urls`. WebSocket and Unix socket clients
-    // keep to the servers of `target`.
+    // Only TCP clients, with or without TLS, use the servers in `connect_urls`. WebSocket and Unix
+    // socket clients keep to the servers of `target`.
     if target.is_websocket || matches!(target.address, Address::Unix(_)) {
         return pool;
     }

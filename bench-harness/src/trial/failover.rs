@@ -45,7 +45,7 @@ impl Trial for Failover {
         let victim = &mut context.cluster.servers[0];
         thread::scope(|scope| {
             // Kill on another thread, because `kill` blocks until the process has exited, and the
-            // client must react before that.
+            // client must be able to react in the meantime.
             let killer = scope.spawn(|| {
                 let killed_at = Instant::now();
                 victim.kill();

@@ -163,8 +163,9 @@ fn write_store(
 
 impl Restorer<'_> {
     /// Writes one stream as of its last restore point. If that point is newer than `acks_at`, the
-    /// time that all streams have reached, its consumers are rewound to that time, and jobs
-    /// (messages removed by an ack or a deletion) that finished later are restored.
+    /// time that all streams have reached, its consumers are rewound to that time. A stream that
+    /// only clients empty also gets back the messages removed since then, and a bucket gets back
+    /// the keys deleted since then.
     fn write_stream(&mut self, stream_report: &mut StreamReport) -> Result<(), String> {
         let error_text = |(CopyError::Stream(reason) | CopyError::Target(reason))| reason;
         let reader = &mut self.reader;

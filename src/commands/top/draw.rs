@@ -60,7 +60,7 @@ fn server_lines(state: &State, input: &Input, screen: Rect) -> Vec<Line<'static>
     let has_slow_consumers = state
         .server()
         .is_some_and(|server| server.slow_consumers > 0);
-    // Line 2 of the summary shows the load, including the slow consumer count.
+    // The third line of the summary shows the load, including the slow consumer count.
     if let (true, Some(load)) = (has_slow_consumers, lines.get_mut(2)) {
         *load = std::mem::take(load).style(Style::new().fg(Color::Yellow));
     }

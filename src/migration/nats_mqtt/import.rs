@@ -81,7 +81,8 @@ struct SubscriptionReader {
     /// The new sequences of the messages that the subscription needs, each with its delivery QoS.
     needed: Vec<(Sequence, u8)>,
     bytes: u64,
-    /// The sequence from which the subscription receives all messages of the new log.
+    /// The sequence in the new log at which the subscription's queue starts. It follows the last
+    /// message that nats-server sent to the subscription.
     start_seq: Sequence,
 }
 

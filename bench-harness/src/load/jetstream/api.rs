@@ -31,7 +31,7 @@ impl Api {
     }
 
     /// Sets the request timeout. Use a short one for requests that are retried, because a cluster
-    /// drops requests during an election.
+    /// drops some requests during an election.
     pub(crate) fn with_timeout(self, timeout: Duration) -> Api {
         Api { timeout, ..self }
     }
