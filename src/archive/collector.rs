@@ -206,7 +206,8 @@ impl Collector<'_> {
 
     /// Checks a stream's newest manifest, and reports any segments that it lists but the bucket
     /// lacks. If the stream is gone without an end marker, also reports it as absent, and closes
-    /// the manifest once that is older than the history.
+    /// the manifest once that is older than the history. A gone stream that never had an archived
+    /// message gets an end marker instead.
     fn check_newest(&mut self, objects: &StreamObjects, stream_exists: bool) -> Result<(), Error> {
         let mut manifests = objects.manifests.iter();
         let newest = manifests.rfind(|it| self.is_not_discarded(&it.0));

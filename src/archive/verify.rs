@@ -53,8 +53,8 @@ pub fn verify(
         reader.candidate_bundles(name, u64::MAX)?;
     }
     let paths: Vec<String> = manifests.iter().map(ManifestName::path).collect();
-    // The collector keeps the last manifest before a loss, but deletes the ones after it. That
-    // leaves a legitimate gap in the generations.
+    // The collector keeps the last manifest before a loss, but deletes the ones after it as they
+    // expire. That leaves a legitimate gap in the generations.
     let mut expected_gaps = Vec::new();
     let mut previous: Option<(ManifestName, BTreeSet<u64>)> = None;
     check_objects(&paths, &mut |index, content| {

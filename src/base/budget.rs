@@ -190,7 +190,7 @@ pub mod cost {
     pub const PERMISSION: usize = 64;
     /// Freeing one subject token of compiled permissions.
     pub const PERMISSION_FREED: usize = 8;
-    /// Expanding the permission templates of a client that then turns out not to be admitted yet.
+    /// The permission templates that may have been expanded for a client that is not admitted now.
     pub const TEMPLATES: usize = 32_768;
     /// Opening or closing a session.
     pub const SESSION: usize = 1024;

@@ -89,8 +89,9 @@ impl FileJob {
     }
 
     /// Runs the job, and updates the disk's health before any client learns the result. `on_done`
-    /// receives the results. If an operation has `reports_early`, `on_done` is called twice: first
-    /// with the results up to that operation, then with the rest.
+    /// receives the results. If an operation with `reports_early` succeeds in the middle of the
+    /// chain, `on_done` is called twice: first with the results up to that operation, then with the
+    /// rest.
     pub(super) fn perform(
         self,
         disk: &Disk,

@@ -84,8 +84,8 @@ pub(super) fn remove_all(store: &StoreDirectory) -> io::Result<()> {
     }
 }
 
-/// Returns the account and stream names under which a write failure in this directory is reported.
-/// Both names are empty for the catalog.
+/// Returns the account and stream names under which a failed read or write in this directory is
+/// reported. Both names are empty for the catalog.
 pub(super) fn display_directory(
     store: &StoreDirectory,
     directory: &StreamDirectory,

@@ -11,8 +11,8 @@
 //! Before a log is used, it rewrites its last commit batch, which must then be made durable. One
 //! fsync per stream would be slow, so a single `syncfs` covers all streams instead.
 //!
-//! Of two directories of one stream, the one created last is used. A stream whose files are all
-//! empty is set aside.
+//! Of two directories of one stream, a replica is preferred to a copy that was never in a cluster.
+//! Otherwise the one created last is used. A stream whose files are all empty is set aside.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

@@ -98,7 +98,7 @@ impl TaskQueues {
         match &task {
             Task::FileOps(job) if job.is_low_priority() => self.low_priority.push_back(task),
             Task::FileOps(_) => self.normal_priority.push_back(task),
-            // Hundreds of segment writes arrive at once, so they queue behind the other WAL tasks.
+            // Many segment writes can arrive at once, so they queue behind the other WAL tasks.
             Task::WalJob(job) if job.is_for_segment() => self.wal_tasks.push_back(task),
             // These tasks go first. All streams of a shard may be waiting for them, and a WAL has
             // only a few in flight.

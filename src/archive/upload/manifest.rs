@@ -1,9 +1,10 @@
 //! Uploads a stream's segments, followed by a manifest that lists them.
 //!
-//! A segment is uploaded when it is full, or before a manifest if it has at least 1 MiB. It is
-//! rewritten from the stream when more than half of it has been removed, or at most six hours after
-//! one of its messages was erased. Small adjacent segments are merged into it. The erasure itself
-//! is recorded in the next restore point.
+//! A segment is uploaded when it is full, or before a manifest if it has at least
+//! `Settings::tail_bytes`. It is rewritten from the stream when more than half of it has been
+//! removed (unless it is the first segment of an active stream), or at most six hours after one of
+//! its messages was erased. Small adjacent segments are merged into it. The erasure itself is
+//! recorded in the next restore point.
 //!
 //! Invariant: a manifest lists only segments of its predecessor, and new segments named after the
 //! predecessor's generation. The collector relies on this.

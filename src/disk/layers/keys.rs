@@ -21,7 +21,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use trunkline_configuration::config::StoreKeys;
 
-/// The two copies of the key. Names that start with `%` cannot collide with an account's directory.
+/// The two copies of the key. These names cannot collide with an account's directory.
 const KEY_FILES: [&str; 2] = ["%key", "%key.copy"];
 const TEMP_FILE: &str = "%key.new";
 /// While this marker file exists, some of the store's files may be unencrypted.

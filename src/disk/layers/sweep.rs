@@ -4,7 +4,8 @@
 //! store. Restores a segment's encryption header from its spare (a copy in a separate file), or the
 //! spare from the header.
 //!
-//! Until then, `trunkline store check` reports a stream that was copied in as `NOT ENCRYPTED`.
+//! Until its files are encrypted, `trunkline store check` reports a stream that was copied in as
+//! `NOT ENCRYPTED`.
 //!
 //! Invariant: once a store is encrypted, a file that cannot be read or written here does not
 //! prevent startup. Its stream reports the error.

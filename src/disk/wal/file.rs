@@ -3,7 +3,7 @@
 //!
 //! Writes use `O_DIRECT` and `O_DSYNC` on ext4 and XFS. On other file systems, and where direct I/O
 //! is rejected, they go through the page cache and are fsynced. On btrfs, copy-on-write is disabled
-//! for the files.
+//! for the files. An early log is different: it is written to the page cache without an fsync.
 
 use super::directory::TEMP_SUFFIX;
 use crate::removal::remove_file;

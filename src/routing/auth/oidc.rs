@@ -4,8 +4,8 @@
 //! Invariant: an identity from this module is valid only after that check has passed for the
 //! provider that the identity was built for.
 //!
-//! A token is rejected if its name claim, or a claim that its permissions use, is missing, is a
-//! list, or exceeds `VALUE_BYTES_MAX`.
+//! A token is rejected if its name claim, or a claim that its permissions use, is missing, null or
+//! empty, is a list or an object, or exceeds `VALUE_BYTES_MAX`.
 
 use super::directory::{LoginAttempt, Rejection};
 use super::identity::{Identity, PermissionSource, TokenUser, UserName};

@@ -103,7 +103,7 @@ pub struct Fanout {
     pub(super) heads_cost: usize,
     /// The number of plain subscriptions on the busiest other shard, or 0 if it is small.
     /// `other_shards_cost` is the cost of their heads, plus that of choosing queue members on other
-    /// shards.
+    /// shards if there are many such groups.
     pub(super) busiest_shard_subscriptions: usize,
     pub(super) other_shards_cost: usize,
 }

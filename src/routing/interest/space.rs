@@ -56,7 +56,7 @@ pub(super) const LAYER_KINDS: usize = 5;
 /// importers.
 const IMPORTERS: u8 = 1;
 /// The kind of the first link layer. In an `Audience`, the same value is the bit that excludes
-/// routes and gateways.
+/// routes, hubs and gateways.
 const LINKS: u8 = 2;
 // Pseudo layers that only tag announcements between shards. They have no patterns, and are not
 // counted in `LAYER_KINDS`.

@@ -47,7 +47,7 @@ impl EarlyFiles {
     }
 
     /// The streams that may have lost records, given the id of the current page cache. There are
-    /// none if the early log was written through the same page cache.
+    /// none if the early log has its full length and was written through the same page cache.
     pub(super) fn suspect_streams(&self, page_cache: u64) -> &[u64] {
         if self.has_complete_log && page_cache != 0 && page_cache == self.marks.page_cache_id {
             &[]

@@ -33,8 +33,8 @@ pub(super) struct MessageHead {
     pub(super) pick_count: u16,
     pub(super) subject_len: u16,
     /// The length of the control line after the reply subject, which holds the size fields. Stored
-    /// separately from `reply_len`, because their sum may not fit in a `u16`: a NATS header added
-    /// by the server makes the size fields longer.
+    /// separately from `reply_len`, because their sum may exceed the control line limit: a NATS
+    /// header added by the server makes the size fields longer.
     pub(super) size_fields_len: u16,
     pub(super) reply_len: u16,
     header_len: u32,
