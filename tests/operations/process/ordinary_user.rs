@@ -307,7 +307,9 @@ impl Drop for Folder {
 const NOBODY: u32 = 65534;
 
 fn become_user(user: u32) -> [String; 3] {
-    let user = format!("--reuid={user}");
-    let group = format!("--regid={user}");
-    [user, group, "--clear-groups".to_owned()]
+    [
+        format!("--reuid={user}"),
+        format!("--regid={user}"),
+        "--clear-groups".to_owned(),
+    ]
 }
