@@ -410,8 +410,8 @@ mod tests {
             ("found 'h'; texts", "found …; texts"),
             ("expected ',' or '''", "expected ',' or '''"),
             (
-                "12345x is not a 64-bit integer",
-                "… is not a 64-bit integer",
+                "12345x is not an integer of 64 bits",
+                "… is not an integer of 64 bits",
             ),
             ("more than 100 deep, not 31415", "more than 100 deep, not …"),
             (

@@ -128,7 +128,7 @@ impl Lexer<'_> {
             None => Err(syntax_error_at(
                 start,
                 format!(
-                    "{text} is not a 64-bit integer, with or without a suffix such as k, kb or MiB"
+                    "{text} is not an integer of 64 bits, with or without a suffix such as k, kb or MiB"
                 ),
             )),
         }
