@@ -160,7 +160,14 @@ fn every_room_is_explained() {
 #[test]
 fn every_exception_is_needed() {
     let sources = sources();
-    hold([idle_exceptions(&sources), idle_rooms(&sources)].concat());
+    hold(
+        [
+            idle_exceptions(&sources),
+            idle_rooms(&sources),
+            failures::idle_ends(&sources),
+        ]
+        .concat(),
+    );
 }
 
 fn hold(faults: Faults) {

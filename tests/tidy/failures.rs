@@ -21,7 +21,7 @@ const SILENT_ENDS: &[(&str, &[&str])] = &[
         "src/mqtt/",
         &["return Reason::QUOTA_EXCEEDED", "return Reason::INVALID_"],
     ),
-    ("src/stan/", &["&PublishAck {", "refusal(error)"]),
+    ("src/stan/", &["&PublishAck {", "rejection(error)"]),
 ];
 
 /// The count, or the reason for none, is at most so many lines away.
@@ -37,12 +37,7 @@ pub(crate) fn silent_ends(source: &Source) -> Faults {
     };
     let lines: Vec<_> = source.code.lines().zip(source.comments.lines()).collect();
     let is_accounted = |(code, comment): &(&str, &str)| {
-        let counts = [
-            "count(failure",
-            "count(StoreFailure",
-            "count_failure(",
-            "failures.add(",
-        ];
+        let counts = ["record_failure(", "count_failure(", "failures.add("];
         counts.iter().any(|it| code.contains(it)) || comment.contains("No failure:")
     };
     let mut faults = Faults::new();
@@ -61,6 +56,22 @@ pub(crate) fn silent_ends(source: &Source) -> Faults {
                 source.path,
                 index + 1
             ));
+        }
+    }
+    faults
+}
+
+/// Each of [`SILENT_ENDS`] still occurs. Otherwise a rename has silently disabled its check.
+pub(crate) fn idle_ends(sources: &[Source]) -> Faults {
+    let mut faults = Faults::new();
+    for (folder, ends) in SILENT_ENDS {
+        for end in *ends {
+            let has_end = |it: &Source| it.path.starts_with(folder) && it.code.contains(end);
+            if !sources.iter().any(has_end) {
+                faults.push(format!(
+                    "tests/tidy/failures.rs: {folder} has no `{end}`: update SILENT_ENDS"
+                ));
+            }
         }
     }
     faults

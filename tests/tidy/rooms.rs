@@ -51,7 +51,7 @@ const ORDERS: &[(&str, &[&str])] = &[
     (
         "jetstream",
         &[
-            "account_directory answers ids interest unheard",
+            "account_directory answers ids interest interest_waiters",
             "file_work room",
             "capacity consumer",
             "owners",
@@ -66,7 +66,11 @@ const ORDERS: &[(&str, &[&str])] = &[
     ("shards", &["grants", "session", "account_loader shard"]),
     (
         "migration",
-        &["report", "nats_server own", "nats_mqtt streaming_server"],
+        &[
+            "report",
+            "nats_server trunkline_store",
+            "nats_mqtt streaming_server",
+        ],
     ),
     (
         "live_migration",

@@ -274,7 +274,7 @@ fn a_close_or_a_drop_without_a_failure_is_found() {
     );
     assert_found(&faults_of("dropped_no_interest += 1;\n"), &["is silent"]);
     for good in [
-        "dropped_no_interest += 1;\npeer.count(failure, context);\n",
+        "dropped_no_interest += 1;\npeer.record_failure(failure, context);\n",
         "// No failure: it has left.\nCloseReason::ClientClosed\n",
         "CloseReason::ClientClosed => 1000,\n",
         "CloseReason::ReadError\n    | Other => 1001,\n",
