@@ -69,7 +69,10 @@ fn a_rollout_from_one_server_to_three_keeps_the_streams() {
     store_alone(&mut cluster[0], 5);
     start_all_but_the_first(&mut cluster);
     assert_no_catalog_answers(&cluster[1]);
-    let awaited = format!("waits for the server at {}", cluster[0].route_address());
+    let awaited = format!(
+        "is waiting for the server at {}",
+        cluster[0].route_address()
+    );
     assert!(cluster[1].log().contains(&awaited));
 
     cluster[0].start();

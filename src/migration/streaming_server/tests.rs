@@ -92,14 +92,14 @@ fn the_index_passes_over_what_a_crash_has_left() {
 fn a_cut_file_is_told_from_an_unfinished_write() {
     let mut files = Files::with(&["a", "b"]);
     files.0.pop();
-    assert_eq!(files.read(), "a 2:Unfinished");
+    assert_eq!(files.read(), "a 2:Truncated");
     files.1.pop();
-    assert_eq!(files.read(), "a Unfinished");
+    assert_eq!(files.read(), "a Truncated");
 
     let mut files = Files::with(&["a", "b"]);
     files.0.extend([0; 100]);
     files.1.extend([0; 100]);
-    assert_eq!(files.read(), "a b Unfinished");
+    assert_eq!(files.read(), "a b Truncated");
     files.0.push(1);
     assert_eq!(files.read(), "a b Size");
 }

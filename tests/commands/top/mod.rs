@@ -384,7 +384,7 @@ fn a_monitoring_port_may_speak_tls() {
             assert!(text.contains("Connections: 0"), "{text}");
         }
         let error = failure(&[&url, "-o", "-"]);
-        assert!(error.contains("UnknownIssuer; -cacert"), "{error}");
+        assert!(error.contains("UnknownIssuer; use -cacert"), "{error}");
         let key = certificates.path("server.key");
         let error = failure(&[&url, "-o", "-", "-cacert", &key]);
         assert!(error.contains("has no certificate"), "{error}");

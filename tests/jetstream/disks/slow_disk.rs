@@ -236,7 +236,7 @@ fn messages_of_another_stream_are_refused_counted_and_logged() {
         );
         disk.stop();
         Flood::begin(server.client(), "m", "a", 400, 64 << 10).assert_all_stored();
-        let line = r#"stream "S" of account "$G" refuses messages"#;
+        let line = r#"stream "S" of account "$G" is rejecting messages"#;
         assert!(server.server().logs_within(line, PATIENCE));
         disk.go_on();
         assert!(wait_until(PATIENCE, || {

@@ -237,7 +237,7 @@ fn a_stream_that_keeps_none_of_its_messages_says_why() {
     let server = server.server();
     assert_alert(
         server,
-        "nothing_kept|UNREAD||did not store 40 of its last 40 messages: its",
+        "nothing_kept|UNREAD||did not store 40 of its last 40 messages: it has interest retention",
     );
     assert_alert(
         server,

@@ -124,7 +124,7 @@ fn a_damaged_file_shows_the_troubles_again() {
         server
             .server()
             .log()
-            .contains("silenced troubles cannot be read")
+            .contains("silenced alerts cannot be read")
     };
     assert!(wait_until(TEST_TIMEOUT, is_logged));
 }
