@@ -59,8 +59,8 @@ def statuses() -> list[Error]:
         if not any(part.endswith(("tests", "tests.rs")) for part in path.relative_to(ROOT).parts):
             found.update(re.findall(r'"NATS/1\.0 (\d{3}) ?([^"\\]*)\\r', source(path)))
     for name in BARE_STATUSES:
-        # `{unfilled}` stands for further headers, and is no part of the text.
-        found.update(re.findall(r'"(\d{3}) ([^"\\]+)', source(name).replace("{unfilled}", "")))
+        # `{remainder}` stands for further headers, and is no part of the text.
+        found.update(re.findall(r'"(\d{3}) ([^"\\]+)', source(name).replace("{remainder}", "")))
     # A user with grants gets this error of the API as a status too.
     found.update(re.findall(rf"NOT_GRANTED:\s*\d+,\s*(\d+),\s*{STRING}", source(API_ERRORS)))
     return sorted({(code, cell(text)) for code, text in found})
