@@ -262,7 +262,7 @@ impl Rebalancing {
         }) = self.run.take()
         {
             let text = format!(
-                "Rebalancing {outcome}, after moving {replicas_moved} replicas and {leaders_moved} leaders"
+                "Rebalancing {outcome}. Replicas moved: {replicas_moved}, leaders moved: {leaders_moved}"
             );
             round.context.outbox.log(Level::Info, text);
         }

@@ -583,7 +583,7 @@ impl Membership {
         context.outbox.log(
             Level::Warn,
             format!(
-                "JetStream rescue requested: {new_quorum} servers will continue without the others"
+                "JetStream rescue requested: the meta group will continue with a quorum of {new_quorum}"
             ),
         );
         let server = context.setup.server.name.clone();

@@ -105,9 +105,10 @@ impl FoundingQuorum<'_> {
 
     pub(super) fn describe_missing_quorum(&self) -> String {
         let links = match self.founders_needed() {
-            (servers, 1) => format!("{servers} with JetStream must have routes"),
+            (servers, 1) => format!("at least {servers} JetStream servers must have routes"),
             (servers, clusters) => format!(
-                "{servers} with JetStream, in {clusters} of the configured clusters, must have links"
+                "at least {servers} JetStream servers in at least {clusters} of the configured \
+                 clusters must have links"
             ),
         };
         format!("JetStream is waiting for other servers: {links} to each other to form the cluster")

@@ -173,8 +173,9 @@ impl Vote {
             },
             |promise| {
                 let name = context.known_peers.name(promise.candidate);
-                let text =
-                    format!("JetStream votes to continue from the metadata of server {name:?}");
+                let text = format!(
+                    "This server votes to continue from the JetStream metadata of server {name:?}"
+                );
                 context.outbox.log(Level::Warn, text);
                 let state = MemberState {
                     member: 1,
