@@ -28,7 +28,10 @@ impl ApiError {
     pub fn with(&self, detail: impl fmt::Display) -> ApiError {
         let text = &*self.description;
         let placeholder = text.find('{').zip(text.find('}'));
-        debug_assert!(placeholder.is_some(), "the text of {self:?} has no place");
+        debug_assert!(
+            placeholder.is_some(),
+            "the text of {self:?} has no placeholder"
+        );
         let (start, end) = placeholder.unwrap_or((text.len(), text.len() - 1));
         ApiError {
             description: format!("{}{detail}{}", &text[..start], &text[end + 1..]).into(),

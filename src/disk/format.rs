@@ -176,7 +176,7 @@ impl Format {
             None if is_unfinished(text) => Ok(Format::default()),
             None => Err(format!(
                 "The store directory {store} has the format {head:?}, and this version of \
-                 Trunkline knows {:?} and earlier ones only",
+                 Trunkline supports only {:?} and earlier formats",
                 header_line(NEWEST_FORMAT).trim_end()
             )),
         }

@@ -188,14 +188,15 @@ pub fn recover_listed(
         count += 1;
     }
     let details = [
-        (loading_count, "are read now"),
-        (deferred_count, "are read when a client asks for them"),
+        (loading_count, "still loading in the background"),
+        (deferred_count, "to be loaded on first use"),
     ];
     let details = details.into_iter().filter(|(count, _)| *count > 0);
-    let details = details.map(|(count, description)| format!("; {count} of them {description}"));
+    let details = details.map(|(count, description)| format!("; {count} {description}"));
     let details = details.collect::<Vec<_>>().concat();
     let seconds = started_at.elapsed().as_secs_f64();
-    let text = format!("Restored {count} streams from {store_path} in {seconds:.3} s{details}");
+    let noun = if count == 1 { "stream" } else { "streams" };
+    let text = format!("Restored {count} {noun} from {store_path} in {seconds:.3} s{details}");
     logger.log(Record::new(Level::Info, text));
     recovered.append(&mut internal);
     Ok(recovered)

@@ -229,10 +229,12 @@ fn log_damage(opened: &OpenedLog, log: impl Fn(Level, &str)) {
     for range in &report.lost {
         let first = range.start();
         let last = range.end();
-        log(
-            Level::Error,
-            &format!("messages {first} to {last} are damaged {consequence}"),
-        );
+        let text = if first == last {
+            format!("message {first} is damaged {consequence}")
+        } else {
+            format!("messages {first} to {last} are damaged {consequence}")
+        };
+        log(Level::Error, &text);
     }
     for (file, bytes) in &report.damaged {
         let text = format!("{} has {bytes} damaged bytes", file.name());

@@ -16,7 +16,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use trunkline::wal::FileName;
 
-const LOSS: &str = "may have lost messages from";
+const LOSS: &str = "may have lost messages from sequence";
 
 pub(super) fn plan(servers: usize, jetstream: &str) -> Cluster {
     let mut cluster = Cluster::plan(trunkline(), servers);

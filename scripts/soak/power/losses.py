@@ -8,7 +8,7 @@ from scripts.shared.ledger import Ledger
 # The servers promise about a second.
 AGE_MAX_S = 1.25
 SKIP = 65_536
-REPORT = re.compile(r"may have lost messages from (\d+) on")
+REPORT = re.compile(r"may have lost messages from sequence (\d+) on")
 
 
 @dataclass

@@ -104,7 +104,8 @@ pub fn run(parent: &Path, keys: &StoreKeys, print: &mut dyn FnMut(&str)) -> Resu
         print(&if is_internal {
             format!("{name}: {verdict}")
         } else {
-            format!("{name}: {verdict}, sequences {first} to {last}, messages: {messages}")
+            let content = super::describe_content(first, last, messages);
+            format!("{name}: {verdict}, {content}")
         });
         if !problems.is_empty() {
             damaged += 1;
@@ -196,8 +197,8 @@ pub fn check_log(mut stream_listing: StreamListing, log_files: LogFiles<'_>) -> 
     {
         let next = opened.log.next_sequence();
         check.unflushed_end = Some(format!(
-            "it may have lost messages from {next} on, which were written but not synced before a \
-             power failure or a disk error. Its next sequence is {}",
+            "it may have lost messages from sequence {next} on, which were written but not synced \
+             before a power failure or a disk error. Its next sequence is {}",
             next + RELEASED_SEQUENCES_MAX
         ));
     }

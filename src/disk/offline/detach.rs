@@ -166,10 +166,7 @@ fn detach_stream(
         run_file_ops(store, log, logger)
     });
     let state = log.state();
-    let content = format!(
-        "sequences {} to {}, messages: {}",
-        state.first, state.last, state.messages
-    );
+    let content = super::describe_content(state.first, state.last, state.messages);
     Ok(match detached.ok_or_else(|| stuck_message(&path))? {
         DetachOutcome::Complete if is_damaged => (false, format!("DAMAGED, {content}")),
         DetachOutcome::Complete => (true, content),

@@ -16,3 +16,12 @@ pub mod downgrade;
 pub mod repair;
 pub mod staging;
 pub mod writer;
+
+/// Describes a stream's contents for a command's output. An empty stream has no sequence range.
+fn describe_content(first: u64, last: u64, messages: u64) -> String {
+    if messages == 0 {
+        format!("last sequence {last}, messages: 0")
+    } else {
+        format!("sequences {first} to {last}, messages: {messages}")
+    }
+}

@@ -148,7 +148,8 @@ fn repair(
         .chain(repaired_states.notes)
         .chain([backup_note])
         .map(|note| format!("    {note}"));
-    let line = format!("{label}: repaired, sequences {first} to {last}, messages: {messages}");
+    let content = super::describe_content(first, last, messages);
+    let line = format!("{label}: repaired, {content}");
     Ok(std::iter::once(line).chain(notes).collect())
 }
 

@@ -100,8 +100,8 @@ impl Replay {
                 let account = &stream_listing.directory.account;
                 let next = opened.log.next_sequence();
                 let report = format!(
-                    "stream {name:?} of account {account:?} may have lost messages from {next} on \
-                     with the write-ahead log. Its next sequence is {}",
+                    "stream {name:?} of account {account:?} may have lost messages from sequence \
+                     {next} on with the write-ahead log. Its next sequence is {}",
                     next + DEFERRED_MESSAGES_MAX
                 );
                 self.loss_reports.extend(is_damaged.then_some(report));

@@ -88,11 +88,15 @@ pub(super) fn store_dir_warning(options: &Options) -> Option<String> {
     let path = directory.display();
     match parent_of_store(directory) {
         Some(parent) => Some(format!(
-            "The store_dir {path} is a store itself, and is used. Set store_dir to {}",
+            "The store_dir {path} points to the store instead of its parent directory. The server \
+             uses this store, but you should set store_dir to {}",
             parent.display()
         )),
         None => (is_store(directory) && is_store(&directory.join(STORE_SUBDIRECTORY))).then(|| {
-            format!("The store_dir {path} is a store itself, whose streams are not used: it has a second store in it")
+            format!(
+                "The store_dir {path} is itself a store, and contains a second store. The server \
+                 uses the inner store, and ignores the streams of the outer one"
+            )
         }),
     }
 }

@@ -139,7 +139,7 @@ impl Core {
                 is_power_cut: cause == LossCause::PowerCut,
             };
             self.warnings.push(format!(
-                "may lack messages from {} on, and copies them from its origin again",
+                "may lack messages from sequence {} on, and copies them from its origin again",
                 lost.first
             ));
             return work::put(&mut self.log, work::MIRROR, &lost);
@@ -170,7 +170,8 @@ impl Core {
             ),
         };
         self.warnings.push(format!(
-            "may have lost messages from {first} on, {reason}.{last_message_text} Its next sequence is {next}"
+            "may have lost messages from sequence {first} on, {reason}.{last_message_text} Its \
+             next sequence is {next}"
         ));
         self.add_losses(cause, vec![first..=next - 1]);
         self.log.skip_to(next);
@@ -206,7 +207,7 @@ impl Core {
             return self.log.put_state(LOSSES_STATE, &losses.to_state());
         }
         self.warnings.push(format!(
-            "may have lost messages from {} on: its origin no longer has them all",
+            "may have lost messages from sequence {} on: its origin no longer has them all",
             gap.start()
         ));
         let cause = if lost.is_power_cut {
