@@ -192,7 +192,7 @@ fn alert(merged: &RecentFailure, server_name: &str, now: MonoTime) -> Option<Ale
     };
     let frequency = match rate(merged, now) {
         _ if has_cleared || has_lasting_effect(outcome) => {
-            format!("the last {} ago", uptime(quiet_for))
+            format!("most recently {} ago", uptime(quiet_for))
         }
         rate @ 1.0.. => format!("{rate:.0} per second"),
         rate => format!("{:.0} per minute", (rate * 60.0).max(1.0)),
@@ -380,7 +380,7 @@ mod tests {
     #[test]
     fn one_refused_subscription_is_a_trouble() {
         let denied = Reason::new(Outcome::RejectedSubscription, "permissions_violation");
-        let text = "has rejected 1 subscription in the last 5 minutes, the last 2m0s ago: why";
+        let text = "has rejected 1 subscription in the last 5 minutes, most recently 2m0s ago: why";
         assert_eq!(
             after(denied, &[("a", 0, 1)], 120),
             [(Level::Warning, text.to_owned())]
@@ -390,7 +390,8 @@ mod tests {
     #[test]
     fn lost_work_stays_a_trouble_for_five_minutes() {
         let lost = Reason::new(Outcome::Abandoned, "max_deliver");
-        let text = "has given up on 126 messages in the last 5 minutes, the last 2m0s ago: why";
+        let text =
+            "has given up on 126 messages in the last 5 minutes, most recently 2m0s ago: why";
         assert_eq!(
             after(lost, &[("", 0, 126)], 120),
             [(Level::Warning, text.to_owned())]

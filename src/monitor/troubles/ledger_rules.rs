@@ -105,7 +105,7 @@ fn now_nanos(stream: &StreamInfo) -> u64 {
 }
 
 fn describe_last_loss(stream: &StreamInfo, lost: &LostTo) -> String {
-    format!("the last {} ago", uptime(lost.age(now_nanos(stream))))
+    format!("most recently {} ago", uptime(lost.age(now_nanos(stream))))
 }
 
 fn loss_alert(kind: &'static str, text: String, stream: &StreamInfo, lost: &LostTo) -> Alert {

@@ -90,7 +90,7 @@ pub(super) async fn link_alerts(context: &MonitorContext) -> Result<Vec<Alert>, 
 
 fn route_alert(failure: &RouteFailure) -> Alert {
     let problem = if failure.is_rejected {
-        "is rejected"
+        "fails its handshake"
     } else {
         "cannot reach any server"
     };

@@ -166,9 +166,9 @@ fn lost(info: &StreamInfo) -> Option<Alert> {
         .map(|entry| entry.sequences.start())
         .min()?;
     let text = if newest.cause.is_unconfirmed() {
-        format!("may have lost messages from {first} on: {cause}")
+        format!("may have lost messages from sequence {first} on: {cause}")
     } else {
-        format!("reports lost messages, the first at {first}: {cause}")
+        format!("reports lost messages, starting at sequence {first}: {cause}")
     };
     let last_loss = format!(
         "{}-{}-{}",
@@ -458,7 +458,7 @@ pub(crate) fn consumer_alert(stream: &StreamInfo, info: &ConsumerInfo) -> Option
         Stall::AckPending => Alert::critical(
             "max_ack_pending",
             format!(
-                "has reached max_ack_pending: {} without an ack, and {pending} more left",
+                "has reached max_ack_pending: {} awaiting an ack, and {pending} not yet delivered",
                 messages(unacked as u64)
             ),
         ),

@@ -190,7 +190,7 @@ async def of_one_name_for_two_servers(stage):
     for broker in [*brokers[:2], twin]:
         page = await stage.page(broker.console)
         await shows(page, f"The name b is used by the servers at {both}")
-        await expect(region(page, "Alerts")).not_to_contain_text(re.compile("has no leader|cannot reach any server|is rejected"))
+        await expect(region(page, "Alerts")).not_to_contain_text(re.compile("has no leader|cannot reach any server|fails its handshake"))
     await stage.inspect(page, "one-name")
     await page.goto(f"{brokers[0].console}#/topology")
     await expect(region(page, "Servers").get_by_role("row", name="b duplicate name")).to_have_count(2)

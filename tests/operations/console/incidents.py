@@ -125,7 +125,7 @@ async def of_clients(stage):
     await must(client, "STREAM.CREATE.COPY", {"name": "COPY", "mirror": {"name": "GONE"}, "num_replicas": 3})
 
     await shows(
-        page, r"crasher of JOBS.* has given up on 126 messages, the last .*its max_deliver is 2",
+        page, r"crasher of JOBS.* has given up on 126 messages, most recently .*its max_deliver is 2",
         r"SCANS.* has rejected \d\d+ publishes .* per second: maximum bytes exceeded \(its max_bytes is 100000\)",
         r"Server b \(SHOP\) has rejected \d+ publishes .*: permissions violation",
         r"Server c \(SHOP\) has rejected \d+ requests .*: no responders",
