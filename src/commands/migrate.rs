@@ -96,7 +96,8 @@ pub fn warning(options: &Options) -> Option<String> {
     let directory = options.jetstream.as_ref()?.directory();
     foreign_writer(directory).map(|writer| {
         format!(
-            "the store in {} was written by {writer}: run `trunkline migrate` before the start",
+            "the store in {} was written by {writer}: run `trunkline migrate` before starting \
+             the server",
             directory.display()
         )
     })

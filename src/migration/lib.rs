@@ -190,7 +190,7 @@ impl Conversion {
         self.convert(&source, to, report, |staging, report| {
             let root = staging.publish()?;
             report(&format!(
-                "{} is a store of {}",
+                "{} is now a {} store",
                 root.display(),
                 self.target_name()
             ));
@@ -221,9 +221,7 @@ impl Conversion {
             let is_done =
                 !self.is_export || directory::is_nats_server_store(&root).unwrap_or(false);
             if is_done {
-                report(&format!(
-                    "{root_display} is a store of {target_name} already"
-                ));
+                report(&format!("{root_display} is already a {target_name} store"));
                 if !self.is_export && is_streaming_store(directory) {
                     report(
                         "To convert the files of nats-streaming-server again, move it away first",
@@ -241,8 +239,8 @@ impl Conversion {
                 "nats-server"
             })?;
             report(&format!(
-                "{root_display} is a store of {target_name} now. The old one is {}: remove it when you no \
-                 longer need it",
+                "{root_display} is now a {target_name} store. The old store is in {}: remove it \
+                 when you no longer need it",
                 backup.display()
             ));
             Ok(())
@@ -281,7 +279,7 @@ impl Conversion {
         let source = Store::Streaming(StreamingStore::open(from, self, report)?);
         self.convert(&source, to, report, |staging, report| {
             report(&format!(
-                "{} is a store of Trunkline. The old files in {} are unchanged: remove them when \
+                "{} is now a Trunkline store. The old files in {} are unchanged: remove them when \
                  you no longer need them",
                 staging.publish()?.display(),
                 from.display()
@@ -305,7 +303,7 @@ impl Conversion {
                 StoreDirectory::open_read_only(parent, &self.keys)?,
             )?))
         } else if directory::is_store(&root) {
-            Err(format!("{} is a store of Trunkline", root.display()))
+            Err(format!("{} is already a Trunkline store", root.display()))
         } else if root.try_exists().map_err(path_error(&root))? {
             Ok(Store::Nats(root))
         } else {
@@ -513,7 +511,8 @@ impl Conversion {
         });
         report("Streams and consumers in memory have no files, and do not move");
         report(&format!(
-            "Dry run: streams: {}, that cannot move: {failed_count}. The new store takes about {}",
+            "Dry run finished. Streams: {}. Streams that cannot move: {failed_count}. The new store \
+             takes about {}",
             entries.len(),
             megabytes(bytes)
         ));

@@ -121,8 +121,10 @@ async fn find_targets(migration: &Migration) -> Result<Option<AbortTargets>> {
             Some(original) if copy.created != configs::created(&original) => {}
             Some(_) if is_filling => copies.push(name.to_owned()),
             Some(_) => {
-                let text = "is open on the new side, and may have new messages there. Finish with \
-                            --cut-over, leave it out with --skip, or delete it there to give those up";
+                let text = "is open on the new side, and may have new messages there. If the \
+                            cut-over is incomplete, finish it with --cut-over. To abort anyway, \
+                            exclude this stream with --skip, or delete it on the new side, which \
+                            discards those messages";
                 migration.report.emit_for_stream("blocked", name, text);
                 is_too_late = true;
             }

@@ -56,7 +56,7 @@ pub(super) async fn verify(accounts: &[Migration], report: &Report) -> Result<bo
     is_clear &= !are_equal.contains(&false);
     let text = if is_clear {
         format!(
-            "No blockers found. Copies that have every message of their originals: {}",
+            "No blockers found. All messages of {} have been copied",
             pluralize(are_equal.len(), "stream")
         )
     } else {

@@ -71,7 +71,7 @@ impl StreamingStore {
         report: &mut dyn FnMut(&str),
     ) -> Result<(), String> {
         report(&format!(
-            "{} is a store of nats-streaming-server. Its clients, and subscriptions that are not \
+            "{} is a nats-streaming-server store. Its clients, and subscriptions that are not \
              durable, do not move",
             self.root.display()
         ));

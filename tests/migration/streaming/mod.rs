@@ -158,7 +158,7 @@ fn expensive_a_start_waits_for_migrate_which_leaves_the_old_files_alone() {
         assert_has(&site.try_start().expect_err("it is refused"), &advice);
         assert_has(&site.run(&["-t"], 0), &advice);
         let report = site.run(&["migrate", "--dry-run"], 0);
-        assert_has(&report, &["streams: 5, that cannot move: 0"]);
+        assert_has(&report, &["Streams: 5. Streams that cannot move: 0"]);
         assert!(!parent.join("jetstream").exists());
 
         assert_has(&site.run(&["migrate"], 0), &["do not move: 7"]);
