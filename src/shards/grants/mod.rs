@@ -249,7 +249,12 @@ impl<'a> Authorizer<'a> {
         let (kind, name) = AssetKind::from_stream_name(stream);
         let verbs: Vec<&str> = rights.iter().map(|right| right.name()).collect();
         let user = &self.grants.user;
-        let verbs = verbs.join(" or ");
+        let verbs = match verbs.split_last() {
+            Some((last, others)) if !others.is_empty() => {
+                format!("{} or {last}", others.join(", "))
+            }
+            _ => verbs.concat(),
+        };
         let noun = kind.noun();
         match &self.scope(stream, rights).patterns[..] {
             [] => reject(format_args!(

@@ -79,8 +79,8 @@ impl Authorizer<'_> {
         match self.find_writable_stream(subject)? {
             Some((stream, pattern)) => pass(&pattern, Some(LookupTarget::Stream(stream))),
             None => Err(reject(format_args!(
-                "user {:?} may not publish to {:?}: no grant to write and no entry of \
-                 publish.allow has it",
+                "user {:?} may not publish to {:?}: there is no grant to write to it, and no entry \
+                 of publish.allow matches it",
                 self.grants.user,
                 String::from_utf8_lossy(subject)
             ))),
