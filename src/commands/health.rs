@@ -189,7 +189,12 @@ fn check_url(url: &str, skip_verification: bool) -> Result<(), String> {
         config.new_agent()
     };
     let response = agent.get(url).call();
-    let response = response.map_err(|error| format!("{url}: {error}"))?;
+    let response = response.map_err(|error| match &error {
+        ureq::Error::Protocol(_) => format!(
+            "{url}: {error}. Use the server's monitoring port, such as 8222, not its client port"
+        ),
+        _ => format!("{url}: {error}"),
+    })?;
     let status = response.status().as_u16();
     if status == 200 {
         return Ok(());

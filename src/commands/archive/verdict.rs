@@ -13,7 +13,21 @@ use trunkline_archive::survey::{ArchiveStatus, CheckpointScan, StreamReport, com
 /// Prints the streams that a restore intentionally omits.
 pub(super) fn show_omitted(stream_reports: &[StreamReport]) {
     for stream_report in stream_reports.iter().filter(|it| !it.name.is_empty()) {
+        let is_recreated = || {
+            stream_reports.iter().any(|it| {
+                it.name == stream_report.name
+                    && it.account == stream_report.account
+                    && !matches!(
+                        it.status,
+                        ArchiveStatus::Deleted(_) | ArchiveStatus::Superseded
+                    )
+            })
+        };
         let reason = match stream_report.status {
+            ArchiveStatus::Deleted(time) if is_recreated() => format!(
+                "only the earlier stream with this name, which was deleted at {}",
+                format_time(time)
+            ),
             ArchiveStatus::Deleted(time) => format!("it was deleted at {}", format_time(time)),
             ArchiveStatus::Excluded => "its metadata excludes it from the archive".to_owned(),
             ArchiveStatus::New(time) => format!(
