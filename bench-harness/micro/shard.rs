@@ -227,7 +227,7 @@ fn one_to_one_across(payload_bytes: usize) -> Broker {
 
 #[library_benchmark]
 #[bench::no_interest_16(args = (16,), setup = no_interest)]
-#[bench::no_interest_16_in_chunks(args = (16,), setup = no_interest_in_chunks)]
+#[bench::no_interest_16_in_pieces(args = (16,), setup = no_interest_in_chunks)]
 #[bench::one_to_one_16(args = (16,), setup = one_to_one)]
 #[bench::one_to_one_16_singly(args = (16,), setup = one_to_one_singly)]
 #[bench::one_to_one_128(args = (128,), setup = one_to_one)]
