@@ -17,11 +17,11 @@ use trunkline_wal::Replay;
 
 impl crate::shard::Shard {
     /// Starts the coordinator with everything that startup recovered from the store. Call this on
-    /// the first shard of a clustered server, instead of [`place`] and [`Shard::inherit`]. `replay`
-    /// lists the Raft members whose state was found or lost. The found ones must match the
-    /// recovered state that was given to the WAL.
+    /// the first shard of a clustered server, instead of [`distribute_streams`] and
+    /// [`Shard::inherit`]. `replay` lists the Raft members whose state was found or lost. The found
+    /// ones must match the recovered state that was given to the WAL.
     ///
-    /// [`place`]: super::place
+    /// [`distribute_streams`]: super::distribute_streams
     /// [`Shard::inherit`]: crate::shard::Shard::inherit
     pub fn start_coordinator(
         &mut self,
