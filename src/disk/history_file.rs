@@ -41,6 +41,15 @@ impl HistoryFile {
         Ok(stored)
     }
 
+    /// Leaves no plaintext from before the store had a key, not even in the temporary file of an
+    /// interrupted write.
+    pub(super) fn encrypt(&self) -> io::Result<()> {
+        match std::fs::remove_file(self.store.join(format!("{NAME}.new"))) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => self.read().map(drop),
+        }
+    }
+
     /// Replaces the file atomically: a crash leaves either the old or the new content.
     pub fn write(&self, content: Vec<u8>) -> io::Result<()> {
         match &self.key {

@@ -72,6 +72,9 @@ pub(crate) fn run(store: &StoreDirectory, logger: &Logger) -> Result<(), String>
         progress::advance();
     }
     let finish = || -> io::Result<()> {
+        if is_initial_encryption {
+            store.history_file().encrypt()?;
+        }
         rustix::fs::syncfs(File::open(root)?)?;
         if is_initial_encryption {
             fs::remove_file(root.join(PLAINTEXT_MARKER))

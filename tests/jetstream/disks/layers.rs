@@ -126,6 +126,8 @@ fn expensive_a_store_gets_a_key_and_then_another_and_opens_with_no_other() {
         assert!(error.contains(why) && contents(store) == before, "{error}");
     };
     assert!(has_text(store, "plain text"));
+    // A kill can interrupt a write of the history, which has the consumer's description.
+    fs::write(store.join("jetstream/%history.new"), "plain text").expect("a file");
     opens("key: one");
     assert!(!has_text(store, "plain text"));
     rejects("", "no key is configured");
