@@ -67,7 +67,7 @@ fn another_protocol_is_recognised() {
 #[test]
 fn a_silent_server_is_not_waited_for_for_ever() {
     let text = complaint(&few(10), speaker(b""));
-    assert!(text.contains("sent no NATS answer"), "{text}");
+    assert!(text.contains("sent no NATS response"), "{text}");
 }
 
 #[test]

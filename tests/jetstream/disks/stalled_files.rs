@@ -107,7 +107,7 @@ fn expensive_a_stalled_keys_file_is_reported() {
         let mut client = server.connect();
         client.line().expect("the server greets");
         client.send(connect.as_bytes()).expect("the server reads");
-        let warning = format!("{} does not answer", keys.display());
+        let warning = format!("{} is not responding", keys.display());
         let is_logged = server.logs_within(&warning, 2 * PATIENCE);
         assert!(is_logged, "{}", server.log());
     });

@@ -459,16 +459,16 @@ fn a_fault_shows_its_line_and_no_secret() {
 #[test]
 fn expensive_limits_hold() {
     let deep = "a: ".to_owned() + &"[".repeat(DEPTH_MAX + 1);
-    assert!(rejected(&deep).contains("more than 100 deep"));
+    assert!(rejected(&deep).contains("more than 100 levels deep"));
     let braces = "{".repeat(DEPTH_MAX + 1);
-    assert!(rejected(&braces).contains("more than 100 deep"));
+    assert!(rejected(&braces).contains("more than 100 levels deep"));
     let fits = format!("a: {}{}", "[".repeat(DEPTH_MAX), "]".repeat(DEPTH_MAX));
     read(&fits);
     // Each line nests one level deeper than the line before.
     let ladder: String = (1..200)
         .map(|step| format!("a{step}: [$a{}]\n", step - 1))
         .collect();
-    assert!(rejected(&format!("a0: 1\n{ladder}")).contains("more than 100 deep"));
+    assert!(rejected(&format!("a0: 1\n{ladder}")).contains("more than 100 levels deep"));
     // Each line is ten times as long as the line before.
     let bomb: String = (1..90)
         .map(|step| {
