@@ -10,7 +10,7 @@ use crate::tasks::{retry_for, run_concurrently};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::Instant;
-use trunkline_api::errors::{CONSUMER_NOT_FOUND, STREAM_NOT_FOUND};
+use trunkline_api::errors::{CONSUMER_NOT_FOUND, CONSUMER_STORE_FAILED, STREAM_NOT_FOUND};
 
 /// A pause deadline that no user would choose, so any run can distinguish a migration's pause from
 /// a user's.
@@ -57,7 +57,15 @@ pub(super) async fn pause(old: &Side, stream: &str) -> Result<Vec<ConsumerInfo>>
 
 async fn set_pause(old: &Side, stream: &str, consumer: &ConsumerInfo, body: &Value) -> Result<()> {
     let request = format!("CONSUMER.PAUSE.{stream}.{}", consumer.name);
-    none_if_not_found(old.execute(&request, body).await, &CONSUMER_NOT_FOUND).map(drop)
+    let result = match old.execute(&request, body).await {
+        // nats-server returns this error if a client deletes the consumer during the request. A
+        // second request reports it as missing, or reaches its successor of the same name.
+        Err(failure) if failure.is_api_error(&CONSUMER_STORE_FAILED) => {
+            old.execute(&request, body).await
+        }
+        result => result,
+    };
+    none_if_not_found(result, &CONSUMER_NOT_FOUND).map(drop)
 }
 
 /// Fences a stream, or records the last migrated sequence in its fence.
