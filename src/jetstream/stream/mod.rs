@@ -9,7 +9,7 @@
 //! - [`Stream::handle_request`] handles a request. Its response may need several slices (bounded
 //!   amounts of work).
 //! - [`Stream::run`] does one slice of all remaining work. Call it after either of the above, again
-//!   while it returns [`SliceStatus::MoreWork`], and at [`Stream::next_deadline`].
+//!   while it returns [`SliceStatus::More`], and at [`Stream::next_deadline`].
 //! - [`Stream::drain`] passes everything that may be sent to an [`Outlet`].
 //!
 //! Its components, from the lowest layer up. None of them depends on [`Stream`].
