@@ -47,8 +47,8 @@ struct ChangeQueue {
 }
 
 impl AccountChanges {
-    /// Counts a client that joined or left an account. Queues the change only if someone has
-    /// subscribed to the resulting events.
+    /// Counts a client that joined or left an account. Queues the change only if the resulting
+    /// events have a subscriber.
     pub fn record(&self, change: ConnectionChange) {
         self.lock().record(change);
         if change.has_subscribers {

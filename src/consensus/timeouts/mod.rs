@@ -78,7 +78,7 @@ impl Group {
     pub(super) fn tick_follower(&mut self, known_peers: &Peers, now: MonoTime) -> bool {
         // raft-rs resets `election_elapsed` to 0 on every frame from the leader, so 0 means that a
         // frame has arrived since the last tick. Keeping the value low also stops the member from
-        // voting for anyone else.
+        // voting for another candidate.
         if std::mem::replace(&mut self.node.raft.election_elapsed, 1) == 0 {
             self.timeouts.waited = WaitTime::default();
         }

@@ -7,7 +7,7 @@ use trunkline_api::errors::{self, ApiError};
 use trunkline_api::history::Event;
 use trunkline_jetstream::cluster::messages::ClientRequest;
 
-/// What the meta leader does with a request once its round (a batch of decisions) has completed. A
+/// The meta leader's action on a request once its round (a batch of decisions) has completed. A
 /// `Vec<u8>` in a variant is the response payload.
 #[derive(Debug)]
 pub(super) enum Outcome {

@@ -67,7 +67,7 @@ pub struct ExcludedStreamReport {
 pub struct LeaderlessReport {
     pub account: String,
     pub stream: String,
-    /// What the stream is waiting for, as text that follows the stream's name in a message.
+    /// The reason for the stream's wait, as text that follows the stream's name in a message.
     pub reason: String,
 }
 

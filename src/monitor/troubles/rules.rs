@@ -46,7 +46,7 @@ pub enum Level {
 pub struct Alert {
     pub level: Level,
     pub kind: &'static str,
-    /// What the alert is about, such as "Server n1", if that is not a stream or consumer.
+    /// The alert's subject, such as "Server n1", if that is not a stream or consumer.
     pub(crate) about: String,
     pub(crate) account: String,
     pub stream: String,

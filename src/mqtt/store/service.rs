@@ -135,7 +135,7 @@ impl Service for MqttService {
             self.effects
                 .extend(effects.filter(|_| server.site.is_some()));
         }
-        // Whether anyone else subscribes to the copies of messages.
+        // Whether the copies of messages have another subscriber.
         let has_listeners = index == 0
             && store.core.partition.has_peers()
             && context.clients.has_other_recipient(COPY_PROBE);

@@ -124,7 +124,7 @@ pub enum BareNumber {
     Rejected { min: Duration },
 }
 
-/// What a configured 0 means for a numeric option: the option's default, or the number 0.
+/// The meaning of a configured 0 for a numeric option: the option's default, or the number 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ZeroMeaning {
     Default,

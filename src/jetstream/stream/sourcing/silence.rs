@@ -1,4 +1,4 @@
-//! What a feed does when its consumer goes silent. A feed copies messages from one origin, the
+//! Handles a feed whose consumer has gone silent. A feed copies messages from one origin, the
 //! upstream stream of a mirror or source. *Control path.*
 //!
 //! On a slow link, heartbeats queue behind a large message, or behind the messages of other
