@@ -81,10 +81,12 @@ impl ChangeQueue {
             change.has_joined || change.is_leaf || previous > 0,
             "only who came goes"
         );
-        let clients = match change.has_joined {
-            _ if change.is_leaf => previous,
-            true => previous + 1,
-            false => previous.saturating_sub(1),
+        let clients = if change.is_leaf {
+            previous
+        } else if change.has_joined {
+            previous + 1
+        } else {
+            previous.saturating_sub(1)
         };
         if clients > 0 {
             self.clients.insert(change.account, clients);

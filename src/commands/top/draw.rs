@@ -100,10 +100,12 @@ fn footer_line(state: &State, input: &Input) -> (String, Style) {
                 (no_response_text(state, reason), error_style)
             } else {
                 let direction = if options.is_reversed { " reversed" } else { "" };
-                let view_hint = match options.with_streams {
-                    _ if options.with_edges => "e connections".to_owned(),
-                    true => "v connections".to_owned(),
-                    false => format!("o sort [{}{direction}]", options.sort.name()),
+                let view_hint = if options.with_edges {
+                    "e connections".to_owned()
+                } else if options.with_streams {
+                    "v connections".to_owned()
+                } else {
+                    format!("o sort [{}{direction}]", options.sort.name())
                 };
                 let text = format!("q quit  {view_hint}  n limit [{}]  ? help", options.limit);
                 (text, Style::new().add_modifier(Modifier::DIM))

@@ -335,10 +335,12 @@ impl State {
 
     /// The number of rows in the current table.
     pub(super) fn row_count(&self) -> usize {
-        match self.options.with_streams {
-            _ if self.options.with_edges => self.edges.rows.len(),
-            true => self.stream_rows.len(),
-            false => self.rows.len(),
+        if self.options.with_edges {
+            self.edges.rows.len()
+        } else if self.options.with_streams {
+            self.stream_rows.len()
+        } else {
+            self.rows.len()
         }
     }
 

@@ -65,10 +65,12 @@ pub(super) fn unassigned_alerts(state: &State) -> String {
 
 /// Formats the heading of the current table.
 pub(super) fn table_heading(state: &State) -> String {
-    match state.options.with_streams {
-        _ if state.options.with_edges => edges_heading(state),
-        true => streams_heading(state),
-        false => connections_heading(state),
+    if state.options.with_edges {
+        edges_heading(state)
+    } else if state.options.with_streams {
+        streams_heading(state)
+    } else {
+        connections_heading(state)
     }
 }
 

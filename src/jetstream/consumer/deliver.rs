@@ -473,10 +473,12 @@ impl Consumer {
 
     /// Returns the next message that has not been delivered yet.
     fn next_new(&mut self, now: MonoTime, log: &Log) -> Result<Sequence, StopReason> {
-        match self.orders_keys() {
-            _ if self.is_full() => Err(StopReason::MaxAckPending),
-            true => self.next_in_order(now, log),
-            false => self.next_from_cursor(log),
+        if self.is_full() {
+            Err(StopReason::MaxAckPending)
+        } else if self.orders_keys() {
+            self.next_in_order(now, log)
+        } else {
+            self.next_from_cursor(log)
         }
     }
 

@@ -166,10 +166,13 @@ impl<'a> Closer<'a, '_> {
         // Pause all consumers first, then wait for their acks concurrently.
         for await_acks in [false, true] {
             let pause = async |it: &mut ClosingStream<'_>| {
-                let deadline = match await_acks && old_side::can_pause(&it.migration.sides.old) {
-                    _ if await_acks && it.consumers.is_empty() => return Ok(()),
-                    true => started_at + it.migration.options.ack_wait,
-                    false => Instant::now(),
+                if await_acks && it.consumers.is_empty() {
+                    return Ok(());
+                }
+                let deadline = if await_acks && old_side::can_pause(&it.migration.sides.old) {
+                    started_at + it.migration.options.ack_wait
+                } else {
+                    Instant::now()
                 };
                 it.read_consumers(deadline, true).await.map(drop)
             };

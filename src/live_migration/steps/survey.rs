@@ -269,33 +269,30 @@ pub(super) async fn stream_status(
         };
         if let Some(copy) = &copy {
             let is_our_copy = copy.created == configs::created(&original);
-            match copy.config.parsed.is_filling() {
-                // A cluster recreates a memory stream, empty, after all its servers have restarted.
-                true if is_our_copy && original.state.last_seq == 0 && copy.state.messages > 0 => {
-                    return Ok(StreamStatus::Orphan);
-                }
-                true if is_our_copy => {}
-                true => {
-                    let text = "the new side has an unfinished copy of another stream of this name, \
-                                which you can delete there";
-                    return Ok(StreamStatus::Blocked(text.to_owned()));
-                }
-                false if is_our_copy && !configs::accepts_publishes(&original) => {
+            let is_filling = copy.config.parsed.is_filling();
+            if !is_our_copy {
+                let text = if is_filling {
+                    "the new side has an unfinished copy of another stream of this name, which you \
+                     can delete there"
+                } else {
+                    "it exists on the new side"
+                };
+                return Ok(StreamStatus::Blocked(text.to_owned()));
+            }
+            if !is_filling {
+                if !configs::accepts_publishes(&original) {
                     return Ok(StreamStatus::Moved(Box::new(original)));
                 }
-                false if is_our_copy => {
-                    return Ok(StreamStatus::Blocked(format!(
-                        "it was moved earlier, and is accepting publishes on the old side again. \
-                         The new side lacks the messages published since; the old stream ends at \
-                         sequence {}",
-                        original.state.last_seq
-                    )));
-                }
-                false => {
-                    return Ok(StreamStatus::Blocked(
-                        "it exists on the new side".to_owned(),
-                    ));
-                }
+                return Ok(StreamStatus::Blocked(format!(
+                    "it was moved earlier, and is accepting publishes on the old side again. The \
+                     new side lacks the messages published since; the old stream ends at \
+                     sequence {}",
+                    original.state.last_seq
+                )));
+            }
+            // A cluster recreates a memory stream, empty, after all its servers have restarted.
+            if original.state.last_seq == 0 && copy.state.messages > 0 {
+                return Ok(StreamStatus::Orphan);
             }
         }
         let consumers = match original.state.consumer_count {

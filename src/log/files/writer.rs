@@ -314,10 +314,12 @@ impl CommitWriter {
             ]);
         }
         if end > file.allocated {
-            let target_bytes = match self.allows_early_ack {
-                _ if self.batch_count < PREALLOC_BATCHES => 0,
-                true => end,
-                false => (end / 2).min((end - start).saturating_mul(PREALLOC_BATCHES)),
+            let target_bytes = if self.batch_count < PREALLOC_BATCHES {
+                0
+            } else if self.allows_early_ack {
+                end
+            } else {
+                (end / 2).min((end - start).saturating_mul(PREALLOC_BATCHES))
             };
             let prealloc_bytes = target_bytes
                 .min(PREALLOC_BYTES_MAX)

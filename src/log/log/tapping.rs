@@ -51,10 +51,13 @@ impl Log {
 
     /// Records an erasure for the archive. The record survives restarts and leader changes.
     pub fn record_erasure(&mut self, sequence: Sequence) {
-        match self.states().contains_key(ERASED_STATE) {
-            _ if self.files.is_none() => {}
-            true => self.change_state(ERASED_STATE, &sequence.to_le_bytes()),
-            false => self.put_state(ERASED_STATE, &sequence.to_le_bytes()),
+        if self.files.is_none() {
+            return;
+        }
+        if self.states().contains_key(ERASED_STATE) {
+            self.change_state(ERASED_STATE, &sequence.to_le_bytes());
+        } else {
+            self.put_state(ERASED_STATE, &sequence.to_le_bytes());
         }
     }
 

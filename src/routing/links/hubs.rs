@@ -299,10 +299,12 @@ impl Hubs {
         // that case a long backoff only shrinks gradually.
         let is_not_listening =
             !dial.has_connected && now.since(dial.started_at) < FAST_FAILURE_THRESHOLD;
-        remote.retries.backoff = match is_not_listening {
-            _ if has_failed_hosts => remote.retries.backoff,
-            true => Duration::ZERO,
-            false => remote.retries.backoff / 2,
+        remote.retries.backoff = if has_failed_hosts {
+            remote.retries.backoff
+        } else if is_not_listening {
+            Duration::ZERO
+        } else {
+            remote.retries.backoff / 2
         };
         let upper_bound = remote
             .retries

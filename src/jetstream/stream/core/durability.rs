@@ -42,11 +42,14 @@ impl Core {
 
     /// Returns the name of the effective durability, or `None` for a memory stream.
     pub(in crate::stream) fn effective_durability(&self) -> Option<&'static str> {
-        Some(match self.log.allows_early_ack() {
-            _ if self.log.storage() == Storage::Memory => return None,
-            _ if self.server.limits.has_sync_interval => "sync_interval",
-            true => Durability::Written.name(),
-            false => Durability::Flushed.name(),
-        })
+        if self.log.storage() == Storage::Memory {
+            None
+        } else if self.server.limits.has_sync_interval {
+            Some("sync_interval")
+        } else if self.log.allows_early_ack() {
+            Some(Durability::Written.name())
+        } else {
+            Some(Durability::Flushed.name())
+        }
     }
 }

@@ -108,14 +108,17 @@ impl FilterSet {
         }
         let group = subscription.group;
         let options = SubscriptionOptions(subscription.options);
+        let queue_mode = if options.requests_queue() && group.is_empty() {
+            QueueMode::Local
+        } else if options.requests_queue() || options.qos() > 0 && is_persistent {
+            QueueMode::All
+        } else {
+            QueueMode::None
+        };
         let filter = Filter {
             name: filter_name(group, subscription.pattern),
             options,
-            queue_mode: match options.requests_queue() {
-                true if group.is_empty() => QueueMode::Local,
-                false if options.qos() == 0 || !is_persistent => QueueMode::None,
-                _ => QueueMode::All,
-            },
+            queue_mode,
             identifier: subscription.identifier,
             number: self.next_number,
             suspended_number: None,
