@@ -4,7 +4,7 @@
 //! same header and cipher as a segment, with a new file key for each version.
 
 use super::layers::StoreKey;
-use super::server_name::replace;
+use super::server_name::{replace, temp_name};
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ const NAME: &str = "%history";
 
 /// Whether an entry of the store's directory is this file, or the temporary file that replaces it.
 pub(super) fn is_history_file(name: &str) -> bool {
-    name.strip_suffix(".new").unwrap_or(name) == NAME
+    name == NAME || name == temp_name(NAME)
 }
 
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ impl HistoryFile {
     /// Leaves no plaintext from before the store had a key, not even in the temporary file of an
     /// interrupted write.
     pub(super) fn encrypt(&self) -> io::Result<()> {
-        match std::fs::remove_file(self.store.join(format!("{NAME}.new"))) {
+        match std::fs::remove_file(self.store.join(temp_name(NAME))) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => self.read().map(drop),
         }

@@ -8,16 +8,15 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// These names cannot collide with an account's directory.
+/// This name cannot collide with an account's directory.
 const NAME: &str = "%server";
-const TEMP_NAME: &str = "%server.new";
 
 /// The file's content while `trunkline store detach` runs. No server has this name.
 pub(super) const DETACHING: &str = "";
 
 /// Whether an entry of the store's directory is the server name file or its temporary file.
 pub(super) fn is_server_name_file(name: &str) -> bool {
-    name == NAME || name == TEMP_NAME
+    name == NAME || name == temp_name(NAME)
 }
 
 /// Reads the server's name. Returns `None` if the store has no such file.
@@ -45,9 +44,14 @@ pub fn write_line(store: &Path, file_name: &str, line: &str) -> io::Result<()> {
     replace(store, file_name, format!("{line}\n").as_bytes())
 }
 
+/// The name of the temporary file through which [`replace`] writes a file.
+pub(super) fn temp_name(file_name: &str) -> String {
+    format!("{file_name}.new")
+}
+
 /// Atomically replaces a file in the store's directory.
 pub(super) fn replace(store: &Path, file_name: &str, content: &[u8]) -> io::Result<()> {
-    let temp_path = store.join(format!("{file_name}.new"));
+    let temp_path = store.join(temp_name(file_name));
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
     let mut file = options.open(&temp_path)?;
