@@ -53,11 +53,11 @@ def await_health(servers: list[Broker]) -> None:
     wait_until(lambda: all(page(server, "/healthz") for server in servers), "all servers are healthy", 0.1)
 
 
-def leader_of(name: str, servers: list[Broker]) -> Broker | None:
-    """The server that leads this stream."""
+def leader_of(name: str | None, servers: list[Broker]) -> Broker | None:
+    """The server that leads the named stream or, without a name, any stream."""
     accounts = json.loads(page(servers[0], "/jsz?streams=true") or "{}").get("account_details", [])
     streams = [stream for account in accounts for stream in account.get("stream_detail", [])]
-    leaders = [stream.get("cluster", {}).get("leader") for stream in streams if stream["name"] == name]
+    leaders = [stream.get("cluster", {}).get("leader") for stream in streams if name in (None, stream["name"])]
     return next((server for server in servers if server.folder.name in leaders), None)
 
 

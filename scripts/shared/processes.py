@@ -10,6 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 PATIENCE_S = 60.0
+# Matches the log of a Trunkline or nats-server that has started, and captures its client port.
+NATS_READY = r"client connections on \S+:(\d+).*Server is ready"
 
 
 class Failure(Exception):
@@ -40,7 +42,7 @@ def free_port() -> int:
 class Broker:
     """A program with its folder. It can be killed and started again."""
 
-    def __init__(self, command: list[str], folder: Path, settings: str, ready: str) -> None:
+    def __init__(self, command: list[str], folder: Path, settings: str, ready: str = NATS_READY) -> None:
         folder.mkdir()
         (folder / "conf").write_text(settings)
         self.command, self.folder, self.ready = command, folder, ready

@@ -1,7 +1,6 @@
 """Runs the load generator against both servers, and saves its charts in the given folder."""
 
 import contextlib
-import json
 import subprocess
 import sys
 import tempfile
@@ -14,7 +13,6 @@ from scripts.shared import kills
 from scripts.shared.processes import Broker, Failure, free_port
 
 SERVERS = ("trunkline", "nats-server")
-READY = r"client connections on 127\.0\.0\.1:(\d+).*Server is ready"
 # Each server's sweep ends near its saturation rate on two cores.
 SWEEP_RATES = {"trunkline": "50k,250k,500k,1M,2M,3M,4M,5M", "nats-server": "50k,250k,500k,750k,1M,1250k,1500k"}
 FAILOVER_RUN_S, KILL_AFTER_S = 25, 9
@@ -35,9 +33,7 @@ def latency_chart(work: Path) -> str:
 
 
 def stream_leader(cluster: list[Broker]) -> Broker:
-    accounts = json.loads(kills.page(cluster[0], "/jsz?streams=true") or "{}").get("account_details", [])
-    names = [stream["name"] for account in accounts for stream in account.get("stream_detail", [])]
-    leader = kills.leader_of(names[0], cluster) if names else None
+    leader = kills.leader_of(None, cluster)
     if not leader:
         raise Failure("the load generator's stream has no leader")
     return leader
@@ -51,7 +47,7 @@ def failover_chart(server: str, work: Path) -> str:
         for name, settings in kills.settings_by_name(is_cluster=True).items():
             (work / server).mkdir(exist_ok=True)
             settings += f'\nlisten: "127.0.0.1:{free_port()}"\njetstream {{ store_dir: store }}\n'
-            cluster.append(Broker([server], work / server / name, settings, READY))
+            cluster.append(Broker([server], work / server / name, settings))
             stack.callback(cluster[-1].kill)
             cluster[-1].start()
         kills.await_health(cluster)

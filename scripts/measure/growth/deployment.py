@@ -35,7 +35,7 @@ class Server(Broker):
     def __init__(self, binary: str, folder: Path, lines: str) -> None:
         self.name, self.monitor = folder.name, free_port()
         self.lines = f'server_name: {self.name}\nlisten: "{HOST}:{free_port()}"\nhttp: "{HOST}:{self.monitor}"\n{lines}'
-        super().__init__([binary], folder, "", r"client connections on [\d.]+:(\d+).*Server is ready")
+        super().__init__([binary], folder, "")
         self.configure([])
 
     def configure(self, accounts: Iterable[str]) -> None:

@@ -28,7 +28,6 @@ from scripts.shared.jetstream import Json, Refused
 from scripts.shared.processes import PATIENCE_S, Broker, Failure, wait_until
 from scripts.shared.wire import Wire
 
-READY = r"client connections on 127\.0\.0\.1:(\d+).*Server is ready"
 STREAM_NOT_FOUND, CONSUMER_NOT_FOUND = 10059, 10014
 # A server that has just started may leave a request unanswered.
 ATTEMPT_S = 3
@@ -43,7 +42,7 @@ class Side:
         self.servers: dict[str, Broker] = {}
         for disk, (server, settings) in zip(disks, kills.settings_by_name(len(disks) > 1).items(), strict=True):
             settings += f'\nlisten: "127.0.0.1:-1"\njetstream {{\nstore_dir: store\n{jetstream}\n}}\n'
-            self.servers[server] = Broker([program], disk / name, settings, READY)
+            self.servers[server] = Broker([program], disk / name, settings)
         # The server to which the clients connect.
         self.leader = next(iter(self.servers))
         # The stream that exists now, and the messages that it has for readers.

@@ -15,7 +15,6 @@ from scripts.soak.access.client import Client, Json
 
 USERS = ["ann", "bob"]
 SHAPES = ["single", "two_domains", "default_domain", "cluster", "nats_hub"]
-READY = r"client connections on \S+:(\d+).*Server is ready"
 # Each stream has a part for each user, and one that `publish.deny` closes.
 PARTS = [*USERS, "locked"]
 PREFIXES = {"S": "s", "T": "t", "W": "w", "KV_b": "$KV.b"}
@@ -112,7 +111,7 @@ class System:
 
     def launch(self, name: str, settings: Json, among: list[Broker]) -> Broker:
         program = self.programs[name == "hub" and self.shape == "nats_hub"]
-        server = Broker([program, "-a", "127.0.0.1", "-p", "-1"], self.folder / name, text_of(name, settings), READY)
+        server = Broker([program, "-a", "127.0.0.1", "-p", "-1"], self.folder / name, text_of(name, settings))
         among.append(server)
         server.start()
         return server

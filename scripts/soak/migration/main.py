@@ -53,8 +53,7 @@ class Side:
             # Clients must come through their door.
             settings = settings.replace("name: kills", f"name: {name}, no_advertise: true")
             settings += f'\nlisten: "127.0.0.1:{port}"\njetstream {{ store_dir: store }}'
-            ready = r"client connections on 127\.0\.0\.1:(\d+).*Server is ready"
-            self.servers.append(Broker([program], folder / f"{name}-{own}", settings, ready))
+            self.servers.append(Broker([program], folder / f"{name}-{own}", settings))
 
     async def start(self) -> None:
         for server in self.servers:

@@ -44,8 +44,7 @@ class Side:
             imports = f'imports: [{{stream: {{account: {before}, subject: "out.{before}"}}}}]' if before else ""
             lines.append(f"{own} {{ jetstream: enabled, users: [{{user: {own}, password: p}}]")
             lines.append(f'exports: [{{stream: "out.{own}"}}]\n{imports} }}')
-        ready = r"client connections on 127\.0\.0\.1:(\d+).*Server is ready"
-        self.server = Broker([program], folder / name, "\n".join([*lines, "}"]), ready)
+        self.server = Broker([program], folder / name, "\n".join([*lines, "}"]))
         self.accounts = accounts
 
     async def start(self) -> None:

@@ -72,13 +72,12 @@ DURABILITIES = {
     "flushed": "jetstream { store_dir: disk }\n",
     "written": "jetstream { store_dir: disk, durability: written }\n",
 }
-READY = r"client connections on 127\.0\.0\.1:(\d+).*Server is ready"
 DAMAGE = re.compile(r"^.*\[(?:WRN|ERR)\].*(?:damaged|lost data).*$", re.MULTILINE)
 
 
 class Machine(Broker):
     def __init__(self, command: list[str], folder: Path, settings: str, file_system: str) -> None:
-        super().__init__(command, folder, SETTINGS + settings, READY)
+        super().__init__(command, folder, SETTINGS + settings)
         self.disk = Disk(folder / "disk", DISK_MIB, file_system)
         self.cached: dict[tuple[Path, int], bytes] = {}
         self.reports_read = 0

@@ -37,7 +37,7 @@ def server_in(folder: Path, binary: Path, shards: int, replicas: int, more: str)
     command = [str(binary.resolve())]
     if binary.name != "nats-streaming-server":
         command += ["--shards", str(shards), "--placement", "spread"]
-    return Broker(command, folder, settings, r"client connections on 127\.0\.0\.1:(\d+).*Server is ready")
+    return Broker(command, folder, settings)
 
 
 class Run:
