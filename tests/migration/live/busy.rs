@@ -1,9 +1,10 @@
 //! A cut-over from a system whose applications keep working.
 
+use super::super::{LATEST, nats, trunkline};
 use super::{Pair, flood};
 use crate::jetstream::copies::{PATIENCE, add};
 use crate::support::http;
-use crate::support::jetstream::ApiClient;
+use crate::support::jetstream::{ApiClient, StoringServer};
 use serde_json::json;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -205,4 +206,34 @@ fn expensive_constant_churn_does_not_prevent_a_cut_over() {
     });
     cut_over.expect("it has begun").end(0);
     assert_eq!(pair.new.client().store("S", b"")["seq"], 2);
+}
+
+/// A mapping diverts the pause requests to the test, which responds as nats-server does in that
+/// race.
+#[test]
+fn a_consumer_that_is_deleted_during_its_pause_does_not_undo_the_cut_over() {
+    let mapping = r#"mappings { "$JS.API.CONSUMER.PAUSE.S.C": "pause" }"#;
+    let pair = Pair {
+        old: StoringServer::start(nats(LATEST).config_line(mapping)),
+        new: StoringServer::start(trunkline()),
+    };
+    let mut old = pair.old.client();
+    add(&mut old, "S", json!({}));
+    old.add_consumer("S", "C", EXPLICIT);
+    old.store("S", b"kept");
+    let mut api = pair.old.client();
+    api.listen("pause");
+
+    let run = pair.begin(&["--cut-over"]);
+    let first = api.next();
+    old.must("CONSUMER.DELETE.S.C", "");
+    let store_failed = br#"{"error":{"code":500,"err_code":10104,"description":"store failed"}}"#;
+    api.send(&first.reply, "", &[], store_failed);
+    let second = api.next();
+    let not_found = br#"{"error":{"code":404,"err_code":10014,"description":"not found"}}"#;
+    api.send(&second.reply, "", &[], not_found);
+    run.end(0);
+    let state = pair.new.client().state("S");
+    assert_eq!(state["messages"], 1);
+    assert_eq!(state["consumer_count"], 0);
 }
