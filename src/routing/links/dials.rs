@@ -37,6 +37,9 @@ pub(super) const LEARNT_RETRY_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a server that has never responded may be unreachable before that is logged as an error.
 /// The servers of a cluster do not start at the same moment.
 pub(super) const STARTUP_GRACE: Duration = Duration::from_secs(10);
+/// How long dials to a known server may fail before that is logged as an error. When two servers
+/// dial each other at the same time, one of them closes the duplicate connection.
+const CROSSED_DIAL_GRACE: Duration = Duration::from_secs(1);
 /// How long to wait for a server that dialled in to open its remaining links, before dialling them
 /// from here.
 pub(super) const INBOUND_LINKS_GRACE: Duration = Duration::from_secs(2);
@@ -370,8 +373,12 @@ impl Dials {
             .max(EARLY_BACKOFF_MAX * u32::from(is_rejected));
         target.state = State::Due(now.after(delay));
         let should_log = failures.logged_at.is_none_or(|at| now.since(at) >= MINUTE);
-        let may_be_starting = target.server_id.is_none() && failing_for < STARTUP_GRACE;
-        let level = if should_log && (is_rejected || is_configured && !may_be_starting) {
+        let grace = if target.server_id.is_some() {
+            CROSSED_DIAL_GRACE
+        } else {
+            STARTUP_GRACE
+        };
+        let level = if should_log && (is_rejected || is_configured && failing_for >= grace) {
             Level::Error
         } else {
             Level::Debug

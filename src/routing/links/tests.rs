@@ -100,7 +100,7 @@ fn a_route_is_an_error_only_when_its_server_stays_away() {
 }
 
 #[test]
-fn a_refusal_and_a_lost_server_are_errors_at_once() {
+fn a_refusal_is_an_error_at_once_and_a_lost_server_soon() {
     let mut ours = server("a", &["b"]);
     let dial = ours.next_dial(MonoTime::ZERO).unwrap().id;
     ours.handle_dial_failure(
@@ -121,8 +121,17 @@ fn a_refusal_and_a_lost_server_are_errors_at_once() {
         LinkEvent::Ended { was_silent: false },
         MonoTime::ZERO,
     );
-    fail_until(&mut ours, Duration::from_secs(1));
+    fail_until(&mut ours, Duration::from_secs(3));
     assert_eq!(errors(&mut ours), 1);
+}
+
+#[test]
+fn a_dial_that_crosses_one_from_the_other_server_is_no_error() {
+    let mut ours = server("a", &["b"]);
+    let dial = ask(&mut ours, &info("b"));
+    let closed = DialFailure::Failed("the other server closed the connection".to_owned());
+    ours.handle_dial_failure(dial, &closed, MonoTime::ZERO);
+    assert_eq!(errors(&mut ours), 0);
 }
 
 #[test]
