@@ -4,7 +4,6 @@
 use super::catalog::Catalog;
 use super::context::Context;
 use super::detector::FailureDetector;
-use super::outbox::Outbox;
 use std::collections::BTreeMap;
 use trunkline_base::clock::WallClock;
 use trunkline_base::log::Level;
@@ -98,18 +97,17 @@ pub(super) fn derive(
 }
 
 /// Logs the servers that have come up or gone down. Returns whether any has come up.
-pub(super) fn log_changes(
-    old: &Peers,
-    new: &Peers,
-    detector: &FailureDetector,
-    outbox: &mut Outbox,
-) -> bool {
+pub(super) fn log_changes(new: &Peers, detector: &FailureDetector, context: &mut Context) -> bool {
+    let old = &context.known_peers;
     let mut has_any_come_up = false;
     for (peer, server) in new.servers.iter().filter(|(peer, _)| **peer != new.me) {
         let was_up = old.servers.get(peer).is_some_and(|previous| previous.is_up);
         if was_up != server.is_up {
             let (level, change) = if !was_up {
                 (Level::Info, "is up")
+            } else if context.setup.is_leaving {
+                // A server that stops closes its routes, which says nothing about its peers.
+                (Level::Debug, "is disconnected")
             } else if detector.is_reachable(*peer) {
                 // The peer is alive, but does not receive this server's heartbeats. After a long
                 // pause of this server, the peer's queued heartbeats report that.
@@ -117,7 +115,7 @@ pub(super) fn log_changes(
             } else {
                 (Level::Warn, "is down")
             };
-            outbox.log(
+            context.outbox.log(
                 level,
                 format!("JetStream server {:?} {change}", server.name),
             );

@@ -599,12 +599,7 @@ impl Coordinator {
         if new == *context.known_peers {
             return;
         }
-        if known_peers::log_changes(
-            &context.known_peers,
-            &new,
-            &self.detector,
-            &mut context.outbox,
-        ) {
+        if known_peers::log_changes(&new, &self.detector, context) {
             self.usage.report_all_again();
         }
         context.known_peers = Arc::new(new);

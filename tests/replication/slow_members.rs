@@ -160,6 +160,15 @@ fn a_server_that_resumes_does_not_log_the_others_as_down() {
 }
 
 #[test]
+fn a_server_that_stops_does_not_log_the_others_as_down() {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    cluster[0].stop("TERM");
+    let log = cluster[0].log();
+    assert!(log.contains("Server Exiting"), "{log}");
+    assert!(!log.contains("is down"), "{log}");
+}
+
+#[test]
 fn a_stall_of_all_disks_costs_nothing() {
     let is_frozen = AtomicBool::new(false);
     calls::stall(
