@@ -438,7 +438,9 @@ impl StreamCopy {
         let verb = match sides.new.stream(&name).await? {
             None => Some("CREATE"),
             Some(copy) if !copy.config.parsed.is_filling() => {
-                return Err(Failure::permanent("the stream is open on the new side"));
+                return Err(Failure::permanent(
+                    "the stream is open on the new side; another run may have cut it over",
+                ));
             }
             Some(copy) => {
                 let limits = [&copy.config.parsed, &desired].map(|it| it.max_msgs_per_subject);
