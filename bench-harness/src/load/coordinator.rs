@@ -44,6 +44,7 @@ pub(super) fn run<W: Wire>(
     preflight::check_payloads(scenario, target, &greeting)?;
     let names = SubjectNames::new(scenario, &run_tag(scenario, settings))
         .with_prefixes(&target.inbox_prefix, &target.api_prefix);
+    let overlap_warning = preflight::check_existing_streams(scenario, target, &names)?;
     // A new route receives existing subscriptions in arbitrary order, so wait for the routes first.
     propagation::wait(
         target,
@@ -98,7 +99,8 @@ pub(super) fn run<W: Wire>(
         plan: None,
         expired_timeout_ns: None,
     };
-    let measurement = coordinator.measure()?;
+    let mut measurement = coordinator.measure()?;
+    measurement.warnings.extend(overlap_warning);
     Ok(Measurement {
         server_version: greeting.version,
         cluster_size: greeting.connect_urls.len().max(1),

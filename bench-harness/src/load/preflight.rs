@@ -3,13 +3,20 @@
 
 use super::connect::{self, ConnectionSpec, system_error};
 use super::envelope::HEADER_BYTES_MAX;
+use super::jetstream::Api;
 use super::{LoadError, Settings, Target};
+use crate::scenario::subjects::SubjectNames;
 use crate::scenario::{Exchange, Length, Scenario, Sharing, Work};
 use crate::wire::{Greeting, Protocol, Wire};
 use mio::Poll;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::json;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+/// How long to wait for the names of the streams that overlap the run's subjects.
+const STREAM_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn check_protocol<W: Wire>(
     scenario: &Scenario,
@@ -102,6 +109,41 @@ pub(super) fn check_payloads(
             bytes_max,
         }),
         _ => Ok(()),
+    }
+}
+
+/// Looks for an existing stream on the subjects that the user has chosen. Fails if the scenario
+/// needs those subjects for its own streams, and otherwise returns a warning.
+pub(super) fn check_existing_streams(
+    scenario: &Scenario,
+    target: &Target,
+    names: &SubjectNames,
+) -> Result<Option<String>, LoadError> {
+    if target.protocol != Protocol::Nats {
+        return Ok(None);
+    }
+    let subjects = match &scenario.subjects.name {
+        Some(name) => name.clone(),
+        None if scenario.subjects.prefix.is_empty() => return Ok(None),
+        None => names.generated_subjects(),
+    };
+    // The lookup fails if JetStream is off, or if the user may not use its API.
+    let response = Api::open(target).and_then(|api| {
+        api.with_timeout(STREAM_LOOKUP_TIMEOUT)
+            .request("STREAM.NAMES", &json!({ "subject": subjects }))
+    });
+    let response = response.unwrap_or_default();
+    let Some(stream) = response["streams"][0].as_str() else {
+        return Ok(None);
+    };
+    let overlap = format!("the existing stream {stream:?} stores messages on {subjects}");
+    match scenario.jetstream.as_ref().map(|it| it.work) {
+        None | Some(Work::Put | Work::Get) => Ok(Some(format!(
+            "{overlap}, so its consumers may get this run's messages"
+        ))),
+        Some(_) => Err(LoadError::Settings(format!(
+            "{overlap}, so the run cannot create its own. Choose another --prefix or --subject"
+        ))),
     }
 }
 

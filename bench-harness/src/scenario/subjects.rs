@@ -75,6 +75,11 @@ impl SubjectNames {
         &self.api_prefix
     }
 
+    /// The wildcard subject that matches all generated subjects.
+    pub fn generated_subjects(&self) -> String {
+        format!("{}.>", self.root)
+    }
+
     pub fn class_of(&self, subject: u32) -> u32 {
         subject % self.classes
     }

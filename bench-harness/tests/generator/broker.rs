@@ -35,10 +35,17 @@ pub(crate) fn start_with_jetstream(name: &str, folder: &Path, config: &str) -> R
 
 /// Sends one request to the JetStream API, without logging in.
 pub(crate) fn api(address: SocketAddr, operation: &str) -> Value {
+    api_with(address, operation, "")
+}
+
+pub(crate) fn api_with(address: SocketAddr, operation: &str, body: &str) -> Value {
     let mut socket = TcpStream::connect(address).unwrap();
     let timeout = Some(Duration::from_secs(20));
     socket.set_read_timeout(timeout).unwrap();
-    let request = format!("CONNECT {{}}\r\nSUB reply 1\r\nPUB $JS.API.{operation} reply 0\r\n\r\n");
+    let length = body.len();
+    let request = format!(
+        "CONNECT {{}}\r\nSUB reply 1\r\nPUB $JS.API.{operation} reply {length}\r\n{body}\r\n"
+    );
     socket.write_all(request.as_bytes()).unwrap();
     let mut lines = BufReader::new(socket).lines().map(Result::unwrap);
     lines.find(|line| line.starts_with("MSG ")).unwrap();

@@ -1,6 +1,6 @@
 //! `trunkline-bench run` as a restricted user, with each NATS authentication method.
 
-use crate::broker::start;
+use crate::broker::{api, api_with, start, start_with_jetstream};
 use crate::command::{Ran, SHORT, ran};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -57,6 +57,37 @@ fn a_restricted_user_chooses_subjects_that_it_may_use() {
         let record = exactly.json();
         assert_eq!(record["scenario"]["subjects"]["name"], "alarms");
         assert!(record["delivered"]["messages"].as_u64().unwrap() > 0);
+    }
+}
+
+#[test]
+fn an_existing_stream_on_the_chosen_subjects_is_reported() {
+    for name in SERVERS {
+        let folder = tempfile::tempdir().unwrap();
+        let server = start_with_jetstream(name, folder.path(), "");
+        let address = server.address;
+        let stored = || api(address, "STREAM.INFO.orders")["state"]["messages"].take();
+        api_with(
+            address,
+            "STREAM.CREATE.orders",
+            r#"{"name":"orders","subjects":["orders.>"]}"#,
+        );
+
+        let refused = run(&server, &["stream-publish-window", "--prefix", "orders.eu"]);
+        assert_eq!(refused.code, Some(2), "{name}: {refused:?}");
+        assert!(refused.err.contains(r#"stream "orders""#), "{refused:?}");
+        assert_eq!(stored(), 0);
+
+        for (subjects, is_stored) in [
+            (["--prefix", "orders.eu"], true),
+            (["--subject", "orders.new"], true),
+            (["--prefix", "loadtest"], false),
+        ] {
+            let ran = run(&server, &[&subjects[..], &["--rate", "1k"]].concat());
+            assert_eq!(ran.code, Some(0), "{name}: {ran:?}");
+            let has_warning = ran.out.contains(r#"stream "orders""#);
+            assert_eq!(has_warning, is_stored, "{name}: {ran:?}");
+        }
     }
 }
 
