@@ -8,17 +8,21 @@ use crate::report::quantity;
 use crate::scenario::{Exchange, Rate};
 use std::iter::once;
 
+/// Stands for the version of a server that reported none, or had no run.
+const UNKNOWN: &str = "unknown";
+
 /// Formats the full result.
 pub fn text(comparison: &Comparison) -> String {
     let first = comparison.servers.first().map_or("", String::as_str);
     let machine = &comparison.machine;
     let mut text = format!(
-        "{}{}: {}, {} processors, {}\n{}\n",
+        "{}{}: {}, {} processors, {}\n{}{}\n",
         comparison.servers.join(" | "),
         cluster_note(comparison),
         machine.processor,
         machine.processors,
         machine.kernel,
+        versions_line(comparison),
         pinning_note(comparison)
     );
     for case in &comparison.cases {
@@ -45,6 +49,21 @@ pub fn text(comparison: &Comparison) -> String {
         }
     }
     text
+}
+
+/// Lists the versions that the servers reported, in the order of the servers.
+fn versions_line(comparison: &Comparison) -> String {
+    let version_of = |name: &String| {
+        let rounds = comparison.cases.iter().flat_map(|case| &case.rounds);
+        let mut servers = rounds.flat_map(|round| &round.records).map(|it| &it.server);
+        let server = servers.find(|it| it.name == *name && !it.version.is_empty());
+        server.map_or(UNKNOWN, |it| it.version.as_str())
+    };
+    let versions: Vec<&str> = comparison.servers.iter().map(version_of).collect();
+    if versions.iter().all(|version| *version == UNKNOWN) {
+        return String::new();
+    }
+    format!("versions: {}\n", versions.join(" | "))
 }
 
 /// Describes the cluster size, which is the same in all runs.

@@ -253,6 +253,18 @@ impl Server {
             }
             None => self.next_to_own_binary().or_else(|| find_in_path(name)),
         };
+        // Users who have moved to Trunkline may have installed it under nats-server's name.
+        if let Some(path) = &found
+            && self.binary.is_none()
+            && name == "nats-server"
+            && path.canonicalize().is_ok_and(|it| it.ends_with(TRUNKLINE))
+        {
+            return Err(FileError::new(format!(
+                "{} is a link to Trunkline: set the path of the real nats-server with --bin {}=PATH",
+                path.display(),
+                self.name
+            )));
+        }
         // The server starts in another directory, so the path must be absolute.
         let found = found.and_then(|path| std::path::absolute(path).ok());
         found.ok_or_else(|| {

@@ -1,6 +1,6 @@
 //! `trunkline-bench compare` with real servers and short runs.
 
-use crate::command::{SHORT, ran, trunkline};
+use crate::command::{SHORT, bench, ran, trunkline};
 use bench_harness::Comparison;
 use bench_harness::load::spare_cores;
 use bench_harness::scenario::Rate;
@@ -32,6 +32,11 @@ fn two_brokers_take_turns_at_saturation_and_at_a_common_rate() {
         ran.out
     );
     assert!(ran.out.contains("fewer than 5 rounds"), "{}", ran.out);
+    let versions = format!(
+        "versions: trunkline {} | nats-server 2.",
+        env!("CARGO_PKG_VERSION")
+    );
+    assert!(ran.out.contains(&versions), "{}", ran.out);
 
     let comparison: Comparison = serde_json::from_str(&fs::read_to_string(&json).unwrap()).unwrap();
     assert_eq!(comparison.servers, ["trunkline", "nats-server"]);
@@ -82,6 +87,28 @@ fn two_brokers_take_turns_at_saturation_and_at_a_common_rate() {
         ports.dedup();
         assert!(ports.len() > 1);
     }
+}
+
+#[test]
+fn a_link_to_trunkline_does_not_pass_for_nats_server() {
+    let directory = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink(trunkline(), directory.path().join("nats-server")).unwrap();
+    let arguments = [
+        "compare",
+        "--against",
+        "nats-server",
+        "--trunkline",
+        trunkline(),
+        "--scenarios",
+        "one-to-one-16",
+        "--pairs",
+        "1",
+    ];
+    let mut command = bench(&[&arguments[..], &SHORT].concat());
+    let output = command.env("PATH", directory.path()).output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{errors}");
+    assert!(errors.contains("is a link to Trunkline"), "{errors}");
 }
 
 #[test]
