@@ -320,7 +320,7 @@ impl Shared {
                 Task::Write(shard, job, writer_queue) => {
                     // Do not start a thread for the first batch, because the shard may write all
                     // later batches through its io_uring.
-                    if !job.is_first_batch {
+                    if !job.needs_sentinel {
                         let on_done = Arc::clone(on_done);
                         let thread_queue = Arc::clone(&writer_queue);
                         let thread = self.spawn(&format!("store-wal-{shard}"), move |shared| {

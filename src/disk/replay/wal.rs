@@ -5,11 +5,11 @@ use super::extents::Extent;
 use super::{PathError, Replay, extent_key, stream_dir_exists};
 use crate::directory::StoreDirectory;
 use crate::raft_logs;
-use crate::wal::{has_direct_writes, page_cache_id};
+use crate::wal::{has_direct_writes, page_cache_id, sentinel};
 use crate::work::file_identity;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
-use trunkline_wal::{ANCHOR_BYTES, ReplayReader};
+use trunkline_wal::{ANCHOR_BYTES, FileName, ReplayReader};
 
 impl Replay {
     /// Adds the contents of the WALs.
@@ -23,7 +23,14 @@ impl Replay {
             .files
             .iter()
             .filter(|name| !name.is_early_log());
-        if files.all(|name| has_direct_writes(&self.directory.path.join(name.to_string()))) {
+        // A kill never cuts a direct write short, but a failure may.
+        let has_whole_writes = |name: &FileName| {
+            // Startup has removed the sentinels of earlier runs.
+            let may_have_failed = name.run >= self.directory.run()
+                && sentinel::may_have_failed_write(store.path(), (name.run, name.wal_id));
+            !may_have_failed && has_direct_writes(&self.directory.path.join(name.to_string()))
+        };
+        if files.all(has_whole_writes) {
             reader.assume_direct_writes();
         }
         for name in &self.directory.files {

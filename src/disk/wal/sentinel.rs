@@ -3,6 +3,10 @@
 //! A WAL whose files are missing or zeroed looks like one that was never written. The sentinel
 //! distinguishes the two. It lives outside `%wal`, so that it survives the loss of that directory.
 //!
+//! The sentinel is empty while the WAL's last write has failed. Such a write may have reached the
+//! file in part, which startup would otherwise take for damage. Truncating needs no free space, and
+//! no fsync either, because after a reboot any incomplete write counts as torn.
+//!
 //! Invariant: a WAL with a sentinel has a durable batch. The sentinel is created before the first
 //! batch is reported durable, and removed before the WAL's last file is removed.
 
@@ -16,7 +20,7 @@ use std::path::Path;
 pub(crate) type WalId = (u64, u64);
 
 const PREFIX: &str = "%needs-wal-";
-/// Only the file's name matters, but cleanup scripts tend to remove empty files.
+/// Any content would do, except none.
 const CONTENT: &[u8] =
     b"Do not remove %wal or this file: acknowledged messages may be only there.\n";
 
@@ -44,6 +48,19 @@ pub(super) fn create(store: &Path, id: WalId) -> io::Result<()> {
     // A write error is ignored. On a full disk, there may be space only for the name.
     let _ = options.open(store.join(file_name(id)))?.write_all(CONTENT);
     File::open(store)?.sync_all()
+}
+
+/// Records that a write has failed, until `create` is called again.
+pub(super) fn mark_failed_write(store: &Path, id: WalId) -> io::Result<()> {
+    let file = OpenOptions::new()
+        .write(true)
+        .open(store.join(file_name(id)));
+    file?.set_len(0)
+}
+
+/// Whether the WAL's last write may have failed. Without a sentinel, that would be its first.
+pub(crate) fn may_have_failed_write(store: &Path, id: WalId) -> bool {
+    !fs::metadata(store.join(file_name(id))).is_ok_and(|metadata| metadata.len() > 0)
 }
 
 pub(crate) fn remove(store: &Path, ids: &[WalId]) -> io::Result<()> {

@@ -53,8 +53,8 @@ enum ShardState {
 pub(crate) struct WriteJob {
     file: Arc<WalFile>,
     write: BatchWrite,
-    /// Whether the WAL has no durable batch yet.
-    pub(crate) is_first_batch: bool,
+    /// Whether the WAL has no durable batch yet, or its last write has failed.
+    pub(crate) needs_sentinel: bool,
 }
 
 /// Hands a batch to the thread. If `should_wait`, waits briefly and returns the result if it is
@@ -119,12 +119,12 @@ pub(crate) fn write_batches(disk: &Disk, queue: &WriterQueue, on_done: impl Fn(C
 }
 
 impl WriteJob {
-    pub(super) fn new(file: &Arc<WalFile>, write: BatchWrite, is_first_batch: bool) -> WriteJob {
+    pub(super) fn new(file: &Arc<WalFile>, write: BatchWrite, needs_sentinel: bool) -> WriteJob {
         let file = Arc::clone(file);
         WriteJob {
             file,
             write,
-            is_first_batch,
+            needs_sentinel,
         }
     }
 
@@ -156,16 +156,21 @@ impl WriteJob {
     fn write_durably(&self, disk: &Disk) -> io::Result<()> {
         let write = &self.write;
         let store = disk.store.path();
+        let id = (write.file.run, write.file.wal_id);
         let attempt = || self.file.write(write.bytes(), write.offset);
         attempt().or_else(|_| {
             let result = disk.retry_with_reserve(&path_of(store, write.file), attempt);
             disk.reserve.remeasure();
+            if result.is_err() {
+                // If this fails too, startup may report a loss that did not happen.
+                let _ = sentinel::mark_failed_write(store, id);
+            }
             result
         })?;
-        if self.is_first_batch {
+
+        if self.needs_sentinel {
             // Create the sentinel, the file by which startup detects a missing WAL. A failure is
             // only logged, because it must not prevent a Raft member on a full disk from voting.
-            let id = (write.file.run, write.file.wal_id);
             let _ = disk.retry_with_reserve(store, || sentinel::create(store, id));
             disk.reserve.remeasure();
         }

@@ -30,7 +30,7 @@ pub struct WalWriter {
     /// The early log, which is written without fsync, has its own thread, because the main writer
     /// thread spends its time in fsyncs.
     early_log_queue: Arc<WriterQueue>,
-    has_durable_batch: bool,
+    was_last_batch_durable: bool,
     /// When the in-flight write started.
     write_started_at: MonoTime,
     /// The statistics last published to the monitor.
@@ -46,7 +46,7 @@ impl WalWriter {
             files: BTreeMap::new(),
             writer_queue: Arc::default(),
             early_log_queue: Arc::default(),
-            has_durable_batch: false,
+            was_last_batch_durable: false,
             write_started_at: MonoTime::ZERO,
             metrics: trunkline_wal::WalMetrics::default(),
             write_error: None,
@@ -62,7 +62,10 @@ impl WalWriter {
     }
 
     pub fn record_write_end(&mut self, write: &BatchWrite, is_durable: bool, now: MonoTime) {
-        self.has_durable_batch |= is_durable;
+        if !write.file.is_early_log() {
+            self.was_last_batch_durable = is_durable;
+        }
+
         let disk = &self.shared.disk;
         let bytes = write.bytes().len() as u64;
         let elapsed = now.since(self.write_started_at);
@@ -83,7 +86,7 @@ impl WalWriter {
         let is_replicated = self.shared.disk.store.is_replicated();
         self.file_of(write)
             .direct_fd()
-            .filter(|_| is_replicated && self.has_durable_batch)
+            .filter(|_| is_replicated && self.was_last_batch_durable)
     }
 
     /// Submits an early log batch to its thread, and briefly yields the shard's core to it. If no
@@ -95,7 +98,7 @@ impl WalWriter {
 
     /// Submits a batch to the writer thread. The result arrives as a [`Completion::Written`].
     pub fn write_on_thread(&mut self, write: BatchWrite) {
-        let job = WriteJob::new(self.file_of(&write), write, !self.has_durable_batch);
+        let job = WriteJob::new(self.file_of(&write), write, !self.was_last_batch_durable);
         self.submit_write(job, &self.writer_queue, false);
     }
 

@@ -1,9 +1,10 @@
 //! Requests whose changes the disk does not take get errors, and acks get no confirmation.
 
 use super::calls::{self, Call, Kind};
-use super::tools::{PATIENCE, await_health};
+use super::tools::{PATIENCE, await_health, store_check};
 use crate::support::jetstream::StoringServer;
 use crate::support::{Launch, wait_until};
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
@@ -93,4 +94,38 @@ fn a_deletion_gets_one_error_while_the_files_cannot_be_removed() {
         let answer = server.client().api("STREAM.INFO.S", "");
         assert_eq!(answer["error"]["err_code"], 10059, "{answer}");
     });
+}
+
+/// With this limit on the size of files, a batch of one block reaches the start of a WAL file, but
+/// its end block does not.
+#[test]
+fn a_wal_write_that_fails_halfway_is_no_damage() {
+    let mut server = StoringServer::start(Launch::trunkline(1));
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s"]"#);
+    for _ in 0..200 {
+        client.store("s", b"x");
+    }
+
+    let pid = i32::try_from(server.server().pid())
+        .ok()
+        .and_then(Pid::from_raw);
+    let limit = Rlimit {
+        current: Some(4096),
+        maximum: Some(4096),
+    };
+    prlimit(Some(pid.expect("a process id")), Resource::Fsize, limit).expect("a lower limit");
+    // The outcome of this publish is open: it may be stored, with or without an ack.
+    let _ = client.try_request("s", Duration::from_secs(3));
+    server.stop("KILL");
+
+    let (code, report) = store_check(server.store());
+    assert_eq!(code, Some(0), "{report}");
+    server.start_again();
+    let state = server.client().state("S");
+    assert!(
+        state["lost"].is_null() && state["messages"].as_u64() >= Some(200),
+        "{state}"
+    );
+    assert!(!server.store().join("jetstream/%wal.set-aside").exists());
 }
