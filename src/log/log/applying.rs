@@ -53,7 +53,7 @@ impl Log {
             .first_in(first_live, last)
             .unwrap_or_else(|| last.min(self.messages.next - 1) + 1);
         if end > first_live {
-            self.tap_removal(first_live, end - 1);
+            self.notify_removal(first_live, end - 1);
             self.changes += 1;
             if let Some(files) = &mut self.files {
                 files.writer.removed.add(first_live, end - 1);

@@ -43,7 +43,7 @@ impl Log {
         if is_dropped {
             self.handle_segment_changed(index);
             self.record_change(&Change::Remove(0, last));
-            self.tap_removal(0, last);
+            self.notify_removal(0, last);
         }
         self.changes += u64::from(is_dropped);
         is_dropped
@@ -56,7 +56,7 @@ impl Log {
             "a rollback or a view would lack them"
         );
         self.record_change(&Change::Remove(0, self.messages.next - 1));
-        self.tap_removal(0, self.messages.next - 1);
+        self.notify_removal(0, self.messages.next - 1);
         let segments = self.files.is_none().then(|| {
             let empty = Segments::new(Segment::new(self.messages.next, None));
             std::mem::replace(&mut self.messages.segments, empty)

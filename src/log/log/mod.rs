@@ -156,7 +156,7 @@ impl Log {
     /// Like `skip_one`, but also sets the last message's time to `time`.
     pub fn skip_at(&mut self, time: u64) -> Sequence {
         self.record_change(&Change::SkipTo(self.messages.next + 1, time));
-        self.note_removal(self.messages.next, self.messages.next);
+        self.collect_removal(self.messages.next, self.messages.next);
         self.messages.next += 1;
         self.messages.last_time = time;
         self.changes += 1;
@@ -184,7 +184,7 @@ impl Log {
             RemovalMode::Plain => None,
         };
         let removed = self.unindex(sequence)?;
-        self.tap_removal(sequence, sequence);
+        self.notify_removal(sequence, sequence);
         self.changes += 1;
         if let Some(files) = &mut self.files {
             files.writer.removed.add(sequence, sequence);

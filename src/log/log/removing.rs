@@ -25,7 +25,7 @@ impl Log {
         let end = self.messages.remove_range_at(index, first, last);
         self.handle_segment_changed(index);
         self.record_change(&Change::Remove(first, end));
-        self.tap_removal(first, end);
+        self.notify_removal(first, end);
         self.changes += 1;
         if let Some(files) = &mut self.files {
             files.writer.removed.add(first, end);
@@ -49,8 +49,16 @@ impl Log {
         ranges.map_or_else(Vec::new, |ranges| ranges.take(from))
     }
 
+    /// Reports a removal to both of its observers: [`Log::take_removals`] and the tap.
     #[inline]
-    pub(super) fn note_removal(&mut self, first: Sequence, last: Sequence) {
+    pub(super) fn notify_removal(&mut self, first: Sequence, last: Sequence) {
+        self.collect_removal(first, last);
+        self.tap_removal(first, last);
+    }
+
+    /// Adds a range to those that [`Log::take_removals`] returns.
+    #[inline]
+    pub(super) fn collect_removal(&mut self, first: Sequence, last: Sequence) {
         if let Some(ranges) = &mut self.watched_removals {
             ranges.add(first, last);
         }

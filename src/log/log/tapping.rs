@@ -81,7 +81,6 @@ impl Log {
 
     #[inline]
     pub(super) fn tap_removal(&mut self, first: Sequence, last: Sequence) {
-        self.note_removal(first, last);
         if self
             .tap
             .as_mut()
