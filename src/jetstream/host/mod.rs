@@ -33,6 +33,7 @@
 //! | `open_stream` | when an open stream runs, and when its log is written |
 //! | `commit_delay` | lets clients that wait for each acknowledgement share one fsync |
 //! | `late_flush` | when a replica's segments are written |
+//! | `scrubbing` | scans for corruption in the background |
 //! | `subscriptions` | the subscriptions that a stream has in each state |
 //! | `stream_move` | moves streams to another shard |
 //! | `deleting`, `deletions` | deleted streams, until their files and their memory are gone |
@@ -119,6 +120,7 @@ mod replica;
 mod requests;
 mod responder;
 mod scheduler;
+mod scrubbing;
 mod services;
 mod slot;
 mod startup;

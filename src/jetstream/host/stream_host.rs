@@ -15,6 +15,7 @@ use crate::host::context::HostContext;
 use crate::host::interests::SubscriptionRole;
 use crate::host::open_failure::Salvage;
 use crate::host::replica::{ClusterContext, Replicas};
+use crate::host::scrubbing::Scrub;
 use crate::host::slot::{BacklogItem, SlotState};
 use crate::host::stream_move::Moves;
 use crate::host::table::StreamTable;
@@ -36,6 +37,7 @@ pub(super) struct StreamHost {
     pub(super) moves: Moves,
     /// `None` on a standalone server.
     pub(super) replicas: Option<Box<Replicas>>,
+    scrub: Scrub,
     /// Total size of all streams' backlogs.
     backlog_bytes: usize,
     /// Bytes of forwarded requests that were received but not yet reported to the frontend.
@@ -63,6 +65,7 @@ impl StreamHost {
             context: HostContext::new(account, server, limits, seed),
             moves: Moves::default(),
             replicas: None,
+            scrub: Scrub::default(),
             backlog_bytes: 0,
             received_bytes: 0,
         }
@@ -293,6 +296,7 @@ impl StreamHost {
         if let Some(replicas) = &mut self.replicas {
             replicas.run(&mut self.streams, &mut self.context, clients);
         }
+        self.scrub.run(&mut self.streams, &mut self.context);
         let slice_end = self.context.responder.meter.limit_after(cost::SLICE);
         for _ in 0..STREAMS_PER_SLICE {
             let Some(key) = self.context.scheduler.busy.pop() else {
@@ -379,6 +383,7 @@ impl StreamHost {
                 .cache
                 .next_deadline()
                 .min(self.moves.next_deadline())
+                .min(self.scrub.next_deadline())
                 .min(cluster_deadline)
         }
     }

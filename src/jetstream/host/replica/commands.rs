@@ -335,8 +335,6 @@ impl Replicas {
             .push_back(placement_change);
         self.insert(key, replica);
         context.scheduler.busy.push(key);
-        let now = context.responder.time.now;
-        self.scrub.start(now);
     }
 
     /// Removes a replica's files. If `replacement_id` is set, a new replica with that member id

@@ -27,7 +27,6 @@
 //! | `accounting` | the usage of the account's streams, and what remains of its limits |
 //! | `capacity` | keeps a replica within its server's memory budget and storage limit |
 //! | `replica_move` | moves a replica along with its stream to another shard |
-//! | `scrubbing` | scans for corruption in the background |
 //! | `reports` | describes replicas for the API and the monitor |
 //!
 //! Invariant: a stream subscribes to its subjects, pull requests and acks only while it *serves*:
@@ -52,7 +51,6 @@ mod replica_move;
 mod replicas;
 mod reports;
 mod retirement;
-mod scrubbing;
 mod stages;
 mod stale;
 mod uncommitted_responses;

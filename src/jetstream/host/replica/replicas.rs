@@ -4,7 +4,6 @@
 //! Invariant: every stream of the host has exactly one replica here, under its key, until its slot
 //! is removed.
 
-use super::scrubbing::Scrub;
 use super::{ClusterContext, StreamReplica};
 use crate::cluster::Assignment;
 use crate::consumer::Interest;
@@ -23,7 +22,6 @@ pub(in crate::host) struct Replicas {
     /// each with the reason.
     pub(super) missing: BTreeMap<u64, (Arc<Assignment>, ApiError)>,
     pub(super) retry_create_at: MonoTime,
-    pub(super) scrub: Scrub,
 }
 
 const ONE_REPLICA_PER_STREAM: &str = "each stream of a cluster has one replica";
@@ -54,7 +52,6 @@ impl Replicas {
             by_key: Vec::new(),
             missing: BTreeMap::new(),
             retry_create_at: MonoTime::NEVER,
-            scrub: Scrub::default(),
         }
     }
 
@@ -75,8 +72,7 @@ impl Replicas {
 
     /// The next time at which [`Replicas::run`] has work.
     pub(in crate::host) fn next_deadline(&self, cluster: &ClusterContext) -> MonoTime {
-        let local_deadline = self.retry_create_at.min(self.scrub.next_deadline());
-        local_deadline
+        self.retry_create_at
             .min(cluster.pending_requests.next_deadline())
             .min(cluster.usage.next_deadline())
             .min(cluster.uncommitted_responses.next_deadline())
@@ -120,7 +116,6 @@ impl Replicas {
             self.create_missing(streams, context);
             self.run_pending(streams, context, clients);
             self.report_usage(streams, context);
-            self.scrub.run(streams, context);
         }
     }
 }

@@ -1,6 +1,5 @@
 //! Describes replicas for API responses, advisories and the monitor. *Control path.*
 
-use super::scrubbing::scrubbed_at;
 use super::{ReplicaStage, Replicas, StreamReplica};
 use crate::advisory::ClusterEvent;
 use crate::api::{Alternate, Cluster, Desired, DesiredPeer, DesiredStatus, Origin, StreamInfo};
@@ -12,6 +11,7 @@ use crate::config::Storage;
 use crate::consumer::{Interest, Moment};
 use crate::host::context::HostContext;
 use crate::host::responder::Responder;
+use crate::host::scrubbing::scrubbed_at;
 use crate::host::slot::{SlotState, StreamSlot};
 use crate::host::table::StreamTable;
 use crate::host::view::StreamView;

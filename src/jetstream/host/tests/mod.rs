@@ -431,6 +431,39 @@ fn damage_is_shown_in_the_state() {
 }
 
 #[test]
+fn a_scrub_finds_damage_in_a_stream_that_no_client_reads() {
+    let mut world = World::new(AccountLimits::default());
+    world.create_stream("");
+    let offsets = ["first", "second", "third"].map(|payload| {
+        let offset = world.disk.end;
+        world.ask("a.1", payload);
+        offset
+    });
+    // The cache is empty after these rounds.
+    for _ in 0..5 {
+        world.wait(10_000);
+    }
+
+    for (hours, offset, lost) in [(1, offsets[0], "[1]"), (6, offsets[2], "[1,3]")] {
+        world.disk.damage_record(offset);
+        world.wait(hours * 3_600_000);
+        for _ in 0..20 {
+            world.wait(10_000);
+        }
+        let info = world.info();
+        assert!(
+            info.contains(&format!(r#""lost":{{"msgs":{lost}"#)),
+            "{info}"
+        );
+        let in_five_hours = world.time.now.after(Duration::from_secs(5 * 3600));
+        assert!(
+            world.account.poll_timeout() > in_five_hours,
+            "the host sleeps"
+        );
+    }
+}
+
+#[test]
 fn damage_costs_no_valid_message_where_new_ones_are_discarded() {
     let mut world = World::new(AccountLimits::default());
     let limits = |max: u32| format!(r#","discard":"new","max_msgs":{max}"#);
@@ -443,7 +476,9 @@ fn damage_costs_no_valid_message_where_new_ones_are_discarded() {
         r#"{"seq":2,"no_erase":true}"#,
     );
     world.ask("a.1", "third");
+    // A single flipped bit would be corrected.
     world.disk.damage_record(removal);
+    world.disk.damage_record(removal + 1);
     world.restart();
     assert!(world.info().contains(r#""messages":3,"#));
     // An update does not remove any messages either.
@@ -934,7 +969,8 @@ fn an_idle_account_gives_its_cache_back() {
     assert_eq!(world.account.totals().cache_hits, 3);
     world.wait(10_000);
     assert_eq!(capacity.cache.used(), 0);
-    assert_eq!(world.account.poll_timeout(), MonoTime::NEVER);
+    let first_scrub_at = MonoTime::ZERO.after(Duration::from_secs(3600));
+    assert_eq!(world.account.poll_timeout(), first_scrub_at);
     let answer = world.ask("$JS.API.DIRECT.GET.S", r#"{"seq":400}"#);
     assert!(answer.concat().ends_with("0400"));
     assert_eq!(world.account.totals().cache_hits, 3, "it was read");
