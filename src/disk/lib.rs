@@ -13,6 +13,7 @@
 //! | `removal` | removes a stream's directory, or sets it aside |
 //! | [`faults`] | the streams whose files cannot be written |
 //! | `work` | executes file operations |
+//! | `progress_marks` | records how far a stream's newest segment is durable |
 //! | `read_buffers` | recycles the buffers of large reads |
 //! | `index_files` | writes, reads and removes segment indexes |
 //! | `linked` | groups linked operations into chains |
@@ -51,6 +52,7 @@ mod linked;
 mod listing;
 pub mod names;
 pub mod offline;
+mod progress_marks;
 mod raft_logs;
 mod read_buffers;
 pub mod recovery;

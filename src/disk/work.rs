@@ -11,6 +11,7 @@
 use super::directory::{StoreDirectory, list_log_files};
 use super::index_files;
 use super::layers::{self, LogFile, rewriting, spare_headers};
+use super::progress_marks;
 use super::read_buffers::READ_BUFFERS;
 use super::removal;
 use super::reserve::{Reserve, is_out_of_space};
@@ -25,7 +26,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 use trunkline_configuration::config::RAFT_ACCOUNT;
-use trunkline_log::{FileError, FileNumber, FileOp, FileOpKind, FileResult, Ticket};
+use trunkline_log::{FileError, FileNumber, FileOp, FileOpKind, FileResult, Ticket, progress_mark};
 
 /// When written data is fsynced.
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +79,7 @@ pub(super) fn perform_with_reserve(
         stream_dir: store.stream_path(&first.directory),
         open_file: None,
         temp_path: None,
+        progress_mark: None,
     };
     let mut report = Some(report);
     let mut first_error = None;
@@ -144,6 +146,8 @@ struct ChainRunner<'a> {
     /// The temporary path of `open_file`, while that file is a new segment whose first commit batch
     /// is not durable.
     temp_path: Option<PathBuf>,
+    /// The mark to write once the chain's commit batch is durable.
+    progress_mark: Option<Vec<u8>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -220,10 +224,17 @@ impl ChainRunner<'_> {
                     store.enable_unsynced_batches()?;
                 }
                 self.writable(request)?.write(offset, chunks)?;
+
+                // With a deferred fsync, a mark could reach the disk before its batch.
+                if request.marks_progress && matches!(self.sync_mode, SyncMode::Immediate { .. }) {
+                    self.progress_mark =
+                        progress_mark(request.directory.number, number, offset, chunks);
+                }
             }
             FileOpKind::Sync => {
+                let is_new_segment = self.temp_path.is_some();
                 match self.sync_mode {
-                    _ if self.temp_path.is_some() => self.finish_new_segment(number)?,
+                    _ if is_new_segment => self.finish_new_segment(number)?,
                     SyncMode::Immediate { .. } => {
                         self.open(number, Access::Write)?.file().sync_data()?
                     }
@@ -232,6 +243,9 @@ impl ChainRunner<'_> {
                         unsynced.add(path, self.open(number, Access::Write)?.file())?;
                     }
                     SyncMode::ByCaller => {}
+                }
+                if let Some(mark) = self.progress_mark.take() {
+                    progress_marks::write(&self.stream_dir, &mark, is_new_segment);
                 }
                 return Ok(self.wal_receipt(request).unwrap_or_default());
             }

@@ -221,7 +221,8 @@ fn write_checkpoint(stream: &mut impl StreamFiles, opened: &OpenedLog) {
 
 fn log_damage(opened: &OpenedLog, log: impl Fn(Level, &str)) {
     let report = &opened.report;
-    let consequence = if opened.states.contains_key(trunkline_log::APPLIED_STATE) {
+    let is_replica = opened.states.contains_key(trunkline_log::APPLIED_STATE);
+    let consequence = if is_replica {
         "on this replica"
     } else {
         "and lost"
@@ -242,6 +243,10 @@ fn log_damage(opened: &OpenedLog, log: impl Fn(Level, &str)) {
     }
     for file in &report.missing {
         log(Level::Error, &format!("{} is missing", file.name()));
+    }
+    // A replica gets a new copy instead.
+    if report.may_lack_removals() && !is_replica {
+        log(Level::Error, DamageReport::LOST_REMOVAL_TEXT);
     }
     for file in &report.unexpected {
         let name = file.name();

@@ -16,6 +16,7 @@
 //! | `entry_parts` | the changes of a leader's next Raft entry: [`EntryParts`] |
 //! | `messages` | indexes and searches messages by sequence and subject: [`Messages`] |
 //! | `states` | holds the values of the states |
+//! | `pending_loss` | a loss whose sequences are not skipped yet: [`PendingLoss`] |
 //! | `losses` | lists what the stream has lost: [`Losses`] |
 //! | `report` | describes damage: [`DamageReport`] |
 //! | `format` | encodes records, checkpoints, changes and file operations |
@@ -73,6 +74,7 @@ mod format;
 mod log;
 mod losses;
 mod messages;
+mod pending_loss;
 mod recovery;
 mod replication;
 mod report;
@@ -85,7 +87,7 @@ pub use files::cache::LogCache;
 pub use files::checkpointing::{
     Checkpointer, OwnerState, OwnerStateCursor, OwnerStateSource, SMALL_LOG_BYTES,
 };
-pub use files::end::ends_at_mark;
+pub use files::end::{ends_at_mark, progress_mark};
 pub use files::indexing::Pinned;
 pub use files::maintenance::Maintenance;
 pub use files::space::DiskSpace;
@@ -113,6 +115,7 @@ pub use messages::listing::ListingCursor;
 pub use messages::removing::{DroppedIndex, LeadingSegment};
 pub use messages::search::{CountCursor, MatchCache};
 pub use messages::subjects::{SubjectId, SubjectState};
+pub use pending_loss::PendingLoss;
 pub use recovery::opening::{LogOpener, OpenStep, OpenedLog};
 pub use recovery::salvage::Salvage;
 pub use replication::{APPLIED_STATE, Applied, RELEASED_SEQUENCES_MAX, Replication, Replicator};

@@ -23,6 +23,8 @@ pub struct DamageReport {
     pub unexpected: Vec<FileNumber>,
     /// The locations where records of unknown kind were lost, ascending.
     pub gaps: Vec<FileOffset>,
+    /// Whether the record of a removal is damaged beyond correction.
+    pub has_damaged_removal: bool,
     /// The states (named values in the log) that may differ from what was last written.
     pub suspect_states: BTreeMap<Box<[u8]>, Suspicion>,
 }
@@ -41,6 +43,10 @@ pub enum Suspicion {
 }
 
 impl DamageReport {
+    /// The description of [`DamageReport::may_lack_removals`] for an operator.
+    pub const LOST_REMOVAL_TEXT: &str =
+        "the record of a removal may be lost, so removed messages may have come back";
+
     /// Whether the report lists nothing but quarantined files, which a crash during a segment's
     /// first commit batch can leave.
     pub fn is_clean(&self) -> bool {
@@ -55,6 +61,11 @@ impl DamageReport {
     /// interrupted erasure damages only removed data.
     pub fn has_losses(&self) -> bool {
         !self.lost.is_empty() || self.has_lost_structure()
+    }
+
+    /// Whether the record of a removal may be lost, so that the log has its messages again.
+    pub fn may_lack_removals(&self) -> bool {
+        self.has_damaged_removal || !self.gaps.is_empty()
     }
 
     /// Whether a file or a state record may be missing.

@@ -10,7 +10,6 @@ use trunkline_disk::offline::writer::StreamWriter;
 use trunkline_disk::replay::Replay;
 use trunkline_jetstream::portable::PortableStream;
 use trunkline_jetstream::stream::{read_portable, save_portable};
-use trunkline_log::RELEASED_SEQUENCES_MAX;
 use trunkline_log::{Log, NewMessage, Sequence, StreamDirectory};
 use trunkline_os::clock::unix_seconds;
 
@@ -77,13 +76,15 @@ impl TrunklineStore {
         let CheckResult {
             opened,
             problems: errors,
-            unflushed_end,
+            lost_tail,
             ..
         } = check_log(found, files);
-        let Some(log) = opened.map(|opened| opened.log) else {
+        let Some(opened) = opened else {
             return Err(errors.join("; ").into());
         };
-        for error in replay.problems().chain(&errors).chain(&unflushed_end) {
+        let next_after_loss = opened.next_after_lost_tail();
+        let log = opened.log;
+        for error in replay.problems().chain(&errors).chain(&lost_tail) {
             findings.record_loss(error)?;
         }
         let Some(mut stream) = read_portable(&log, trunkline_disk::SERVICES) else {
@@ -91,8 +92,8 @@ impl TrunklineStore {
         };
         // The end of the log may have been lost. Skip the sequences that clients may already have
         // seen.
-        if unflushed_end.is_some() {
-            stream.last += RELEASED_SEQUENCES_MAX;
+        if lost_tail.is_some() {
+            stream.last = next_after_loss - 1;
         }
         Ok(Some(TrunklineReader { files, log, stream }))
     }

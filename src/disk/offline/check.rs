@@ -18,7 +18,7 @@ use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_jetstream::stream::{has_unresolved_damage, is_readable};
 use trunkline_log::{
     Checkpoint, DamageReport, FileError, FileNumber, FileOp, FileOpKind, FileResult, LogOpener,
-    LogState, OpenStep, OpenedLog, PENDING_LOSS_STATE, RELEASED_SEQUENCES_MAX, Suspicion,
+    LogState, LossCause, OpenStep, OpenedLog, Suspicion,
 };
 
 /// Checks all streams. Returns whether all are intact.
@@ -78,7 +78,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, print: &mut dyn FnMut(&str)) -> Resu
         let CheckResult {
             opened,
             problems,
-            unflushed_end,
+            lost_tail,
             notes,
         } = check_log(
             stream_listing,
@@ -111,7 +111,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, print: &mut dyn FnMut(&str)) -> Resu
             damaged += 1;
             print(&format!("    in {}", path.display()));
         }
-        for line in problems.iter().chain(&unflushed_end).chain(&notes) {
+        for line in problems.iter().chain(&lost_tail).chain(&notes) {
             print(&format!("    {line}"));
         }
         if is_raft_log_lost {
@@ -135,9 +135,9 @@ pub struct CheckResult {
     pub opened: Option<OpenedLog>,
     /// Descriptions of lost or damaged data.
     pub problems: Vec<String>,
-    /// Describes messages that a power cut may have lost under `durability: written`. Set only
-    /// while the stream has not yet skipped past the affected sequences.
-    pub unflushed_end: Option<String>,
+    /// Describes the last messages that damage, or a power cut under `durability: written`, may
+    /// have lost. Set only while the stream has not yet skipped past the affected sequences.
+    pub lost_tail: Option<String>,
     /// Harmless findings, such as the leftovers of a crash.
     notes: Vec<String>,
 }
@@ -192,14 +192,18 @@ pub fn check_log(mut stream_listing: StreamListing, log_files: LogFiles<'_>) -> 
     if !log_files.store.is_internal(&stream_listing.directory) {
         check.check_stream(&stream_listing, log_files, &opened);
     }
-    if opened.states.contains_key(PENDING_LOSS_STATE)
-        || log_files.replay.has_unflushed_end(log_files.path)
-    {
-        let next = opened.log.next_sequence();
-        check.unflushed_end = Some(format!(
-            "it may have lost messages from sequence {next} on, which were written but not synced \
-             before a power failure or a disk error. Its next sequence is {}",
-            next + RELEASED_SEQUENCES_MAX
+    let pending_loss = opened.pending_loss();
+    if pending_loss.is_some() || log_files.replay.has_unflushed_end(log_files.path) {
+        let first = opened.log.next_sequence();
+        let next = opened.next_after_lost_tail();
+        let reason = if pending_loss == Some(LossCause::Damage) {
+            "because the end of its newest segment is damaged or missing"
+        } else {
+            "which were written but not synced before a power failure or a disk error"
+        };
+        check.lost_tail = Some(format!(
+            "it may have lost messages from sequence {first} on, {reason}. Its next sequence is \
+             {next}"
         ));
     }
     for path in stream_listing.other_files {
@@ -367,6 +371,10 @@ impl CheckResult {
                 Suspicion::Lost => format!("a record of {description} is lost"),
                 Suspicion::Gaps { .. } => format!("a record of {description} may be lost"),
             });
+        }
+        if report.may_lack_removals() {
+            self.problems
+                .push(DamageReport::LOST_REMOVAL_TEXT.to_owned());
         }
         if report.duplicate_records > 0 {
             let problem = format!("{} messages are out of order", report.duplicate_records);

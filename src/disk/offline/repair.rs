@@ -24,8 +24,8 @@ use trunkline_base::cold::SortCold;
 use trunkline_configuration::config::{Options, StoreKeys};
 use trunkline_jetstream::stream::{RepairedStates, States, has_unresolved_damage};
 use trunkline_log::{
-    APPLIED_STATE, Change, Checkpoint, DamageReport, FileNumber, NewMessage, OpenedLog, Salvage,
-    Sequence,
+    APPLIED_STATE, Change, Checkpoint, DamageReport, FileNumber, NewMessage, OpenedLog,
+    PENDING_LOSS_STATE, Salvage, Sequence,
 };
 use trunkline_os::clock::unix_seconds;
 use trunkline_os::logger::Logger;
@@ -244,10 +244,15 @@ impl DamagedStream {
     }
 
     fn repaired_states(&self, name: &str) -> Result<RepairedStates, String> {
-        let checkpointed = self
+        let mut checkpointed = self
             .checkpoint
             .as_ref()
             .map_or_else(States::new, Checkpoint::states);
+        // A segment that was started after the checkpoint may be missing.
+        if let Some(loss) = self.opened.states.get(PENDING_LOSS_STATE) {
+            checkpointed.insert(PENDING_LOSS_STATE.into(), loss.clone());
+        }
+
         let now = unix_seconds().unsigned_abs() * 1_000_000_000;
         if self.checkpoint_matches {
             RepairedStates::repair(

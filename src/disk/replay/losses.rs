@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use trunkline_jetstream::catalog::Entry;
 use trunkline_log::{
-    Applied, FileNumber, FileOpKind, LogOpener, OpenStep, OpenedLog, ends_at_mark,
+    Applied, FileNumber, FileOpKind, LogOpener, LossCause, OpenStep, OpenedLog, ends_at_mark,
 };
 use trunkline_os::progress;
 use trunkline_wal::DEFERRED_MESSAGES_MAX;
@@ -88,6 +88,10 @@ impl Replay {
                 continue;
             }
             let opened = self.open_read_only(store, &path, &stream_listing)?;
+            // The newest segment is damaged too, so its own mark makes the stream skip further.
+            if opened.pending_loss() == Some(LossCause::Damage) {
+                continue;
+            }
             // Only a stream that assigns its own sequences needs the mark. A replica refetches its
             // messages from its group, and a mirror from the stream that it copies.
             let assigns_sequences = Applied::from_states(&opened.states).is_none()

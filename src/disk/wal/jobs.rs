@@ -5,9 +5,9 @@ use super::file::replace;
 use super::{WalFile, sentinel};
 use crate::job::Disk;
 use crate::layers::LogFile;
-use crate::raft_logs;
 use crate::removal::remove_file;
 use crate::work::classify_error;
+use crate::{progress_marks, raft_logs};
 use bytes::Bytes;
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -15,7 +15,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, PoisonError};
 use trunkline_base::ids::ShardId;
-use trunkline_log::FileError;
+use trunkline_log::{FileError, progress_mark};
 use trunkline_os::progress;
 use trunkline_wal::{DIRECTORY, FileName, WalJob, WalJobId};
 
@@ -120,13 +120,20 @@ impl WalJobRequest {
                 offset,
                 chunks,
             } => {
-                let path = store.stream_path(directory).join(file.name());
+                let stream_dir = store.stream_path(directory);
+                let path = stream_dir.join(file.name());
                 let data = [Bytes::from(chunks.concat())];
                 let result = disk.retry_with_reserve(&path, || {
                     let segment = LogFile::open(store, &path, true)?;
                     segment.write(*offset, &data)?;
                     segment.file().sync_data()
                 });
+                if result.is_ok()
+                    && let Some(mark) = progress_mark(directory.number, *file, *offset, &data)
+                {
+                    progress_marks::write(&stream_dir, &mark, false);
+                }
+
                 let error = result.as_ref().err().map(classify_error);
                 disk.stats.faults.record_write(directory, error);
                 result

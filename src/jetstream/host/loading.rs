@@ -136,6 +136,10 @@ impl StreamView<'_> {
             let text = format!("is missing its file {}", file.name());
             self.context.responder.raise_alert(&name, &text);
         }
+        if report.may_lack_removals() && !stream.log().is_replicated() {
+            let text = format!("is damaged: {}", DamageReport::LOST_REMOVAL_TEXT);
+            self.context.responder.raise_alert(&name, &text);
+        }
         // A replica raises no alert, because it is repaired from the other replicas.
         if report != DamageReport::default() && !stream.log().is_replicated() {
             let text = "has damaged files: stop the server and check them";

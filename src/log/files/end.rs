@@ -1,4 +1,4 @@
-//! The *end mark*: a small file that records where the log ended at a clean stop. *Control path.*
+//! The *end mark*: a small file that records how far the log is known to extend. *Control path.*
 //!
 //! Only a later batch or segment proves that a batch was durable. Without the mark, damage at the
 //! end of the newest segment would look like a torn write, and its sequences would be reused.
@@ -7,21 +7,30 @@
 //! next sequence. It remains valid as a lower bound when the log continues. It is not fsynced,
 //! because without a valid mark, startup simply recovers as after a crash.
 //!
+//! The log writes the mark at a clean stop. While an unreplicated log runs, the thread that fsyncs
+//! a segment writes a *progress mark* into the same file, after the fsync and before its result is
+//! reported. A crash can thus leave the mark behind the log, but never ahead of it. The log may
+//! have continued beyond a progress mark, so its sequence is only a lower bound for a loss.
+//!
 //! If the end of a log may have been lost, startup writes a mark that lies beyond the surviving
 //! data, so that the lost sequences are not reused.
 
 use super::requests::{FileOpQueue, Purpose};
 use super::writer::CommitWriter;
+use crate::Sequence;
 use crate::format::file_op::{FileNumber, FileOpKind};
-use crate::format::head::SegmentHeader;
-use crate::format::record::Salt;
+use crate::format::head::{PreviousSegment, SegmentHeader};
+use crate::format::record::{self, COMMIT_BYTES, Record, Salt, length};
 use crate::messages::segment::Segment;
 use crate::messages::segments::Segments;
+use bytes::Bytes;
 
 #[derive(Debug, Default)]
 pub(crate) struct EndMark {
     /// The mark that is on disk or being written.
     written: Option<SegmentHeader>,
+    /// Set if the log was opened with a lost tail: its next sequence at that time.
+    lost_from: Option<Sequence>,
     /// Whether the server is stopping.
     pub(crate) is_stopping: bool,
     /// Number of failed writes.
@@ -32,6 +41,12 @@ pub(crate) struct EndMark {
 /// before the mark, so the gap is not damage.
 pub(crate) const UNSYNCED_END: Salt = Salt(1);
 
+/// The value of the salt field in a progress mark.
+pub(crate) const PROGRESS: Salt = Salt(2);
+
+// Later batches stay in the mark's segment, so the sequences that a stream skips cover them.
+const _: () = assert!(crate::messages::segment::SEQUENCES_MAX <= crate::RELEASED_SEQUENCES_MAX);
+
 /// Maximum write attempts. The server is about to exit, so they follow each other immediately.
 const MAX_ATTEMPTS: u32 = 3;
 
@@ -39,8 +54,45 @@ const MAX_ATTEMPTS: u32 = 3;
 /// log has not been written since a clean stop.
 pub fn ends_at_mark(mark: &[u8], files: &[(FileNumber, u64)]) -> bool {
     let newest = files.iter().filter(|(file, _)| file.is_segment()).max();
-    let marked_file = SegmentHeader::from_bytes(mark).and_then(|mark| mark.previous);
+    let mark = SegmentHeader::from_bytes(mark).filter(|mark| mark.salt != PROGRESS);
+    let marked_file = mark.and_then(|mark| mark.previous);
     marked_file.is_some_and(|file| newest == Some(&(file.number, file.length.into())))
+}
+
+/// Encodes the progress mark for commit batches that are written to the segment `file` at `offset`.
+/// The mark must be written only once they are durable. `None` if `chunks` do not end with a commit
+/// record.
+pub fn progress_mark(
+    stream: u64,
+    file: FileNumber,
+    offset: u32,
+    chunks: &[Bytes],
+) -> Option<Vec<u8>> {
+    let mut last_record = [0; COMMIT_BYTES];
+    let mut backwards = chunks.iter().rev().flat_map(|chunk| chunk.iter().rev());
+    for byte in last_record.iter_mut().rev() {
+        *byte = *backwards.next()?;
+    }
+    let Record::Commit(commit) = record::parse(&last_record)? else {
+        return None;
+    };
+
+    let end = offset + length(chunks.iter().map(Bytes::len).sum());
+    let segment = PreviousSegment {
+        number: file,
+        length: end,
+        salt: record::recover_salt(&last_record, end - length(COMMIT_BYTES))?,
+    };
+    let mark = SegmentHeader {
+        stream,
+        number: FileNumber::END_MARK,
+        salt: PROGRESS,
+        base: commit.next,
+        last_time: commit.last_time,
+        previous: Some(segment),
+        is_compacted: false,
+    };
+    Some(mark.to_bytes())
 }
 
 /// Builds the mark for `segments`, given the next sequence and the last message's time. `None` if
@@ -65,9 +117,13 @@ pub(crate) fn build_mark(
 }
 
 impl EndMark {
-    pub(crate) fn from_existing(written: Option<SegmentHeader>) -> EndMark {
+    pub(crate) fn from_existing(
+        written: Option<SegmentHeader>,
+        lost_from: Option<Sequence>,
+    ) -> EndMark {
         EndMark {
             written,
+            lost_from,
             ..EndMark::default()
         }
     }
@@ -101,10 +157,7 @@ impl EndMark {
             return;
         };
         // Until the log has durably skipped the lost sequences, the old mark is their only record.
-        if self
-            .written
-            .is_some_and(|it| it.salt == UNSYNCED_END && it.base > mark.base)
-        {
+        if self.lost_from == Some(base) {
             return;
         }
         let previous_mark = self.written.replace(mark);

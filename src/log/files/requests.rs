@@ -137,6 +137,7 @@ impl FileOpQueue {
                 is_low_priority,
                 is_append,
                 reports_early: false,
+                marks_progress: false,
             });
         }
         self.chains.push(Chain {

@@ -43,6 +43,9 @@ pub struct FileOp {
     pub is_append: bool,
     /// Whether the result is reported immediately, without waiting for the rest of the chain.
     pub reports_early: bool,
+    /// Whether the operation is part of a commit batch that, once fsynced, is recorded in the end
+    /// mark. See [`crate::progress_mark`].
+    pub marks_progress: bool,
 }
 
 /// The result of a commit batch's [`FileOpKind::Write`] when the batch may be acknowledged before
@@ -104,7 +107,7 @@ pub enum FileError {
 }
 
 impl FileNumber {
-    /// The file that records where the log ended at the last clean stop.
+    /// The file that records how far the log is known to extend.
     pub const END_MARK: FileNumber = FileNumber(0);
 
     /// A new log's first segment.

@@ -5,9 +5,9 @@
 //! its other records and everything after it are still valid.
 //!
 //! A batch is known to have been durable if a later commit record names an offset after it, or if
-//! the next segment was started. For a log's very last batch, the only proof is the end mark of a
-//! clean stop (`end.rs`). After a crash, damage there looks like a torn batch, unless it is a
-//! single flipped bit.
+//! the next segment was started. For a log's very last batch, the only proof is the end mark
+//! (`end.rs`). Where that is missing or behind, damage there looks like a torn batch, unless it is
+//! a single flipped bit.
 //!
 //! A scan buffers the file only from the last batch on. It requests the rest of the file only when
 //! it finds an incomplete batch.

@@ -193,6 +193,11 @@ impl Log {
         }
         if let Some(replication) = &mut self.replication {
             replication.hold_uncommitted(ops, first_new);
+        } else {
+            // A replica needs no such mark, because its Raft log shows how far it had come.
+            for op in &mut ops[first_new..] {
+                op.marks_progress = op.is_append;
+            }
         }
     }
 

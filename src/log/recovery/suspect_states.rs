@@ -6,7 +6,8 @@
 //! error can be corrected, it is also a *gap*, as is anything unrecognisable. A gap may have held
 //! any record.
 //!
-//! Only the kind and name of a damaged record are used.
+//! Only the kind and name of a damaged record are used. The exception is a removal whose error can
+//! be corrected, because ignoring it would bring its messages back.
 
 use crate::format::checkpoint::SavedState;
 use crate::format::file_op::FileNumber;
@@ -25,6 +26,10 @@ pub(crate) struct SuspectStates {
     /// For each state whose changes were found without a value, the location of its last change.
     orphans: BTreeMap<Box<[u8]>, FileOffset>,
     pub(crate) gaps: Vec<FileOffset>,
+    /// The corrected records of removals that have not been replayed yet.
+    pub(crate) corrected_removals: Vec<Vec<u8>>,
+    /// Whether the record of a removal could not be corrected.
+    pub(crate) has_damaged_removal: bool,
 }
 
 /// The most serious kind of record that damaged bytes may have held.
@@ -97,6 +102,10 @@ impl SuspectStates {
                 kind = kind.max(DamagedKind::State);
             } else if record::is_removal(found) {
                 kind = DamagedKind::Unknown;
+                match &corrected {
+                    Some(removal) => self.corrected_removals.push(removal.clone()),
+                    None => self.has_damaged_removal = true,
+                }
             }
             bytes = bytes.get(found.len()..).unwrap_or_default();
             offset += length(found.len());

@@ -4,7 +4,7 @@
 //! keeps, loses or tears each unsynced sector, and unsynced names may vanish or reappear. The
 //! simulator of the whole server uses such disks too (`tests/sim/storage`).
 
-use crate::{FileError, FileNumber, FileOp, FileOpKind, FileResult, Ticket};
+use crate::{FileError, FileNumber, FileOp, FileOpKind, FileResult, Ticket, progress_mark};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use trunkline_base::rng::Rng;
@@ -35,6 +35,10 @@ pub struct Disk {
     pub failure_one_in: u32,
     /// One in this many fsyncs reports success without doing anything. 0 means never.
     pub fake_sync_one_in: u32,
+    /// Whether an fsync is followed by a progress mark, as it is without `sync_interval`.
+    pub writes_progress_marks: bool,
+    /// The mark for the commit batch whose fsync comes next.
+    progress_mark: Option<Vec<u8>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -60,6 +64,8 @@ impl Disk {
             chains: Vec::new(),
             failure_one_in: 0,
             fake_sync_one_in: 0,
+            writes_progress_marks: false,
+            progress_mark: None,
         }
     }
 
@@ -105,11 +111,33 @@ impl Disk {
             for request in &mut self.chains[index] {
                 request.kind = FAILING_OP;
             }
+        } else if self.writes_progress_marks && request.marks_progress {
+            self.mark_progress(&request);
         }
         if self.chains[index].is_empty() {
             self.chains.swap_remove(index);
         }
         Some((request.ticket, result))
+    }
+
+    /// Handles a successful operation of a commit batch.
+    fn mark_progress(&mut self, request: &FileOp) {
+        match &request.kind {
+            FileOpKind::Write { offset, chunks } if request.is_linked => {
+                let stream = request.directory.number;
+                self.progress_mark = progress_mark(stream, request.file, *offset, chunks);
+            }
+            FileOpKind::Sync => {
+                let mark = self
+                    .progress_mark
+                    .take()
+                    .expect("a batch has a commit record");
+                let file = self.files.entry(FileNumber::END_MARK).or_default();
+                file.exists = true;
+                file.write(0, &mark);
+            }
+            _ => {}
+        }
     }
 
     fn is_one_in(&mut self, count: u32) -> bool {

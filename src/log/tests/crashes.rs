@@ -29,6 +29,7 @@ fn crash_at_random(takes_checkpoints: bool) -> u32 {
         eprintln!("seed {seed}");
         let mut run = Harness::new(seed);
         run.takes_checkpoints = takes_checkpoints;
+        run.disk.writes_progress_marks = seed < 300;
         run.disk.failure_one_in = [0, 0, 30, 200][run.rng.below(4) as usize];
         let removals = 2 + run.rng.below(9);
         for _ in 0..run.rng.below(600) {
@@ -86,6 +87,7 @@ fn batches_behind_a_sync_in_flight_outlive_the_process() {
         eprintln!("seed {seed}");
         let mut run = Harness::new(seed);
         run.acks_early = true;
+        run.disk.writes_progress_marks = true;
         run.takes_checkpoints = seed % 4 >= 2;
         run.configure();
         run.disk.failure_one_in = [0, 0, 30, 200][run.rng.below(4) as usize];
@@ -389,6 +391,43 @@ fn no_sequence_is_given_again_after_a_clean_stop() {
             }
             run.write_batch(&mut [0; 3]);
             run.disk.kill();
+        }
+    }
+}
+
+#[test]
+fn no_sequence_is_reused_if_the_newest_segment_is_cut_after_a_kill() {
+    for seed in seeds(200) {
+        eprintln!("seed {seed}");
+        let mut run = Harness::new(seed);
+        run.disk.writes_progress_marks = true;
+        run.takes_checkpoints = seed % 4 >= 2;
+        for _ in 0..=run.rng.below(60) {
+            run.apply_random_op(3);
+            if run.rng.below(5) == 0 {
+                run.write_batch(&mut [0; 3]);
+            }
+        }
+        run.store_random();
+        run.write_batch(&mut [0; 3]);
+        run.disk.kill();
+
+        let (file, length) = run.log.segments.durable_end();
+        if run.rng.below(3) == 0 {
+            run.disk.put(file, None);
+        } else {
+            let at = run.rng.below(length) as usize;
+            run.disk.truncate(file, at);
+        }
+
+        // A stop before the stream has skipped the sequences keeps the evidence.
+        for _ in 0..2 {
+            let opened = run.open();
+            assert_eq!(opened.pending_loss(), Some(LossCause::Damage));
+            assert!(opened.next_after_lost_tail() > run.model.last + RELEASED_SEQUENCES_MAX);
+            run.log = opened.log;
+            run.log.maintenance().request_end_mark();
+            run.run_until_idle();
         }
     }
 }

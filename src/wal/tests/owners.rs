@@ -191,6 +191,7 @@ impl Stream {
             is_low_priority: false,
             is_append: matches!(self.doing, Some(Doing::Commit(_))),
             reports_early: false,
+            marks_progress: false,
         };
         works.into_iter().enumerate().map(order).collect()
     }

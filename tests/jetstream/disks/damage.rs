@@ -1,9 +1,9 @@
 //! Damage at the end of a stream is reported, and no sequence is given twice.
 
 use super::calls::{self, Call, Kind};
-use super::tools::{PATIENCE, segments, store_check};
-use crate::support::Launch;
+use super::tools::{PATIENCE, segments, store_check, store_command};
 use crate::support::jetstream::StoringServer;
+use crate::support::{Launch, wait_until};
 use serde_json::json;
 use std::fs;
 use std::path::Path;
@@ -103,6 +103,79 @@ fn a_missing_newest_segment_is_reported() {
     let mut client = server.client();
     assert_eq!(client.state("S")["lost"]["msgs"], json!([3]));
     assert_eq!(client.store("s", b"new")["seq"], 4);
+}
+
+/// Starts a server whose stream has lost the acknowledged messages `first_lost` to `last`.
+fn skips_the_lost_tail(mut server: StoringServer, first_lost: u64, last: u64) {
+    let mut next = None;
+    for signal in ["KILL", "INT", "INT"] {
+        server.start_again();
+        let mut client = server.client();
+        let state = client.state("S");
+        assert_eq!(state["lost"]["msgs"][0], first_lost, "{state}");
+
+        let sequence = client.store("s", b"new")["seq"].as_u64().expect("an ack");
+        assert!(sequence > last, "{sequence} is reused");
+        assert_eq!(sequence, next.unwrap_or(sequence), "the stream skips once");
+        next = Some(sequence + 1);
+        server.stop(signal);
+    }
+}
+
+/// The messages after about the hundredth are only in the write-ahead log.
+#[test]
+fn a_segment_that_is_cut_after_a_crash_is_reported() {
+    for should_repair in [false, true] {
+        let server = stopped(&["KILL"]);
+        let newest = segments(server.store(), "S").pop().expect("a segment");
+        change(&newest, |bytes| bytes.truncate(place_of(bytes, 50) - 33));
+
+        let (code, report) = store_check(server.store());
+        let is_named = report.contains("may have lost messages from sequence 50 on");
+        assert!(code == Some(1) && is_named, "{report}");
+        if should_repair {
+            let (code, report) = store_command("repair", server.store());
+            assert_eq!(code, Some(0), "{report}");
+        }
+        skips_the_lost_tail(server, 50, 200);
+    }
+}
+
+#[test]
+fn a_newest_segment_that_is_missing_after_a_crash_is_reported() {
+    // With this limit, segments have 1 MB.
+    let mut server = StoringServer::start_with(Launch::trunkline(1), "max_file_store: 10MB");
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s"]"#);
+    for _ in 0..4 {
+        client.store("s", &vec![b'x'; 400_000]);
+    }
+    server.stop("KILL");
+
+    fs::remove_file(&segments(server.store(), "S")[1]).expect("a segment");
+    assert_eq!(store_check(server.store()).0, Some(1));
+    skips_the_lost_tail(server, 3, 4);
+}
+
+#[test]
+fn a_mirror_that_is_cut_after_a_crash_copies_its_messages_again() {
+    let mut server = StoringServer::start(Launch::trunkline(1));
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s"]"#);
+    client.add_stream("M", r#""mirror":{"name":"S"}"#);
+    for number in 1..=10 {
+        client.store("s", format!("message {number}.").as_bytes());
+    }
+    assert!(wait_until(PATIENCE, || client.state("M")["messages"] == 10));
+    server.stop("KILL");
+
+    change(&segments(server.store(), "M")[0], |bytes| {
+        bytes.truncate(place_of(bytes, 5));
+    });
+    server.start_again();
+    let mut client = server.client();
+    assert!(wait_until(PATIENCE, || client.state("M")["messages"] == 10));
+    assert_eq!(client.state("M")["last_seq"], 10);
 }
 
 #[test]

@@ -220,3 +220,42 @@ fn a_consumer_skips_no_message_whose_delivery_was_in_a_gap() {
     let sequences: Vec<u64> = messages.iter().map(|one| sequence_in(&one.reply)).collect();
     assert_eq!(sequences, [1, 2, 3, 4, 5, 7, 8, 9, 10]);
 }
+
+/// A stopped server whose stream had three messages, and in which the bits `mask` are flipped in
+/// the record that removes the second.
+fn with_damaged_removal(mask: u8) -> StoringServer {
+    let mut server = StoringServer::start(Launch::trunkline(1));
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s.*"]"#);
+    publish(&mut client, "s.a", 3);
+    client.must("STREAM.MSG.DELETE.S", r#"{"seq":2,"no_erase":true}"#);
+    server.stop("INT");
+
+    change(&server, |bytes| {
+        let (at, _) = records(bytes, 2, "").pop().expect("a removal");
+        bytes[at + 32] ^= mask;
+    });
+    server
+}
+
+#[test]
+fn a_flipped_bit_in_a_removal_brings_no_message_back() {
+    let mut server = with_damaged_removal(1);
+    server.start_again();
+    let mut client = server.client();
+    let answer = client.api("STREAM.MSG.GET.S", r#"{"seq":2}"#);
+    assert_eq!(answer["error"]["err_code"], 10037, "{answer}");
+    assert_eq!(client.state("S")["messages"], 2);
+}
+
+#[test]
+fn a_destroyed_removal_is_reported() {
+    const TEXT: &str = "removed messages may have come back";
+    let mut server = with_damaged_removal(0x0f);
+    let (code, report) = store_check(server.store());
+    assert!(code == Some(1) && report.contains(TEXT), "{report}");
+
+    server.start_again();
+    assert_eq!(server.client().state("S")["messages"], 3);
+    assert!(server.server().logs_within(TEXT, PATIENCE));
+}

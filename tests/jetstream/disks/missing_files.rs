@@ -111,13 +111,9 @@ fn a_stream_whose_only_segment_is_cut_after_a_crash_is_not_removed() {
         fs::write(&file, &bytes[..length]).expect("a segment");
         assert_eq!(store_check(server.store()).0, Some(1));
         server.start_again();
-        if length == 0 {
-            assert!(server.server().logs_within("is set aside as", PATIENCE));
-        } else {
-            let info = server.client().api("STREAM.INFO.S", "");
-            assert_eq!(info["error"]["err_code"], 10194, "{info}");
-            assert_ne!(health(server.server())["status"], "ok");
-            assert!(files(server.store()).contains(&file));
-        }
+        let info = server.client().api("STREAM.INFO.S", "");
+        assert_eq!(info["error"]["err_code"], 10194, "{info}");
+        assert_ne!(health(server.server())["status"], "ok");
+        assert!(files(server.store()).contains(&file));
     }
 }

@@ -15,8 +15,8 @@ use trunkline_api::ledger::Cause;
 use trunkline_base::cold::SortCold;
 use trunkline_consensus::{Testimony, Witnesses};
 use trunkline_log::{
-    LOSSES_STATE, Loss, LossCause, Losses, PENDING_LOSS_STATE, RELEASED_SEQUENCES_MAX, RemovalMode,
-    Sequence,
+    LOSSES_STATE, Loss, LossCause, Losses, PENDING_LOSS_STATE, PendingLoss, RELEASED_SEQUENCES_MAX,
+    RemovalMode, Sequence,
 };
 
 /// If nothing else bounds a loss, the stream is assumed to have used this many sequences per second
@@ -81,11 +81,8 @@ impl Core {
             self.save(STREAM);
         }
         self.record_damage();
-        if let Some(value) = tail_loss {
-            self.skip_lost_tail(
-                LossCause::from_state(value),
-                LossCause::floor_in_state(value),
-            );
+        if let Some(loss) = tail_loss.map(PendingLoss::from_state) {
+            self.skip_lost_tail(loss.cause, loss.floor);
         }
     }
 
@@ -149,6 +146,10 @@ impl Core {
             LossCause::PowerCut => (
                 RELEASED_SEQUENCES_MAX,
                 "which were written but not synced before a power failure or a disk error",
+            ),
+            LossCause::Damage => (
+                RELEASED_SEQUENCES_MAX,
+                "because the end of its newest segment is damaged or missing",
             ),
             _ if self.config.num_replicas == 1 => (
                 self.sequences_since_last_message(),

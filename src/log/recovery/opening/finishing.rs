@@ -1,15 +1,17 @@
-//! The last phase of opening: compares the log with its end mark (where it ended at the last clean
-//! stop) and its manifest (the list of its segments), and reports what was lost. *Control path.*
+//! The last phase of opening: compares the log with its end mark (how far it is known to have
+//! come) and its manifest (the list of its segments), and reports what was lost. *Control path.*
 
 use super::{LogOpener, OpenStep, OpenedLog};
 use crate::files::checkpointing::SMALL_LOG_BYTES;
-use crate::files::end::{EndMark, UNSYNCED_END};
+use crate::files::end::{EndMark, PROGRESS, UNSYNCED_END};
 use crate::format::file_op::FileNumber;
 use crate::format::manifest::{self, Manifest, SegmentStatus};
 use crate::log::Log;
 use crate::log::dropping::RemovalProgress;
-use crate::losses::PENDING_LOSS_STATE;
+use crate::losses::{LossCause, PENDING_LOSS_STATE};
 use crate::messages::segment::Segment;
+use crate::pending_loss::PendingLoss;
+use crate::replication::APPLIED_STATE;
 use crate::report::DamageReport;
 use crate::states::CONFIG_STATE;
 use trunkline_base::cold::SortCold;
@@ -30,7 +32,8 @@ impl LogOpener {
                 return OpenStep::More;
             }
         }
-        self.apply_end_mark(&mut log);
+        let pending_loss = self.find_lost_tail(&log);
+        self.apply_end_mark(&mut log, pending_loss.is_some());
         self.compare_with_manifest(&mut log);
         self.report_suspect_states(&mut log);
         self.report.remove_lost(&(0..=first.saturating_sub(1)));
@@ -67,11 +70,11 @@ impl LogOpener {
         files.mark_opened(self.next_ticket, &self.report, &mut log.messages);
         // Messages may be missing at the end. Every open reports that through this state, until the
         // stream has skipped their sequences.
-        if self
-            .end_mark
-            .is_some_and(|mark| log.messages.next < mark.base)
-        {
-            self.states.entry(PENDING_LOSS_STATE.into()).or_default();
+        if let Some(loss) = pending_loss {
+            let state = self.states.entry(PENDING_LOSS_STATE.into()).or_default();
+            if state.value.is_empty() {
+                state.value = loss.to_state();
+            }
         }
         OpenStep::Done(Box::new(OpenedLog {
             log,
@@ -80,9 +83,41 @@ impl LogOpener {
         }))
     }
 
+    /// Returns a loss if the end mark shows that messages may be missing at the end, but not how
+    /// many.
+    fn find_lost_tail(&self, log: &Log) -> Option<PendingLoss> {
+        let mark = self.end_mark?;
+        let is_behind = log.messages.next < mark.base;
+        if mark.salt == UNSYNCED_END && is_behind {
+            return Some(PendingLoss {
+                cause: LossCause::PowerCut,
+                floor: 0,
+            });
+        }
+        // A replica's mark dates from before it joined its group, which has the later messages.
+        if mark.salt != PROGRESS || self.states.contains_key(APPLIED_STATE) {
+            return None;
+        }
+
+        // Even if no message before the mark is missing, the batches after it may be.
+        let marked = mark.previous?;
+        let last_segment = self.segment_starts.last().map(|(file, _)| *file);
+        let is_commit_lost = self.last_commit_end < (marked.number.0, marked.length);
+        let is_cut = self.is_damaged && last_segment == Some(marked.number) && is_commit_lost;
+        let is_missing = log.messages.segments.durable_end().0 < marked.number;
+        if !is_behind && !is_cut && !is_missing {
+            return None;
+        }
+        Some(PendingLoss {
+            cause: LossCause::Damage,
+            floor: mark.base.saturating_sub(1),
+        })
+    }
+
     /// Reports the file and the messages that should exist according to the end mark but do not,
-    /// and skips those sequences. Starts a new segment if the last one cannot accept more records.
-    fn apply_end_mark(&mut self, log: &mut Log) {
+    /// and skips those sequences. With `has_lost_tail`, the stream skips them instead. Starts a new
+    /// segment if the last one cannot accept more records.
+    fn apply_end_mark(&mut self, log: &mut Log, has_lost_tail: bool) {
         let last_file = log
             .messages
             .segments
@@ -107,7 +142,7 @@ impl LogOpener {
                 self.suspect_states.gaps.push((newest.number.0, 0));
                 needs_new_segment = true;
             }
-            if log.messages.next < mark.base && mark.salt != UNSYNCED_END {
+            if log.messages.next < mark.base && !has_lost_tail {
                 self.report.add_lost(log.messages.next, mark.base);
                 if missing.is_none() {
                     self.holes.resolve_sequences(log.messages.next..mark.base);
@@ -117,7 +152,8 @@ impl LogOpener {
             }
         }
         if let Some(files) = &mut log.files {
-            files.end_mark = EndMark::from_existing(self.end_mark);
+            let lost_from = has_lost_tail.then_some(log.messages.next);
+            files.end_mark = EndMark::from_existing(self.end_mark, lost_from);
             if needs_new_segment && last_file.is_some() {
                 let mut file = files.names.next_file();
                 file.missing_previous = missing;
@@ -203,6 +239,7 @@ impl LogOpener {
         self.suspect_states.clear(manifest::NAME);
         self.report.suspect_states = self.suspect_states.suspects(&self.states);
         self.report.gaps.clone_from(&self.suspect_states.gaps);
+        self.report.has_damaged_removal = self.suspect_states.has_damaged_removal;
         if let Some(files) = &mut log.files {
             for (name, file) in self.suspect_states.lost_states() {
                 files.states.track_lost(name, file);

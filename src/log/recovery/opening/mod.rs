@@ -29,8 +29,8 @@
 //!   compaction copies, are removed. All others are quarantined.
 //! - Any state that damage or a missing file may have affected is reported. See `suspect_states.rs`
 //!   and `manifest.rs`.
-//! - No sequence covered by the end mark (the record of the last clean stop) is reused. A damaged
-//!   last segment gets no more records.
+//! - No sequence covered by the end mark (the record of how far the log had come) is reused. A
+//!   damaged last segment gets no more records.
 //! - A length from a file is checked against the remaining bytes before it is used.
 
 mod finishing;
@@ -42,7 +42,6 @@ mod restoring;
 use super::holes::HoleCollector;
 use super::suspect_states::SuspectStates;
 use super::torn_erasures::TornErasures;
-use crate::Sequence;
 use crate::files::Files;
 use crate::format::body::BodyReader;
 use crate::format::checkpoint::{CheckpointMatch, SavedState};
@@ -53,8 +52,11 @@ use crate::format::head::{HEAD_BYTES, SegmentHeader};
 use crate::format::manifest::Manifest;
 use crate::format::record::{COMMIT_BYTES, Commit, Salt, length};
 use crate::log::Log;
+use crate::losses::{LossCause, PENDING_LOSS_STATE};
 use crate::messages::segment::{Segment, SegmentFile};
+use crate::pending_loss::PendingLoss;
 use crate::report::{DamageReport, FileOffset};
+use crate::{RELEASED_SEQUENCES_MAX, Sequence};
 use bytes::Bytes;
 use indexing::IndexProgress;
 use replaying::SegmentReplay;
@@ -95,12 +97,14 @@ pub struct LogOpener {
     headerless_end: FileNumber,
     /// Whether the current segment is damaged.
     is_damaged: bool,
-    /// The end mark written by the last clean stop.
+    /// The record of how far the log had come.
     end_mark: Option<SegmentHeader>,
     /// Whether the end mark's file exists. It may be blank.
     has_end_mark_file: bool,
     /// The current segment's last commit record.
     last_commit: Option<Commit>,
+    /// The end of the last intact commit record that was replayed.
+    last_commit_end: FileOffset,
     /// The offset and bytes of the last batch, including the header if it is its segment's first.
     last_batch: (u32, Bytes),
     states: BTreeMap<Box<[u8]>, SavedState>,
@@ -203,6 +207,21 @@ pub struct OpenedLog {
     pub report: DamageReport,
 }
 
+impl OpenedLog {
+    /// The cause of a loss at the log's end whose sequences the stream has yet to skip.
+    pub fn pending_loss(&self) -> Option<LossCause> {
+        let state = self.states.get(PENDING_LOSS_STATE)?;
+        Some(PendingLoss::from_state(&state.value).cause)
+    }
+
+    /// The next sequence after those that a power cut or a damaged newest segment may have taken.
+    pub fn next_after_lost_tail(&self) -> Sequence {
+        let state = self.states.get(PENDING_LOSS_STATE);
+        let floor = state.map_or(0, |state| PendingLoss::from_state(&state.value).floor);
+        self.log.next_sequence().max(floor + 1) + RELEASED_SEQUENCES_MAX
+    }
+}
+
 /// Size of one read.
 const READ_BYTES: u32 = 2 << 20;
 
@@ -241,6 +260,7 @@ impl LogOpener {
             end_mark: None,
             has_end_mark_file: false,
             last_commit: None,
+            last_commit_end: (0, 0),
             last_batch: (0, Bytes::new()),
             states: BTreeMap::new(),
             report: DamageReport::default(),
@@ -376,6 +396,7 @@ impl LogOpener {
             is_low_priority: false,
             is_append: false,
             reports_early: false,
+            marks_progress: false,
         });
         self.in_flight.insert(ticket, self.results.len());
         self.results.push(Err(FileError::Failed));

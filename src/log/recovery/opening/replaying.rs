@@ -179,6 +179,11 @@ impl LogOpener {
                     RemovalProgress::Done => drop(replay.removed.pop_front()),
                     RemovalProgress::More | RemovalProgress::Waiting => break,
                 }
+            } else if let Some(removal) = self.suspect_states.corrected_removals.pop() {
+                if let Some(record) = parse(&removal) {
+                    let offset = replay.replayed_up_to;
+                    self.replay_record(&record, offset, removal.len(), &mut replay.removed);
+                }
             } else if let Some(range) = replay.valid_ranges.front_mut() {
                 if range.start == range.end {
                     replay.valid_ranges.pop_front();
@@ -217,6 +222,11 @@ impl LogOpener {
                         &replay.scan,
                         replay.replayed_up_to..replay.scan.end() as usize,
                     );
+                }
+                // Replay the removals in that damage before the segment is finished.
+                if !self.suspect_states.corrected_removals.is_empty() {
+                    replay.replayed_up_to = replay.scan.end() as usize;
+                    continue;
                 }
                 if replay.scan.is_truncated {
                     self.suspect_states
@@ -341,6 +351,7 @@ impl LogOpener {
                 log.messages.last_time = commit.last_time;
                 self.first_alive = commit.first;
                 self.last_commit = Some(*commit);
+                self.last_commit_end = (location.0, length(offset + bytes));
                 self.last_written = number;
             }
         }
