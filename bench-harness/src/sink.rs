@@ -163,7 +163,7 @@ const TIMER: Token = Token(1);
 fn serve(mut stream: TcpStream, shared: &Shared) -> io::Result<()> {
     stream.set_nodelay(true)?;
     stream.write_all(
-        b"INFO {\"version\":\"0\",\"trunkline\":\"sink\",\"max_payload\":67108864}\r\n",
+        b"INFO {\"version\":\"0\",\"git_commit\":\"trunkline-sink\",\"max_payload\":67108864}\r\n",
     )?;
     let mut buffer = vec![0; 1 << 20];
     let mut partial_len = 0;

@@ -23,7 +23,7 @@ pub struct Server {
     pub site: Option<u32>,
     pub streaming: Option<Arc<Streaming>>,
     pub unknown_fields: UnknownFields,
-    /// With `strict_compatibility`, responses include Trunkline's own fields only on request.
+    /// With `strict_compatibility`, a consumer's info has Trunkline's own fields only on request.
     pub is_strict: bool,
     pub limits: ServerLimits,
     /// Maximum size of a message from a client.

@@ -9,8 +9,7 @@ use super::query::Query;
 use super::reply::Rejection;
 
 /// Each page with the JSON paths of its added fields. Arrays are not path segments, `*` matches any
-/// key, and a leading `**` matches any number of segments. A final segment that ends in a dot is a
-/// key prefix.
+/// key, and a leading `**` matches any number of segments.
 const TRUNKLINE_FIELDS: &[(&str, &[&[&str]])] = &[
     ("/connz", &[&["connections", "dropped_msgs"]]),
     (
@@ -36,7 +35,6 @@ const TRUNKLINE_FIELDS: &[(&str, &[&[&str]])] = &[
     (
         "/jsz",
         &[
-            &["**", "metadata", "_nats.trunkline."],
             &["**", "stream_detail", "losses"],
             &["**", "consumer_detail", "num_deferred"],
             &["**", "consumer_detail", "order_by"],
@@ -151,11 +149,8 @@ fn path_matches(field_path: &[&str], keys: &[&[u8]]) -> bool {
         ["**", end @ ..] => (end, &keys[keys.len().saturating_sub(end.len())..]),
         _ => (field_path, keys),
     };
-    let segment_matches = |(segment, key): (&&str, &&[u8])| match *segment {
-        "*" => true,
-        prefix if prefix.ends_with('.') => key.starts_with(prefix.as_bytes()),
-        segment => segment.as_bytes() == *key,
-    };
+    let segment_matches =
+        |(segment, key): (&&str, &&[u8])| *segment == "*" || segment.as_bytes() == *key;
     field_path.len() == keys.len() && field_path.iter().zip(keys).all(segment_matches)
 }
 
@@ -169,16 +164,16 @@ mod tests {
     fn only_the_listed_fields_go() {
         let page = json!({
             "a": [{"own": {"x": [1, 2]}, "z": "own"}, {"b": {"own": 1}, "own": []}, {"own": 1}],
-            "m": {"deep": {"metadata": {"_own.1": "1", "_own.2": "2", "q\": \\": "_own."}}},
+            "m": {"deep": {"metadata": {"own": "1", "q\": \\": "own"}}},
             "own": ["\"own\": 1", "own"],
             "z": 1,
         });
-        let field_paths: &[&[&str]] = &[&["a", "own"], &["**", "metadata", "_own."], &["z"]];
+        let field_paths: &[&[&str]] = &[&["a", "own"], &["**", "metadata", "own"], &["z"]];
         let left: Value =
             serde_json::from_slice(&remove_fields(field_paths, &pretty(&page))).unwrap();
         let expected = json!({
             "a": [{"z": "own"}, {"b": {"own": 1}}, {}],
-            "m": {"deep": {"metadata": {"q\": \\": "_own."}}},
+            "m": {"deep": {"metadata": {"q\": \\": "own"}}},
             "own": ["\"own\": 1", "own"],
         });
         assert_eq!(left, expected);

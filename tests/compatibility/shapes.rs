@@ -262,7 +262,9 @@ fn hear(brand: Brand, logins: &Logins, size: usize) -> Said {
     let nodes = start(brand, logins, size);
     let mut said = Said::default();
     let mut raw = RawClient::connect(nodes[0].server().address()).expect("a connection");
-    let info = serde_json::from_slice(&raw.line().expect("INFO")[5..]).expect("JSON");
+    let mut info: Value = serde_json::from_slice(&raw.line().expect("INFO")[5..]).expect("JSON");
+    // nats-server omits this key unless it was built from a Git checkout, as its releases are.
+    info["git_commit"] = json!("any");
     said.add("greeting", &info);
     let mut system = ApiClient::join(nodes[0].server(), &logins.system);
     system.listen("$SYS.ACCOUNT.*.*");

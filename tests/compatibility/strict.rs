@@ -1,4 +1,5 @@
-//! Our features and commands with `strict_compatibility`, and the place of their status.
+//! Programs that fail on extra fields work with the default settings, and the status of our features
+//! is available with and without `strict_compatibility`.
 
 use crate::links::nodes::{Brand::Trunkline, Node};
 use crate::support::jetstream::{ApiClient, StoringServer};
@@ -44,11 +45,55 @@ fn the_status_has_one_place_in_both_modes() {
         assert_eq!(consumer["trunkline"]["order_by"]["blocked_keys"], 1);
         for info in [client.must("STREAM.INFO.S", ""), client.consumer("S", "C")] {
             assert!(info["trunkline"].is_null());
-            assert_eq!(info.to_string().contains("_nats.trunkline."), !is_strict);
+            assert!(!info.to_string().contains("_nats.trunkline."), "{info}");
         }
-        assert_eq!(greeting(&node)["trunkline"].is_null(), is_strict);
+        assert_eq!(client.consumer("S", "C")["order_by"].is_null(), is_strict);
+        let greeting = greeting(&node);
+        assert!(greeting["trunkline"].is_null(), "{greeting}");
+        assert_eq!(
+            greeting["git_commit"],
+            concat!("trunkline-", env!("CARGO_PKG_VERSION"))
+        );
         assert_eq!(node.page("/varz")["trunkline"].is_null(), is_strict);
         assert!(node.page("/varz?trunkline=1")["trunkline"].is_string());
+    }
+}
+
+#[test]
+fn no_configuration_shows_the_record_of_a_dropped_setting() {
+    let node = Node::start(Trunkline(2), "one", "jetstream { @store }");
+    let mut client = node.client();
+    client.add_stream("S", r#""metadata":{"trunkline.keep_last":"true"}"#);
+    client.add_consumer(
+        "S",
+        "C",
+        r#""ack_policy":"explicit","metadata":{"trunkline.dead_letter_subject":"dead"}"#,
+    );
+
+    let responses = [
+        client.must("STREAM.UPDATE.S", r#"{"name":"S"}"#),
+        client.add_consumer("S", "C", r#""ack_policy":"explicit""#),
+        client.must("STREAM.INFO.S", ""),
+        client.must("STREAM.LIST", ""),
+        client.must("CONSUMER.INFO.S.C", ""),
+        client.must("CONSUMER.LIST.S", ""),
+        client.must("STREAM.SNAPSHOT.S", r#"{"deliver_subject":"chunks"}"#),
+        node.page("/jsz?streams=1&consumers=1&config=1"),
+    ];
+    for response in responses {
+        let text = response.to_string();
+        assert!(text.contains("_nats.req.level"), "{text}");
+        assert!(!text.contains("_nats.trunkline."), "{text}");
+    }
+
+    let page = node
+        .page("/jsz?streams=1&consumers=1&troubles=1")
+        .to_string();
+    for key in ["keep_last", "dead_letter_subject"] {
+        assert!(
+            page.contains(&format!("has lost trunkline.{key}")),
+            "{page}"
+        );
     }
 }
 
@@ -90,7 +135,7 @@ fn a_second_plan_is_empty_after_a_migration_and_a_restart() {
     );
     assert_empty_plan(&mut client);
 
-    let launch = Launch::trunkline(2).flags(["--strict_compatibility"]);
+    let launch = Launch::trunkline(2);
     let mut new = StoringServer::start(launch.clone());
     let mut migrate = Command::new(launch.command().get_program());
     migrate.args([
@@ -122,7 +167,7 @@ fn the_php_client_connects_and_uses_a_bucket() {
         $bucket = (new Basis\Nats\Client($options))->getApi()->getBucket('b');
         $bucket->put('key', 'value');
         echo $bucket->get('key');"#;
-    let server = StoringServer::start(Launch::trunkline(2).flags(["--strict_compatibility"]));
+    let server = StoringServer::start(Launch::trunkline(2));
     let port = server.server().address().port().to_string();
     let output = Command::new("php").args(["-r", PROGRAM, &port]).output();
     let output = output.expect("PHP is installed");

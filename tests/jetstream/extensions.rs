@@ -59,9 +59,11 @@ fn await_state(client: &mut ApiClient, messages: u64, first: u64) {
     });
 }
 
-fn warning(info: &Value) -> &str {
-    let text = info["config"]["metadata"]["_nats.trunkline.warning"].as_str();
-    text.unwrap_or_default()
+/// The warning in the status that an info request returns.
+fn warning(client: &mut ApiClient, request: &str) -> String {
+    let info = client.must(request, r#"{"trunkline":true}"#);
+    let text = info["trunkline"]["warning"].as_str();
+    text.unwrap_or_default().to_owned()
 }
 
 #[test]
@@ -76,17 +78,16 @@ fn a_create_keeps_the_settings_and_an_update_that_drops_them_is_shown() {
     let other = client.api("STREAM.CREATE.S", &stream(with("false")));
     assert_eq!(other["error"]["err_code"], 10058);
     for _ in 0..2 {
-        let info = client.must("STREAM.UPDATE.S", &stream(json!({})));
+        client.must("STREAM.UPDATE.S", &stream(json!({})));
+        let text = warning(&mut client, "STREAM.INFO.S");
         assert!(
-            warning(&info).contains("has lost trunkline.consistent_reads"),
-            "{info}"
+            text.contains("has lost trunkline.consistent_reads"),
+            "{text}"
         );
     }
     node.await_log("has lost trunkline.consistent_reads");
-    assert_eq!(
-        warning(&client.must("STREAM.UPDATE.S", &stream(with("false")))),
-        ""
-    );
+    client.must("STREAM.UPDATE.S", &stream(with("false")));
+    assert_eq!(warning(&mut client, "STREAM.INFO.S"), "");
 
     let key = "trunkline.dead_letter_subject";
     define(&mut client, "create", json!({"metadata": {key: "dead"}}));
@@ -94,7 +95,8 @@ fn a_create_keeps_the_settings_and_an_update_that_drops_them_is_shown() {
         define(&mut client, "create", json!({}))["config"]["metadata"][key],
         "dead"
     );
-    assert!(warning(&define(&mut client, "", json!({}))).contains(key));
+    define(&mut client, "", json!({}));
+    assert!(warning(&mut client, "CONSUMER.INFO.S.C").contains(key));
     node.await_log(&format!("has a consumer \"C\" that has lost {key}"));
 }
 
@@ -102,13 +104,14 @@ fn a_create_keeps_the_settings_and_an_update_that_drops_them_is_shown() {
 fn a_misspelt_setting_is_named_in_the_log_the_info_and_the_troubles() {
     let (node, mut client) = start(json!({"metadata": {"trunkline.keeplast": "true"}}));
     node.await_log("did you mean trunkline.keep_last?");
-    let info = define(
+    define(
         &mut client,
         "",
         json!({"metadata": {"trunkline.orderby": "subject"}}),
     );
     let hint = "did you mean trunkline.order_by?";
-    assert!(warning(&info).ends_with(hint), "{info}");
+    let text = warning(&mut client, "CONSUMER.INFO.S.C");
+    assert!(text.ends_with(hint), "{text}");
     node.await_log(hint);
     let page = node
         .page("/jsz?streams=1&consumers=1&troubles=1")

@@ -100,10 +100,10 @@ fn any_value_for_consistent_reads_is_imported_and_the_way_back_warns() {
     assert!(!site.run(&["migrate"], 0).contains("consistent_reads"));
 
     let server = site.start(trunkline());
-    for (name, shown) in [("ON", json!("true")), ("ODD", json!(null))] {
-        let info = client(&server, "a").must(&format!("STREAM.INFO.{name}"), "");
-        let metadata = &info["config"]["metadata"];
-        assert_eq!(metadata["_nats.trunkline.consistent_reads"], shown);
+    for (name, is_on) in [("ON", true), ("ODD", false)] {
+        let request = format!("STREAM.INFO.{name}");
+        let info = client(&server, "a").must(&request, r#"{"trunkline":true}"#);
+        assert_eq!(info["trunkline"]["consistent_reads"], is_on);
     }
     stop(server, "INT");
     let report = site.run(&["migrate", "--back"], 0);

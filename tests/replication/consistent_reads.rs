@@ -16,8 +16,9 @@ fn setting(value: &str) -> Value {
     json!({"metadata": {"trunkline.consistent_reads": value}})
 }
 
-fn is_in_force(info: &Value) -> bool {
-    info["config"]["metadata"]["_nats.trunkline.consistent_reads"] == "true"
+fn is_in_force(client: &mut Client, stream: &str) -> bool {
+    let info = client.insist(&format!("STREAM.INFO.{stream}"), json!({"trunkline": true}));
+    info["trunkline"]["consistent_reads"] == true
 }
 
 /// Each form of a direct get whose first answer is the message `S.k` with this sequence.
@@ -73,7 +74,8 @@ pub(super) fn reload(member: &Member, old: &str, new: &str) {
 fn each_form_of_get_has_the_last_put_on_each_server_and_across_stepdowns() {
     let cluster = Cluster::start(crate::trunkline(), 3);
     let mut writer = cluster.client();
-    assert!(is_in_force(&writer.add_stream("S", setting("true"))));
+    writer.add_stream("S", setting("true"));
+    assert!(is_in_force(&mut writer, "S"));
     cluster.settled("S", 3);
     let mut readers: Vec<Client> = cluster.members.iter().map(Member::client).collect();
     for leader in 0..3 {
@@ -243,9 +245,8 @@ fn a_stream_keeps_the_promise_while_it_is_scaled() {
     let mut readers: Vec<Client> = cluster.members.iter().map(Member::client).collect();
     let _repeats = Repeats::allow();
     for replicas in [3, 2, 1] {
-        assert!(is_in_force(
-            &writer.update("S", json!({"num_replicas": replicas}))
-        ));
+        writer.update("S", json!({"num_replicas": replicas}));
+        assert!(is_in_force(&mut writer, "S"));
         for round in 0..30 {
             let value = format!("{replicas}.{round}");
             writer.store("S.k", &[], &value);
@@ -316,7 +317,7 @@ fn defaults_hold_for_existing_streams_after_a_reload_unless_the_metadata_overrid
         cluster.settled(stream, 3);
         (cluster.members.iter()).for_each(|member| member.await_replica(stream, 1));
     }
-    assert!(!is_in_force(&client.info("S")));
+    assert!(!is_in_force(&mut client, "S"));
     for (old, new, is_on) in [
         ("consistent_reads: false", "consistent_reads: true", true),
         (
@@ -328,8 +329,10 @@ fn defaults_hold_for_existing_streams_after_a_reload_unless_the_metadata_overrid
         ("consistent_reads: off", "consistent_reads: on", true),
     ] {
         (cluster.members.iter()).for_each(|member| reload(member, old, new));
-        client.until("STREAM.INFO.S", EMPTY, |info| is_in_force(info) == is_on);
-        assert!(!is_in_force(&client.info("OFF")));
+        client.until("STREAM.INFO.S", json!({"trunkline": true}), |info| {
+            info["trunkline"]["consistent_reads"] == is_on
+        });
+        assert!(!is_in_force(&mut client, "OFF"));
     }
 
     let lone = cluster.others(cluster.leader("S"))[0];
@@ -340,7 +343,7 @@ fn defaults_hold_for_existing_streams_after_a_reload_unless_the_metadata_overrid
 }
 
 #[test]
-fn only_true_and_false_are_taken_and_the_confirmation_is_never_stored() {
+fn only_true_and_false_are_taken() {
     let cluster = Cluster::start(crate::trunkline(), 3);
     let mut client = cluster.client();
     let text = client.rejected("STREAM.CREATE.S", stream_config("S", setting("yes")), 10052);
@@ -353,9 +356,8 @@ fn only_true_and_false_are_taken_and_the_confirmation_is_never_stored() {
     client.rejected("STREAM.UPDATE.S", config.clone(), 10052);
     // As a client sends back all that it has got.
     config["metadata"]["trunkline.consistent_reads"] = json!("false");
-    assert!(!is_in_force(&client.must("STREAM.UPDATE.S", config)));
-    let listed = client.must("STREAM.LIST", EMPTY)["streams"][0].take();
-    assert!(listed["config"]["name"] == "S" && !is_in_force(&listed));
+    client.must("STREAM.UPDATE.S", config);
+    assert!(!is_in_force(&mut client, "S"));
 }
 
 #[test]

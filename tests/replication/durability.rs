@@ -207,7 +207,8 @@ fn the_commands_of_the_store_pass_a_loss_on() {
 fn in_force(client: &mut Client, name: &str, mut fields: Value) -> Value {
     fields["num_replicas"] = json!(1);
     client.add_stream(name, fields);
-    client.info(name)["config"]["metadata"]["_nats.trunkline.durability"].take()
+    let mut info = client.insist(&format!("STREAM.INFO.{name}"), json!({"trunkline": true}));
+    info["trunkline"]["durability"].take()
 }
 
 #[test]
@@ -215,7 +216,7 @@ fn the_info_of_a_stream_shows_the_durability_in_force() {
     let choice = |name| json!({"metadata": {"trunkline.durability": name}});
     let cluster = start(1, "durability: flushed");
     let client = &mut cluster[0].client();
-    assert_eq!(in_force(client, "A", json!({})), Value::Null);
+    assert_eq!(in_force(client, "A", json!({})), "flushed");
     assert_eq!(in_force(client, "B", choice("written")), "written");
     assert_eq!(
         in_force(client, "C", json!({"persist_mode": "async"})),

@@ -429,9 +429,11 @@ fn unquoted(error: &[u8]) -> String {
 }
 
 /// Returns the server's name and version. Trunkline reports a compatible nats-server version, and
-/// its own in a separate field.
+/// its own in `git_commit`. Up to 0.7, which can be a baseline, it uses the field `trunkline`.
 fn version(info: &Value) -> String {
-    if let Some(version) = info["trunkline"].as_str() {
+    let build = info["git_commit"].as_str().unwrap_or_default();
+    let release = build.strip_prefix("trunkline-");
+    if let Some(version) = release.or(info["trunkline"].as_str()) {
         return format!("trunkline {version}");
     }
     match info["version"].as_str() {

@@ -79,8 +79,8 @@ def seaweed(options: argparse.Namespace) -> Iterator[Bucket]:
 
 def await_point(server: Server, stream: str = STREAM) -> None:
     def is_archived() -> bool:
-        info = server.client.request(f"STREAM.INFO.{stream}")
-        return bool(info["config"]["metadata"].get("_nats.trunkline.archived_seq") == str(info["state"]["last_seq"]))
+        info = server.client.request(f"STREAM.INFO.{stream}", {"trunkline": True})
+        return bool(info["trunkline"].get("archived", {}).get("seq") == info["state"]["last_seq"])
 
     wait_until(is_archived)
 

@@ -3,22 +3,11 @@
 
 use super::StreamConfig;
 use super::extensions::{CONSISTENT_READS_KEY, bool_setting};
-use std::collections::BTreeMap;
-
-/// Added to responses while the setting is in effect.
-const EFFECTIVE_KEY: &str = "_nats.trunkline.consistent_reads";
 
 /// Returns `None` if the setting is absent, or has an invalid value that an earlier release stored
 /// without validation.
 pub fn consistent_reads(config: &StreamConfig) -> Option<bool> {
     bool_setting(&config.metadata, CONSISTENT_READS_KEY)
-}
-
-/// Updates a response's metadata to show whether the server honours the setting.
-pub fn show_consistent_reads(metadata: &mut BTreeMap<String, String>, is_effective: bool) {
-    // An earlier release may have stored the key after a client echoed it back.
-    metadata.remove(EFFECTIVE_KEY);
-    metadata.extend(is_effective.then(|| (EFFECTIVE_KEY.to_owned(), "true".to_owned())));
 }
 
 #[cfg(test)]

@@ -22,13 +22,8 @@ pub const REDELIVER_KEY: &str = "trunkline.redeliver_on_disconnect";
 /// The name of the owning user, on a consumer or on a stream with sources. Set by the server.
 pub const OWNER_KEY: &str = "trunkline.owner";
 
-/// Lists the settings that the last update dropped. This key is stored.
+/// Lists the settings that the last update dropped. This key is stored, but not sent to clients.
 const DROPPED_KEY: &str = "_nats.trunkline.dropped";
-/// Added to responses, and never stored.
-const WARNING_KEY: &str = "_nats.trunkline.warning";
-
-/// Shows the effective durability in a stream's info.
-pub const EFFECTIVE_DURABILITY_KEY: &str = "_nats.trunkline.durability";
 
 /// The Trunkline-specific stream settings. Code that must handle all of them matches on this enum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,12 +156,9 @@ impl Extensions {
             .filter(|it| Some(it) != old_warning.as_ref())
     }
 
-    /// Adds the warning to a response's metadata, and returns it.
-    pub fn show_warning(self, metadata: &mut Metadata) -> Option<String> {
-        metadata.remove(WARNING_KEY);
-        let text = format!("The {} {}", self.kind, self.warning(metadata)?);
-        metadata.insert(WARNING_KEY.to_owned(), text.clone());
-        Some(text)
+    /// Returns the [`Extensions::warning`] as a complete sentence.
+    pub fn warning_sentence(self, metadata: &Metadata) -> Option<String> {
+        Some(format!("The {} {}", self.kind, self.warning(metadata)?))
     }
 
     fn is_misspelt_key(self, key: &str) -> bool {

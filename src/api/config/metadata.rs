@@ -15,20 +15,10 @@ const REQUIRED_LEVEL: &str = "_nats.req.level";
 /// The server's version and API level. Only added to responses.
 const VERSION: &str = "_nats.ver";
 const LEVEL: &str = "_nats.level";
-/// The status of a consumer with per-key ordering, for clients that have no fields for it. Only
-/// added to responses. nats-server adds neither key.
-const ORDER_BY: &str = "_nats.trunkline.order_by";
-const DEFERRED: &str = "_nats.trunkline.num_deferred";
 
-/// Added to responses: the last archived sequence, and the period that can be restored.
-const ARCHIVED_KEYS: [&str; 3] = [
-    "_nats.trunkline.archived_seq",
-    "_nats.trunkline.archived_since",
-    "_nats.trunkline.archived_time",
-];
-
-/// The prefix of all keys that Trunkline adds.
-const STATUS_PREFIX: &str = "_nats.trunkline.";
+/// The prefix of the keys that Trunkline stores for itself. Older stores and backups can also have
+/// keys with this prefix that a client copied from a response.
+const PRIVATE_PREFIX: &str = "_nats.trunkline.";
 
 /// The part of a stream that has been archived.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -52,25 +42,12 @@ impl StreamConfig {
             time: Time::since_epoch(archive.time),
         })
     }
-
-    /// Adds the archive status at `now` to the metadata, for a response.
-    pub fn with_archived(mut self, archived: Option<Archived>, now: u64) -> StreamConfig {
-        if let Some(period) = self.archived_period(archived, now) {
-            let values = [
-                period.seq.to_string(),
-                period.since.to_string(),
-                period.time.to_string(),
-            ];
-            self.metadata
-                .extend(ARCHIVED_KEYS.map(str::to_owned).into_iter().zip(values));
-        }
-        self
-    }
 }
 
-/// Removes the keys that nats-server would not add.
-pub fn remove_status(metadata: &mut BTreeMap<String, String>) {
-    metadata.retain(|key, _| !key.starts_with(STATUS_PREFIX));
+/// Removes the keys that nats-server would not add. Tools such as Terraform compare a response's
+/// metadata with what they wrote, and would report these keys as a change.
+pub fn remove_private_keys(metadata: &mut BTreeMap<String, String>) {
+    metadata.retain(|key, _| !key.starts_with(PRIVATE_PREFIX));
 }
 
 /// Prepares metadata for storage, replacing any server-maintained keys that the client sent.
@@ -86,18 +63,12 @@ pub fn add_server_info(metadata: &mut BTreeMap<String, String>, version: &str) {
     metadata.insert(LEVEL.to_owned(), API_LEVEL.to_string());
 }
 
-/// Adds the per-key ordering status to the metadata of a consumer's response.
-pub fn add_key_order(metadata: &mut BTreeMap<String, String>, pattern: &str, deferred: u64) {
-    metadata.insert(ORDER_BY.to_owned(), pattern.to_owned());
-    metadata.insert(DEFERRED.to_owned(), deferred.to_string());
-}
-
 /// Removes all server-maintained keys, which clients echo back from responses.
 pub(super) fn remove_server_keys(metadata: &mut BTreeMap<String, String>) {
     for name in [REQUIRED_LEVEL, VERSION, LEVEL] {
         metadata.remove(name);
     }
-    remove_status(metadata);
+    remove_private_keys(metadata);
 }
 
 /// Returns the API level that a stream requires.

@@ -41,12 +41,12 @@ use std::collections::BTreeMap;
 use trunkline_log::Storage as Store;
 
 pub use checks::check;
-pub use consistent_reads::{consistent_reads, show_consistent_reads};
+pub use consistent_reads::consistent_reads;
 pub use extensions::CONSISTENT_READS_KEY;
 pub use limits::{AccountLimits, ServerLimits, check_reservation};
 pub use memory::estimate_memory;
 pub use metadata::{
-    API_LEVEL, ArchivedPeriod, add_key_order, add_server_info, remove_status, set_required_level,
+    API_LEVEL, ArchivedPeriod, add_server_info, remove_private_keys, set_required_level,
 };
 pub use names::{is_asset_name, overlap};
 pub use sources::{External, StreamSource, check_origins};

@@ -1,12 +1,11 @@
 //! The status of the Trunkline-specific settings of a stream or consumer. *Control path.*
 //!
 //! An info response includes it under `trunkline` if the request has `"trunkline": true`. Add new
-//! status fields only here. Some applications also read the `_nats.trunkline.` metadata keys, and
-//! `num_deferred` and `order_by` in a consumer's info. Responses include those unless the server
-//! has `strict_compatibility`.
+//! status fields only here, and never to the configuration. A consumer's info also has
+//! `num_deferred` and `order_by`, unless the server has `strict_compatibility`.
 
 use super::{ConsumerInfo, KeyOrder, StreamInfo};
-use crate::config::{ArchivedPeriod, remove_status};
+use crate::config::{ArchivedPeriod, remove_private_keys};
 use serde::{Deserialize, Serialize};
 
 /// The body of `CONSUMER.INFO`, which nats-server requires to be empty.
@@ -39,20 +38,19 @@ pub struct ConsumerStatus {
 }
 
 impl StreamInfo {
-    /// Removes the Trunkline-specific status if the server has `strict_compatibility`.
-    pub fn for_client(mut self, is_strict: bool) -> StreamInfo {
-        if is_strict {
-            remove_status(&mut self.config.metadata);
-        }
+    /// Removes the metadata that the server stores for itself.
+    pub fn for_client(mut self) -> StreamInfo {
+        remove_private_keys(&mut self.config.metadata);
         self
     }
 }
 
 impl ConsumerInfo {
-    /// Removes the Trunkline-specific status if the server has `strict_compatibility`.
+    /// Removes the metadata that the server stores for itself. With `strict_compatibility`, it also
+    /// removes the fields that nats-server lacks.
     pub fn for_client(mut self, is_strict: bool) -> ConsumerInfo {
+        remove_private_keys(&mut self.config.metadata);
         if is_strict {
-            remove_status(&mut self.config.metadata);
             self.num_deferred = 0;
             self.order_by = None;
         }

@@ -1,7 +1,9 @@
 //! Stream and account requests, and their responses.
 
 use super::StreamStatus;
-use crate::config::{AccountLimits, External, StreamConfig, StreamSource, SubjectTransform};
+use crate::config::{
+    AccountLimits, ArchivedPeriod, External, StreamConfig, StreamSource, SubjectTransform,
+};
 use crate::errors::ApiError;
 use crate::json::Nanos;
 use crate::json::{Time, is_default};
@@ -138,6 +140,9 @@ pub struct StreamInfo {
     /// The effective durability, for the console.
     #[serde(skip)]
     pub durability: Option<&'static str>,
+    /// The restorable period, for the status and the console.
+    #[serde(skip)]
+    pub archived: Option<ArchivedPeriod>,
     /// Only available on the stream's leader.
     #[serde(skip)]
     pub ledger: Option<Box<StreamLedger>>,

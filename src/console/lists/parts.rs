@@ -338,6 +338,7 @@ async fn detail(context: &MonitorContext, query: &Query) -> Result<Value, Reject
             let mut detail = json!(info);
             detail["ledger"] = json!(info.ledger);
             detail["durability"] = json!(info.durability);
+            detail["archived"] = json!(info.archived);
             detail
         }
         (Some((shard, _)), _) => {

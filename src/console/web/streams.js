@@ -131,10 +131,9 @@ export function Stream({ place }) {
     return html`<${Pending} answer=${answer} /><p class="warning">${noAnswer(answer.data)}. Stream ${plain(stream)} of account ${accountName(acc)} may be there.</p>${timeline}`;
   }
   if (!row?.detail) return html`<${Pending} answer=${answer} />${answer.data && html`<p>Stream ${plain(stream)} does not exist in account ${accountName(acc)}, or is offline.</p>${timeline}`}`;
-  const { config, state, cluster, mirror, sources = [] } = row.detail;
+  const { config, state, cluster, mirror, sources = [], archived } = row.detail;
   const replicas = cluster?.name ? [...cluster.leader ? [{ name: cluster.leader, leads: true }] : [], ...cluster.replicas ?? []] : [];
   const origins = mirror ? [mirror] : sources;
-  const archived = (/** @type {string} */ key) => config.metadata?.[`_nats.trunkline.archived_${key}`];
   const isFilling = Boolean(config.metadata?.["trunkline.filling"]);
   return html`
     <section aria-label="Stream">
@@ -162,8 +161,8 @@ export function Stream({ place }) {
         state.messages ? ["Sequences", `#${state.first_seq} to #${state.last_seq}`] : ["Last sequence", state.last_seq ? `#${state.last_seq}` : "none"],
         ["First message", state.messages ? time(state.first_ts) : undefined],
         ["Last message", state.messages ? time(state.last_ts) : undefined],
-        ["Oldest restore point", archived("since") && time(archived("since"))],
-        ["Last restore point", archived("time") && `${time(archived("time"))}, up to #${plain(archived("seq"))}`],
+        ["Oldest restore point", archived ? time(archived.since) : undefined],
+        ["Last restore point", archived ? `${time(archived.time)}, up to #${archived.seq}` : undefined],
         ["Description", plain(config.description?.replace(/\s+/g, " "))],
       ]} />
       <p><span class="quiet">Subjects</span> <code>${plain(config.subjects?.join("  ") ?? "none")}</code></p>

@@ -3,7 +3,6 @@
 use super::config::{ConsumerConfig, ORDER_KEY};
 use super::in_order::KeyStats;
 use super::{Consumer, Moment};
-use crate::config::add_key_order;
 use crate::json::{Nanos, Time};
 use trunkline_api::requests::{BlockedKey, ConsumerInfo, KeyOrder, PriorityGroup, SequenceInfo};
 
@@ -27,15 +26,11 @@ impl Consumer {
         let key_stats = self.key_stats(time);
         let num_deferred = key_stats.as_ref().map_or(0, |key_stats| key_stats.deferred);
         let order_by = key_stats.map(|key_stats| key_order(config, key_stats));
-        let mut reported_config = config.clone();
-        if let Some(order) = &order_by {
-            add_key_order(&mut reported_config.metadata, &order.pattern, num_deferred);
-        }
         ConsumerInfo {
             stream: self.stream.to_string(),
             name: self.name().to_owned(),
             created,
-            config: reported_config,
+            config: config.clone(),
             delivered: SequenceInfo::new(counts.delivered, last_delivered_at),
             ack_floor: SequenceInfo::new(counts.ack_floor, last_acked_at),
             num_ack_pending: counts.ack_pending,

@@ -222,7 +222,8 @@ impl StreamSlot {
         let state = unloaded?.state();
         let Entry { config, created } = self.closed()?.entry.clone();
         Some(StreamInfo {
-            config: config.with_archived(unloaded?.archived.get(), time.wall),
+            archived: config.archived_period(unloaded?.archived.get(), time.wall),
+            config,
             created,
             state,
             domain: server.domain.clone(),

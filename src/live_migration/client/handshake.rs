@@ -19,8 +19,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Socket for T {}
 #[serde(default)]
 pub(crate) struct ServerInfo {
     pub(crate) version: String,
-    /// The Trunkline version. Empty with `strict_compatibility`, an option that Trunkline 0.5 does
-    /// not have.
+    /// Only releases up to 0.7 send their version here. It identifies 0.5, which is too old.
     pub(crate) trunkline: String,
     go: String,
     server_id: String,

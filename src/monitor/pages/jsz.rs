@@ -21,7 +21,7 @@ use trunkline_configuration::model::Durability;
 use trunkline_jetstream::api::{
     ApiCounts, Cluster, ConsumerInfo, SourceInfo, StreamInfo, StreamState, consumer_group_name,
 };
-use trunkline_jetstream::config::{API_LEVEL, Storage, StreamConfig};
+use trunkline_jetstream::config::{API_LEVEL, Storage, StreamConfig, remove_private_keys};
 use trunkline_jetstream::host::StreamTotals;
 use trunkline_jetstream::json;
 use trunkline_jetstream::ledger::{ConsumerLedger, StreamLedger};
@@ -673,9 +673,13 @@ impl StreamDetail {
             with_ledgers.filter_map(|entry| Some((entry.name.clone(), entry.ledger.clone()?)));
         let consumer_ledgers = ledgers.collect();
 
-        let detail = |info| ConsumerDetail {
-            info,
-            with_config: request.config,
+        let stream = stream.for_client();
+        let detail = |mut info: ConsumerInfo| {
+            remove_private_keys(&mut info.config.metadata);
+            ConsumerDetail {
+                info,
+                with_config: request.config,
+            }
         };
         let direct = direct.into_iter().filter(|_| request.direct_consumers);
         StreamDetail {

@@ -1,14 +1,14 @@
 //! The JSON of `INFO`. *Control path.*
 //!
-//! Field names, field order and the omission of empty fields match nats-server (`server.go`).
+//! Field names, field order and the omission of empty fields match nats-server (`server.go`). Never
+//! add a field that nats-server lacks: the PHP client basis-company/nats rejects unknown fields.
 
 use serde::Serialize;
 use std::net::IpAddr;
 use std::sync::Arc;
 use trunkline_configuration::config::{JETSTREAM_API_LEVEL, Labels, NATS_SERVER_VERSION, Options};
 
-/// The value of the `go` field. `trunkline migrate` uses it to recognize a Trunkline server that
-/// hides its version with `strict_compatibility`.
+/// The value of the `go` field. `trunkline migrate` uses it to recognize a Trunkline server.
 pub const NO_GO_VERSION: &str = "none";
 
 /// The fields of `INFO` that are the same for all clients.
@@ -20,8 +20,6 @@ pub struct ServerInfo {
     pub version: String,
     /// The version of Trunkline.
     pub trunkline: String,
-    /// Whether `strict_compatibility` is set, which hides the Trunkline version from clients.
-    pub is_strict: bool,
     pub proto: u8,
     /// nats-server reports its Go version here. Some tools print the field, so it must exist. We
     /// send [`NO_GO_VERSION`].
@@ -98,9 +96,9 @@ struct InfoFields<'a> {
     server_id: &'a str,
     server_name: &'a str,
     version: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    trunkline: Option<&'a str>,
     proto: u8,
+    /// nats-server identifies its build here. We send `trunkline-` and our version.
+    git_commit: String,
     go: &'a str,
     host: &'a str,
     port: u16,
@@ -189,7 +187,6 @@ impl ServerInfo {
             server_name: server_name.to_owned(),
             version: NATS_SERVER_VERSION.to_owned(),
             trunkline: env!("CARGO_PKG_VERSION").to_owned(),
-            is_strict: options.strict_compatibility,
             proto: 1,
             go: NO_GO_VERSION.to_owned(),
             host: options.host.clone(),
@@ -234,8 +231,8 @@ impl ServerInfo {
             server_id: &self.server_id,
             server_name: &self.server_name,
             version: &self.version,
-            trunkline: (!self.is_strict).then_some(&self.trunkline),
             proto: self.proto,
+            git_commit: format!("trunkline-{}", self.trunkline),
             go: &self.go,
             host: &self.host,
             port: self.port,

@@ -20,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from typing import Any
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
@@ -327,6 +328,10 @@ def jetstream_report(side):
     return side.app("server", "check", "jetstream") + side.system("server", "report", "jetstream")
 
 
+def status_of(side: Side, request: str) -> Any:
+    return json.loads(side.app("request", f"$JS.API.{request}", '{"trunkline": true}', "--raw"))["trunkline"]
+
+
 def order_by_key(side):
     side.app("stream", "add", "KEYED", "--subjects=keyed.>", "--defaults")
     setting = "trunkline.order_by=keyed.*.>"
@@ -339,10 +344,9 @@ def order_by_key(side):
         raise Failure(f"the messages are {bodies}")
     # The command line sends back the metadata that the server has added.
     side.app("consumer", "edit", "KEYED", "workers", "--description=changed", "--force")
-    info = side.app("consumer", "info", "KEYED", "workers", "--json")
-    metadata = json.loads(info)["config"]["metadata"]
-    if [metadata.get(f"_nats.trunkline.{name}") for name in ("order_by", "num_deferred")] != ["keyed.*.>", "1"]:
-        raise Failure(f"the info is {info}")
+    status = status_of(side, "CONSUMER.INFO.KEYED.workers")
+    if (status["order_by"]["pattern"], status["num_deferred"]) != ("keyed.*.>", 1):
+        raise Failure(f"the status is {status}")
     side.app("stream", "rm", "KEYED", "--force")
 
 
@@ -366,8 +370,8 @@ def consistent_reads(single):
             sides.append(Side(single.command, os.path.join(single.folder, f"s{index}"), settings))
         creation = ["kv", "add", "flags", "--replicas", "3", "--metadata", "trunkline.consistent_reads=true"]
         eventually("the cluster creates the bucket", lambda: attempt(*creation)[0])
-        if "_nats.trunkline.consistent_reads" not in sides[1].app("stream", "info", "KV_flags", "--json"):
-            raise Failure("the stream's info does not confirm the setting")
+        if not status_of(sides[1], "STREAM.INFO.KV_flags")["consistent_reads"]:
+            raise Failure("the stream's status does not confirm the setting")
         for writer, reader in [(1, 2), (2, 0)]:
             sides[writer].app("kv", "put", "flags", "mode", f"value-{writer}")
             if (seen := sides[reader].app("kv", "get", "flags", "mode", "--raw").strip()) != f"value-{writer}":

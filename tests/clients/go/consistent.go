@@ -48,8 +48,7 @@ func consistentReads(b *bench) {
 			return err == nil
 		})
 	}
-	shown := got(buckets[0].Status(background)).Metadata()
-	check(shown["_nats.trunkline.consistent_reads"] == "true", "the server confirms nothing: %v", shown)
+	check(statusOf(b.connect(servers[0]), "STREAM.INFO.KV_flags").ConsistentReads, "the server confirms nothing")
 	for round := range 30 {
 		revision := got(buckets[round%3].PutString(background, "mode", fmt.Sprint(round)))
 		for _, bucket := range buckets {

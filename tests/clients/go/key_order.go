@@ -13,7 +13,7 @@ import (
 // worker finishes holds up no other.
 func orderByKey(b *bench) {
 	const keys, each = 5, 20
-	js, _ := b.jetStream()
+	js, connection := b.jetStream()
 	stream := got(js.CreateStream(background, jetstream.StreamConfig{Name: "ORDERS", Subjects: []string{"orders.>"}}))
 	config := jetstream.ConsumerConfig{Durable: "workers", AckPolicy: jetstream.AckAllPolicy, AckWait: time.Hour,
 		MaxAckPending: 10, Metadata: map[string]string{"trunkline.order_by": "orders.*.>"}}
@@ -21,7 +21,7 @@ func orderByKey(b *bench) {
 	failsWith(err, 10229, "order without explicit acks")
 	config.AckPolicy = jetstream.AckExplicitPolicy
 	consumer := got(stream.CreateConsumer(background, config))
-	checkEqual(consumer.CachedInfo().Config.Metadata["_nats.trunkline.order_by"], "orders.*.>", "the confirmation")
+	checkEqual(statusOf(connection, "CONSUMER.INFO.ORDERS.workers").OrderBy.Pattern, "orders.*.>", "the confirmation")
 
 	store(js, "orders.stuck.placed", numbers(50)...)
 	wanted := map[string][]string{"orders.stuck.placed": {"0"}}
@@ -65,7 +65,7 @@ func orderByKey(b *bench) {
 	lock.Lock()
 	defer lock.Unlock()
 	checkEqual(seen, wanted, "the deliveries of each key")
-	checkEqual(info.Config.Metadata["_nats.trunkline.num_deferred"], "49", "the deferred messages")
+	checkEqual(statusOf(connection, "CONSUMER.INFO.ORDERS.workers").NumDeferred, 49, "the deferred messages")
 
 	info.Config.Description = "changed"
 	got(stream.UpdateConsumer(background, info.Config))

@@ -7,6 +7,7 @@ import time
 from bench import WAIT_SECONDS_MAX, Failure, check, check_equal
 from nats import errors
 from nats.js.errors import APIError, KeyNotFoundError
+from status import status_of
 
 
 def start_cluster(bench):
@@ -57,8 +58,9 @@ async def consistent_reads(bench):
     )
     config = (await contexts[0].stream_info("KV_flags")).config
     config.metadata["trunkline.consistent_reads"] = "true"
-    shown = (await contexts[0].update_stream(config)).config.metadata
-    check_equal(shown.get("_nats.trunkline.consistent_reads"), "true", "the server's confirmation")
+    await contexts[0].update_stream(config)
+    status = await status_of(await bench.connect(servers[0]), "STREAM.INFO.KV_flags")
+    check_equal(status["consistent_reads"], True, "the server's confirmation")
     buckets = [await js.key_value("flags") for js in contexts]
     # A replica honours the setting once it has applied the update, which comes before this put.
     await buckets[0].put("mode", b"first")

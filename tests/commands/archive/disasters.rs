@@ -1,7 +1,7 @@
 //! A cluster loses all its disks under load, and comes back from the bucket.
 
 use super::mock::Mock;
-use super::{Archive, archived_in, await_end, await_point, message};
+use super::{Archive, archived_in, await_end, await_point, info_with_status, message};
 use crate::support::cluster::{Cluster, PATIENCE, eventually, require};
 use crate::support::jetstream::ApiClient;
 use data_encoding::BASE64;
@@ -42,7 +42,7 @@ fn work(client: &mut ApiClient, last: &mut u64) -> [u64; 3] {
                 client.store(&format!("{name}.{}", *last % 10), &payload(*last))["seq"],
                 *last
             );
-            archived_in(&client.must(&format!("STREAM.INFO.{name}"), "")).unwrap_or(0)
+            archived_in(&info_with_status(client, name)).unwrap_or(0)
         });
         if last.is_multiple_of(2) {
             let job = client.fetch("JOBS", "worker", 1, PATIENCE).remove(0);

@@ -96,24 +96,25 @@ impl Archive {
     }
 }
 
-/// The last sequence of a stream that is in the archive, as its info shows.
+fn info_with_status(client: &mut ApiClient, stream: &str) -> Value {
+    client.must(&format!("STREAM.INFO.{stream}"), r#"{"trunkline":true}"#)
+}
+
+/// The last sequence of a stream that is in the archive, as its status shows.
 fn archived_in(info: &Value) -> Option<u64> {
-    info["config"]["metadata"]["_nats.trunkline.archived_seq"]
-        .as_str()?
-        .parse()
-        .ok()
+    info["trunkline"]["archived"]["seq"].as_u64()
 }
 
 /// Waits until the archive has the last message of a stream. Returns the time of that point.
 fn await_point(client: &mut ApiClient, stream: &str) -> String {
     let info = eventually("a point", || {
-        let info = client.must(&format!("STREAM.INFO.{stream}"), "");
+        let info = info_with_status(client, stream);
         require(
             archived_in(&info) == info["state"]["last_seq"].as_u64(),
             info,
         )
     });
-    info["config"]["metadata"]["_nats.trunkline.archived_time"]
+    info["trunkline"]["archived"]["time"]
         .as_str()
         .expect("a time")
         .to_owned()

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
     ("/varz git_commit", "there is no such build"),
     ("/varz feature_flags", "they are nats-server's own"),
-    ("/varz trunkline", "our version, as in INFO"),
+    ("/varz trunkline", "our version"),
     ("/varz io", "the driver of the shards"),
     ("/varz memory_limit", "nats-server has no such limit"),
     ("/varz memory_limit_source", "the same"),

@@ -88,7 +88,7 @@ impl Trial for KeyOrder {
         let mut api = Api::open(&context.cluster.target)?;
         create_stream(&mut api)?;
         let info = create_consumer(&mut api, "shared", &shared_consumer_config(true))?;
-        let supports_order_by = info["config"]["metadata"]["_nats.trunkline.order_by"].is_string();
+        let supports_order_by = info["order_by"].is_object();
         delete(&mut api, &format!("CONSUMER.DELETE.{STREAM}.shared"))?;
         // Run the hot key test first, because deleting the CPU test's many messages would disturb
         // it.

@@ -93,10 +93,9 @@ impl Decider<'_> {
                     time,
                     ..StreamInfo::default()
                 };
-                let info = info.for_client(self.round.context.setup.server.is_strict);
                 return Ok(Outcome::Respond(api::serialize_response(
                     response_type,
-                    Ok(Some(info)),
+                    Ok(Some(info.for_client())),
                 )));
             }
             OperatorRequest::Rebalance => {

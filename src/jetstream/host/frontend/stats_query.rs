@@ -2,7 +2,7 @@
 //! shard): stream lists and account info. Other requests proceed in the meantime. *Control path.*
 
 use super::Frontend;
-use crate::api::{ApiCounts, Call, Page};
+use crate::api::{ApiCounts, Call, Page, StreamInfo};
 use crate::config::API_LEVEL;
 use crate::host::messages::{ForwardedRequest, HostStats, ToHost};
 use crate::ids::StreamId;
@@ -102,7 +102,7 @@ impl Frontend {
                 let infos = totals
                     .streams
                     .into_iter()
-                    .map(|info| info.for_client(server.is_strict));
+                    .map(StreamInfo::for_client);
                 catalog.list(&call, page, infos.collect())
             }
             None => catalog.account_info(&call, server, &totals.usage, &totals.requests),

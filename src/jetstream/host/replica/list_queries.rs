@@ -96,8 +96,7 @@ impl StreamReplica {
         include_leader: Option<bool>,
     ) {
         let info = include_leader.and_then(|include_leader| self.list_info(view, include_leader));
-        let is_strict = view.context.responder.server.is_strict;
-        let info = info.and_then(|info| serde_json::to_value(info.for_client(is_strict)).ok());
+        let info = info.and_then(|info| serde_json::to_value(info.for_client()).ok());
         let response = ControlMessage::Surveyed(query_id, self.usage(view.slot), info);
         let subject = subjects::coordinator(view.context.known_peers().cluster, from);
         view.context

@@ -136,9 +136,7 @@ impl Transfers<'_> {
         });
         let stream_state = StreamState::new(&state, self.core.consumer_count());
         let mut config = self.core.config.clone();
-        if self.core.server.is_strict {
-            crate::config::remove_status(&mut config.metadata);
-        }
+        crate::config::remove_private_keys(&mut config.metadata);
         let description = BackupDescription {
             config: Some(config),
             state: Some(stream_state.clone()),

@@ -319,13 +319,12 @@ pub(super) fn consumer_info_response(
         .consumer_info(name)
         .ok_or(errors::CONSUMER_NOT_FOUND)?;
     add_server_info(&mut info.config.metadata, &stream.server.version);
-    let warning = CONSUMER_EXTENSIONS.show_warning(&mut info.config.metadata);
-    info.status = wants_status.then(|| {
-        Box::new(ConsumerStatus {
+    if wants_status {
+        info.status = Some(Box::new(ConsumerStatus {
             num_deferred: info.num_deferred,
             order_by: info.order_by.clone(),
-            warning,
-        })
-    });
+            warning: CONSUMER_EXTENSIONS.warning_sentence(&info.config.metadata),
+        }));
+    }
     Ok(info.for_client(stream.server.is_strict))
 }

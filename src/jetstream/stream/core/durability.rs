@@ -1,7 +1,7 @@
 //! Determines a stream's effective durability. *Control path.*
 
 use super::Core;
-use crate::config::extensions::{DURABILITY_KEY, EFFECTIVE_DURABILITY_KEY, Metadata};
+use crate::config::extensions::DURABILITY_KEY;
 use trunkline_configuration::model::Durability;
 use trunkline_log::Storage;
 
@@ -27,17 +27,6 @@ impl Core {
             && tolerates_loss
             && !self.server.limits.has_sync_interval;
         self.log.set_early_ack(acks_early);
-    }
-
-    /// Adds the effective durability to a response's metadata, if a durability was requested
-    /// anywhere.
-    pub(in crate::stream) fn add_durability_metadata(&self, metadata: &mut Metadata) {
-        metadata.remove(EFFECTIVE_DURABILITY_KEY);
-        let is_requested = metadata.contains_key(DURABILITY_KEY)
-            || self.configured_durability() == Durability::Written;
-        if let Some(name) = self.effective_durability().filter(|_| is_requested) {
-            metadata.insert(EFFECTIVE_DURABILITY_KEY.to_owned(), name.to_owned());
-        }
     }
 
     /// Returns the name of the effective durability, or `None` for a memory stream.

@@ -4,8 +4,8 @@ use super::get::filter;
 use crate::api::{
     self, Cluster, Info, InfoRequest, Kind, Page, StreamInfo, StreamState, StreamStatus,
 };
+use crate::config::add_server_info;
 use crate::config::extensions::STREAM_EXTENSIONS;
-use crate::config::{add_server_info, show_consistent_reads};
 use crate::errors::STREAM_INFO_MAX_SUBJECTS;
 use crate::json::Time;
 use crate::stream::SliceStatus;
@@ -133,23 +133,22 @@ impl StreamInfoJob {
 
     /// Returns the stream's info, including the parts that lists omit.
     fn full_info(&self, core: &Core, sourcing: Option<&Sourcing>) -> StreamInfo {
-        let now = core.time.wall;
-        let mut info = stream_info(core, sourcing, now);
-        let metadata = &mut info.config.metadata;
-        let all_servers_support =
-            (core.cluster.as_ref()).is_none_or(|it| it.earlier_release.is_none());
-        let archived = core.log.tap().and_then(|it| it.archived);
-        let status = StreamStatus {
-            durability: core.effective_durability(),
-            consistent_reads: core.has_consistent_reads && all_servers_support,
-            archived: core.config.archived_period(archived, now),
-            warning: STREAM_EXTENSIONS.show_warning(metadata),
-        };
-        add_server_info(metadata, &core.server.version);
-        show_consistent_reads(metadata, status.consistent_reads);
-        core.add_durability_metadata(metadata);
-        info.status = self.wants_status.then(|| Box::new(status));
-        info.for_client(core.server.is_strict)
+        let mut info = stream_info(core, sourcing, core.time.wall);
+        add_server_info(&mut info.config.metadata, &core.server.version);
+
+        if self.wants_status {
+            let all_servers_support = core
+                .cluster
+                .as_ref()
+                .is_none_or(|cluster| cluster.earlier_release.is_none());
+            info.status = Some(Box::new(StreamStatus {
+                durability: info.durability,
+                consistent_reads: core.has_consistent_reads && all_servers_support,
+                archived: info.archived,
+                warning: STREAM_EXTENSIONS.warning_sentence(&info.config.metadata),
+            }));
+        }
+        info.for_client()
     }
 
     fn paged_info(&mut self, core: &Core, sourcing: Option<&Sourcing>) -> Info {
@@ -253,14 +252,12 @@ pub(in crate::stream) fn stream_info(
 ) -> StreamInfo {
     let (mirror, sources) = origins_info(core, sourcing, now);
     let losses = core.losses();
+    let archived = core.log.tap().and_then(|tap| tap.archived);
     StreamInfo {
         mirror,
         sources,
         alternates: Vec::new(),
-        config: core
-            .config
-            .clone()
-            .with_archived(core.log.tap().and_then(|it| it.archived), now),
+        config: core.config.clone(),
         created: core.created,
         state: StreamState {
             lost: core.loss_summary(&losses, now),
@@ -274,5 +271,6 @@ pub(in crate::stream) fn stream_info(
         status: None,
         ledger: core.ledger_snapshot(),
         durability: core.effective_durability(),
+        archived: core.config.archived_period(archived, now),
     }
 }

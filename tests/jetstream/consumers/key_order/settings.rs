@@ -11,8 +11,6 @@ use std::time::Duration;
 
 const NEEDS_EXPLICIT_ACKS: u64 = 10_229;
 const INVALID: u64 = 10_230;
-const CONFIRMATION: &str = "_nats.trunkline.order_by";
-const DEFERRED: &str = "_nats.trunkline.num_deferred";
 
 fn ordered_by(pattern: &str) -> Value {
     json!({"metadata": {"trunkline.order_by": pattern}})
@@ -118,33 +116,30 @@ fn the_info_names_the_ten_keys_that_are_blocked_longest() {
 }
 
 #[test]
-fn the_metadata_of_the_info_confirms_the_setting_and_may_be_sent_back() {
+fn the_status_confirms_the_setting_and_the_configuration_may_be_sent_back() {
+    const WITH_STATUS: &str = r#"{"trunkline":true}"#;
     let (_server, mut client) = start(json!({}), json!({}));
     publish(&mut client, "a.x a.x a.x");
     let first = expect(&mut client, &[1]);
     expect_numbers(&mut client, [2, 2, 1], [0, 1]);
-    let config = client.consumer("S", "C")["config"].take();
-    assert_eq!(config["metadata"][CONFIRMATION], "s.*.>", "{config}");
-    assert_eq!(config["metadata"][DEFERRED], "2", "{config}");
+    let info = client.must(INFO, WITH_STATUS);
+    assert_eq!(info["trunkline"]["order_by"]["pattern"], "s.*.>", "{info}");
+    assert_eq!(info["trunkline"]["num_deferred"], 2, "{info}");
 
     client.ack(&first[&1], "+ACK");
     expect(&mut client, &[2]);
     for action in ["create", "update"] {
-        let request = json!({"stream_name": "S", "config": config, "action": action});
+        let request = json!({"stream_name": "S", "config": info["config"], "action": action});
         client.must("CONSUMER.CREATE.S.C", &request.to_string());
-        assert_eq!(client.api(INFO, "")["config"]["metadata"][DEFERRED], "1");
+        assert_eq!(
+            client.must(INFO, WITH_STATUS)["trunkline"]["num_deferred"],
+            1
+        );
     }
 
-    let forged = format!(r#"{EXPLICIT},"metadata":{{"{CONFIRMATION}":"s.*.>","{DEFERRED}":"9"}}"#);
-    let plain = client.add_consumer("S", "PLAIN", &forged);
-    let metadata = &plain["config"]["metadata"];
-    for shown in [
-        &plain["order_by"],
-        &metadata[CONFIRMATION],
-        &metadata[DEFERRED],
-    ] {
-        assert!(shown.is_null(), "{plain}");
-    }
+    client.add_consumer("S", "PLAIN", EXPLICIT);
+    let plain = client.must("CONSUMER.INFO.S.PLAIN", WITH_STATUS);
+    assert_eq!(plain["trunkline"], json!({"num_deferred": 0}));
     assert_eq!(client.fetch("S", "PLAIN", 3, LONG).len(), 3);
 }
 
