@@ -8,6 +8,10 @@
 //! number of sequences in entries that were dropped from the list, then for each loss:
 //! cause | first sequence | last sequence | when it was found | time of the last message then
 //! ```
+//!
+//! [`LossCause::Uncommitted`] is stored as a lost majority with the time [`UNCOMMITTED_TIME`].
+//! Release 0.7 takes an unknown cause for damage, which is a certain loss. This way it reads a
+//! possible loss, and preserves the marker when it rewrites the list.
 
 use crate::Sequence;
 use crate::format::checkpoint::SavedState;
@@ -29,6 +33,10 @@ pub const RECOPY_STATE: &[u8] = b".work.mirror";
 /// Maximum length of the list. Older losses are only counted.
 const LOSSES_MAX: usize = 256;
 
+/// Replaces the time of the last message in a stored loss with the cause `Uncommitted`. Such a loss
+/// leaves no gap, so it needs no time. No message is from the first nanosecond of 1970.
+const UNCOMMITTED_TIME: u64 = 1;
+
 const RECENT_WINDOW_NANOS: u64 = 24 * 3600 * 1_000_000_000;
 
 /// Messages that a stream may have acknowledged but no longer has.
@@ -39,7 +47,7 @@ pub struct Loss {
     pub sequences: RangeInclusive<Sequence>,
     /// When the loss was found, in nanoseconds since the Unix epoch.
     pub found_at: u64,
-    /// The time of the stream's last message when the loss was found.
+    /// The time of the stream's last message when the loss was found, or 0 if it is unknown.
     pub last_time: u64,
 }
 
@@ -55,7 +63,7 @@ pub enum LossCause {
     Fork = 4,
     /// The survivor of a lost majority has these messages, but did not know them to be committed.
     /// Another leader may have acknowledged other messages with their sequences.
-    Uncommitted = 5,
+    Uncommitted,
 }
 
 impl LossCause {
@@ -117,7 +125,6 @@ impl LossCause {
             1 => LossCause::PowerCut,
             3 => LossCause::LostMajority,
             4 => LossCause::Fork,
-            5 => LossCause::Uncommitted,
             _ => LossCause::Damage,
         }
     }
@@ -152,8 +159,12 @@ impl Losses {
         let dropped_count = rest.take_varint().unwrap_or(0);
         let next_loss = || {
             let [cause, first, last, found_at, last_time] = rest.take_varints()?;
-            (first <= last && last < u64::MAX).then(|| Loss {
-                cause: LossCause::from_number(cause),
+            let (cause, last_time) = match (LossCause::from_number(cause), last_time) {
+                (LossCause::LostMajority, UNCOMMITTED_TIME) => (LossCause::Uncommitted, 0),
+                stored => stored,
+            };
+            (first <= last && last < u64::MAX).then_some(Loss {
+                cause,
                 sequences: first..=last,
                 found_at,
                 last_time,
@@ -170,9 +181,13 @@ impl Losses {
         let mut out = Vec::new();
         out.put_varint(self.dropped_sequences);
         for loss in &self.list {
-            out.put_varint(loss.cause as u64);
+            let (cause, last_time) = match loss.cause {
+                LossCause::Uncommitted => (LossCause::LostMajority, UNCOMMITTED_TIME),
+                cause => (cause, loss.last_time),
+            };
+            out.put_varint(cause as u64);
             out.put_varints(&[*loss.sequences.start(), *loss.sequences.end()]);
-            out.put_varints(&[loss.found_at, loss.last_time]);
+            out.put_varints(&[loss.found_at, last_time]);
         }
         out
     }
@@ -259,6 +274,24 @@ mod tests {
         let read = Losses::from_states(&BTreeMap::from([(LOSSES_STATE.into(), state)]));
         assert_eq!(read, losses);
         assert_eq!((read.all().len(), read.count()), (LOSSES_MAX, 600));
+    }
+
+    #[test]
+    fn uncommitted_messages_are_stored_with_a_cause_that_release_0_7_knows() {
+        let mut losses = Losses::default();
+        losses.add(Loss {
+            cause: LossCause::Uncommitted,
+            last_time: 0,
+            ..loss(8..=9)
+        });
+        let state = SavedState {
+            value: losses.to_state(),
+            changes: Vec::new(),
+        };
+        assert_eq!(state.value, [0, LossCause::LostMajority as u8, 8, 9, 7, 1]);
+
+        let read = Losses::from_states(&BTreeMap::from([(LOSSES_STATE.into(), state)]));
+        assert_eq!(read, losses);
     }
 
     #[test]
