@@ -7,8 +7,13 @@
 //! | votes received | conclusion |
 //! |---|---|
 //! | enough non-suspects to intersect every majority | it has all acknowledged entries |
+//! | after [`START_WAIT`], the same with interrupted members, if the absent are down | the same |
 //! | all voters, except those whose servers came back empty | no log is longer than its own |
 //! | after [`ABSENT_WAIT`], all responsive voters | no reachable log is longer than its own |
+//!
+//! An [interrupted](Suspicion::Interrupted) write is the usual result of a power loss under load.
+//! Its member's vote waits only for the servers that are running, in case its disk has dropped a
+//! completed write.
 //!
 //! In the last two cases, the tail may be lost. But if no voter is absent, a
 //! [torn](Suspicion::Torn) write is treated as never acknowledged. It cannot be distinguished from
@@ -20,7 +25,7 @@
 //!
 //! Suspicion travels in the field `reject_hint`, which raft-rs leaves at zero in elections. In a
 //! request, the field signals that the candidate knows these rules. In a vote, it carries the
-//! voter's suspicion.
+//! voter's suspicion, together with the field `index`.
 //!
 //! Invariant: if acknowledged entries may be lost, the first entry of the term records that. Any
 //! log with an entry of that term also has that first entry, so the record outlives this leader.
@@ -42,6 +47,8 @@ use trunkline_wal::Suspicion;
 /// twice this time, any majority can elect a leader, because a responsive voter may be unable to
 /// campaign.
 pub const ABSENT_WAIT: Duration = Duration::from_secs(60);
+/// How long a majority with an interrupted member waits for servers that start at the same time.
+const START_WAIT: Duration = Duration::from_secs(1);
 /// A voter that is silent for this long is considered unresponsive.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
 
@@ -56,6 +63,8 @@ pub(super) struct Ballot {
     leaderless_since: Option<MonoTime>,
     /// The servers that have been waited for long enough, possibly by another group.
     overdue: Vec<Peer>,
+    /// The servers that are up.
+    running: Vec<Peer>,
     /// The servers that asked to join without any data, each with its new member id.
     empty_servers: Vec<(Peer, u64)>,
 }
@@ -67,19 +76,21 @@ pub(super) struct Recovery {
     recovered_at_index: u64,
 }
 
-/// Encodes a suspicion for `reject_hint`. Release 0.5 knows only the value 1, and counts a vote
-/// with any other value as a full vote.
-fn encode_suspicion(suspicion: Suspicion) -> u64 {
-    match suspicion {
+/// Puts a suspicion into a vote. Release 0.7 ignores `index`, and so treats an interrupted member
+/// as torn.
+fn encode_suspicion(suspicion: Suspicion, vote: &mut Message) {
+    vote.index = u64::from(suspicion == Suspicion::Interrupted);
+    vote.reject_hint = match suspicion {
         Suspicion::None => 0,
         Suspicion::Unflushed => 1,
-        Suspicion::Torn => 2,
-    }
+        Suspicion::Interrupted | Suspicion::Torn => 2,
+    };
 }
 
 fn decode_suspicion(vote: &Message) -> Suspicion {
     match vote.reject_hint {
         0 => Suspicion::None,
+        2 if vote.index == 1 => Suspicion::Interrupted,
         2 => Suspicion::Torn,
         _ => Suspicion::Unflushed,
     }
@@ -131,6 +142,7 @@ impl Ballot {
             empty_servers,
             leaderless_since: _,
             overdue: _,
+            running: _,
         } = self;
         assert!(empty_servers.len() <= EMPTY_SERVERS_MAX);
         for (index, vote) in votes.iter().enumerate() {
@@ -157,6 +169,14 @@ impl Ballot {
         self.leaderless_since = has_majority.then(|| self.leaderless_since.unwrap_or(now));
         let overdue = known_peers.servers.iter().filter(|(_, it)| it.is_overdue);
         self.overdue = overdue.map(|(peer, _)| *peer).collect();
+        let servers = known_peers.servers.keys().copied();
+        self.running = servers.filter(|peer| known_peers.is_up(*peer)).collect();
+    }
+
+    /// How long a majority has been up without a leader.
+    fn waited(&self, now: MonoTime) -> Duration {
+        self.leaderless_since
+            .map_or(Duration::ZERO, |since| now.since(since))
     }
 }
 
@@ -179,7 +199,7 @@ impl Group {
             // 1 signals that this candidate knows the rules for suspects.
             MsgRequestPreVote | MsgRequestVote => message.reject_hint = 1,
             MsgRequestPreVoteResponse | MsgRequestVoteResponse => {
-                message.reject_hint = encode_suspicion(self.suspicion());
+                encode_suspicion(self.suspicion(), message);
             }
             _ => {}
         }
@@ -221,8 +241,10 @@ impl Group {
         let votes = &mut self.ballot.votes;
         votes.retain(|it| (it.msg_type, it.term) == expected && it.from != vote.from);
         votes.push(vote);
-        let is_lossless =
-            !self.has_suspect_votes() || self.has_all_acknowledged(Suspicion::None, 0);
+        let is_lossless = !self.has_suspect_votes()
+            || self.has_all_acknowledged(Suspicion::None, 0)
+            || self.has_all_acknowledged(Suspicion::Interrupted, 0)
+                && self.has_all_running_voters(now);
         if !is_lossless && !self.has_longest_log(now) {
             return;
         }
@@ -237,7 +259,7 @@ impl Group {
         let cause = if self
             .ballot
             .suspicions(self.suspicion())
-            .any(|it| it == Suspicion::Torn)
+            .any(|suspicion| matches!(suspicion, Suspicion::Interrupted | Suspicion::Torn))
         {
             LossCause::LostMajority
         } else {
@@ -292,13 +314,19 @@ impl Group {
         trusted >= majority(voters) || is_membership_settled && trusted + majority(voters) > voters
     }
 
+    /// Whether every voter that has not voted is on a server that is down, and has had time to
+    /// start.
+    fn has_all_running_voters(&self, now: MonoTime) -> bool {
+        let ballot = &self.ballot;
+        let mut absent = ballot.absent_voters(self.members(), self.identity().member);
+        ballot.waited(now) >= START_WAIT
+            && absent.all(|voter| !ballot.running.contains(&voter.peer))
+    }
+
     /// Whether every absent voter has been waited for long enough, so that no reachable log is
     /// longer than this member's.
     fn has_longest_log(&self, now: MonoTime) -> bool {
-        let waited = self
-            .ballot
-            .leaderless_since
-            .map_or(Duration::ZERO, |it| now.since(it));
+        let waited = self.ballot.waited(now);
         let has_timed_out = |id| {
             let is_silent = self
                 .progress(id, now)

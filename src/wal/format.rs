@@ -276,7 +276,8 @@ impl Batch {
             self.add_entries(stream, TORN_MEMBER, (0, 0), std::iter::empty());
         }
         let kind = match state.suspicion {
-            Suspicion::None => STATE,
+            // Replay finds an interrupted write again, until this run supersedes its WAL.
+            Suspicion::None | Suspicion::Interrupted => STATE,
             Suspicion::Torn | Suspicion::Unflushed => SUSPECT_STATE,
         };
         self.start_record(kind, stream);

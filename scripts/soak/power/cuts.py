@@ -8,6 +8,7 @@ tears the writes that were not flushed: a random half of their sectors arrives.
 The load has many streams with small messages, two with large waves, a bucket, a mirror, consumers
 of a stream and of a work queue, and MQTT devices. After each cut, the checks are that
   - the servers start, become healthy, and do not take the cut for damage,
+  - after a cut of all three, two of them serve before the third starts, unless sectors were torn,
   - each stream has each acknowledged message, unchanged, and never gives a sequence twice,
   - each key and each retained topic has its last acknowledged value, or a later one,
   - no message comes again after its ack was confirmed,
@@ -46,7 +47,7 @@ from pathlib import Path
 
 from devices import PUBLISHERS, Devices
 from losses import AGE_MAX_S, REPORT, Cut
-from streams import Stream, Streams, until
+from streams import Stream, Streams, flood, until
 
 from scripts.shared import kills
 from scripts.shared.disks import FILE_SYSTEMS, CannotCut, Disk, hide_mounts
@@ -57,6 +58,8 @@ from scripts.shared.wire import Wire
 # For each kind of cut: the servers, those that lose power, and the default number of cuts.
 KINDS = {"single": (1, 1, 100), "one-of-three": (3, 1, 20), "all-three": (3, 3, 50)}
 DISK_MIB = 1024
+# Half of the time for which members that doubt their logs wait for an absent one.
+MAJORITY_WAIT_S = 30
 # The exit code that test harnesses take for a skip.
 CANNOT_CUT = 77
 # Now and then the load lasts until late writes are due, and files of the write-ahead log are used again.
@@ -127,12 +130,17 @@ class Run:
                 wires.append(stack.enter_context(contextlib.closing(wire)))
             yield wires
 
+    def starts_two_first(self) -> bool:
+        """After torn sectors, or with `written`, two servers cannot know what they have lost."""
+        return self.victim_count == 3 and not self.is_written and self.ledger.counts["cuts"] % 2 == 1
+
     def mqtt_port(self) -> int:
         return random.choice(self.machines).mqtt_port()
 
     def start(self, machines: list[Machine]) -> None:
         for machine in machines:
-            machine.launch()
+            if not machine.process:
+                machine.launch()
         wait_until(lambda: all(machine.listens() for machine in machines), "the servers start")
         wait_until(lambda: all(kills.page(it, "/healthz") for it in self.machines), "the servers are healthy", 0.02)
         for machine in machines:
@@ -169,6 +177,8 @@ class Run:
             jobs = self.streams.jobs(wires)
             jobs += [self.devices.publish(self.mqtt_port(), number) for number in range(PUBLISHERS)]
             jobs.append(self.devices.subscribe(self.mqtt_port()))
+            if self.starts_two_first():
+                jobs.append(flood(wires[0]))
             if self.is_written:
                 jobs += [stream.watch(random.choice(wires)) for stream in self.streams.small[:2]]
             tasks, before = [asyncio.create_task(job) for job in jobs], counts.copy()
@@ -204,10 +214,31 @@ class Run:
             counts["more cuts during a start"] += 1
             for victim in victims:
                 victim.disk.remount()
+        if self.starts_two_first():
+            await self.serve_without_one(victims)
         self.start(victims)
         if self.is_written:
             await self.excuse(cut)
         await self.check(is_whole=False)
+
+    async def serve_without_one(self, victims: list[Machine]) -> None:
+        """Starts two of three servers. The meta group and each replicated stream must get a leader."""
+        pair = random.sample(victims, 2)
+        for machine in pair:
+            machine.launch()
+        wait_until(lambda: all(machine.listens() for machine in pair), "two servers start")
+
+        wire = await until("a connection", functools.partial(Wire.connect, "127.0.0.1", pair[0].port))
+        with contextlib.closing(wire):
+            waits = {"the meta group": asyncio.create_task(until("the meta group", lambda: wire.api("STREAM.NAMES")))}
+            waits |= {it.name: asyncio.create_task(it.info(wire)) for it in self.streams.all if it.replicas > 1}
+            await asyncio.wait(waits.values(), timeout=MAJORITY_WAIT_S)
+            leaderless = [name for name, wait in waits.items() if wait.cancel()]
+
+        self.ledger.counts["starts of two servers"] += 1
+        if leaderless:
+            names = " and ".join(machine.folder.name for machine in pair)
+            raise Failure(f"{names} have no leader for {', '.join(leaderless)}")
 
     async def excuse(self, cut: Cut) -> None:
         """Checks the reports of losses, and withdraws the promises that the cut was allowed to break."""

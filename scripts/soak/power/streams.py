@@ -43,6 +43,22 @@ def payload_of(message: str) -> bytes:
     return word * (int(message.partition("/")[2]) // len(word) + 1)
 
 
+async def flood(wire: Wire) -> None:
+    """Keeps the write-ahead logs of three replicas busy, so that a cut interrupts a write."""
+    config = {"name": "FLOOD", "num_replicas": 3, "max_msgs": 2000}
+    await until("FLOOD is created", lambda: wire.api("STREAM.CREATE.FLOOD", config))
+    burst = b"PUB FLOOD 2000\r\n%s\r\n" % bytes(2000) * 500
+    address = wire.transport.get_extra_info("peername")
+    with contextlib.suppress(OSError):
+        _, writer = await asyncio.open_connection(*address)
+        with contextlib.closing(writer):
+            writer.write(b'CONNECT {"verbose":false}\r\n')
+            while True:
+                writer.write(burst)
+                await writer.drain()
+                await asyncio.sleep(0)
+
+
 class Stream:
     numbers = itertools.count(1)
 

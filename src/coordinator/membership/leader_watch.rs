@@ -57,8 +57,13 @@ impl LeaderWatch {
         {
             self.logged_leader = None;
             self.has_logged_leaderless = true;
-            let text = "JetStream cluster has no metadata leader: a majority of its servers is \
-                        missing, or has lost its store. If that is permanent, request a rescue";
+            let text = if group.lacks_majority(&context.known_peers) {
+                "JetStream cluster has no metadata leader: a majority of its servers is missing. \
+                 If that is permanent, request a rescue"
+            } else {
+                "JetStream cluster has no metadata leader, although a majority of its servers is \
+                 running. If one of those may have lost data, they wait for the others"
+            };
             context.outbox.log(Level::Warn, text.to_owned());
         }
         debug_assert!(!self.has_logged_leaderless || self.logged_leader.is_none());

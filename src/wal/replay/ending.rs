@@ -11,7 +11,10 @@
 //! | the next batch | different | torn: the disk may have written the sectors in any order |
 //! | a later batch | any | damaged: the batches before that one were durable |
 //! | an earlier batch, or there is none | the same | damaged, unless a write may have been cut |
-//! | an earlier batch, or there is none | different | torn |
+//! | an earlier batch, or there is none | different | interrupted |
+//!
+//! A write overwrites the previous end block. So a torn write that has left that block in place was
+//! interrupted too. No single corrupted block makes a completed write look interrupted.
 //!
 //! Killing the process never cuts a direct write between its batch and its end block. If it
 //! interrupts the next write, that write has left its batch header behind.
@@ -24,7 +27,8 @@ use crate::format::{BatchHeader, EndBlock, lower_half};
 #[derive(Clone, Copy, Debug)]
 pub(super) enum TailStatus<'a> {
     Intact,
-    Torn(Option<&'a EndBlock>),
+    Interrupted(Option<&'a EndBlock>),
+    Torn(&'a EndBlock),
     Damaged(Option<&'a EndBlock>),
 }
 
@@ -52,7 +56,7 @@ impl WalFiles {
             } else if is_end_block_destroyed {
                 TailStatus::Damaged(None)
             } else {
-                TailStatus::Torn(None)
+                TailStatus::Interrupted(None)
             };
         };
         match end_block.number - newest.number {
@@ -60,7 +64,10 @@ impl WalFiles {
             1 if page_cache != 0 && end_block.page_cache == page_cache => {
                 TailStatus::Damaged(Some(end_block))
             }
-            1 => TailStatus::Torn(Some(end_block)),
+            1 if self.highest_headless == end_block.number => {
+                TailStatus::Interrupted(Some(end_block))
+            }
+            1 => TailStatus::Torn(end_block),
             _ => TailStatus::Damaged(None),
         }
     }

@@ -29,8 +29,9 @@ pub(super) struct MissingBatches {
     pub(super) next_present: u64,
     /// An upper bound on the run and stamp of the missing records.
     pub(super) run_and_stamp: (u64, u64),
-    /// The missing batch is the last one, and may never have been durable.
-    pub(super) is_torn: bool,
+    /// Set if the missing batch is the last one, and may never have been durable. It then makes
+    /// its members suspect instead of lost.
+    pub(super) incomplete: Option<Suspicion>,
 }
 
 #[derive(Debug, Default)]
@@ -67,7 +68,7 @@ impl<'a> MemberHistories<'a> {
                 wal: 0,
                 next_present: u64::MAX,
                 run_and_stamp: (0, u64::MAX),
-                is_torn: false,
+                incomplete: None,
             };
             return self.by_stream.entry(stream).or_default().gaps.push(gap);
         };
@@ -133,14 +134,14 @@ impl<'a> MemberHistories<'a> {
         for (stream, mut history) in self.by_stream {
             let gaps = history.gaps.iter().chain(&self.gaps);
             let gaps: Vec<_> = gaps.filter(|gap| !history.has_later_state(gap)).collect();
-            let is_torn = gaps.iter().any(|gap| gap.is_torn);
-            let may_lack_newest_state = gaps.iter().any(|gap| !gap.is_torn);
+            let suspicion = gaps.iter().filter_map(|gap| gap.incomplete).max();
+            let may_lack_newest_state = gaps.iter().any(|gap| gap.incomplete.is_none());
             replay.lost.extend(may_lack_newest_state.then_some(stream));
             let Some((mut state, last)) = history.newest.take().and_then(|it| it.state) else {
                 continue;
             };
-            if is_torn {
-                state.suspicion = state.suspicion.max(Suspicion::Torn);
+            if let Some(suspicion) = suspicion {
+                state.suspicion = state.suspicion.max(suspicion);
             }
             let entries = history.rebuild_entries(&state, last);
             let has_holes = |list: &Vec<Entry>| list.iter().any(|it| it.data == Entry::HOLE);

@@ -52,6 +52,9 @@ struct WalFiles {
     end_block: Option<EndBlock>,
     /// The highest number in the head of any invalid batch, or 0.
     highest_invalid: u64,
+    /// The highest number of a batch whose end block follows that of the previous batch in one
+    /// file, or 0. The head of such a batch was never written.
+    highest_headless: u64,
     /// The WAL is known to have had a durable batch.
     is_expected: bool,
     early: EarlyFiles,
@@ -178,16 +181,17 @@ impl ReplayReader {
         }
         let mut offset = 0;
         let mut newest_batch = 0;
+        let mut previous_end = None;
         let is_complete = bytes.len() as u64 >= name.bytes();
         let has_head = name.kib == 0 || bytes.starts_with(&BLANK_FILE_HEAD);
         let bytes = if name.kib == 0 { &[] } else { bytes };
         while offset < bytes.len() {
             let Some(mut batch) = ParsedBatch::parse(&bytes[offset..], name.wal_id) else {
-                let end_blocks = [
-                    wal_files.end_block.take(),
-                    EndBlock::parse(&bytes[offset..], name.wal_id),
-                ];
-                wal_files.end_block = end_blocks.into_iter().flatten().max_by_key(|it| it.number);
+                if let Some(end_block) = EndBlock::parse(&bytes[offset..], name.wal_id) {
+                    let number = end_block.number;
+                    wal_files.add_end_block(end_block, previous_end);
+                    previous_end = Some(number);
+                }
                 wal_files.highest_invalid = wal_files
                     .highest_invalid
                     .max(number_at(&bytes[offset..], name.wal_id).unwrap_or(0));
@@ -303,6 +307,18 @@ impl ReplayReader {
 }
 
 impl WalFiles {
+    /// `previous_end` is the number of the preceding end block in the same file.
+    fn add_end_block(&mut self, end_block: EndBlock, previous_end: Option<u64>) {
+        let number = end_block.number;
+        if previous_end.is_some_and(|previous| previous + 1 == number) {
+            self.highest_headless = self.highest_headless.max(number);
+        }
+
+        if (self.end_block.as_ref()).is_none_or(|newest| newest.number <= number) {
+            self.end_block = Some(end_block);
+        }
+    }
+
     /// Passes the valid records to `histories` and `extents`, and returns the damage.
     fn replay<'a>(
         &'a self,
@@ -312,15 +328,15 @@ impl WalFiles {
         histories: &mut MemberHistories<'a>,
         extents: &mut ExtentCollector<'a>,
     ) -> Vec<Damage> {
-        let missing_batches = |next_present, stamp_of, is_torn| MissingBatches {
+        let missing_batches = |next_present, stamp_of, incomplete| MissingBatches {
             wal,
             next_present,
             run_and_stamp: (run, stamp_of),
-            is_torn,
+            incomplete,
         };
         let report_gap =
             |histories: &mut MemberHistories<'a>, next_present, stamp_of, keys: Option<&[Key]>| {
-                histories.add_gap(missing_batches(next_present, stamp_of, false), keys);
+                histories.add_gap(missing_batches(next_present, stamp_of, None), keys);
                 let streams =
                     keys.map(|keys| keys.iter().map(|key| key.stream).collect::<Vec<_>>());
                 let has_streams = streams.as_ref().is_none_or(|streams| !streams.is_empty());
@@ -381,9 +397,13 @@ impl WalFiles {
         let stamp_of = |last: Option<&EndBlock>| last.map_or(u64::MAX, |it| it.stamp);
         match tail_status {
             TailStatus::Intact => {}
+            TailStatus::Interrupted(last) => {
+                let gap = missing_batches(u64::MAX, stamp_of(last), Some(Suspicion::Interrupted));
+                histories.add_gap(gap, last.map(|end_block| &end_block.keys[..]));
+            }
             TailStatus::Torn(last) => {
-                let keys = last.map(|it| &it.keys[..]);
-                histories.add_gap(missing_batches(u64::MAX, stamp_of(last), true), keys);
+                let gap = missing_batches(u64::MAX, last.stamp, Some(Suspicion::Torn));
+                histories.add_gap(gap, Some(&last.keys));
             }
             TailStatus::Damaged(last) => {
                 let keys = last.map(|it| &it.keys[..]);

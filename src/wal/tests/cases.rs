@@ -3,7 +3,7 @@
 use super::owners::Doing;
 use super::world::{PLAIN, Task, World};
 use crate::testing::DiskJob;
-use crate::{FileName, ReplayReader, WalJob, WrongKey};
+use crate::{BLOCK, FileName, ReplayReader, Suspicion, WalJob, WrongKey};
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 
@@ -52,6 +52,45 @@ fn the_updates_of_a_turn_share_a_write_and_a_stored_base_needs_none() {
     world.voter(0, |it| it.store(0, 0, false));
     world.settle();
     assert_eq!(world.wals[0].metrics().batches, before + 1);
+}
+
+#[test]
+fn a_write_that_lacks_its_first_or_last_block_was_interrupted() {
+    let mut world = World::new(1, 1, |settings| {
+        settings.file_bytes_min = 256 << 10;
+        settings.bytes_max = 4 << 20;
+    });
+    world.append(0, 100);
+    world.settle();
+    let before = world.disk.files.clone();
+    world.append(0, 3 * BLOCK);
+    world.settle();
+    let after = world.disk.files.clone();
+
+    let mut changed = after
+        .iter()
+        .filter(|(name, bytes)| before[*name] != **bytes);
+    let (name, written) = changed.next().unwrap();
+    assert!(changed.next().is_none(), "one write follows the first");
+    let blocks = (0..written.len()).step_by(BLOCK).map(|at| at..at + BLOCK);
+    let blocks: Vec<_> = blocks
+        .filter(|block| before[name][block.clone()] != written[block.clone()])
+        .collect();
+
+    let suspicions = blocks.iter().map(|block| {
+        let mut disk = world.crashed();
+        disk.power_cuts += 1;
+        let file = disk.files.get_mut(name).unwrap();
+        file[block.clone()].copy_from_slice(&before[name][block.clone()]);
+        let replay = world.replay(&disk);
+        assert_eq!(replay.damage, []);
+        replay.members[&0].state.suspicion
+    });
+    let [end, middle] = [Suspicion::Interrupted, Suspicion::Torn];
+    assert_eq!(
+        suspicions.collect::<Vec<_>>(),
+        [end, middle, middle, middle, end]
+    );
 }
 
 #[test]

@@ -151,7 +151,7 @@ impl StreamReplica {
                 let has_holes = saved.has_holes();
                 let missing_part = match saved.suspicion() {
                     _ if has_holes => None,
-                    Suspicion::None => None,
+                    Suspicion::None | Suspicion::Interrupted => None,
                     Suspicion::Torn => Some("the last write of this server, which is incomplete"),
                     Suspicion::Unflushed => Some("data that this server had not synced"),
                 };

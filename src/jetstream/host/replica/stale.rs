@@ -268,7 +268,7 @@ pub(super) fn status_of(group: &Group) -> ReplicaStatus {
         log: Some((identity.member, (term, index))),
         members: group.members().clone(),
         is_suspect: group.suspicion() == Suspicion::Unflushed,
-        is_torn: group.suspicion() == Suspicion::Torn,
+        is_torn: matches!(group.suspicion(), Suspicion::Interrupted | Suspicion::Torn),
         last_members: group.term_and_members_at(index).map(|(_, members)| members),
         ..ReplicaStatus::default()
     }

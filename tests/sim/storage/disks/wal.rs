@@ -347,6 +347,16 @@ impl WalDisk {
         }
     }
 
+    /// Damages the batch of the last write of each shard's WAL, and leaves its end block.
+    pub(crate) fn corrupt_last_writes(&mut self) {
+        for (name, end) in std::mem::take(&mut self.last_writes).into_values() {
+            if let Some(file) = self.stored.files.get_mut(&name) {
+                file[end - 2 * BLOCK] ^= 1;
+                self.stored.is_spoiled = true;
+            }
+        }
+    }
+
     /// Changes a bit of the first copy of these bytes.
     pub(crate) fn flip_in(&mut self, bytes: &[u8]) -> Option<String> {
         self.stored.is_spoiled = true;

@@ -30,6 +30,11 @@ fn a_torn_write_costs_one_wait_and_its_report_is_withdrawn() {
 }
 
 #[test]
+fn two_servers_serve_at_once_after_an_interrupted_write() {
+    keeps_its_rules_in(6, 3, |_| {}, power_cut_interrupts_a_write);
+}
+
+#[test]
 fn a_replica_that_returns_after_a_restart_withdraws_the_loss() {
     keeps_its_rules_in(2, 5, continues, witness_returns);
 }
@@ -118,21 +123,45 @@ async fn mirror_is_wiped(app: App) -> Checked {
     Rule::LossIsReported.check(alert.is_some() == is_purged, || format!("{alert:?}"))
 }
 
-/// All servers lose power, and one stays off. Another one cannot tell whether it had acknowledged
-/// its last write. The absent server has no more than the others.
-async fn power_cut_tears_a_write(app: App) -> Checked {
-    create(&app, json!({})).await?;
-    publish(&app).await?;
-    settle(&app).await?;
-    publish(&app).await?;
+/// All servers lose power just after a write. Returns the one that will stay off.
+async fn cut_all_after_a_write(app: &App) -> Checked<usize> {
+    create(app, json!({})).await?;
+    publish(app).await?;
+    settle(app).await?;
+    publish(app).await?;
     app.sleep(Duration::from_millis(20)).await;
-    let absent = app.range(0, 3) as usize;
+    (0..3).for_each(|place| end(app, place, End::PowerCut));
+    Ok(app.range(0, 3) as usize)
+}
+
+async fn power_cut_interrupts_a_write(app: App) -> Checked {
+    let absent = cut_all_after_a_write(&app).await?;
+    for place in 0..3 {
+        let servers = &mut app.stage().cluster.servers;
+        servers[place].disks.wal.tear_last_writes();
+    }
+    app.stage().cluster.heal(Some(absent));
+
+    app.stage().patience = ABSENT_WAIT / 4;
+    publish(&app).await?;
+    app.insist("STREAM.NAMES", &Value::Null).await?;
+    let alert = alert(&app, "messages_lost");
+    Rule::LossIsReported.check(alert.is_none(), || format!("{alert:?}"))?;
+
+    heal(&app);
+    settle(&app).await?;
+    check_messages(&app).await.map(drop)
+}
+
+/// One of the two servers that start cannot tell whether it had acknowledged its last write. The
+/// absent server has no more than the others.
+async fn power_cut_tears_a_write(app: App) -> Checked {
+    let absent = cut_all_after_a_write(&app).await?;
     let torn = (absent + 1) % 3;
-    (0..3).for_each(|place| end(&app, place, End::PowerCut));
     app.stage().cluster.servers[torn]
         .disks
         .wal
-        .tear_last_writes();
+        .corrupt_last_writes();
     app.stage().cluster.links.wiretap.has_fork = true;
     app.stage().cluster.heal(Some(absent));
 
