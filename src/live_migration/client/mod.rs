@@ -19,5 +19,7 @@ mod side;
 pub(crate) use connection::{Connection, Delivery, PendingReply, Subscription};
 pub(crate) use endpoint::{Endpoint, with_overrides};
 pub(crate) use handshake::is_at_least;
-pub(crate) use infos::{ConsumerInfo, Sequences, SourceInfo, StoredMessage, StreamInfo};
+pub(crate) use infos::{
+    ConsumerInfo, Sequences, SourceInfo, StoredMessage, StreamInfo, StreamState,
+};
 pub(crate) use side::{REQUESTS_MAX, Side, parse_response};

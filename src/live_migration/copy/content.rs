@@ -12,7 +12,7 @@ use super::proof::HOLES_MAX;
 use super::provenance::Provenance;
 use super::reader::{Batch, Reader};
 use super::{Sides, StreamCopy, configs};
-use crate::client::StreamInfo;
+use crate::client::{StreamInfo, StreamState};
 use crate::failure::{Failure, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -62,12 +62,19 @@ pub(super) struct DigestRange<'a> {
     pub(super) may_be_replaced: bool,
 }
 
-/// Why a copy is not equal to its original, and at which sequence.
-#[derive(Clone, Copy, Debug)]
+/// Why a copy is not known to be equal to its original.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Difference {
+    /// The message with this sequence differs.
     Content(u64),
     /// The original counts this message, but does not serve it.
     Unreadable(u64),
+    /// The original counts at least this many messages that it does not serve. It has too many holes
+    /// to identify them.
+    Unserved(u64),
+    /// The original has too many holes to list, and removals during the read could hide a message
+    /// that it does not serve.
+    Inconclusive,
 }
 
 /// Growth factor for the number of sequences that each successive probe of a copy's tail reads.
@@ -112,6 +119,7 @@ impl StreamCopy {
         last: u64,
     ) -> Result<Option<Difference>> {
         let mut unserved = Vec::new();
+        let mut served_count = 0;
         let mut expected = 1;
         let mut first = 1;
         while first <= last {
@@ -124,42 +132,52 @@ impl StreamCopy {
                     unserved.push(expected..sequence);
                 }
                 expected = sequence + 1;
+                served_count += 1;
             }
             first = batch.last + 1;
             self.verified.sightings.merge(batch.provenance);
         }
         unserved.push(expected..last + 1);
 
-        let unreadable = self.find_unreadable(sides, unserved).await?;
-        Ok(unreadable.map(Difference::Unreadable))
+        // nats-server skips a damaged message without an error, so each gap must be a hole.
+        let mut state = sides.old.stream_with(self.name(), &json!({})).await?.state;
+        unserved.retain(|gap| !gap.is_empty() && gap.end > state.first_seq);
+        if unserved.is_empty() {
+            return Ok(None);
+        }
+
+        if state.num_deleted <= HOLES_MAX {
+            let options = json!({ "deleted_details": true });
+            state = sides.old.stream_with(self.name(), &options).await?.state;
+            let Some(sequence) = first_counted(&mut state, unserved) else {
+                return Ok(None);
+            };
+            let lists_all_holes = state.deleted.len() as u64 >= state.num_deleted;
+            if lists_all_holes {
+                return Ok(Some(Difference::Unreadable(sequence)));
+            }
+        }
+        self.compare_counts(sides, last, served_count).await
     }
 
-    /// Returns the first sequence in `unserved` that the original still counts as a message.
-    /// nats-server skips a damaged message in silence.
-    async fn find_unreadable(
-        &self,
+    /// Checks that the original serves as many messages as it counted before the read began.
+    /// `served_count` is the number that it has served up to the sequence `read_through`.
+    async fn compare_counts(
+        &mut self,
         sides: &Sides,
-        unserved: Vec<Range<u64>>,
-    ) -> Result<Option<u64>> {
-        let state = sides.old.stream_with(self.name(), &json!({})).await?.state;
-        if state.num_deleted > HOLES_MAX
-            || unserved
-                .iter()
-                .all(|gap| gap.is_empty() || gap.end <= state.first_seq)
-        {
-            return Ok(None);
+        read_through: u64,
+        mut served_count: u64,
+    ) -> Result<Option<Difference>> {
+        let last = self.original.state.last_seq;
+        let mut first = read_through + 1;
+        while first <= last {
+            let batch = read(&mut self.reader, sides, &self.original, (first, last)).await?;
+            served_count += batch.digests.partition_point(|digest| digest.0 <= last) as u64;
+            first = batch.last + 1;
         }
 
-        let options = json!({ "deleted_details": true });
-        let mut state = sides.old.stream_with(self.name(), &options).await?.state;
-        if state.messages == 0 || (state.deleted.len() as u64) < state.num_deleted {
-            return Ok(None);
-        }
-        state.deleted.sort_cold();
-        let mut sequences = unserved
-            .into_iter()
-            .flat_map(|gap| gap.start.max(state.first_seq)..gap.end);
-        Ok(sequences.find(|sequence| state.deleted.binary_search(sequence).is_err()))
+        let after = sides.old.stream_with(self.name(), &json!({})).await?.state;
+        Ok(judge_count(&self.original.state, served_count, &after))
     }
 
     /// Detects an original that lost its last messages and reused their sequences. Two histories
@@ -221,6 +239,35 @@ impl StreamCopy {
             may_be_replaced: false,
         };
         range.first_difference(sides, self.name()).await
+    }
+}
+
+/// Returns the first sequence in `unserved` that is not among the holes that `state` lists.
+fn first_counted(state: &mut StreamState, unserved: Vec<Range<u64>>) -> Option<u64> {
+    if state.messages == 0 {
+        return None;
+    }
+    state.deleted.sort_cold();
+    unserved
+        .into_iter()
+        .flat_map(|gap| gap.start.max(state.first_seq)..gap.end)
+        .find(|sequence| state.deleted.binary_search(sequence).is_err())
+}
+
+/// Judges a read that returned `served_count` of the messages that `before` counts. Each message
+/// that the stream has removed since then can explain one that is missing.
+fn judge_count(before: &StreamState, served_count: u64, after: &StreamState) -> Option<Difference> {
+    let missing = before.messages.saturating_sub(served_count);
+    if missing == 0 {
+        return None;
+    }
+
+    let added = after.last_seq.saturating_sub(before.last_seq);
+    let removed = (before.messages + added).saturating_sub(after.messages);
+    if missing > removed {
+        Some(Difference::Unserved(missing - removed))
+    } else {
+        Some(Difference::Inconclusive)
     }
 }
 
@@ -292,5 +339,34 @@ impl DigestRange<'_> {
             rest = remaining;
         }
         Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removals_during_a_read_never_prove_that_a_missing_message_was_removed() {
+        let state = |messages, last_seq| StreamState {
+            messages,
+            last_seq,
+            ..StreamState::default()
+        };
+        let before = state(10, 100);
+
+        assert_eq!(judge_count(&before, 10, &state(3, 200)), None);
+        assert_eq!(
+            judge_count(&before, 9, &before),
+            Some(Difference::Unserved(1))
+        );
+        assert_eq!(
+            judge_count(&before, 7, &state(14, 105)),
+            Some(Difference::Unserved(2))
+        );
+        assert_eq!(
+            judge_count(&before, 9, &state(10, 101)),
+            Some(Difference::Inconclusive)
+        );
     }
 }

@@ -182,6 +182,15 @@ async fn compare(migration: &Migration, original: &StreamInfo) -> Result<Option<
                 "the old side counts the message with sequence {sequence}, but cannot read it. \
                  Repair its files, or delete that message"
             ),
+            Difference::Unserved(count) => format!(
+                "the old side counts more messages than it can read, by at least {}. Repair its files",
+                format_count(count)
+            ),
+            Difference::Inconclusive => "its copy has each message that the old side serves, but \
+                 damaged messages there cannot be ruled out: the stream has too many deleted \
+                 messages to list, and removed more during the check. Repeat it while the stream \
+                 is idle. The cut-over also makes this check"
+                .to_owned(),
         });
     } else if copied_seq < last {
         return difference(format!(

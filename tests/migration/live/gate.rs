@@ -70,12 +70,26 @@ fn sequences_that_the_old_side_has_used_again_are_noticed() {
     std::fs::write(pair.old.store().join(BLOCK), short).unwrap();
     let _ = std::fs::remove_file(pair.old.store().join(INDEX));
     pair.old.start_again();
-    (0..2).for_each(|_| store(&mut pair.old.client(), "S", &[], "anew"));
+    (0..2).for_each(|_| store(&mut pair.old.client(), "S", &[], "reused"));
 
     let events = pair.begin(&["--verify"]).end(1);
     events.assert_says("blocked", "differs from it at sequence 2");
     pair.cut_over();
-    assert_eq!(data(&mut pair.new.client(), "S"), ["kept", "anew", "anew"]);
+    assert_eq!(
+        data(&mut pair.new.client(), "S"),
+        ["kept", "reused", "reused"]
+    );
+}
+
+/// Changes a byte of the stored payload `damaged`, while the server is stopped.
+fn damage_message(server: &mut StoringServer) {
+    server.stop("INT");
+    let block = server.store().join(BLOCK);
+    let mut bytes = std::fs::read(&block).unwrap();
+    let offset = memchr::memmem::find(&bytes, b"damaged").unwrap();
+    bytes[offset] ^= 1;
+    std::fs::write(block, bytes).unwrap();
+    server.start_again();
 }
 
 #[test]
@@ -86,18 +100,31 @@ fn a_damaged_message_of_the_old_side_is_named() {
         store(&mut old, "S", &[], body);
     }
     old.must("STREAM.MSG.DELETE.S", r#"{"seq":2,"no_erase":true}"#);
-    pair.old.stop("INT");
-    let block = pair.old.store().join(BLOCK);
-    let mut bytes = std::fs::read(&block).unwrap();
-    let place = memchr::memmem::find(&bytes, b"damaged").unwrap();
-    bytes[place] ^= 1;
-    std::fs::write(block, bytes).unwrap();
-    pair.old.start_again();
+    damage_message(&mut pair.old);
 
     let _follower = pair.follow();
     pair.begin(&["--verify"])
         .end(1)
         .assert_says("blocked", "message with sequence 3");
+}
+
+#[test]
+fn expensive_a_damaged_message_is_found_among_more_holes_than_are_listed() {
+    let (mut pair, mut old) = Pair::start();
+    old.add_stream("S", r#""subjects":["S.*"],"max_msgs_per_subject":1"#);
+    store(&mut old, "S.a", &[], "first");
+    store(&mut old, "S.b", &[], "damaged");
+    flood(&mut old, 500_010, |_| "S.c".to_owned());
+
+    let follower = pair.follow();
+    pair.begin(&["--verify"]).end(0);
+    follower.signal("-INT");
+    follower.end(0);
+
+    damage_message(&mut pair.old);
+    pair.begin(&["--verify"])
+        .end(1)
+        .assert_says("blocked", "more messages than it can read, by at least 1.");
 }
 
 #[test]
@@ -128,7 +155,7 @@ fn acks_of_messages_that_the_old_side_has_lost_skip_nothing() {
     }
     pair.old.start_again();
     let mut old = pair.old.client();
-    (0..2).for_each(|_| store(&mut old, "S", &[], "anew"));
+    (0..2).for_each(|_| store(&mut old, "S", &[], "reused"));
     let jobs = old.fetch("S", "C", 3, PATIENCE);
     old.ack(&jobs[2], "+ACK");
     pair.cut_over();
