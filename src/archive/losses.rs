@@ -78,8 +78,10 @@ pub(crate) fn find_in_setbacks(
             .position
             .expect("a point returned by a reader has a position")
             .manifest;
-        let mut later_manifests = manifests.iter().filter(|it| it.kind != ManifestKind::End);
-        let next_point = match later_manifests.find(|it| **it > manifest) {
+        let mut later_manifests = manifests
+            .iter()
+            .filter(|name| name.kind != ManifestKind::End);
+        let next_point = match later_manifests.find(|name| **name > manifest) {
             Some(name) => reader.point(&[*name], name.time)?,
             None => None,
         };
@@ -87,10 +89,15 @@ pub(crate) fn find_in_setbacks(
         // setback is not reported here.
         let is_recopying = next_point
             .as_ref()
-            .is_some_and(|it| it.states.contains_key(RECOPY_STATE));
+            .is_some_and(|point| point.states.contains_key(RECOPY_STATE));
+
         // If timestamps were ahead of the clock, a message can be newer than a point that has it.
-        let is_unproven = earlier_point.last_time > earlier_point.time
-            && next_point.is_some_and(|it| it.next_sequence >= earlier_point.next_sequence);
+        // Only a lower last sequence then proves a setback.
+        let has_future_timestamps = earlier_point.last_time > earlier_point.time;
+        let has_reached_old_end =
+            next_point.is_some_and(|point| point.next_sequence >= earlier_point.next_sequence);
+        let is_unproven = has_future_timestamps && has_reached_old_end;
+
         let messages = earlier_point
             .inventory
             .alive

@@ -54,8 +54,12 @@ pub(super) enum JobKind {
     Audit(Audit),
     CheckClaims(ClaimCheck),
     Collect(Claim, Option<GcReport>),
-    /// Also holds the time of the stream's latest point in the store's record, if there is one.
-    Manifest(TappedStream, Uploader, Option<u64>),
+    Manifest {
+        stream: TappedStream,
+        uploader: Uploader,
+        /// The time of the stream's latest point in the store's record, if there is one.
+        recorded_at: Option<u64>,
+    },
     Bundle(Bundle),
 }
 
@@ -131,7 +135,11 @@ impl Job {
                     )?);
                 }
             }
-            JobKind::Manifest(stream, uploader, recorded_at) => {
+            JobKind::Manifest {
+                stream,
+                uploader,
+                recorded_at,
+            } => {
                 return uploader.write_manifest(stream, *recorded_at, &context);
             }
             JobKind::Bundle(bundle) => return bundle.upload(&context),

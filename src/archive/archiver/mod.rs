@@ -250,7 +250,12 @@ impl Archiver {
             (JobKind::Collect(_, report), result) => {
                 self.finish_collection(result.map(|_| report), now)
             }
-            (JobKind::Manifest(stream, uploader, _), result) => {
+            (
+                JobKind::Manifest {
+                    stream, uploader, ..
+                },
+                result,
+            ) => {
                 let outcome = match result {
                     Ok(true) => Outcome::Stored,
                     Err(error @ Error::Stream(_)) => Outcome::Failed(error.into()),
@@ -384,7 +389,11 @@ impl Archiver {
         self.manifests_in_flight += 1;
         let recorded = self.checkpoint_builder.upload_mut(stream.number);
         let recorded_at = recorded.and_then(|upload| Some(upload.as_ref()?.time));
-        Some(JobKind::Manifest(stream, uploader, recorded_at))
+        Some(JobKind::Manifest {
+            stream,
+            uploader,
+            recorded_at,
+        })
     }
 
     /// Reopens the deployment. Runs at startup, and when the server's claim has disappeared because

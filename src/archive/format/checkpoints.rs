@@ -70,6 +70,9 @@ pub struct Upload {
     pub losses: Option<u64>,
     /// The most recent setbacks that the store has detected.
     pub setbacks: Vec<Setback>,
+    /// The last recorded point when the uploader resumed, and the first sequence that is newer than
+    /// that point. If the point already had that sequence, the stream was set back. Not stored.
+    pub(crate) possible_setback: Option<Setback>,
 }
 
 /// A rollback: the stream reuses sequences because its files were replaced with an older copy. The
@@ -95,20 +98,21 @@ impl Upload {
 
     /// Returns a copy of this upload that inherits the setbacks of `previous`, the upload that it
     /// replaces in the store's record. Adds a new setback if the last sequence has decreased, or if
-    /// this upload's own, possible setback names a sequence that `previous` had.
+    /// `possible_setback` names a sequence that `previous` had.
     pub(crate) fn with_setbacks_from(&self, previous: Option<&Upload>) -> Upload {
         let mut upload = self.clone();
-        let possible = std::mem::take(&mut upload.setbacks);
+        upload.possible_setback = None;
         let Some(previous) = previous else {
             return upload;
         };
 
-        let reused = possible
-            .iter()
-            .filter(|it| it.last_point_time == previous.time);
-        let first_lost = reused
-            .map(|it| it.first_lost)
-            .fold(upload.last_sequence + 1, u64::min);
+        let mut first_lost = self.last_sequence + 1;
+        if let Some(possible) = self.possible_setback
+            && possible.last_point_time == previous.time
+        {
+            first_lost = first_lost.min(possible.first_lost);
+        }
+
         upload.setbacks.clone_from(&previous.setbacks);
         if first_lost <= previous.last_sequence {
             upload.setbacks.push(Setback {
@@ -116,9 +120,9 @@ impl Upload {
                 first_lost,
             });
         }
-        upload
-            .setbacks
-            .drain(..upload.setbacks.len().saturating_sub(SETBACKS_MAX));
+
+        let surplus = upload.setbacks.len().saturating_sub(SETBACKS_MAX);
+        upload.setbacks.drain(..surplus);
         upload
     }
 
@@ -180,6 +184,7 @@ impl Upload {
                     first_lost,
                 })
                 .collect(),
+            possible_setback: None,
         })
     }
 }

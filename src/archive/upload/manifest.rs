@@ -288,7 +288,8 @@ impl TapFollower {
             last_sequence: cut.next - 1,
             current_until: cut.time,
             losses: Some(cut.losses),
-            setbacks: self.possible_setback.into_iter().collect(),
+            setbacks: Vec::new(),
+            possible_setback: self.possible_setback,
         });
         self.outdated_segments.clear();
         let erasures = self

@@ -89,8 +89,7 @@ pub(crate) struct TapFollower {
     erasures_due_at: Option<MonoTime>,
     /// The last point that this uploader stored.
     last_upload: Option<Upload>,
-    /// The last recorded point, and the first sequence that is newer than it. If the point already
-    /// had that sequence, the stream was set back.
+    /// Becomes the `possible_setback` of each [`Upload`].
     possible_setback: Option<Setback>,
     /// How many of `erasures` the next manifest purges. `None` until that manifest is planned.
     planned_erasures: Option<usize>,

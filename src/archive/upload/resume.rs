@@ -66,6 +66,7 @@ pub(super) fn resume(
             current_until: point.time,
             losses: Some(point.losses().all().len() as u64),
             setbacks: Vec::new(),
+            possible_setback: None,
         })));
     }
     let mut follower = TapFollower {
