@@ -208,8 +208,11 @@ impl Services {
             return Ok(None);
         }
         let measurement = measurement.filter(|_| export.responses == ResponseKind::Singleton);
-        let is_remote_pull = router.interest.has_remote_interest()
-            && api_call(target_subject).is_some_and(|call| call.starts_with(PULL_CALL));
+        let is_pull_call = api_call(target_subject).is_some_and(|call| call.starts_with(PULL_CALL));
+        let is_pulling_ack = is_ack(target_subject) && message.payload().starts_with(b"+NXT");
+        let is_pull = is_pull_call || is_pulling_ack;
+        let is_remote_pull = is_pull_call && router.interest.has_remote_interest();
+
         let pending = PendingResponse {
             exporter: import.from,
             importer,
@@ -218,7 +221,7 @@ impl Services {
             kind: export.responses,
             threshold: export.response_threshold,
             measurement: measurement.map(Box::new),
-            is_pull: is_pull(target_subject, message.payload()),
+            is_pull,
             remote_pull: is_remote_pull.then(|| target_subject.into()),
             origin: is_for_jetstream(target_subject).then(|| {
                 Box::new(RequestOrigin {
@@ -228,7 +231,6 @@ impl Services {
                 })
             }),
         };
-        let is_pull = pending.is_pull;
         let key = self.register_pending(router, pending)?;
         if is_pull {
             let (account, reply) = self.replies.requester(key);
@@ -316,12 +318,6 @@ pub fn api_call(subject: &[u8]) -> Option<&[u8]> {
     let after_domain = || rest.get(memchr::memchr(b'.', rest)? + 1..);
     rest.strip_prefix(b"API.")
         .or_else(|| after_domain()?.strip_prefix(b"API."))
-}
-
-/// Whether a request asks a consumer for messages.
-fn is_pull(subject: &[u8], payload: &[u8]) -> bool {
-    api_call(subject).is_some_and(|call| call.starts_with(PULL_CALL))
-        || is_ack(subject) && payload.starts_with(b"+NXT")
 }
 
 /// Whether a JetStream request is handled by a stream or consumer itself.
