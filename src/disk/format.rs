@@ -18,8 +18,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use trunkline_configuration::config::jetstream::FORMAT_FILE;
 
-pub(super) const FILE: &str = "trunkline";
+pub(super) const FILE: &str = FORMAT_FILE;
 const PREFIX: &str = "trunkline store ";
 const NEWEST_FORMAT: u8 = 11;
 /// The last format without named features.

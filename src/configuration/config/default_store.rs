@@ -2,6 +2,7 @@
 //!
 //! Invariant: a new store survives a reboot, and an existing one is found again.
 
+use super::jetstream::{FORMAT_FILE, ROOT_NAME};
 use super::language::ConfigEnv;
 use std::path::{Path, PathBuf};
 
@@ -11,12 +12,9 @@ pub(super) const TEMPORARY_DIRECTORY: &str = "/tmp/trunkline";
 /// For a process without a home directory.
 pub(super) const SYSTEM_DIRECTORY: &str = "/var/lib/trunkline";
 
-/// The file that every store has, relative to its `store_dir`.
-const STORE_MARKER: &str = "jetstream/trunkline";
-
 pub(super) fn choose(environment: &dyn ConfigEnv) -> PathBuf {
     let has_store = |directory: &Path| {
-        let marker = directory.join(STORE_MARKER);
+        let marker = directory.join(ROOT_NAME).join(FORMAT_FILE);
         environment.read(&marker.to_string_lossy()).is_ok()
     };
     let lasting = lasting_directory(environment);
@@ -66,7 +64,7 @@ mod tests {
             let exists = self
                 .stores
                 .iter()
-                .any(|it| path == format!("{it}/{STORE_MARKER}"));
+                .any(|store| path == format!("{store}/{ROOT_NAME}/{FORMAT_FILE}"));
             exists.then(Vec::new).ok_or_else(String::new)
         }
 

@@ -13,6 +13,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use trunkline_base::subject::{intersection, unnumber_wildcards};
 
+/// The name of a store's root inside its `store_dir`.
+pub(super) const ROOT_NAME: &str = "jetstream";
+
+/// The file in a store's root that names its format. Every store has it.
+pub const FORMAT_FILE: &str = "trunkline";
+
 pub use trunkline_base::ids::RAFT_ACCOUNT;
 
 /// Server-wide JetStream settings. Per-account settings are in [`crate::model::JetstreamLimits`].
@@ -139,7 +145,7 @@ impl Jetstream {
 impl Jetstream {
     /// The store's root, a subdirectory of the configured directory.
     pub fn store_root(&self) -> PathBuf {
-        self.directory().join("jetstream")
+        self.directory().join(ROOT_NAME)
     }
 
     /// The store's path, as shown in nats-server's log and monitoring pages.
