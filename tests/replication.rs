@@ -48,6 +48,7 @@ mod cases {
     mod definitions;
     mod durability;
     mod early_bursts;
+    mod ended_schedules;
     mod erasures;
     mod failing_disks;
     mod failover;

@@ -232,8 +232,8 @@ impl Stream {
             .removed_ids
             .save(&self.admission.ids, &mut self.core);
         let core = &mut self.core;
-        if !core.timers.schedules.is_empty() && core.role != Role::Following && core.is_ready() {
-            core.timers.schedules.save_fired_position(&mut core.log);
+        if core.config.allow_msg_schedules && core.role != Role::Following && core.is_ready() {
+            core.timers.schedules.save(&mut core.log);
         }
         if let Some(sourcing) = &mut self.sourcing {
             sourcing.save_positions(&mut self.core);

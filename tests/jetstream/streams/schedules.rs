@@ -91,3 +91,21 @@ fn a_first_time_that_passes_during_a_stop_is_made_up_for(launch: Launch) {
     await_more(&mut client, "F", "f.clock", 1);
     assert_eq!(count(&mut client, "F", "f.report"), 0);
 }
+
+#[test]
+fn an_ended_schedule_stays_ended_without_its_plain_message() {
+    let (mut server, mut client) = start(Launch::trunkline(2));
+    schedule(&mut client, "f.ended", "@every 1s", "f.silent");
+    let plain = format!(r#"{{"seq":{}}}"#, client.store("f.ended", b"")["seq"]);
+    client.must("STREAM.MSG.DELETE.F", &plain);
+    let before = count(&mut client, "F", "f.silent");
+    schedule(&mut client, "f.running", "@every 1s", "f.clock");
+
+    for signal in ["KILL", "INT"] {
+        server.restart(signal);
+        let mut client = server.client();
+        await_more(&mut client, "F", "f.clock", 2);
+        assert_eq!(count(&mut client, "F", "f.silent"), before);
+        assert_eq!(count(&mut client, "F", "f.ended"), 1);
+    }
+}

@@ -369,7 +369,7 @@ impl Intake<'_> {
             if checked.has_schedule {
                 schedules.start(&self.core.log, sequence, &message, self.core.time.wall)
             } else {
-                schedules.supersede(&self.core.log, subject, publish_headers)
+                schedules.supersede(&mut self.core.log, subject, publish_headers)
             }
         }
         if let Some(republish) = republish {

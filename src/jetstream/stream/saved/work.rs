@@ -5,10 +5,12 @@
 //! |---|---|
 //! | `.work.batch.ID` | that fast batch is open, in a replicated stream |
 //! | `.work.schedules` | schedules are overdue |
+//! | `.work.ended.…` | the messages of ended schedules are stored |
 //! | `.work.removals` | the removals of a committed change wait for an unreadable index |
 //! | `.work.witnesses` | absent voters can still disprove a possible loss |
 //! | `.work.mirror` | a mirror has lost its last messages, and has not reached its origin since |
 //! | `.work.origin` | the stream is a mirror, and has copied a message |
+//! | `.work.identity` | the stream is a mirror of a stream on nats-server |
 //! | `.work.restored` | restored consumers have had no client yet |
 //! | `.work.ids.…` | the IDs of removed messages are within the duplicate window |
 //!
@@ -22,9 +24,11 @@ use trunkline_log::Log;
 pub(in crate::stream) const PREFIX: &[u8] = b".work.";
 pub(in crate::stream) const BATCH_PREFIX: &[u8] = b".work.batch.";
 pub(in crate::stream) const SCHEDULES: &[u8] = b".work.schedules";
+pub(in crate::stream) const ENDED_PREFIX: &[u8] = b".work.ended.";
 pub(in crate::stream) const REMOVALS: &[u8] = b".work.removals";
 pub(in crate::stream) const WITNESSES: &[u8] = b".work.witnesses";
 pub(in crate::stream) const ORIGIN: &[u8] = b".work.origin";
+pub(in crate::stream) const IDENTITY: &[u8] = b".work.identity";
 pub(in crate::stream) const RESTORED: &[u8] = b".work.restored";
 pub(in crate::stream) const MIRROR: &[u8] = trunkline_log::RECOPY_STATE;
 

@@ -2,7 +2,8 @@
 //!
 //! A subject has at most one schedule. A later message on that subject ends it, unless that message
 //! has a `Nats-Scheduler` header. A schedule can therefore publish to a subject that has a schedule
-//! of its own. After a restart, the schedules are recovered from the stored messages.
+//! of its own. After a restart, the schedules are recovered from the stored messages, except
+//! those that are recorded as [`ended`].
 //!
 //! ```text
 //!  recovered, and its subject             stored, or recovered as the
@@ -25,6 +26,7 @@
 //! due before the stream's last message has fired, unless the state [`work::SCHEDULES`] records an
 //! earlier position.
 
+use super::ended;
 use super::lifetimes::Lifetime;
 use super::timetable::Timetable;
 use crate::config::{StreamConfig, overlap};
@@ -62,6 +64,7 @@ pub(in crate::stream) struct Schedules {
     entries: BTreeMap<Sequence, ScheduleEntry>,
     /// The time and sequence up to which all schedules have fired.
     fired_up_to: (u64, Sequence),
+    sweep: ended::Sweep,
     /// Whether a due message is being read from disk.
     pub(in crate::stream) is_reading: bool,
 }
@@ -111,11 +114,11 @@ impl Schedules {
         }
     }
 
-    /// Ends a subject's schedule, but keeps its message.
-    fn end(&mut self, subject: SubjectId) {
-        if let Some(sequence) = self.by_subject.get(&subject) {
-            self.remove(*sequence);
-        }
+    /// Ends a subject's schedule, but keeps its message. Returns the sequence of that message.
+    fn end(&mut self, subject: SubjectId) -> Option<Sequence> {
+        let sequence = *self.by_subject.get(&subject)?;
+        self.remove(sequence);
+        Some(sequence)
     }
 
     /// During recovery, records that one more message on `subject` names a scheduler.
@@ -196,6 +199,7 @@ impl Schedules {
             by_subject,
             entries,
             fired_up_to: _,
+            sweep: _,
             is_reading: _,
         } = self;
         times.check_invariants();
@@ -354,13 +358,16 @@ impl Schedules {
     /// passed in order.
     pub(super) fn adopt(
         &mut self,
-        log: &Log,
+        log: &mut Log,
         message: &MessageHeaders,
         publish_headers: &PublishHeaders<'_>,
         now: u64,
     ) {
         let sequence = message.sequence;
-        self.end_fired(log, sequence, publish_headers);
+        if let Some(schedule) = self.end_fired(log, sequence, publish_headers) {
+            ended::record(log, schedule);
+        }
+
         if publish_headers.has(HeaderName::Schedule)
             && let Some((subject, state)) = log.subject(&message.subject)
             && state.last == sequence
@@ -376,29 +383,35 @@ impl Schedules {
     }
 
     /// If the message `sequence` is the final one that a schedule published, ends that schedule. A
-    /// stream that was a mirror or had sources may still hold the schedule's own message.
-    fn end_fired(&mut self, log: &Log, sequence: Sequence, publish_headers: &PublishHeaders<'_>) {
-        let scheduler = publish_headers.cancelled_schedule();
-        if let Some((subject, _)) = scheduler.and_then(|name| log.subject(name))
-            && self.by_subject.get(&subject) < Some(&sequence)
-        {
-            self.end(subject);
+    /// stream that was a mirror or had sources may still hold the schedule's own message. Returns
+    /// the sequence of that message.
+    fn end_fired(
+        &mut self,
+        log: &Log,
+        sequence: Sequence,
+        publish_headers: &PublishHeaders<'_>,
+    ) -> Option<Sequence> {
+        let (subject, _) = log.subject(publish_headers.cancelled_schedule()?)?;
+        if *self.by_subject.get(&subject)? >= sequence {
+            return None;
         }
+        self.end(subject)
     }
 
     /// Ends a subject's schedule, because a message without one was just stored on it.
     #[inline]
     pub(in crate::stream) fn supersede(
         &mut self,
-        log: &Log,
+        log: &mut Log,
         subject: &[u8],
         publish_headers: &PublishHeaders<'_>,
     ) {
         if !self.entries.is_empty()
             && !publish_headers.has(HeaderName::Scheduler)
             && let Some((subject, _)) = log.subject(subject)
+            && let Some(schedule) = self.end(subject)
         {
-            self.end(subject);
+            ended::record(log, schedule);
         }
     }
 
@@ -411,6 +424,12 @@ impl Schedules {
             headers,
             stored_at,
         } = stored;
+        if ended::contains(log, sequence) {
+            // Like any schedule, it has replaced the earlier one of its subject.
+            self.end(subject);
+            return;
+        }
+
         let parsed = ScheduleHeaders::parse(headers).ok();
         if let Some(first_due) = parsed.and_then(|parsed| parsed.schedule.first(stored_at, from)) {
             let entry = ScheduleEntry {
@@ -457,9 +476,14 @@ impl Schedules {
         time.saturating_add((sequence <= last_fired).into())
     }
 
-    /// Saves `fired_up_to` while schedules are overdue. Otherwise the time of the stream's last
-    /// message implies it, and the saved state is removed.
-    pub(in crate::stream) fn save_fired_position(&self, log: &mut Log) {
+    /// Brings the saved states up to date. `fired_up_to` is saved only while schedules are overdue.
+    /// Otherwise the time of the stream's last message implies it.
+    pub(in crate::stream) fn save(&mut self, log: &mut Log) {
+        self.sweep.advance(log);
+        if self.is_empty() {
+            return;
+        }
+
         if self.times.due(log.state().last_time).is_some() {
             work::put(log, work::SCHEDULES, &self.fired_up_to);
         } else {
