@@ -126,6 +126,72 @@ fn a_running_mirror_reports_an_origin_whose_files_are_set_back() {
     await_skipped(leaf.server(), 4);
 }
 
+#[test]
+fn a_mirror_reports_a_recreated_origin_on_nats_server() {
+    let (hub, mut leaf, _link) = domains([Brand::NatsServer, OURS], "");
+    let mut origin = hub.client();
+    add(&mut origin, "O", json!({"subjects": ["o"]}));
+    (0..3).for_each(|_| store(&mut origin, "o", &[], "old"));
+    add(&mut leaf.client(), "M", json!({"mirror": of_hub("O")}));
+    await_count(&mut leaf.client(), "M", 3);
+    // A confirmed change makes the copies durable too.
+    leaf.client()
+        .add_consumer("M", "C", r#""ack_policy":"explicit""#);
+    leaf.kill();
+
+    origin.must("STREAM.DELETE.O", "");
+    add(&mut origin, "O", json!({"subjects": ["o"]}));
+    store(&mut origin, "o", &[], "new");
+    leaf.run_again();
+    await_skipped(leaf.server(), 3);
+}
+
+#[test]
+fn a_filtered_source_reports_what_its_origin_removed_during_an_outage() {
+    each(&[OURS, Brand::NatsServer], |brand| {
+        let (hub, leaf, link) = domains([brand, OURS], "");
+        let mut origin = hub.client();
+        let mut copy = leaf.client();
+        add(
+            &mut origin,
+            "O",
+            json!({"subjects": ["o.*"], "max_msgs": 5}),
+        );
+        let mut source = of_hub("O");
+        source["filter_subject"] = "o.wanted".into();
+        add(&mut copy, "C", json!({"sources": [source]}));
+        for subject in ["o.other", "o.other", "o.wanted"] {
+            store(&mut origin, subject, &[], "x");
+        }
+        await_count(&mut copy, "C", 1);
+
+        // Messages that the consumer has passed do not count. Its heartbeats report them.
+        (0..20).for_each(|_| store(&mut origin, "o.other", &[], "x"));
+        let mut heartbeats = 0;
+        let mut last_silence = 0;
+        eventually("three heartbeats have arrived", || {
+            let info = copy.must("STREAM.INFO.C", "");
+            let silence = info["sources"][0]["active"].as_i64().expect("a duration");
+            heartbeats += u32::from(silence < last_silence);
+            last_silence = silence;
+            require(heartbeats >= 3, heartbeats)
+        });
+
+        // The consumer does not survive the outage. The origin keeps the last five messages.
+        link.cut();
+        eventually("the consumer has expired", || {
+            let page = hub.page("/jsz?accounts=1&streams=1&consumers=1&direct-consumers=1");
+            require(!page.to_string().contains("JS_SRC_"), page)
+        });
+        (0..2).for_each(|_| store(&mut origin, "o.wanted", &[], "lost"));
+        (0..4).for_each(|_| store(&mut origin, "o.other", &[], "x"));
+        store(&mut origin, "o.wanted", &[], "x");
+        link.heal();
+        await_count(&mut copy, "C", 2);
+        await_skipped(leaf.server(), 2);
+    });
+}
+
 /// Each answer comes after the request for the consumer has been repeated.
 fn copy_over_a_long_way(hub: Brand) {
     each(&["limits", "workqueue"], |retention| {

@@ -132,9 +132,6 @@ impl Feed {
     /// Counts the sequences after `position` and up to `skipped_to` as skipped in the ledger.
     /// Returns whether they count as lost. They do only if `was_following` is set: the feed was
     /// already copying the origin when they disappeared.
-    ///
-    /// With a filter, a gap does not reveal whether its messages were wanted, so nothing is
-    /// counted.
     #[cold]
     pub(super) fn count_skipped(
         &self,
@@ -144,17 +141,12 @@ impl Feed {
         was_following: bool,
     ) -> bool {
         let source = &self.source;
-        let is_all = |filter: &str| filter.is_empty() || filter == ">";
-        let transforms = &source.subject_transforms;
-        let wants_all = source.consumer.is_none()
-            && is_all(&source.filter_subject)
-            && transforms.iter().all(|it| is_all(&it.source));
         let count = skipped_to.saturating_sub(position.max(source.opt_start_seq.saturating_sub(1)));
         let has_contacted_origin =
             self.has_reached_end || self.is_mirror && stream.ledger.expects_first();
         let has_started = position > 0
             || has_contacted_origin && self.start_time.is_none() && source.opt_start_time.is_none();
-        if !has_started || count == 0 || !wants_all {
+        if !has_started || count == 0 {
             return false;
         }
 
@@ -461,6 +453,7 @@ impl Sourcing {
         feed.identity = String::new();
         feed.start_time = None;
         feed.last_copied = None;
+        feed.scanned_to = None;
         feed.has_reached_end = true;
         self.positions.mark_changed(id, feed);
         let name = &feed.source.name;
@@ -477,7 +470,9 @@ impl Sourcing {
         skipped_to: Sequence,
         identity: &[u8],
     ) {
+        let identity = String::from_utf8_lossy(identity);
         if self.feed(id).is_mirror {
+            self.record_identity(stream, id, &identity);
             self.count_missed(stream, id, skipped_to);
             if skipped_to >= stream.log.next_sequence() {
                 stream.skip_in_mirror(skipped_to + 1);
@@ -485,7 +480,6 @@ impl Sourcing {
             return;
         }
         let known_identity = &self.feed(id).identity;
-        let identity = String::from_utf8_lossy(identity);
         let is_other =
             !known_identity.is_empty() && !identity.is_empty() && *known_identity != identity;
         // The origin only creates a consumer for another identity if it has the same history. It
@@ -507,10 +501,20 @@ impl Sourcing {
     }
 
     /// Accounts for messages up to `skipped_to` that the origin may have removed while the feed was
-    /// disconnected.
+    /// disconnected. The subjects of those messages are unknown, so with a filter, all that the
+    /// previous consumer had not scanned count.
     fn count_missed(&mut self, stream: &mut Core, id: FeedId, skipped_to: Sequence) {
+        let scanned_to = self.feed(id).scanned_to.take();
         let feed = &self.feeds[&id];
-        let position = feed.position_in(stream);
+        let mut position = feed.position_in(stream);
+        if feed.is_filtered() {
+            // Without a start sequence, nats-server may have advanced to the first match.
+            match scanned_to {
+                Some(scanned_to) if position > 0 => position = position.max(scanned_to),
+                _ => return,
+            }
+        }
+
         if feed.count_skipped(stream, position, skipped_to, true) {
             let name = &feed.source.name;
             let first = position + 1;

@@ -214,7 +214,8 @@ impl Sourcing {
             Err(NotAccepted::NeedsRead) => return DeliveryOutcome::RetryLater(None),
             Err(NotAccepted::Rejected(error)) => return DeliveryOutcome::RetryLater(Some(error)),
         }
-        if sequence > position + 1 {
+        // With a filter, a gap between deliveries usually consists of unwanted messages.
+        if sequence > position + 1 && !feed.is_filtered() {
             // A gap is only a loss if it appeared while the feed was following the origin. After a
             // restart, the only evidence for that is the timestamp of the message after the gap.
             let is_newer = Time::since_epoch(metadata.time) > intake.core.copying_since();
@@ -224,6 +225,7 @@ impl Sourcing {
         }
         feed.has_reached_end |= metadata.pending == 0;
         feed.position = sequence;
+        feed.mark_scanned(sequence);
         feed.lag = metadata.pending;
         let time = metadata
             .time
@@ -263,8 +265,8 @@ impl Sourcing {
             let mut fields = headers::iter(message.headers);
             fields.find_map(|(name, value)| (name == header_name).then_some(value))
         };
-        let last_sent =
-            header(b"Nats-Last-Consumer").and_then(|it| std::str::from_utf8(it).ok()?.parse().ok());
+        let number = |name: &[u8]| str::from_utf8(header(name)?).ok()?.parse::<u64>().ok();
+        let last_sent = number(b"Nats-Last-Consumer");
         let feed = self.feed(id);
         let delivered = feed.reading().delivered;
         let is_durable = feed.reading().is_durable;
@@ -275,6 +277,9 @@ impl Sourcing {
             last_sent > delivered || last_sent < delivered && is_durable
         }) {
             return DeliveryOutcome::Broken;
+        }
+        if let Some(sequence) = number(b"Nats-Last-Stream") {
+            feed.mark_scanned(sequence);
         }
         let Some(request_subject) = header(b"Nats-Consumer-Stalled") else {
             feed.failures = 0;

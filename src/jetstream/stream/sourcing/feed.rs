@@ -41,6 +41,9 @@ pub(super) struct Feed {
     /// The identity of the origin that `position` refers to, or empty if unknown.
     pub(super) identity: String,
     pub(super) last_copied: Option<CopyMark>,
+    /// The origin sequence up to which an ephemeral consumer has delivered all messages that match
+    /// the filter, if that is known. It is not saved.
+    pub(super) scanned_to: Option<Sequence>,
     /// The start time of a source that has no position yet, if it overrides the configuration.
     pub(super) start_time: Option<Time>,
     /// Whether the position has changed since it was last written to the log.
@@ -134,6 +137,7 @@ impl Feed {
             position: 0,
             identity: String::new(),
             last_copied: None,
+            scanned_to: None,
             start_time: None,
             is_unsaved: false,
             search_from: None,
@@ -163,6 +167,24 @@ impl Feed {
 
     pub(super) fn key(&self) -> String {
         format!("{} {}", self.label, self.selection)
+    }
+
+    /// Whether the feed may want only some of its origin's messages.
+    pub(super) fn is_filtered(&self) -> bool {
+        let is_all = |filter: &str| filter.is_empty() || filter == ">";
+        let mut transforms = self.source.subject_transforms.iter();
+        self.source.consumer.is_some()
+            || !is_all(&self.source.filter_subject)
+            || transforms.any(|transform| !is_all(&transform.source))
+    }
+
+    /// Records that the consumer has nothing more to deliver up to `sequence`. The origin of a
+    /// durable consumer removes other consumers' messages all the time, so its gaps prove nothing.
+    #[inline]
+    pub(super) fn mark_scanned(&mut self, sequence: Sequence) {
+        if !self.reading().is_durable {
+            self.scanned_to = Some(sequence);
+        }
     }
 
     /// Whether both feeds would send the same request.

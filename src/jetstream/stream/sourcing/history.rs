@@ -5,7 +5,7 @@
 //! back. A feed sends its [`CopyMark`] with each request for a consumer: the sequence and the
 //! timestamp of its last message, which together identify that message and the history before it.
 //! The origin compares the mark with its own messages, and reports how many sequences differ. If
-//! the origin is not on Trunkline, only the deliveries can reveal a new history.
+//! the origin is not on Trunkline, only its identity and the deliveries can reveal a new history.
 //!
 //! | the origin | a source | a mirror |
 //! |---|---|---|
@@ -252,13 +252,36 @@ impl Sourcing {
                 .ledger
                 .skip_reused(count, Time::since_epoch(created), stream.time.wall)
         {
-            let text = format!(
-                "is skipping {count} messages of {:?}: that stream was recreated or restored, and \
-                 reuses sequences that the mirror already has. Recreate the mirror",
-                self.feed(id).source.name
-            );
-            self.effects.push_back(StreamEffect::Warn(text));
+            self.warn_of_reuse(id, count);
         }
+    }
+
+    /// Counts the messages that a mirror skips because its origin on nats-server was recreated.
+    /// Only nats-server reports its `identity` to a mirror. It does not compare the mark, so all
+    /// sequences of the mirror count.
+    pub(super) fn record_identity(&mut self, stream: &mut Core, id: FeedId, identity: &str) {
+        if identity.is_empty() {
+            return work::remove(&mut stream.log, work::IDENTITY);
+        }
+        let known: Option<String> = work::get(&stream.log, work::IDENTITY);
+        work::put(&mut stream.log, work::IDENTITY, &identity);
+
+        let feed = &self.feeds[&id];
+        let unwanted = feed.source.opt_start_seq.saturating_sub(1);
+        let count = feed.position_in(stream).saturating_sub(unwanted);
+        if count > 0 && known.is_some_and(|known| known != identity) {
+            stream.ledger.record_skipped(count, true, stream.time.wall);
+            self.warn_of_reuse(id, count);
+        }
+    }
+
+    fn warn_of_reuse(&mut self, id: FeedId, count: u64) {
+        let text = format!(
+            "is skipping {count} messages of {:?}: that stream was recreated or restored, and \
+             reuses sequences that the mirror already has. Recreate the mirror",
+            self.feed(id).source.name
+        );
+        self.effects.push_back(StreamEffect::Warn(text));
     }
 
     /// Rewinds a source to the first sequence that its origin reuses, according to the headers of
@@ -282,6 +305,7 @@ impl Sourcing {
 
         feed.position = mark.sequence.saturating_sub(count);
         feed.last_copied = None;
+        feed.scanned_to = None;
         self.positions.mark_changed(id, feed);
         let text = format!(
             "is copying {:?} again from sequence {}: that stream is reusing sequences",
@@ -307,6 +331,7 @@ impl Sourcing {
         if feed.is_mirror || is_durable && has_gap {
             return false;
         }
+        feed.scanned_to = None;
         let since = feed.last_copied.take().map(|it| it.time.saturating_add(1));
         (feed.position, feed.start_time) = if is_durable {
             (metadata.stream_sequence.saturating_sub(1), None)
