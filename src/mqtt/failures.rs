@@ -14,6 +14,7 @@ pub enum StoreFailure {
     NoCapacityForFilter,
     NoCapacityForCopy,
     QueueFull,
+    MemberLeft,
     SessionEnded,
     Expired,
     Unacknowledged,
@@ -59,6 +60,11 @@ impl StoreFailure {
                 Dropped,
                 "max_session_bytes",
                 "the queue of an MQTT session exceeds max_session_bytes",
+            ),
+            Self::MemberLeft => (
+                Dropped,
+                "mqtt_member_left",
+                "a clean member of an MQTT shared subscription left without acknowledging them",
             ),
             Self::SessionEnded => (
                 Dropped,

@@ -72,8 +72,14 @@ fn has_lasting_effect(outcome: Outcome) -> bool {
     outcome == Outcome::RejectedSubscription
 }
 
+/// Whether a failure drops an MQTT message whose publisher already has its acknowledgement.
+fn drops_acknowledged_message(reason: Reason) -> bool {
+    matches!(reason.name, "max_session_bytes" | "mqtt_member_left")
+}
+
 fn is_persistent(row: &RecentFailure) -> bool {
     has_lasting_effect(row.failure.reason.outcome)
+        || drops_acknowledged_message(row.failure.reason)
         || row.failure.count >= PERSISTENT_COUNT_MIN
         || row.active_buckets >= PERSISTENT_BUCKETS_MIN
 }

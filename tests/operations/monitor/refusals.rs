@@ -198,6 +198,24 @@ fn a_stream_without_acks_counts_its_refusals() {
 }
 
 #[test]
+fn a_message_that_a_clean_member_takes_with_it_raises_an_alert() {
+    let node = crate::mqtt::server(BRAND, "", "");
+    let mut member = Hello::clean("m").at(&node).subscribed("$share/g/t", 1);
+    let mut publisher = Hello::clean("p").at(&node);
+    publisher.publish(QOS_1, "t", "finished");
+    member.take();
+    publisher.publish(QOS_1, "t", "lost");
+    member.peek();
+    member.leave();
+
+    assert_eq!(row(node.server(), "dropped.mqtt_member_left")["count"], 1);
+    eventually("it is an alert", || {
+        let alerts = listed(node.server(), "troubles");
+        require(alerts.iter().any(|alert| alert["kind"] == "dropped"), "")
+    });
+}
+
+#[test]
 fn each_message_that_an_mqtt_session_loses_is_counted() {
     let node = crate::mqtt::server(BRAND, "max_session_bytes: 10KB", "");
     Hello::persistent("s").at(&node).subscribed("#", 1).leave();

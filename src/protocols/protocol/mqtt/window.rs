@@ -126,6 +126,13 @@ impl Window {
         self.queued_bytes
     }
 
+    /// Counts the live QoS 1 and 2 messages that the client has not acknowledged, sent or not.
+    pub fn count_unacknowledged_live(&self) -> usize {
+        let sent = self.in_flight.iter().filter(|id| **id > STORED_ID_MAX);
+        let queued = self.queues.iter().flat_map(|queues| &queues[1]);
+        sent.count() + queued.filter(|packet| packet.id().is_some()).count()
+    }
+
     pub fn set_in_flight_max(&mut self, max: u16, out: &mut Vec<u8>) {
         assert!((1..=STORED_ID_MAX).contains(&max));
         self.settings.in_flight_max = max;

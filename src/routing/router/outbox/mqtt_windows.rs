@@ -68,6 +68,11 @@ impl Outboxes {
         Some(result)
     }
 
+    /// Returns a slot's window, even if its outbox accepts no more data.
+    pub fn window(&self, slot: Slot) -> Option<&Window> {
+        self.windows.by_slot.get(slot.index())?.as_deref()
+    }
+
     /// Counts a message that did not come through the router.
     pub fn count_delivery(&mut self, slot: Slot, size: usize) {
         self.slots[slot.index()].traffic.count(size);

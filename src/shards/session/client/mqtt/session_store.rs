@@ -26,8 +26,10 @@ use trunkline_mqtt::records::{
     self, Added, Claim, ConnectionEvent, Record, Request, SessionSettings, Will,
 };
 use trunkline_protocols::protocol::mqtt::delivery::Delivery;
+use trunkline_protocols::protocol::mqtt::delivery::QueueMode;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::window::PushOutcome;
+use trunkline_protocols::protocol::mqtt::window::Window;
 use trunkline_protocols::protocol::mqtt::{MqttError, Reason, Version};
 use trunkline_routing::lanes::Pause;
 
@@ -272,7 +274,30 @@ impl Device {
         );
     }
 
+    /// Counts the messages that a closing connection loses as a member of a shared subscription
+    /// without a queue. No other member gets them. The count includes the device's other live
+    /// messages, which are lost too.
+    fn count_lost_shared(&self, user: &mut ConnectedUser, context: &mut Context<'_>) {
+        let is_unqueued_member = self.filters.iter().any(|filter| {
+            filter.queue_mode == QueueMode::None
+                && filter.options.qos() > 0
+                && !filter.subscription().group.is_empty()
+        });
+        if !is_unqueued_member {
+            return;
+        }
+
+        let window = context.router.outboxes.window(user.endpoint.id.slot);
+        let count = window.map_or(0, Window::count_unacknowledged_live);
+        if count > 0 {
+            let failure = StoreFailure::MemberLeft.to_failure(b"");
+            user.endpoint
+                .record_failure(failure.with_count(count as u64), context);
+        }
+    }
+
     pub(super) fn leave_store(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
+        self.count_lost_shared(user, context);
         let uplink = context.requests.uplinks.schedule(user.account());
         uplink.connection_count -= 1;
         if !uplink.outage.connections_by_id.is_empty() {
