@@ -20,6 +20,7 @@
 //! | `connections` | connects, takeovers, disconnects, and session expiry |
 //! | `subscriptions` | subscriptions, including shared ones |
 //! | `wills` | wills |
+//! | `will_tombstones` | the saved record of recently published wills |
 //! | `publish` | stores a published message |
 //! | `federation` | messages for the session stores of other JetStreams |
 //! | `core` | owns the state below, on which the modules above operate |
@@ -64,6 +65,7 @@ mod store;
 mod store_protocol;
 pub mod stored;
 mod subscriptions;
+mod will_tombstones;
 mod wills;
 
 pub use call_context::Io;

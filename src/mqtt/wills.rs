@@ -10,8 +10,8 @@
 //! space again. Other JetStreams apply the same change, but retain such a will with QoS 0.
 //!
 //! Invariant: a will is published exactly once, unless its client sent `DISCONNECT` or reconnected
-//! within the delay. The exception is that a new leader does not know which clean sessions have
-//! just left.
+//! within the delay. So the will of a clean session is in the log too, and a published will leaves
+//! a tombstone there. A full store writes neither, and then relies on its memory.
 
 use crate::call_context::Io;
 use crate::core::Core;
@@ -20,6 +20,7 @@ use crate::publish::{inject, store_message};
 use crate::sessions::{RENEWAL_TIMEOUT, SessionKey};
 use crate::store_protocol::records::{Content, Record, Will};
 use crate::store_protocol::stream_schema::RETAINED;
+use crate::will_tombstones::Tombstones;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -44,6 +45,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(crate) struct Wills {
     pub(crate) settled: SettledWills,
+    pub(crate) tombstones: Tombstones,
     undecided: UndecidedWills,
     /// Bytes of the wills retained since the store became full.
     overdraft_bytes: usize,
@@ -98,12 +100,24 @@ pub fn local_will_headers(will: Content<'_>, wall: u64) -> Vec<u8> {
 
 impl Wills {
     pub(crate) fn next_deadline(&self) -> MonoTime {
-        (self.undecided.deadlines.front()).map_or(MonoTime::NEVER, |(at, _)| *at)
+        let undecided = self.undecided.deadlines.front();
+        let timeout_at = undecided.map_or(MonoTime::NEVER, |(at, _)| *at);
+        timeout_at.min(self.tombstones.next_deadline())
     }
 
     /// Whether a connection's will was recently published or cancelled.
     pub(crate) fn is_settled(&self, token: u64) -> bool {
         self.settled.tokens.contains(&token)
+    }
+
+    /// Records that a connection's will is being published. Returns `false` if it was already
+    /// published or cancelled.
+    pub(crate) fn mark_published(&mut self, core: &mut Core, token: u64, io: &mut Io<'_>) -> bool {
+        let is_new = self.settled.insert(token, io.time.wall);
+        if is_new && io.may_grow {
+            self.tombstones.write(core.sessions.new_number(), token, io);
+        }
+        is_new
     }
 
     pub(crate) fn publish_session_will(
@@ -114,7 +128,8 @@ impl Wills {
     ) {
         let will = core.sessions[key].will.take();
         if let Some(will) = will.as_deref().and_then(|mut bytes| Will::read(&mut bytes)) {
-            self.settled.insert(core.sessions[key].token, io.time.wall);
+            let token = core.sessions[key].token;
+            self.mark_published(core, token, io);
             self.publish_will(core, will.content, io);
         }
     }
@@ -193,7 +208,7 @@ impl Wills {
             .sessions
             .find_by_id(id)
             .map(|key| core.sessions[key].token);
-        if owner_token.is_none_or(|it| it == token) && self.settled.insert(token, io.time.wall) {
+        if owner_token.is_none_or(|it| it == token) && self.mark_published(core, token, io) {
             self.store_local_will(core, will, io);
         } else if owner_token.is_none() && core.retained.late.is_some() {
             // The session store has already published the will, but possibly before the device's
@@ -300,6 +315,8 @@ impl Wills {
             settled,
             undecided,
             overdraft_bytes,
+            // No invariants to check.
+            tombstones: _,
         } = self;
         assert_eq!(settled.tokens.len(), settled.by_age.len());
         assert!(*overdraft_bytes <= WILL_OVERDRAFT_BYTES_MAX);

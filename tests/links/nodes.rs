@@ -119,6 +119,15 @@ impl Node {
         self.server = Some(started.unwrap_or_else(|error| panic!("{error}\n{}", self.config)));
     }
 
+    /// Stops the server cleanly.
+    pub(crate) fn stop(&mut self) {
+        let server = self.server.as_mut().expect("the server runs");
+        server
+            .stop("INT", crate::support::actors::TEST_TIMEOUT)
+            .expect("the server ends");
+        self.kill();
+    }
+
     pub(crate) fn kill(&mut self) {
         self.earlier_logs = self.log();
         self.server = None;

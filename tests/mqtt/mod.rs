@@ -20,6 +20,7 @@ mod passed_on;
 mod refusals;
 mod reloads;
 mod resuming;
+mod saved_wills;
 mod servers;
 mod sessions;
 mod shared;

@@ -29,7 +29,9 @@ impl Connections {
         let Some(key) = core.sessions.find_by_id(id) else {
             // The connection may predate this session store. Publish its will anyway, but only
             // once.
-            if let Some(will) = will.filter(|_| self.wills.settled.insert(token, io.time.wall)) {
+            if let Some(will) = will
+                && self.wills.mark_published(core, token, io)
+            {
                 self.wills.publish_will(core, will.content, io);
             }
             return;

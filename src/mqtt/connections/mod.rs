@@ -176,7 +176,10 @@ impl Connections {
                 core.sessions[key].stamp =
                     stamp.expect("a new session has a new connection, and so a stamp");
                 core.sessions[key].apply(&held_note);
-                core.sessions.save(key, &mut io.log);
+                // A full store still accepts a clean session, but keeps its will only in memory.
+                if is_persistent || io.may_grow {
+                    core.sessions.save(key, &mut io.log);
+                }
             }
         }
         if let Some(join) = join {

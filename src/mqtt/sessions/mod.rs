@@ -28,6 +28,7 @@ use crate::store_protocol::records::{
 use retained_scan::RetainedScan;
 use shared::HandoverState;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::num::NonZeroU64;
 use trunkline_log::{SavedState, Sequence};
 use trunkline_protocols::protocol::mqtt::{SubscriptionOptions, topic};
 
@@ -81,6 +82,8 @@ pub(crate) struct Session {
     /// Present only if the session is in the log: it is persistent, or is clean but has requested a
     /// queue.
     pub(crate) durable: Option<Box<DurableState>>,
+    /// The number of the state that holds the will of a session without `durable`.
+    will_state: Option<NonZeroU64>,
 }
 
 /// A session's outbound delivery state.
@@ -182,6 +185,23 @@ impl Session {
         (!session.id.is_empty()).then_some(session)
     }
 
+    /// Turns a session that was read from the log back into a clean one without a queue, if only
+    /// its will was saved. Only such a state lacks a position.
+    pub(crate) fn restore_if_unqueued(&mut self, saved: &SavedState) {
+        let is_clean = self.settings.expiry_seconds == 0 && self.will.is_some();
+        if is_clean
+            && saved.changes.is_empty()
+            && let Some(durable) = &self.durable
+            && durable.next == 0
+            && durable.subscriptions.is_empty()
+        {
+            self.will_state = NonZeroU64::new(durable.number);
+            self.durable = None;
+            // A clean session is never resumed, so a repeated claim must not report one.
+            self.is_new = true;
+        }
+    }
+
     /// Returns the group name and the pattern, if this is a shared subscription.
     pub(crate) fn as_group(&self) -> Option<(&[u8], &[u8])> {
         let name = self.id.strip_prefix(b"\0")?;
@@ -268,19 +288,23 @@ impl Session {
         }
     }
 
-    /// Serializes the full state of a persistent session as `Note` change records.
+    /// Serializes the full state of a session as `Note` change records. Without `durable`, that is
+    /// only its connection and will.
     pub(crate) fn snapshot(&self) -> Vec<u8> {
         let mut state = Vec::new();
-        let Some(durable) = &self.durable else {
-            return state;
-        };
         let held_note = Note::Held {
             id: &self.id,
             token: self.token,
             settings: self.settings,
-            left_at: durable.left_at,
+            left_at: self.durable.as_ref().map_or(0, |durable| durable.left_at),
             will: self.will(),
         };
+        let Some(durable) = &self.durable else {
+            held_note.write(&mut state);
+            write_addition(&Addition::Stamped { stamp: self.stamp }, &mut state);
+            return state;
+        };
+
         let replaced = durable
             .replaced
             .iter()
@@ -315,9 +339,7 @@ impl Session {
         let stamp = Some(self.stamp).filter(|it| *it != Stamp::default());
         let stamped = stamp.map(|stamp| Addition::Stamped { stamp });
         for addition in scans.filter_map(RetainedScan::to_addition).chain(stamped) {
-            let group = ADDITION;
-            let pattern = &*to_bytes(&addition);
-            Note::Unsubscribed { group, pattern }.write(&mut state);
+            write_addition(&addition, &mut state);
         }
         state
     }
@@ -343,6 +365,7 @@ impl Session {
             address,
             outgoing: outgoing_state,
             durable: durable_state,
+            will_state,
             // No invariants to check.
             id: _,
             token: _,
@@ -380,6 +403,10 @@ impl Session {
                 "subscriptions are sorted, and differ"
             );
         }
+        assert!(
+            will_state.is_none() || durable_state.is_none(),
+            "a session has one state"
+        );
         assert!(address.is_none() || self.is_owned() && self.as_group().is_none());
     }
 }
@@ -478,6 +505,12 @@ impl DurableState {
             Note::Held { .. } | Note::Sent { .. } | Note::Released { .. } | Note::Done { .. } => {}
         }
     }
+}
+
+fn write_addition(addition: &Addition<'_>, state: &mut Vec<u8>) {
+    let group = ADDITION;
+    let pattern = &*to_bytes(addition);
+    Note::Unsubscribed { group, pattern }.write(state);
 }
 
 /// The session id of a shared subscription. It starts with a null byte, which no client id

@@ -12,6 +12,7 @@ use crate::store_protocol::records::{ADDITION, Addition, Note, Record, Stamp, to
 use crate::store_protocol::stream_schema::{state_name, state_number};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::BuildHasher;
+use std::num::NonZeroU64;
 use std::ops::{Index, IndexMut};
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::KeyedHasher;
@@ -19,6 +20,9 @@ use trunkline_base::slab::Slab;
 use trunkline_jetstream::stream::service::ServiceLog;
 use trunkline_log::Sequence;
 use trunkline_protocols::protocol::mqtt::Reason;
+
+/// The estimated memory of a will's state, without its client id and will.
+const WILL_STATE_BYTES: u64 = 192;
 
 #[derive(Debug)]
 pub(crate) struct SessionTable {
@@ -29,6 +33,10 @@ pub(crate) struct SessionTable {
     by_token: KeyTable,
     /// The sessions that are in the log.
     pub(crate) by_number: BTreeMap<u64, SessionKey>,
+    /// The size of the wills that are saved for sessions without a queue, by state number.
+    will_sizes: BTreeMap<NonZeroU64, u64>,
+    /// The sum of `will_sizes`.
+    pub(crate) will_bytes: u64,
     /// The highest session number that is in use, or that anything still refers to.
     pub(crate) last_number: u64,
     /// Whether recovery found a session that it could not read.
@@ -49,6 +57,8 @@ impl SessionTable {
             by_id: KeyTable::new(),
             by_token: KeyTable::new(),
             by_number: BTreeMap::new(),
+            will_sizes: BTreeMap::new(),
+            will_bytes: 0,
             last_number: 0,
             has_unreadable: false,
             pending_notes: BTreeMap::new(),
@@ -88,6 +98,7 @@ impl SessionTable {
     }
 
     pub(crate) fn remove(&mut self, key: SessionKey, log: &mut ServiceLog<'_>) -> Session {
+        self.remove_will_state(key, log);
         let session = self
             .slab
             .remove(key)
@@ -127,7 +138,14 @@ impl SessionTable {
         let key = self.slab.insert(session);
         self.by_id.insert(hash, key);
         self.by_number.extend(number.map(|number| (number, key)));
+        self.count_will_state(key);
         key
+    }
+
+    /// Returns an unused state number.
+    pub(crate) fn new_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
     }
 
     /// Creates a session. The caller must save a persistent one.
@@ -145,16 +163,18 @@ impl SessionTable {
 
     /// Assigns a session a number in the log. The caller must save it.
     pub(crate) fn make_durable(&mut self, key: SessionKey, is_transient: bool, io: &Io<'_>) {
-        self.last_number += 1;
+        // The session's state replaces that of its will.
+        let will_state = self.take_will_state(key);
+        let number = will_state.unwrap_or_else(|| self.new_number());
         let durable = DurableState {
-            number: self.last_number,
+            number,
             is_transient,
             next: io.log.next_sequence(),
             ..DurableState::default()
         };
         let previous = self[key].durable.replace(Box::new(durable));
         assert!(previous.is_none(), "a session has one state");
-        self.by_number.insert(self.last_number, key);
+        self.by_number.insert(number, key);
     }
 
     pub(crate) fn keys(&self) -> Vec<SessionKey> {
@@ -183,12 +203,49 @@ impl SessionTable {
         self.record_addition(key, &Addition::Stamped { stamp });
     }
 
-    /// Writes a persistent session's full state, which replaces its earlier notes.
+    /// Writes a session's full state, which replaces its earlier notes. A clean session without a
+    /// queue is saved only while it has a will.
     pub(crate) fn save(&mut self, key: SessionKey, log: &mut ServiceLog<'_>) {
         let session = &self.slab[key];
         if let Some(durable) = &session.durable {
             self.pending_notes.remove(&durable.number);
             log.put_state(&state_name(durable.number), &session.snapshot());
+            return;
+        }
+
+        self.remove_will_state(key, log);
+        if self[key].will.is_some() {
+            let number = self.new_number();
+            self[key].will_state = NonZeroU64::new(number);
+            self.count_will_state(key);
+            log.put_state(&state_name(number), &self[key].snapshot());
+        }
+    }
+
+    /// Adds a session's saved will, if any, to `will_bytes`.
+    fn count_will_state(&mut self, key: SessionKey) {
+        let session = &self.slab[key];
+        if let Some(number) = session.will_state {
+            let will_len = session.will.as_deref().map_or(0, <[u8]>::len);
+            let bytes = WILL_STATE_BYTES + (session.id.len() + will_len) as u64;
+            self.will_sizes.insert(number, bytes);
+            self.will_bytes += bytes;
+        }
+    }
+
+    /// Detaches a session from the state of its will, and returns the number of that state.
+    fn take_will_state(&mut self, key: SessionKey) -> Option<u64> {
+        let number = self[key].will_state.take()?;
+        self.will_bytes -= self
+            .will_sizes
+            .remove(&number)
+            .expect("a saved will is counted");
+        Some(number.get())
+    }
+
+    fn remove_will_state(&mut self, key: SessionKey, log: &mut ServiceLog<'_>) {
+        if let Some(number) = self.take_will_state(key) {
+            log.remove_state(&state_name(number));
         }
     }
 
@@ -231,6 +288,8 @@ impl SessionTable {
             by_id,
             by_token,
             by_number,
+            will_sizes,
+            will_bytes,
             last_number,
             timers,
             ready,
@@ -271,6 +330,11 @@ impl SessionTable {
                 );
             }
         }
+        let with_will_state = self
+            .iter()
+            .filter(|(_, session)| session.will_state.is_some());
+        assert_eq!(will_sizes.len(), with_will_state.count());
+        assert_eq!(*will_bytes, will_sizes.values().sum::<u64>());
         assert_eq!(by_id.len(), self.len());
         assert_eq!(by_token.len(), connected);
         assert_eq!(by_number.len(), in_log);

@@ -93,6 +93,7 @@ impl SessionStore {
                 .or(self.connections.expire_takeovers(&mut self.core, io));
             status = status
                 .or(self.connections.wills.publish_timed_out(&mut self.core, io))
+                .or(self.connections.wills.tombstones.expire_slice(io))
                 .or(self.copies.store_buffered(&mut self.core, io));
             self.core.release_responses(io);
             self.connections.lag.wake_all(&mut self.core, io);
@@ -155,7 +156,9 @@ impl SessionStore {
     pub fn memory_bytes(&self) -> (u64, u64) {
         // Estimates 512 bytes per session and 384 per subscription.
         let sessions = self.core.sessions.by_number.len() as u64 * 512
-            + self.connections.subscriptions.count * 384;
+            + self.connections.subscriptions.count * 384
+            + self.core.sessions.will_bytes
+            + self.connections.wills.tombstones.bytes();
         (
             self.core.messages.bytes(),
             sessions + self.connections.subscriptions.unqueued.bytes(),

@@ -6,8 +6,9 @@
 use super::SessionStore;
 use crate::call_context::Io;
 use crate::messages::Removal;
-use crate::sessions::{Session, SessionKey, Text};
+use crate::sessions::{Session, Text};
 use crate::store_protocol::stream_schema::{QUEUED, state_number};
+use crate::will_tombstones::is_tombstone;
 use trunkline_base::budget::cost;
 use trunkline_base::subject::Pattern;
 use trunkline_jetstream::stream::SliceStatus;
@@ -39,8 +40,7 @@ impl SessionStore {
             return status;
         }
         self.core.leases.inherit(&self.core.partition, io);
-        let keys: Vec<SessionKey> = self.core.sessions.by_number.values().copied().collect();
-        for key in keys {
+        for key in self.core.sessions.keys() {
             for pattern in replaced_patterns(&self.core.sessions[key]) {
                 self.connections.subscriptions.stop_queueing(
                     &mut self.core,
@@ -59,7 +59,11 @@ impl SessionStore {
     fn load_session(&mut self, name: &[u8], io: &mut Io<'_>) {
         let number = state_number(name).unwrap_or(0);
         let saved = io.log.states().get(name);
-        let session = saved.and_then(|saved| Session::read(number, saved));
+        let session = saved.and_then(|saved| {
+            let mut session = Session::read(number, saved)?;
+            session.restore_if_unqueued(saved);
+            Some(session)
+        });
         io.log.meter.count(cost::SESSION);
         self.core.sessions.last_number = self.core.sessions.last_number.max(number);
         let Some(session) = session.filter(|it| self.core.sessions.find_by_id(&it.id).is_none())
@@ -69,10 +73,16 @@ impl SessionStore {
                         queued until now";
             return self.core.output.warn(text.to_owned());
         };
-        let durable = session
-            .durable
-            .as_ref()
-            .expect("a session read from the log is durable");
+        if is_tombstone(&session) {
+            let wills = &mut self.connections.wills;
+            wills.settled.insert(session.token, io.time.wall);
+            return wills.tombstones.track(number, io.time.now);
+        }
+        let Some(durable) = &session.durable else {
+            self.core.sessions.insert(session);
+            return;
+        };
+
         let sent = session
             .in_flight()
             .filter(|it| it.needs_message())
