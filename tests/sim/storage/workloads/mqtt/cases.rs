@@ -90,3 +90,14 @@ fn a_crash_during_a_spreading_drops_no_will_and_fills_no_lane() {
         plan.fault_paces = 5;
     });
 }
+
+#[test]
+fn expensive_the_will_of_a_clean_session_comes_once_across_crashes_in_a_cluster() {
+    keeps_its_rules(8, |plan| {
+        let mut plan = plan.only(3, &[Workload::Mqtt], &[Fault::Kill]);
+        for device in &mut plan.devices.devices[super::plan::WATCHER + 1..] {
+            device.session = Lifetime::Clean;
+        }
+        plan
+    });
+}

@@ -35,11 +35,8 @@ impl Devices {
         }
         let index = self.connections[connection].device;
         let is_will = self.messages[number].is_will;
-        // A new leader does not know which wills of clean sessions the last one has published.
-        let is_clean = !self.devices[self.messages[number].device]
-            .plan
-            .is_persistent();
-        let may_repeat = is_will && is_clean && !self.app.plan.is_single();
+        // A full store does not record which wills it has published.
+        let may_repeat = is_will && self.excuses.may_reject && !self.app.plan.is_single();
         let device = &mut self.devices[index];
         let session = device.session.began_at;
         let copies = device.copies.entry(number).or_insert((session, 0));
@@ -193,7 +190,8 @@ impl Devices {
             let is_last = !own.is_overtaken && later.iter().all(|it| it.device != own.device);
             // A server that was cut off stores no will of a clean session that has a successor.
             let is_kept = self.devices[own.device].plan.is_persistent()
-                || !own.has_seen_crash && (is_last || self.app.plan.is_single());
+                || is_last
+                || self.app.plan.is_single();
             let is_due = own.accepted_at.is_some()
                 && !own.has_said_goodbye
                 && is_kept
