@@ -1,9 +1,9 @@
 //! The client's own server answers the publishes, acks and direct gets that a lost server has got.
 
 use super::answers::{answers, assert_unknown};
-use super::client::Client;
+use super::client::{Client, EMPTY, code};
 use super::repeats::Repeats;
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, PATIENCE};
 use crate::trunkline;
 use serde_json::json;
 use std::time::{Duration, Instant};
@@ -100,4 +100,122 @@ fn a_killed_subscriber_costs_no_error() {
     }
     cluster[other].stop("KILL");
     assert_silence(&mut client);
+}
+
+#[test]
+fn the_next_leader_answers_a_lost_publish_with_an_id() {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    let (leader, mut client) = begin(&cluster);
+    let sequence = client.store("S.b", &["Nats-Msg-Id: stored"], "");
+
+    cluster[leader].signal("STOP");
+    let batch = [
+        "Nats-Msg-Id: in a batch",
+        "Nats-Batch-Id: b",
+        "Nats-Batch-Sequence: 1",
+    ];
+    let mut replies = vec![
+        client.begin("S.b", &["Nats-Msg-Id: stored"], ""),
+        client.begin("S.b", &["Other: header"], ""),
+        client.begin("S.b", &batch, ""),
+    ];
+    for number in 0..1000 {
+        replies.push(client.begin("S.b", &[&format!("Nats-Msg-Id: {number}")], ""));
+    }
+    std::thread::sleep(FORWARDED);
+    cluster[leader].stop("KILL");
+
+    let all = answers(&mut client, &replies);
+    assert_eq!(code(&all[0].json()), 0);
+    assert_eq!(all[0].json()["seq"], sequence);
+    assert_unknown(&all[1].json());
+    assert_unknown(&all[2].json());
+    for answer in &all[3..] {
+        assert_eq!(answer.status(), Some(503));
+    }
+    assert_silence(&mut client);
+    let _repeats = Repeats::allow();
+    client.await_messages("S", STORED + 1);
+}
+
+#[test]
+fn a_lost_publish_beyond_the_duplicate_window_has_an_unknown_outcome() {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    let (leader, mut client) = begin(&cluster);
+    client.update("S", json!({"duplicate_window": 100_000_000}));
+
+    cluster[leader].signal("STOP");
+    let reply = client.begin("S.b", &["Nats-Msg-Id: 1"], "");
+    std::thread::sleep(FORWARDED);
+    cluster[leader].stop("KILL");
+
+    assert_unknown(&answers(&mut client, &[reply])[0].json());
+}
+
+#[test]
+fn a_leader_without_a_majority_sends_no_error_for_a_publish_with_an_id() {
+    let mut cluster = Cluster::start_impatient(trunkline(), 3);
+    let (leader, _) = begin(&cluster);
+    let mut client = cluster[leader].client();
+    for index in cluster.others(leader) {
+        cluster[index].signal("STOP");
+    }
+
+    client.begin("S.b", &["Nats-Msg-Id: 1"], "");
+    client.begin("S.b", &["Nats-Msg-Id: 1"], "");
+    let without_id = client.begin("S.b", &[], "");
+
+    // Responses keep the order of their publishes.
+    let answer = client.any_answer(PATIENCE).expect("an answer");
+    assert_eq!(answer.subject, without_id);
+    assert_unknown(&answer.json());
+    for index in cluster.others(leader) {
+        cluster[index].signal("CONT");
+    }
+}
+
+#[test]
+fn a_request_answered_just_before_a_kill_gets_no_second_answer() {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    let (leader, mut client) = begin(&cluster);
+
+    client.must("STREAM.PURGE.S", EMPTY);
+    client.must("CONSUMER.INFO.S.C", EMPTY);
+    cluster[leader].stop("KILL");
+
+    assert_silence(&mut client);
+    assert_silence(&mut client);
+}
+
+#[test]
+fn a_request_that_has_had_its_error_gets_no_answer_from_a_resumed_leader() {
+    let mut cluster = Cluster::start_impatient(trunkline(), 3);
+    let (leader, mut client) = begin(&cluster);
+
+    cluster[leader].signal("STOP");
+    let replies = [
+        client.begin("$JS.API.STREAM.PURGE.S", &[], ""),
+        client.begin("$JS.API.CONSUMER.INFO.S.C", &[], ""),
+    ];
+    answers(&mut client, &replies);
+    cluster[leader].signal("CONT");
+
+    assert_silence(&mut client);
+    assert_silence(&mut client);
+}
+
+#[test]
+fn no_subscriber_sees_a_response_on_its_way_to_the_frontend() {
+    let cluster = Cluster::start(trunkline(), 3);
+    let (leader, mut client) = begin(&cluster);
+    let mut listener = cluster[leader].client();
+    listener.listen("$NRG.TL.re.*.>");
+    listener.listen("*.TL.>");
+    listener.listen("done");
+
+    client.must("STREAM.INFO.S", EMPTY);
+    listener.send("done", "", &[], "");
+
+    let first = listener.hear(PATIENCE).expect("a message");
+    assert_eq!(first.subject, "done");
 }

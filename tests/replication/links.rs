@@ -40,8 +40,9 @@ fn other_fronts_are_ignored_and_permissions_let_replication_pass() {
         .any(|one| one == "last")));
     assert_eq!(wanted(), ["$JS.API.DIRECT.GET.S", "$NRG.TL.system", "last"]);
     let mut lines = std::iter::repeat_with(|| peer.0.line().expect("a line"));
+    // The subscription for relayed API responses passes too.
     let first = lines
-        .find(|line| line.starts_with(b"RS+ "))
+        .find(|line| line.starts_with(b"RS+ ") && !line.starts_with(b"RS+ $G $NRG.TL.re."))
         .expect("a subscription");
     assert!(first.starts_with(b"RS+ $SYS $NRG.TL."), "{first:?}");
 }

@@ -6,16 +6,18 @@
 //! whitespace, so `foo*` is a literal. Whitespace cannot occur, because the parser splits control
 //! lines on it.
 //!
-//! `transform` rewrites subjects, and `mappings` chooses the transform. `orphans` and `handovers`
-//! define some system account subjects, and `leaders` those that advertise stream leaders.
-//! Permissions are handled elsewhere.
+//! `transform` rewrites subjects, and `mappings` chooses the transform. `orphans`, `handovers` and
+//! `inquiries` define some system account subjects, `leaders` those that advertise stream leaders,
+//! and `relayed` those of API responses in a cluster. Permissions are handled elsewhere.
 
 pub mod handovers;
+pub mod inquiries;
 pub mod leaders;
 mod mappings;
 pub mod orphans;
 mod pattern_set;
 mod relation;
+pub mod relayed;
 mod transform;
 pub mod user_inbox;
 

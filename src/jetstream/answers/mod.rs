@@ -58,6 +58,8 @@ pub enum ResponseKind {
     Copy,
     /// The confirmation of an ack from a consumer's client.
     Confirmation,
+    /// The "no responders" by which a leader states that a lost publish is not stored.
+    NotStored,
     /// A copy of a stored message, sent under the stream's `republish` setting.
     Republished,
     /// A message from the stream's service: a state machine, such as the MQTT session store, that

@@ -18,8 +18,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use trunkline_base::ids::{AccountId, ShardId};
-use trunkline_base::subject::Subject;
+use trunkline_base::subject::{Subject, relayed};
 use trunkline_consensus::{Members, Peer, Peers};
 use trunkline_log::StreamDirectory;
 use trunkline_protocols::events::client_info::ClientInfo;
@@ -57,10 +58,12 @@ pub struct ClientRequest {
     pub is_for_any_replica: bool,
     /// How many times the request has been forwarded.
     pub hops: u8,
-    /// The id under which the frontend (which took the request from the client) awaits a receipt,
-    /// confirming that the request was answered. It is 0 if there is none, as in requests from
-    /// earlier versions.
+    /// The id under which the frontend (which took the request from the client) awaits the
+    /// response, or a receipt for it. It is 0 if there is none.
     pub ticket: u64,
+    /// The frontend's prefix for [`relayed`] responses. Release 0.7 neither sets nor reads it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub relay_prefix: String,
     /// In an account info request: the streams that this server's clients changed most recently.
     /// The meta leader queries them for current usage, so that a client sees its own changes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -108,6 +111,19 @@ pub enum ToReplica {
         #[serde(default)]
         continues: bool,
     },
+    /// Only leaders that understand it subscribe to its subject.
+    Inquiry(Inquiry),
+}
+
+/// Asks a stream's leader to respond to a publish that was in flight to a server that is gone.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Inquiry {
+    pub account: String,
+    pub reply: Base64Bytes,
+    /// The message's `Nats-Msg-Id`.
+    pub id: Base64Bytes,
+    /// The publish was sent at most this long ago.
+    pub age: Duration,
 }
 
 /// A server's report to the meta leader. It is resent until the catalog reflects it.
@@ -329,6 +345,15 @@ impl ClientRequest {
             headers: &self.headers.0,
             payload: &self.body.0,
         })
+    }
+
+    /// Redirects the response to the frontend, if that relays it. No receipt is needed then.
+    pub(crate) fn respond_through_frontend(&mut self) {
+        let prefix = std::mem::take(&mut self.relay_prefix);
+        if !prefix.is_empty() {
+            self.reply.0 = relayed::subject(&prefix, self.ticket, &self.reply.0);
+            self.ticket = 0;
+        }
     }
 
     /// Approximate memory usage.

@@ -7,6 +7,7 @@
 //! subject, so a response is never lost, even if its advisory is.
 
 use std::collections::BTreeMap;
+use trunkline_base::subject::relayed;
 use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Pending requests that get an audit advisory when they are answered.
@@ -82,11 +83,13 @@ pub(super) fn is_ticket(subject: &[u8]) -> bool {
     subject.starts_with(TICKET_PREFIX) && subject.len() >= TICKET_PREFIX.len() + TICKET_DIGITS
 }
 
-/// Extracts the client's reply subject from a ticket. Returns any other subject unchanged.
+/// Extracts the client's reply subject from a ticket, or from the subject of a relayed response.
+/// Returns any other subject unchanged.
 pub(super) fn strip_ticket(subject: &[u8]) -> &[u8] {
-    if is_ticket(subject) {
+    let reply = if is_ticket(subject) {
         &subject[TICKET_PREFIX.len() + TICKET_DIGITS..]
     } else {
         subject
-    }
+    };
+    relayed::parse(reply).map_or(reply, |relayed| relayed.reply)
 }

@@ -49,13 +49,14 @@ pub(super) enum SubscriptionRole {
     /// The direct gets that a mirror serves for its origin.
     OriginGets,
     /// In a cluster: the messages of the stream's Raft group. `Requests` carries the requests for
-    /// its leader.
+    /// its leader, and the inquiries about publishes that a former leader has lost.
     Frames,
     Requests,
     /// In a cluster: the leader markers, which are subscriptions that advertise to other servers
     /// which subjects this leader serves.
     LeaderMarkers,
-    /// In a cluster: the API requests of the account's clients. Not tied to a stream.
+    /// In a cluster: the API requests of the account's clients, and the leaders' responses to them.
+    /// Not tied to a stream.
     Frontend,
     /// In a cluster: requests that reach a former leader after its subscription has ended. The key
     /// paired with this role belongs to no stream.

@@ -14,6 +14,7 @@ use crate::interest::InterestId;
 use crate::stream::service::{Service, Traffic};
 use crate::stream::{Publication, StreamSubscription};
 use trunkline_base::failures::Outcome;
+use trunkline_base::subject::relayed;
 
 /// The response to a pull request or a direct get that does not fit in the queue.
 pub(super) const TOO_MANY_REQUESTS: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
@@ -108,6 +109,10 @@ impl StreamHost {
                 return self.context.handle_orphaned_request(key, message);
             }
             Some((_, SubscriptionRole::Frontend)) => {
+                if let Some(to) = relayed::parse(message.subject.as_bytes()) {
+                    return self.context.relay().handle_dropped_response(&to);
+                }
+
                 let responder = &mut self.context.responder;
                 if let Some(call) =
                     Call::parse(&responder.without_domain(message.subject.as_bytes()))

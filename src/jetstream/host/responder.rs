@@ -75,6 +75,11 @@ impl Responder {
         self.server = for_account(Arc::clone(server), &self.account);
     }
 
+    /// Returns a subject token that clients cannot guess.
+    pub(super) fn next_secret(&mut self) -> String {
+        self.name_generator.next_name()
+    }
+
     pub(super) fn shrink(&mut self) {
         if self.responses.queued_bytes() == 0 {
             self.responses = ResponseQueue::default();
@@ -116,7 +121,7 @@ impl Responder {
     }
 
     /// Sends a response whose failure, if any, has already been counted.
-    fn send(&mut self, reply: &[u8], headers: &[u8], payload: &[u8]) {
+    pub(super) fn send(&mut self, reply: &[u8], headers: &[u8], payload: &[u8]) {
         if reply.is_empty() {
             return;
         }

@@ -4,6 +4,8 @@
 
 use super::interests::{InterestKind, SubscriptionRole, api_patterns};
 use super::view::StreamView;
+use crate::cluster::subjects;
+use trunkline_base::subject::inquiries;
 use trunkline_base::subject::leaders::marker_for;
 
 impl StreamView<'_> {
@@ -119,11 +121,24 @@ impl StreamView<'_> {
         self.context.cluster.is_none() || self.slot.is_serving
     }
 
-    /// Subscribes to the stream's subjects in a cluster. If it acknowledges publishes, advertises
-    /// that to other servers.
+    /// Subscribes to the stream's subjects and requests in a cluster, or ends these subscriptions
+    /// if the replica does not serve. If it acknowledges publishes, advertises that to other
+    /// servers, and subscribes to their inquiries.
     pub(super) fn subscribe_as_leader(&mut self, subjects: &[String], has_acks: bool) {
-        let acked_subjects = subjects.iter().filter(|_| has_acks);
-        let leader_markers: Vec<_> = acked_subjects.map(|subject| marker_for(subject)).collect();
+        let account = &self.context.responder.account;
+        let inquiry_prefix = inquiries::prefix(account);
+        let acked_subjects = if has_acks { subjects } else { &[] };
+        let mut leader_markers = Vec::new();
+        let mut request_patterns = Vec::new();
+        for subject in acked_subjects {
+            leader_markers.push(marker_for(subject));
+            request_patterns.push(format!("{inquiry_prefix}{subject}"));
+        }
+        if self.slot.is_serving {
+            let cluster = self.context.known_peers().cluster;
+            request_patterns.push(subjects::leader(cluster, account, &self.slot.name));
+        }
+
         let interests = &mut self.context.interests;
         interests.set_with_kind(
             InterestKind::Shared,
@@ -131,6 +146,14 @@ impl StreamView<'_> {
             &leader_markers,
         );
         interests.set((self.key, SubscriptionRole::Messages), subjects);
+        self.sync_subscriptions();
+
+        // This comes last, so that a server that finds the leader already knows its subjects.
+        self.context.interests.set_with_kind(
+            InterestKind::System,
+            (self.key, SubscriptionRole::Requests),
+            &request_patterns,
+        );
     }
 
     /// Subscribes to the stream's subjects on a standalone server. In a cluster, its replica does

@@ -113,6 +113,16 @@ impl<'a> PublishHeaders<'a> {
     }
 }
 
+/// Returns the message ID of a publish that can safely be sent again by itself. A message of a
+/// batch cannot.
+pub fn idempotency_id(block: &[u8]) -> Option<&[u8]> {
+    let publish_headers = PublishHeaders::parse(block);
+    if publish_headers.has(HeaderName::BatchId) {
+        return None;
+    }
+    publish_headers.get(HeaderName::Id)
+}
+
 /// Returns the message ID if the headers are plain: they can be stored unchanged, and the only
 /// known ones are `Nats-Msg-Id` and a `Nats-Expected-Stream` that equals `stream`. The ID is empty
 /// if the message has none.

@@ -22,6 +22,7 @@
 //! | `core` | keeps the log, the consumers and the timers consistent |
 //! | `admission` | decides whether to accept a message: checks, IDs, batches, counters |
 //! | `intake`, `follower` | stores publishes; applies a leader's changes |
+//! | `inquiries` | responds to the publishes that a former leader has lost |
 //! | `recovery` | rebuilds the IDs and timers after a restart |
 //! | `sourcing`, `readers` | copies other streams; serves gets and stream info |
 //! | `consumer_api`, `dispatcher` | creates, updates and reports consumers; runs them |
@@ -50,6 +51,7 @@ mod follower;
 mod gets;
 mod headers;
 mod history;
+mod inquiries;
 mod intake;
 mod jobs;
 mod messages;
@@ -111,6 +113,7 @@ pub(crate) use disk::write_failure_error;
 pub use dispatcher::Dispatcher;
 pub use effects::{OutboundMessage, StreamEffect, StreamSubscription};
 pub(crate) use gets::{GET_WEIGHT, weighted_get_bytes};
+pub use headers::idempotency_id;
 pub use intake::Intake;
 pub use messages::{MessageBatch, Outgoing, Publication};
 pub use offline::{

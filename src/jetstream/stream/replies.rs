@@ -5,6 +5,7 @@
 //! the disk accepts no writes, an API response is replaced by an error after a few seconds. Acks
 //! are never replaced, because clients treat any response as a confirmation.
 
+use super::request::NO_RESPONDERS;
 use crate::answers::{AckWriter, HeldResponse, Response, ResponseKind, ResponseQueue};
 use crate::errors::{ApiError, STREAM_GENERAL};
 use crate::failures::{self, API_RESPONSE_PREFIX, Failures};
@@ -123,6 +124,12 @@ impl Replies {
         }
         log.meter.count(response.cost());
         self.unordered.push(Position::default(), response);
+    }
+
+    /// Queues the response to a lost publish that is not stored.
+    pub(super) fn push_not_stored(&mut self, log: &Log, reply: &[u8]) {
+        self.ordered.write(log.end(), reply, NO_RESPONDERS, |_| ());
+        self.ordered.set_kind(ResponseKind::NotStored);
     }
 
     /// Queues a republished message until all changes so far are durable.

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use trunkline_base::budget::{Budget, cost};
 use trunkline_base::ids::{ShardSet, Slot};
 use trunkline_base::limits::{SCRATCH_CAPACITY, SHARDS_MAX};
-use trunkline_base::subject::Subject;
+use trunkline_base::subject::{Subject, relayed};
 use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, is_copy};
 
 /// An answer, together with the state needed to deliver to its recipients.
@@ -214,6 +214,10 @@ impl Interest {
             scratch
                 .patterns
                 .retain(|id| patterns[*id].text().starts_with(b"$"));
+        } else if let Some(prefix) = relayed::frontend_prefix(bytes) {
+            scratch
+                .patterns
+                .retain(|id| patterns[*id].text().starts_with(prefix));
         }
         if let Some(route) = routed_replies.get(scope, bytes) {
             // On a detour, the route's links are the only recipients.

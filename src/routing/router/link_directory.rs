@@ -83,6 +83,13 @@ impl LinkDirectory {
         }
     }
 
+    /// The routes and gateways.
+    pub(super) fn routes_and_gateways(&self) -> impl Iterator<Item = &OpenLink> {
+        self.routes_and_gateways
+            .iter()
+            .filter_map(|location| self.get(*location))
+    }
+
     pub(super) fn location_of(&self, key: LinkKey) -> Option<LinkLocation> {
         self.by_key.get(&key).copied()
     }

@@ -7,7 +7,7 @@ use crate::links::SizeLimit;
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{
-    INBOX_PREFIX, Pattern, covers, intersection, is_for_replication, is_imported_reply,
+    INBOX_PREFIX, Pattern, covers, intersection, is_for_replication, is_imported_reply, relayed,
 };
 use trunkline_configuration::model::SubjectRules;
 use trunkline_protocols::protocol::route::delivery::is_ack;
@@ -187,8 +187,13 @@ impl LinkPolicy {
                     .is_none_or(|rules| allows_part(rules, text))
     }
 
-    /// Whether a pattern is for replication, which route permissions do not restrict.
+    /// Whether a pattern is for replication, which route permissions do not restrict. That includes
+    /// the responses to the API requests that were forwarded in the system account.
     fn is_replication(&self, account: AccountId, pattern: &[u8]) -> bool {
-        self.replication_account == Some(account) && is_for_replication(pattern)
+        let Some(system) = self.replication_account else {
+            return false;
+        };
+        system == account && is_for_replication(pattern)
+            || self.leaf.is_none() && relayed::frontend_prefix(pattern).is_some()
     }
 }

@@ -112,7 +112,7 @@ pub use link_mail::LinkControl;
 pub use link_move::{DirtyInterest, LinkMove, LinkMoveRemainder, MovedLink};
 pub use link_permissions::{LeafPolicy, LinkPolicy, SystemApi};
 pub use links::{LinkTraffic, Links, NATS_META_VOTE_SUBJECT, OpenLink, Oversized};
-pub use lost_requests::{LostRequest, RequestKind};
+pub use lost_requests::{LostPublish, LostRequest, RequestKind};
 pub use observed_deliveries::{DeliveredRequest, Delivery, DeliveryKind};
 pub use outbox::{
     BacklogLimits, BacklogProgress, BacklogSource, Feeders, MovedOutbox, OutboxLimits, Outboxes,

@@ -3,9 +3,10 @@
 //! path.*
 //!
 //! The leader responds in the client's account, after the subscriptions that the request has
-//! created. The request arrives over a different link than the client's subscriptions, so the
-//! leader first waits briefly for a subscription to the reply subject.
+//! created, and the frontend relays the response. The request arrives over a different link than
+//! the account's subscriptions, so the leader first waits briefly for one to the reply subject.
 
+use super::receipts::gets_ticket;
 use super::{ClusterContext, Replicas, StreamReplica};
 use crate::advisory::{Action, Advisory};
 use crate::api::{self, Call, Kind, Success};
@@ -33,6 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::budget::cost;
 use trunkline_base::clock::MonoTime;
+use trunkline_base::subject::relayed;
 use trunkline_consensus::Frame;
 
 /// Requests that are waiting at their leader, for a subscription to the reply subject or for the
@@ -59,8 +61,9 @@ pub(in crate::host) struct Relay<'a> {
     cluster: &'a mut ClusterContext,
 }
 
-/// The key for the frontend's subscriptions, which belong to no stream.
+/// The keys for the frontend's subscriptions to requests and to responses, which no stream has.
 const FRONTEND_KEY: u32 = u32::MAX;
+const RESPONSES_KEY: u32 = u32::MAX - 1;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum wait for a subscription to a request's reply subject.
 const REPLY_INTEREST_TIMEOUT: Duration = Duration::from_millis(250);
@@ -103,8 +106,15 @@ impl PendingRequests {
 
 impl HostContext {
     /// Subscribes to the API requests of the account's clients on this server, and on servers
-    /// without JetStream.
+    /// without JetStream, and to the leaders' responses.
     pub(in crate::host) fn become_frontend(&mut self) {
+        let relay_prefix = relayed::prefix_for(&self.responder.next_secret());
+        self.interests.set(
+            (RESPONSES_KEY, SubscriptionRole::Frontend),
+            &[format!("{relay_prefix}>")],
+        );
+        self.cluster_mut().tickets.relay_prefix = relay_prefix;
+
         let suffixes = [&REQUEST_PATTERNS[..], &["CONSUMER.PEER.*.*.*"]].concat();
         let patterns = api_patterns(&self.responder.server.domain, &suffixes);
         self.interests.set_with_kind(
@@ -134,6 +144,9 @@ impl Replicas {
         clients: &mut dyn Interest,
     ) {
         let bytes = message.payload;
+        if role == SubscriptionRole::Frontend && key == RESPONSES_KEY {
+            return context.relay().handle_leader_response(message);
+        }
         if role == SubscriptionRole::Frontend {
             let limits = context.limits;
             return context.relay().forward(limits, message, clients);
@@ -157,7 +170,21 @@ impl Replicas {
             .meter
             .count(cost::STREAM_REQUEST + bytes.len() * cost::JSON_BYTE);
         match messages::decode(bytes) {
-            Some(ToReplica::Request(request)) if *request.account == *context.responder.account => {
+            Some(ToReplica::Inquiry(inquiry)) if *inquiry.account == *context.responder.account => {
+                let mut view = streams.view(key, context);
+                let wall = view.context.responder.time.wall;
+                if view.slot.is_serving
+                    && let Some(open) = view.slot.as_open_mut()
+                {
+                    let stream = &mut open.stream;
+                    stream.handle_inquiry(&inquiry.reply.0, &inquiry.id.0, inquiry.age, wall);
+                    view.touch();
+                }
+            }
+            Some(ToReplica::Request(mut request))
+                if *request.account == *context.responder.account =>
+            {
+                request.respond_through_frontend();
                 let id = streams[key].id;
                 let now = context.responder.time.now;
                 if let Some(request) =
@@ -328,7 +355,7 @@ impl Replicas {
                     let response = api::serialize_response(call.response_type, Ok(Success::DONE));
                     context
                         .relay()
-                        .forward_response(&client_request, &response, false);
+                        .send_response(&client_request, &response, false);
                 }
                 Err(error) => context.relay().reject_request(&client_request, error),
             }
@@ -396,12 +423,9 @@ impl Relay<'_> {
             subjects::leader(cluster.known_peers.cluster, &request.account, call.stream);
         let is_direct =
             is_for_stream(&call) && clients.has_system_receiver(leader_subject.as_bytes());
-        // A restore gets no ticket. The server that creates the stream responds without seeing the
-        // request, so it could not send a receipt.
-        if call.kind != Kind::Restore {
-            request.ticket = cluster
-                .tickets
-                .issue(&request, is_direct, self.responder.time.now);
+        if gets_ticket(&call, message.payload) {
+            let now = self.responder.time.now;
+            cluster.tickets.issue(&mut request, is_direct, now);
         }
         if is_direct {
             cluster
@@ -459,13 +483,42 @@ impl Relay<'_> {
         any_requeued
     }
 
-    /// Passes a coordinator's response on to the client.
+    /// Relays a leader's response to the client, unless the request has had one.
+    fn handle_leader_response(&mut self, response: &Publication<'_>) {
+        if let Some(to) = relayed::parse(response.subject.as_bytes())
+            && self.cluster.tickets.take(to.ticket, to.reply).is_some()
+        {
+            self.responder
+                .send(to.reply, response.headers, response.payload);
+        }
+    }
+
+    /// Sends an error in place of a leader's response for which the frontend had no capacity.
+    pub(in crate::host) fn handle_dropped_response(&mut self, to: &relayed::Relayed<'_>) {
+        if let Some(ticket) = self.cluster.tickets.take(to.ticket, to.reply) {
+            ticket.fail(self.responder);
+        }
+    }
+
+    /// Passes a coordinator's response on to the client, unless the request has had one.
     pub(super) fn forward_response(
         &mut self,
         request: &ClientRequest,
         payload: &[u8],
         is_error: bool,
     ) {
+        let mut request = request.clone();
+        let ticket = std::mem::take(&mut request.ticket);
+        let tickets = &mut self.cluster.tickets;
+        if ticket > 0 && tickets.take(ticket, &request.reply.0).is_none() {
+            // The request is still counted and audited.
+            request.reply.0.clear();
+        }
+        self.send_response(&request, payload, is_error);
+    }
+
+    /// Sends a response that does not come from a stream.
+    fn send_response(&mut self, request: &ClientRequest, payload: &[u8], is_error: bool) {
         self.cluster
             .queue_receipt(request, None, self.responder.time.now);
         let Some(message) = request.message() else {
@@ -519,7 +572,7 @@ impl Relay<'_> {
         if request.pull_of.is_some() {
             self.end_pull(request);
         } else if let Some(call) = Call::parse(request.subject.as_bytes()) {
-            self.forward_response(request, &error_response(&call, error), true);
+            self.send_response(request, &error_response(&call, error), true);
         }
     }
 

@@ -13,11 +13,10 @@ use super::{LeaderState, REPORT_INTERVAL, ReplicaStage, Replicas, StreamReplica}
 use crate::advisory::ClusterEvent;
 use crate::cluster::messages::{HostEvent, LeaderReport, StatusUpdate};
 use crate::cluster::replica_report::ReplicaView;
-use crate::cluster::{Assignment, Phase, subjects};
+use crate::cluster::{Assignment, Phase};
 use crate::consumer::Interest;
 use crate::errors::ApiError;
 use crate::host::context::HostContext;
-use crate::host::interests::{InterestKind, SubscriptionRole};
 use crate::host::open_stream::OpenStream;
 use crate::host::slot::{ClosedReason, ClosedStream, SlotState};
 use crate::host::table::StreamTable;
@@ -732,23 +731,10 @@ impl StreamReplica {
         let config = view.slot.config().unwrap_or(&assignment.config);
         let mut subjects = config.served_subjects().to_vec();
         let has_acks = !config.no_ack;
-        let mut request_subjects = vec![subjects::leader(
-            view.context.known_peers().cluster,
-            &assignment.account,
-            assignment.name(),
-        )];
         if !is_serving {
             subjects = Vec::new();
-            request_subjects = Vec::new();
         }
         view.subscribe_as_leader(&subjects, has_acks);
-        view.sync_subscriptions();
-        // This comes last, so that a server that finds the leader already knows its subjects.
-        view.context.interests.set_with_kind(
-            InterestKind::System,
-            (view.key, SubscriptionRole::Requests),
-            &request_subjects,
-        );
         view.context.recount(view.slot);
     }
 }

@@ -1,12 +1,15 @@
-//! Responds to API requests that were lost with a failed server. *Control path.*
+//! Gives each API request one response, also if it was lost with a failed server. *Control path.*
 //!
-//! A leader responds directly in the client's account, so the frontend (the part that took the
-//! request from the client and forwarded it) never sees the response. The frontend therefore gives
-//! each request a *ticket* (a unique number), which the leader returns in a *receipt* once the
-//! response is sent. If a server goes down, requests without a receipt get an error.
+//! The frontend (the part that takes a request from the client and forwards it) gives each request
+//! a *ticket* (a unique number). The response returns to the frontend, which relays it only if the
+//! ticket is still open. If a server goes down, requests with an open ticket get an error.
+//!
+//! Release 0.7 relays nothing. If either side runs it, the leader responds to the client directly,
+//! and then returns the ticket in a *receipt*.
 //!
 //! Invariants
-//! - While all servers stay up, this module produces no errors.
+//! - Only the step that closes a ticket sends a response.
+//! - While all servers stay up, no request gets an error from here before [`OVERDUE_TIMEOUT`].
 //! - A change is never reported as failed, and no request is resent.
 
 use super::ClusterContext;
@@ -23,15 +26,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::cost;
 use trunkline_base::clock::MonoTime;
+use trunkline_base::subject::{Subject, relayed};
 use trunkline_consensus::{Peer, Peers};
 use trunkline_log::Position;
 
-/// A frontend's forwarded requests that have no receipt yet.
+/// A frontend's forwarded requests that have no response yet.
 #[derive(Debug, Default)]
 pub(super) struct Tickets {
-    /// Both maps are keyed by ticket. Index 0 has the requests that went directly to a stream's
-    /// leader, and index 1 has all others.
-    open: [BTreeMap<u64, OpenTicket>; 2],
+    /// The maps are keyed by ticket. Index 0 has the requests that went directly to a stream's
+    /// leader, index 1 has all others, and [`OVERDUE`] has the slow requests of both kinds.
+    open: [BTreeMap<u64, OpenTicket>; 3],
+    /// The start of the subjects on which this frontend receives responses.
+    pub(super) relay_prefix: String,
     last_ticket: u64,
     bytes: usize,
     /// When a server last went down.
@@ -39,7 +45,7 @@ pub(super) struct Tickets {
 }
 
 #[derive(Debug)]
-struct OpenTicket {
+pub(super) struct OpenTicket {
     subject: Box<str>,
     reply: Box<[u8]>,
     created_at: MonoTime,
@@ -59,10 +65,14 @@ struct Receipt {
     check_at: MonoTime,
 }
 
-/// Maximum lifetime of a ticket. A request may wait this long for an election, and clients wait
-/// five seconds.
+/// The index in [`Tickets::open`] of the requests that have timed out while their servers were up.
+const OVERDUE: usize = 2;
+/// How long the response to such a request is still relayed. Purging a large stream is slow.
+const OVERDUE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// When a request that may be lost gets its error. It may wait this long for an election, and
+/// clients wait five seconds.
 const TICKET_TIMEOUT: Duration = Duration::from_millis(4600);
-/// After a server is lost, a surviving stream leader has this long to send its receipt.
+/// After a server is lost, a surviving stream leader has this long to respond.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A vanished server's subscriptions outlive it, and attract requests until other servers take
 /// over.
@@ -80,6 +90,38 @@ const ITEMS_PER_SLICE: usize = 256;
 impl OpenTicket {
     fn bytes(&self) -> usize {
         128 + self.subject.len() + self.reply.len()
+    }
+
+    /// Responds with the error for a request whose response is lost.
+    pub(super) fn fail(&self, responder: &mut Responder) {
+        let Some(call) = Call::parse(self.subject.as_bytes()) else {
+            return;
+        };
+        let error = if is_read_only(call.kind) {
+            CLUSTER_NOT_AVAILABLE
+        } else if is_for_stream(&call) {
+            outcome_unknown()
+        } else {
+            STREAM_GENERAL.with(
+                "outcome unknown: the cluster has lost a server or its majority, and the request \
+                 may still take effect",
+            )
+        };
+        responder.respond_to_call(Some(&call), &self.reply, b"", &error_response(&call, error));
+    }
+}
+
+/// Whether a request's response may return through the frontend. It may not if the request starts a
+/// flow of messages, which would overtake the response. Such a request times out if it is lost.
+pub(super) fn gets_ticket(call: &Call<'_>, body: &[u8]) -> bool {
+    match call.kind {
+        Kind::Restore | Kind::Backup | Kind::ConsumerReset => false,
+        Kind::ConsumerCreate | Kind::DurableCreate => {
+            let request: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
+            let deliver_subject = request["config"]["deliver_subject"].as_str();
+            deliver_subject.is_none_or(str::is_empty)
+        }
+        _ => true,
     }
 }
 
@@ -99,31 +141,53 @@ pub(super) fn is_read_only(kind: Kind) -> bool {
 }
 
 impl Tickets {
-    /// Issues a ticket for a request, or returns 0 if it has no reply subject or too many tickets
-    /// are open. `is_direct` means that the request goes straight to a stream's leader.
-    pub(super) fn issue(&mut self, request: &ClientRequest, is_direct: bool, now: MonoTime) -> u64 {
-        if request.reply.0.is_empty() || self.bytes >= MAX_TICKET_BYTES {
-            return 0;
+    /// Gives a request a ticket, unless it has no reply subject or too many tickets are open.
+    /// `is_direct` means that the request goes straight to a stream's leader.
+    pub(super) fn issue(&mut self, request: &mut ClientRequest, is_direct: bool, now: MonoTime) {
+        let ticket = self.last_ticket + 1;
+        let response_subject = relayed::subject(&self.relay_prefix, ticket, &request.reply.0);
+        if request.reply.0.is_empty()
+            || Subject::new(&response_subject).is_none()
+            || self.bytes >= MAX_TICKET_BYTES
+        {
+            return;
         }
+
         let open = OpenTicket {
             subject: request.subject.as_str().into(),
             reply: request.reply.0.as_slice().into(),
             created_at: now,
         };
-        self.last_ticket += 1;
+        self.last_ticket = ticket;
         self.bytes += open.bytes();
-        self.open[usize::from(!is_direct)].insert(self.last_ticket, open);
-        self.last_ticket
+        self.open[usize::from(!is_direct)].insert(ticket, open);
+
+        request.ticket = ticket;
+        request.relay_prefix.clone_from(&self.relay_prefix);
     }
 
-    /// Closes the ticket of a request that was answered. Returns whether the ticket was open.
-    pub(super) fn close(&mut self, ticket: u64) -> bool {
+    /// Closes a ticket for a response, if it is open. The reply subjects must match, because the
+    /// server's previous run has issued the same numbers.
+    pub(super) fn take(&mut self, ticket: u64, reply: &[u8]) -> Option<OpenTicket> {
+        let open = self.open.iter().find_map(|tickets| tickets.get(&ticket))?;
+        if *open.reply != *reply {
+            return None;
+        }
+        self.remove(ticket)
+    }
+
+    /// Closes the ticket of a request whose leader has responded to the client directly.
+    pub(super) fn close(&mut self, ticket: u64) {
+        self.remove(ticket);
+    }
+
+    fn remove(&mut self, ticket: u64) -> Option<OpenTicket> {
         let open = self
             .open
             .iter_mut()
-            .find_map(|tickets| tickets.remove(&ticket));
-        self.bytes -= open.as_ref().map_or(0, OpenTicket::bytes);
-        open.is_some()
+            .find_map(|tickets| tickets.remove(&ticket))?;
+        self.bytes -= open.bytes();
+        Some(open)
     }
 
     pub(super) fn handle_peers_changed(
@@ -160,6 +224,10 @@ impl Tickets {
     /// When the oldest request in `open[index]` expires.
     fn oldest_deadline(&self, index: usize) -> Option<MonoTime> {
         let (_, open) = self.open[index].first_key_value()?;
+        if index == OVERDUE {
+            return Some(open.created_at.after(OVERDUE_TIMEOUT));
+        }
+
         let lost_at = self
             .server_lost_at
             .filter(|at| index == 0 && open.created_at <= *at);
@@ -168,7 +236,7 @@ impl Tickets {
     }
 
     pub(super) fn next_deadline(&self) -> MonoTime {
-        let deadlines = (0..2).filter_map(|index| self.oldest_deadline(index));
+        let deadlines = (0..=OVERDUE).filter_map(|index| self.oldest_deadline(index));
         deadlines
             .min()
             .map_or(MonoTime::NEVER, |at| at.after(TIMER_SLACK))
@@ -180,34 +248,20 @@ impl Tickets {
         for _ in 0..ITEMS_PER_SLICE {
             let is_expired =
                 |index: &usize| self.oldest_deadline(*index).is_some_and(|at| at <= now);
-            let Some((_, open)) = (0..2)
-                .find(is_expired)
-                .and_then(|it| self.open[it].pop_first())
-            else {
+            let Some(index) = (0..=OVERDUE).find(is_expired) else {
                 return;
             };
-            self.bytes -= open.bytes();
+            let (ticket, open) = self.open[index].pop_first().expect("it has a deadline");
             responder.meter.count(cost::OPERATION);
-            if let Some(call) = Call::parse(open.subject.as_bytes())
-                && self.may_be_lost(&open, &call)
-            {
-                let error = if is_read_only(call.kind) {
-                    CLUSTER_NOT_AVAILABLE
-                } else if is_for_stream(&call) {
-                    outcome_unknown()
-                } else {
-                    STREAM_GENERAL.with(
-                        "outcome unknown: the cluster has lost a server or its majority, and the \
-                         request may still take effect",
-                    )
-                };
-                responder.respond_to_call(
-                    Some(&call),
-                    &open.reply,
-                    b"",
-                    &error_response(&call, error),
-                );
+
+            let call = Call::parse(open.subject.as_bytes());
+            if index != OVERDUE && !call.is_some_and(|call| self.may_be_lost(&open, &call)) {
+                self.open[OVERDUE].insert(ticket, open);
+                continue;
             }
+
+            self.bytes -= open.bytes();
+            open.fail(responder);
         }
     }
 }
@@ -228,8 +282,7 @@ impl ClusterContext {
         commit_wait: Option<(StreamId, Position)>,
         now: MonoTime,
     ) {
-        let is_closed = request.origin == self.known_peers.me && self.tickets.close(request.ticket);
-        if request.ticket > 0 && !is_closed && self.receipts.0.len() < RECEIPTS_MAX {
+        if request.ticket > 0 && self.receipts.0.len() < RECEIPTS_MAX {
             self.receipts.0.push_back(Receipt {
                 origin: request.origin,
                 ticket: request.ticket,

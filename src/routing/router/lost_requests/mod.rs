@@ -27,8 +27,9 @@ use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::route::delivery::is_direct_get_response;
+use trunkline_protocols::protocol::route::marks::NameHash;
 
-pub use request_log::{LostRequest, RequestKind};
+pub use request_log::{LostPublish, LostRequest, RequestKind};
 
 /// The grace period before requests count as lost. The stream's next leader may have received a
 /// request too, and its response should come first.
@@ -41,6 +42,9 @@ const PAGES_MIN: usize = 8;
 /// these have been handled.
 const UNSERVED_MAX: usize = 1024;
 const LOST_PER_SLICE: usize = 256;
+/// Maximum size of the postponed requests. A request that does not fit gets no response.
+const POSTPONED_BYTES_MAX: usize = 8 << 20;
+const POSTPONE_INTERVAL: Duration = Duration::from_millis(100);
 const CONGESTION_BACKOFF: Duration = Duration::from_millis(2);
 
 /// The stream requests recently sent on a shard's links.
@@ -53,7 +57,25 @@ pub(super) struct OpenRequests {
     down_links: Vec<Slot>,
     matchers: VecDeque<Matcher>,
     unserved_gets: Vec<LostRequest>,
+    /// The lost requests that wait for their streams' next leaders, oldest first.
+    postponed: VecDeque<PostponedRequest>,
+    postponed_bytes: usize,
     check_at: Option<MonoTime>,
+}
+
+#[derive(Debug)]
+struct PostponedRequest {
+    request: LostRequest,
+    due_at: MonoTime,
+}
+
+impl PostponedRequest {
+    fn bytes(&self) -> usize {
+        let publish = self.request.publish.as_ref();
+        size_of::<PostponedRequest>()
+            + self.request.reply.len()
+            + publish.map_or(0, |publish| publish.subject.len() + publish.headers.len())
+    }
 }
 
 /// The requests sent on one link.
@@ -61,6 +83,8 @@ pub(super) struct OpenRequests {
 pub(super) struct LinkRequests {
     /// `None` once the link has closed.
     link: Option<Slot>,
+    /// The server behind the link.
+    server: NameHash,
     request_log: RequestLog,
     /// The account of the last request. Its responses are known to arrive on this link.
     account: AccountId,
@@ -94,9 +118,16 @@ impl OpenRequests {
     }
 
     #[cold]
-    fn start_log(&mut self, link: Slot, account: AccountId, now: MonoTime) -> usize {
+    fn start_log(
+        &mut self,
+        link: Slot,
+        server: NameHash,
+        account: AccountId,
+        now: MonoTime,
+    ) -> usize {
         self.by_link.push(LinkRequests {
             link: Some(link),
+            server,
             request_log: RequestLog::default(),
             account,
             get_kind: GetKind::None,
@@ -166,6 +197,7 @@ impl OpenRequests {
                 account: envelope.routing.scope.account(),
                 reply: message.reply().into(),
                 kind: RequestKind::DirectGet,
+                publish: None,
             });
             self.schedule_check(MonoTime::ZERO);
         }
@@ -227,8 +259,14 @@ impl<W: Watch> Delivering<'_, W> {
         if !is_known_account && !self.carries_responses(link, account) {
             return;
         }
+        let index = index.unwrap_or_else(|| {
+            let entry = self.links.get(link).expect("the link carries responses");
+            let server = entry.hash;
+            self.links
+                .open_requests
+                .start_log(link, server, account, now)
+        });
         let open = &mut self.links.open_requests;
-        let index = index.unwrap_or_else(|| open.start_log(link, account, now));
         let requests = &mut open.by_link[index];
         requests.account = account;
         requests.last_request_at = now;
@@ -240,13 +278,13 @@ impl<W: Watch> Delivering<'_, W> {
                 GetKind::WithHeaders
             };
         }
-        requests.request_log.push(
-            account,
-            message.reply(),
-            Event::Request(kind),
-            open.pages_max,
-            now,
-        );
+        let request_log = &mut requests.request_log;
+        if message.header_len.is_some() && kind == RequestKind::Publish {
+            request_log.push_with_headers(account, message, open.pages_max, now);
+        } else {
+            let event = Event::Request(kind);
+            request_log.push(account, message.reply(), event, open.pages_max, now);
+        }
         if is_down {
             open.schedule_loss(index, now);
         }
@@ -321,7 +359,9 @@ impl Router {
             .extract_if(.., |entry| expires_at(entry) <= now)
         {
             if requests.lost_at <= now {
-                open.matchers.push_back(Matcher::new(requests.request_log));
+                let closed_server = requests.link.is_none().then_some(requests.server);
+                let matcher = Matcher::new(requests.request_log, closed_server);
+                open.matchers.push_back(matcher);
             }
         }
         open.rebalance_pages();
@@ -333,16 +373,51 @@ impl Router {
                 open.matchers.pop_front();
             }
         }
+
+        while lost.len() < LOST_PER_SLICE
+            && let Some(postponed) = open.postponed.pop_front_if(|first| first.due_at <= now)
+        {
+            open.postponed_bytes -= postponed.bytes();
+            lost.push(postponed.request);
+        }
+        if open.postponed.is_empty() {
+            open.postponed = VecDeque::new();
+        }
+
         open.check_at = if open.matchers.is_empty() {
-            open.by_link.iter().map(expires_at).min()
+            let postponed_until = open.postponed.front().map(|first| first.due_at);
+            let expiries = open.by_link.iter().map(expires_at);
+            expiries.chain(postponed_until).min()
         } else {
             Some(now)
         };
         lost
     }
+
+    /// Makes [`Router::take_lost_requests`] return a request again in a moment.
+    pub fn postpone_lost_request(&mut self, request: LostRequest) {
+        let open = &mut self.links.open_requests;
+        let due_at = self.now.after(POSTPONE_INTERVAL);
+        let postponed = PostponedRequest { request, due_at };
+        if open.postponed_bytes + postponed.bytes() > POSTPONED_BYTES_MAX {
+            return;
+        }
+
+        open.postponed_bytes += postponed.bytes();
+        open.postponed.push_back(postponed);
+        open.schedule_check(due_at);
+    }
 }
 
 impl Links {
+    /// Whether any shard has a route to this server. A server gets a new ID each time it starts.
+    pub fn has_route_to(&self, server: NameHash) -> bool {
+        self.routes
+            .iter()
+            .chain(self.directory.routes_and_gateways())
+            .any(|link| link.kind == LinkKind::Route && link.hash == server)
+    }
+
     /// Whether [`Router::record_responses`] has something to do.
     #[inline]
     pub fn awaits_responses(&self) -> bool {

@@ -1,6 +1,6 @@
 //! An ordered log of the stream requests sent on one link (route connection) and of the responses
-//! received. *Hot path: [`RequestLog::push`],* which only copies a subject. Requests are matched
-//! with responses only when the other server is lost.
+//! received. *Hot path: [`RequestLog::push`],* which only copies a subject, and of a publish with
+//! headers also those. Requests are matched with responses only when the other server is lost.
 //!
 //! Invariant: the oldest entries are evicted first, and a response follows its request. So a
 //! request never outlives its response in the log.
@@ -9,12 +9,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
+use trunkline_protocols::protocol::message::Message;
+use trunkline_protocols::protocol::route::marks::NameHash;
 
 /// How long entries are kept. A leader gives up on pending responses within this time, so older
 /// requests have already received their responses.
 pub(super) const RETENTION: Duration = Duration::from_secs(35);
 /// Longer reply subjects are not logged.
 pub(super) const SUBJECT_BYTES_MAX: usize = 1 << 10;
+/// A publish that needs a larger entry is logged without its subject and headers.
+const ENTRY_BYTES_MAX: usize = 4 << 10;
+/// The length of the three numbers that start an [`Event::PublishWithHeaders`].
+const PUBLISH_HEAD_BYTES: usize = 6;
 const PAGE_BYTES: usize = 16 << 10;
 pub(super) const PAGE_ENTRIES: usize = 512;
 
@@ -32,12 +38,29 @@ pub struct LostRequest {
     pub account: AccountId,
     pub reply: Box<[u8]>,
     pub kind: RequestKind,
+    /// Set for a publish with headers.
+    pub publish: Option<LostPublish>,
+}
+
+/// The parts of a lost publish by which a stream can determine whether it has the message.
+#[derive(Debug, PartialEq, Eq)]
+pub struct LostPublish {
+    pub subject: Box<[u8]>,
+    pub headers: Box<[u8]>,
+    /// The publish was sent within a second after this time.
+    pub sent_at: MonoTime,
+    /// The server that the publish was sent to, if the link has closed. `None` if the link is still
+    /// open, so that the publish may yet arrive.
+    pub closed_server: Option<NameHash>,
 }
 
 /// One request, or a number of responses to one subject.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
     Request(RequestKind),
+    /// Its bytes are the lengths of the reply subject and of the subject, the low 16 bits of the
+    /// time in seconds, and then the reply subject, the subject and the headers.
+    PublishWithHeaders,
     Responses(u16),
 }
 
@@ -57,6 +80,7 @@ struct Page {
 #[derive(Debug, Default)]
 pub(super) struct Matcher {
     request_log: RequestLog,
+    closed_server: Option<NameHash>,
     /// Counts of the responses whose requests have not been reached yet.
     unmatched_responses: BTreeMap<(AccountId, Box<[u8]>), usize>,
     /// The requests found to be lost, newest first.
@@ -74,22 +98,62 @@ impl RequestLog {
         pages_max: usize,
         now: MonoTime,
     ) {
-        let len = u16::try_from(subject.len()).ok();
-        let Some(len) = len.filter(|_| subject.len() <= SUBJECT_BYTES_MAX) else {
-            return;
-        };
+        if subject.len() <= SUBJECT_BYTES_MAX {
+            self.push_parts(account, [subject], event, pages_max, now);
+        }
+    }
+
+    /// Appends the entry of a publish that has headers. They are not parsed unless it is lost.
+    pub(super) fn push_with_headers(
+        &mut self,
+        account: AccountId,
+        message: &Message<'_>,
+        pages_max: usize,
+        now: MonoTime,
+    ) {
+        let reply = message.reply();
+        let subject = message.subject;
+        let headers = message.headers();
+        let len = PUBLISH_HEAD_BYTES + reply.len() + subject.len() + headers.len();
+        if len > ENTRY_BYTES_MAX || reply.len() > SUBJECT_BYTES_MAX {
+            let event = Event::Request(RequestKind::Publish);
+            return self.push(account, reply, event, pages_max, now);
+        }
+
+        let numbers = [
+            short_len(reply.len()).to_le_bytes(),
+            short_len(subject.len()).to_le_bytes(),
+            wrapping_seconds(now).to_le_bytes(),
+        ];
+        let parts = [numbers.as_flattened(), reply, subject, headers];
+        self.push_parts(account, parts, Event::PublishWithHeaders, pages_max, now);
+    }
+
+    #[inline(always)]
+    fn push_parts<const PARTS: usize>(
+        &mut self,
+        account: AccountId,
+        parts: [&[u8]; PARTS],
+        event: Event,
+        pages_max: usize,
+        now: MonoTime,
+    ) {
+        let len: usize = parts.iter().map(|part| part.len()).sum();
         let has_capacity = |page: &Page| {
-            page.entries.len() < PAGE_ENTRIES && page.subjects.len() + subject.len() <= PAGE_BYTES
+            page.entries.len() < PAGE_ENTRIES && page.subjects.len() + len <= PAGE_BYTES
         };
         if !self.0.back().is_some_and(has_capacity) {
             self.start_page(pages_max, now);
         }
+
         let page = self
             .0
             .back_mut()
             .expect("a page was just started if none had capacity");
-        page.entries.push((account, len, event));
-        page.subjects.extend_from_slice(subject);
+        page.entries.push((account, short_len(len), event));
+        for part in parts {
+            page.subjects.extend_from_slice(part);
+        }
         page.written_at = now;
     }
 
@@ -110,6 +174,40 @@ impl RequestLog {
     }
 }
 
+#[inline]
+fn short_len(len: usize) -> u16 {
+    u16::try_from(len).expect("an entry is smaller than a page")
+}
+
+/// The low 16 bits of a time in seconds. They cover 18 hours, which no entry outlives.
+#[inline]
+fn wrapping_seconds(time: MonoTime) -> u16 {
+    let [low, high, ..] = time.since(MonoTime::ZERO).as_secs().to_le_bytes();
+    u16::from_le_bytes([low, high])
+}
+
+/// Reads an [`Event::PublishWithHeaders`], and returns its reply subject and its other parts.
+fn read_publish(
+    bytes: &[u8],
+    closed_server: Option<NameHash>,
+    now: MonoTime,
+) -> (&[u8], LostPublish) {
+    let (head, rest) = bytes.split_at(PUBLISH_HEAD_BYTES);
+    let number = |index: usize| u16::from_le_bytes([head[2 * index], head[2 * index + 1]]);
+    let (reply, rest) = rest.split_at(usize::from(number(0)));
+    let (subject, headers) = rest.split_at(usize::from(number(1)));
+
+    let age_seconds = u64::from(wrapping_seconds(now).wrapping_sub(number(2)));
+    let sent_seconds = now.since(MonoTime::ZERO).as_secs() - age_seconds;
+    let publish = LostPublish {
+        subject: subject.into(),
+        headers: headers.into(),
+        sent_at: MonoTime::from_duration(Duration::from_secs(sent_seconds)),
+        closed_server,
+    };
+    (reply, publish)
+}
+
 impl Page {
     fn is_expired(&self, now: MonoTime) -> bool {
         self.written_at.after(RETENTION) <= now
@@ -117,9 +215,10 @@ impl Page {
 }
 
 impl Matcher {
-    pub(super) fn new(request_log: RequestLog) -> Matcher {
+    pub(super) fn new(request_log: RequestLog, closed_server: Option<NameHash>) -> Matcher {
         Matcher {
             request_log,
+            closed_server,
             ..Matcher::default()
         }
     }
@@ -143,21 +242,31 @@ impl Matcher {
         };
         let mut rest = &page.subjects[..];
         for &(account, len, event) in page.entries.iter().rev() {
-            let subject;
-            (rest, subject) = rest.split_at(rest.len() - usize::from(len));
-            let key = (account, Box::from(subject));
-            match (event, self.unmatched_responses.remove(&key).unwrap_or(0)) {
-                (Event::Responses(count), unmatched) => {
-                    self.unmatched_responses
-                        .insert(key, unmatched + usize::from(count));
+            let bytes;
+            (rest, bytes) = rest.split_at(rest.len() - usize::from(len));
+            let (reply, kind, publish) = match event {
+                Event::Responses(count) => {
+                    let unmatched = self.unmatched_responses.entry((account, bytes.into()));
+                    *unmatched.or_default() += usize::from(count);
+                    continue;
                 }
-                (Event::Request(kind), 0) => self.lost.push(LostRequest {
+                Event::Request(kind) => (bytes, kind, None),
+                Event::PublishWithHeaders => {
+                    let (reply, publish) = read_publish(bytes, self.closed_server, now);
+                    (reply, RequestKind::Publish, Some(publish))
+                }
+            };
+
+            let key = (account, Box::from(reply));
+            match self.unmatched_responses.remove(&key).unwrap_or(0) {
+                0 => self.lost.push(LostRequest {
                     account,
                     reply: key.1,
                     kind,
+                    publish,
                 }),
-                (Event::Request(_), 1) => {}
-                (Event::Request(_), unmatched) => {
+                1 => {}
+                unmatched => {
                     self.unmatched_responses.insert(key, unmatched - 1);
                 }
             }
@@ -184,7 +293,7 @@ mod tests {
     }
 
     fn lost(request_log: RequestLog, now: MonoTime) -> Vec<String> {
-        let mut matching = Matcher::new(request_log);
+        let mut matching = Matcher::new(request_log, None);
         let mut all = Vec::new();
         while !matching.is_done() {
             all.extend(matching.step(7, now));

@@ -36,6 +36,7 @@ use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
 use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
+use trunkline_base::subject::relayed;
 use trunkline_configuration::model::JetstreamLimits;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::catalog::ClaimStatus;
@@ -96,8 +97,12 @@ impl Receiver for StreamReceiver<'_> {
         // `is_rejected` means that the queue was full, and the payload was discarded.
         match (arrival.trace, arrival.is_rejected) {
             // A message sent by a stream may be stored, but not executed as a request, because no
-            // permission was checked for its subject.
-            _ if arrival.sender.origin() == Origin::Stream && !jetstream.is_for_messages(id) => {
+            // permission was checked for its subject. A response on its way to the frontend is
+            // no request.
+            _ if arrival.sender.origin() == Origin::Stream
+                && !jetstream.is_for_messages(id)
+                && relayed::parse(message.subject.as_bytes()).is_none() =>
+            {
                 clients.router.counters.dropped_no_interest += 1;
                 let mut failure = failures::misaddressed(message.subject.as_bytes());
                 // Expected, since other subscribers still get the message.

@@ -282,7 +282,10 @@ impl Record {
                 format!("{name} has stored message {number} at {stored} and at {sequence}")
             })?;
         }
-        Rule::TrueRejections.check(is_new || message.rejections + 1 < message.attempts, || {
+        // The next leader calls a lost publish a duplicate, even if that very attempt was stored.
+        let unrejected = message.attempts.saturating_sub(message.rejections);
+        let unrejected_min = if self.context.is_single { 2 } else { 1 };
+        Rule::TrueRejections.check(is_new || unrejected >= unrejected_min, || {
             format!("{name} has refused message {number}, and calls it a duplicate")
         })?;
 
