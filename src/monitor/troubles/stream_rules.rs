@@ -29,6 +29,10 @@ const CRITICAL_DELIVERY_COUNT: u32 = 5;
 /// consumer.
 const UNCLAIMED_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
+/// How far a stream's last timestamp may be ahead of the clock. A smaller lead ends by itself before
+/// an operator could act.
+const TIMESTAMP_LEAD_MAX: Duration = Duration::from_secs(60);
+
 /// The lag in entries at which a replica counts as behind. A busy replica normally has a few dozen
 /// in flight.
 const LAG_MIN: u64 = 200;
@@ -103,6 +107,7 @@ pub fn stream_alerts(
         missing_replica_alert(info).or_else(|| unplaced_replica_alert(info)),
         lagging_replica_alert(info),
         origin_down_alert(info),
+        future_timestamp_alert(info),
         age_alert,
         STREAM_EXTENSIONS
             .warning(&info.config.metadata)
@@ -195,6 +200,22 @@ fn origin_down_alert(info: &StreamInfo) -> Option<Alert> {
     };
     let text = format!("cannot copy from {name}{others}: {}", error.description);
     Some(Alert::warning("origin_down", text))
+}
+
+/// The alert for a stream that was timestamped by a clock that was ahead. Timestamps never decrease,
+/// so its new messages inherit that time.
+fn future_timestamp_alert(info: &StreamInfo) -> Option<Alert> {
+    let lead = age(info.time, info.state.last_time);
+    if lead <= TIMESTAMP_LEAD_MAX {
+        return None;
+    }
+
+    let text = format!(
+        "has timestamps that are {} ahead of the clock: until then, its new messages get that \
+         time, and do not expire",
+        uptime(lead)
+    );
+    Some(Alert::warning("clock_skew", text))
 }
 
 fn missing_replica_alert(info: &StreamInfo) -> Option<Alert> {

@@ -602,3 +602,22 @@ fn consumers_that_get_none_or_few_of_their_messages_are_a_trouble() {
     assert_alert(server.server(), "overtaken|S|slow|has missed 25 messages");
     assert_alert(server.server(), "starts_ahead|S|ahead|");
 }
+
+#[test]
+fn a_stream_with_timestamps_ahead_of_the_clock_raises_an_alert() {
+    let clock = FakeClock::new();
+    let server = StoringServer::start(clock.given_to(Launch::trunkline(2)));
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s"]"#);
+    clock.set_hours_ahead(48);
+    client.store("s", b"early");
+    assert!(
+        server
+            .server()
+            .logs_within("clock has stepped forwards", TEST_TIMEOUT)
+    );
+    client.store("s", b"early");
+
+    clock.set_hours_ahead(0);
+    assert_alert(server.server(), "clock_skew|S||has timestamps that are ");
+}
