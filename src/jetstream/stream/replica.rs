@@ -25,7 +25,7 @@ use crate::consumer::{Moment, ReplySubject, Status};
 use crate::stream::core::LOST_WORK_STATE;
 use std::fmt::Debug;
 use trunkline_consensus::replica::StateMachine;
-use trunkline_log::{Applied, Change, Log, PENDING_LOSS_STATE, RemovalProgress, Sequence};
+use trunkline_log::{Applied, Change, Log, RemovalProgress, Sequence};
 
 /// The state that a replica carries over when it is reopened.
 ///
@@ -170,17 +170,7 @@ impl Stream {
         let states = self.core.log.states().clone();
         self.core
             .open_ledger(states.get(LOST_WORK_STATE), time.wall);
-        self.core
-            .update_losses(states.get(PENDING_LOSS_STATE).map(|it| &it.value[..]));
-        // Normally there are none: a replica with corrupt states only becomes leader if it is the
-        // last one left.
-        let suspect_states = self.core.log.damage().map(|it| it.suspect_states.clone());
-        self.definitions()
-            .restore_consumers(&states, &suspect_states.unwrap_or_default());
-        self.activity.apply_to_consumers(&mut self.core);
-        self.core.resume_awaiting_clients();
-        self.feeds().restore_feeds(states.get(POSITIONS));
-        self.core.resume_removals();
+        self.restore_leader_state(&states);
         (self.admission.fast).restore(&self.core.log, &self.core.server, time.now.nanos());
         self.resume_leading();
     }

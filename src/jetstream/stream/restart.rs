@@ -50,22 +50,12 @@ impl Stream {
         if stream.core.log.is_replicated() {
             stream.core.role = Role::Following;
         }
-        let mut suspect_states = BTreeMap::new();
         if let Some(report) = stream.core.log.damage() {
             stream.core.damage.add(report, stream.core.config.retention);
-            suspect_states.clone_from(&report.suspect_states);
         }
         let is_leading = stream.core.role == Role::Leading;
         if is_leading {
-            stream
-                .core
-                .update_losses(states.get(PENDING_LOSS_STATE).map(|it| &it.value[..]));
-            stream
-                .definitions()
-                .restore_consumers(states, &suspect_states);
-            stream.core.resume_awaiting_clients();
-            stream.feeds().restore_feeds(states.get(POSITIONS));
-            stream.core.resume_removals();
+            stream.restore_leader_state(states);
         }
         let recovery = Recovery::new(&mut stream.core, &mut stream.admission);
         stream.jobs.push(&mut stream.core, Job::Recover(recovery));
@@ -81,6 +71,25 @@ impl Stream {
                 .push(&mut stream.core, Job::TrimSubjects(TrimSubjects::default()));
         }
         Some(stream)
+    }
+
+    /// Restores what only a leader has: the list of losses, the consumers, the feeds and the
+    /// unfinished removals. Used after a restart and after an election.
+    pub(super) fn restore_leader_state(&mut self, states: &BTreeMap<Box<[u8]>, SavedState>) {
+        let tail_loss = states.get(PENDING_LOSS_STATE);
+        self.core
+            .update_losses(tail_loss.map(|state| &state.value[..]));
+
+        // A replica with corrupt states only becomes leader if it is the last one left.
+        let damage = self.core.log.damage();
+        let suspect_states = damage.map(|report| report.suspect_states.clone());
+        self.definitions()
+            .restore_consumers(states, &suspect_states.unwrap_or_default());
+        self.activity.apply_to_consumers(&mut self.core);
+        self.core.resume_awaiting_clients();
+
+        self.feeds().restore_feeds(states.get(POSITIONS));
+        self.core.resume_removals();
     }
 
     /// Whether the stream has recovered its message IDs, TTLs and schedules.

@@ -520,7 +520,7 @@ fn is_expired(time: u64, window: Nanos, now: u64) -> bool {
     now.saturating_sub(time) >= window_nanos(window)
 }
 
-fn window_nanos(window: Nanos) -> u64 {
+pub(super) fn window_nanos(window: Nanos) -> u64 {
     u64::try_from(window.0).unwrap_or_default()
 }
 

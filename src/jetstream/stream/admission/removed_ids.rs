@@ -19,7 +19,7 @@
 //! unless the disk is full, or that batch removes more than [`RUNS_PER_SLICE`] runs.
 
 use super::MessageIds;
-use super::ids::RunTail;
+use super::ids::{RunTail, window_nanos};
 use crate::json::Nanos;
 use crate::stream::core::Core;
 use crate::stream::{Role, SliceStatus};
@@ -258,11 +258,7 @@ impl RemovedIds {
     #[inline]
     pub(in crate::stream) fn next_deadline(&self, window: Nanos) -> Option<u64> {
         let (_, oldest) = self.saved.first_key_value()?;
-        Some(
-            oldest
-                .last_time
-                .saturating_add(window.0.try_into().unwrap_or(0)),
-        )
+        Some(oldest.last_time.saturating_add(window_nanos(window)))
     }
 }
 

@@ -247,10 +247,10 @@ impl Sourcing {
     /// Counts the messages that a mirror skips, according to the headers of its origin's response.
     pub(super) fn record_reuse(&mut self, stream: &mut Core, id: FeedId, header_block: &[u8]) {
         if self.feed(id).is_mirror
-            && let Some((count, created)) = parse_number_pair(header_block, REUSED_HEADER)
+            && let Some((count, report_time)) = parse_number_pair(header_block, REUSED_HEADER)
             && stream
                 .ledger
-                .skip_reused(count, Time::since_epoch(created), stream.time.wall)
+                .skip_reused(count, Time::since_epoch(report_time), stream.time.wall)
         {
             self.warn_of_reuse(id, count);
         }
