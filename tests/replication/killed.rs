@@ -153,25 +153,18 @@ fn a_lost_publish_beyond_the_duplicate_window_has_an_unknown_outcome() {
 }
 
 #[test]
-fn a_leader_without_a_majority_sends_no_error_for_a_publish_with_an_id() {
-    let mut cluster = Cluster::start_impatient(trunkline(), 3);
-    let (leader, _) = begin(&cluster);
-    let mut client = cluster[leader].client();
-    for index in cluster.others(leader) {
-        cluster[index].signal("STOP");
-    }
+fn a_lost_publish_with_an_id_gets_an_error_if_no_leader_follows() {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    let (leader, mut client) = begin(&cluster);
+    let third = cluster.others(leader)[1];
 
-    client.begin("S.b", &["Nats-Msg-Id: 1"], "");
-    client.begin("S.b", &["Nats-Msg-Id: 1"], "");
-    let without_id = client.begin("S.b", &[], "");
+    cluster[leader].signal("STOP");
+    let reply = client.begin("S.b", &["Nats-Msg-Id: 1"], "");
+    std::thread::sleep(FORWARDED);
+    cluster[third].stop("KILL");
+    cluster[leader].stop("KILL");
 
-    // Responses keep the order of their publishes.
-    let answer = client.any_answer(PATIENCE).expect("an answer");
-    assert_eq!(answer.subject, without_id);
-    assert_unknown(&answer.json());
-    for index in cluster.others(leader) {
-        cluster[index].signal("CONT");
-    }
+    assert_unknown(&answers(&mut client, &[reply])[0].json());
 }
 
 #[test]

@@ -4,8 +4,6 @@
 //! Invariants
 //! - A change that may still be committed is never reported as failed. Its outcome is reported as
 //!   unknown.
-//! - A former leader sends no such error for a publish with a message ID. That publish times out,
-//!   which publishers retry, unless its own server has had it answered by the next leader.
 //! - A client that acks a delivery gets either its confirmation or "no responders". Clients treat
 //!   anything else as a confirmation, and repeating an ack is harmless.
 //! - Service messages and republished messages are dropped when leadership is lost, because they
@@ -13,16 +11,13 @@
 
 use super::Stream;
 use super::admission::publish_error_ack;
-use super::headers::idempotency_id;
 use super::replies::{confirms_request, outcome_unknown, replace_with_error};
 use super::request::NO_RESPONDERS;
 use crate::answers::{HeldResponse, Response, ResponseKind, ResponseQueue};
 use crate::consumer::ReplySubject;
 use crate::errors::CLUSTER_NOT_AVAILABLE;
 use crate::failures::API_RESPONSE_PREFIX;
-use serde::Deserialize;
-use std::collections::BTreeSet;
-use trunkline_log::{Position, Sequence};
+use trunkline_log::Position;
 
 /// The responses that a stream was holding when it lost leadership.
 #[derive(Debug)]
@@ -42,28 +37,6 @@ struct ErrorResponses {
     /// The reply subject of the last get that was failed, so that a batch of messages gets only one
     /// error.
     last_get_reply: Vec<u8>,
-    /// The sequences in the held acks of the publishes that get no error, because they have an ID.
-    idempotent: BTreeSet<Sequence>,
-}
-
-/// The fields of a publish ack that identify its publish.
-#[derive(Deserialize)]
-struct HeldAck {
-    seq: Sequence,
-    batch: Option<String>,
-    #[serde(default)]
-    duplicate: bool,
-}
-
-impl HeldAck {
-    /// Returns `None` unless the payload acknowledges a single message.
-    fn parse(payload: &[u8]) -> Option<HeldAck> {
-        if !payload.starts_with(br#"{"stream":"#) {
-            return None;
-        }
-        let ack: HeldAck = serde_json::from_slice(payload).ok()?;
-        ack.batch.is_none().then_some(ack)
-    }
 }
 
 /// Returns the error ack for a publish that was forwarded to a leader which has since been lost.
@@ -77,7 +50,6 @@ impl ErrorResponses {
         ErrorResponses {
             publish_error: publish_error_ack(stream, &outcome_unknown()),
             last_get_reply: Vec::new(),
-            idempotent: BTreeSet::new(),
         }
     }
 
@@ -93,7 +65,7 @@ impl ErrorResponses {
             });
         };
         match queued.kind() {
-            ResponseKind::Service | ResponseKind::Republished | ResponseKind::NotStored => {}
+            ResponseKind::Service | ResponseKind::Republished => {}
             ResponseKind::Reply if payload.starts_with(API_RESPONSE_PREFIX) => {
                 let error = if queued.is_report() || !confirms_request(payload) {
                     CLUSTER_NOT_AVAILABLE
@@ -103,14 +75,8 @@ impl ErrorResponses {
                 send(b"", &replace_with_error(payload, &error));
             }
             // Any other JSON payload is a publish ack.
-            ResponseKind::Reply if payload.starts_with(b"{") => {
-                let is_idempotent = !self.idempotent.is_empty()
-                    && HeldAck::parse(payload)
-                        .is_some_and(|ack| self.idempotent.contains(&ack.seq));
-                if !is_idempotent {
-                    send(b"", &self.publish_error);
-                }
-            }
+            ResponseKind::Reply if payload.starts_with(b"{") => send(b"", &self.publish_error),
+            ResponseKind::NotStored => send(b"", &self.publish_error),
             ResponseKind::Confirmation => send(NO_RESPONDERS, b""),
             ResponseKind::Reply | ResponseKind::Copy if self.last_get_reply == subject => {}
             ResponseKind::Reply | ResponseKind::Copy => {
@@ -180,29 +146,16 @@ impl Stream {
     /// returns the reply subjects of the pull requests whose last message or status is unsent.
     pub fn take_pending_responses(&mut self) -> (PendingResponses, Vec<ReplySubject>) {
         let core = &mut self.core;
-        let mut errors = ErrorResponses::new(&core.config.name);
-        // This only visits the uncommitted responses, and removes none.
-        core.replies.remove_if(core.log.durable(), |queued| {
-            if queued.kind() == ResponseKind::Reply
-                && let Some(ack) = HeldAck::parse(queued.response.payload)
-                && (ack.duplicate || self.admission.has_id(ack.seq))
-            {
-                errors.idempotent.insert(ack.seq);
-            }
-            false
-        });
-
+        let errors = ErrorResponses::new(&core.config.name);
         // This moves the end of the log to a position that no entry will reach, so every response
         // queued below gets an error.
         core.log.confirm_leadership();
         self.jobs.abort_all(core);
         while let Some(queued) = self.admission.backlog.pop() {
-            let message = queued.publication();
-            if !core.config.no_ack && idempotency_id(message.headers).is_none() {
-                core.respond(message.reply, b"", &errors.publish_error);
+            if !core.config.no_ack {
+                core.respond(queued.publication().reply, b"", &errors.publish_error);
             }
         }
-
         let (confirmations, pulls) = core.consumers.take_unsent(&core.log);
         let [unordered, ordered] = std::mem::take(&mut core.replies).into_queues();
         let entries = core

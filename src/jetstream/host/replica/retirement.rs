@@ -11,8 +11,7 @@
 //! which may have executed the same message.
 //!
 //! Invariant: a change that another server may have received is neither forwarded nor reported as
-//! failed. Its error is delayed briefly, so that the successor's response arrives first. A publish
-//! with a message ID gets no error, because publishers retry after a timeout.
+//! failed. Its error is delayed briefly, so that the successor's response arrives first.
 
 use super::StreamReplica;
 use super::receipts::is_read_only;
@@ -25,9 +24,7 @@ use crate::host::context::HostContext;
 use crate::host::interests::{InterestKind, SubscriptionRole};
 use crate::host::view::StreamView;
 use crate::interest::InterestId;
-use crate::stream::{
-    Publication, error_response, idempotency_id, outcome_unknown, publish_error_ack,
-};
+use crate::stream::{Publication, error_response, outcome_unknown, publish_error_ack};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::cost;
@@ -324,9 +321,6 @@ impl HostContext {
             _ if message.reply.is_empty() => {}
             SubscriptionRole::Pulls => self.end_pull_later(Some(key), message.reply.into()),
             SubscriptionRole::Messages if !is_sole_leader => {
-                if idempotency_id(message.headers).is_some() {
-                    return;
-                }
                 let error = retirement.outcome_unknown_ack.clone();
                 let failure = failures::from_error(Outcome::RejectedPublish, &outcome_unknown());
                 let failure = failure.with_message(message.subject.as_bytes(), message.reply);

@@ -263,12 +263,6 @@ impl Admission {
             .find(id, context.config.duplicate_window, context.now)
     }
 
-    /// Whether the message with this sequence has an ID in the duplicate window.
-    pub(super) fn has_id(&self, sequence: Sequence) -> bool {
-        let tail = self.ids.run_tail(sequence);
-        tail.is_some_and(|tail| tail.first() == sequence)
-    }
-
     /// Checks a message that is not part of a batch.
     #[inline]
     pub(super) fn check<'a>(

@@ -42,7 +42,7 @@ const PAGES_MIN: usize = 8;
 /// these have been handled.
 const UNSERVED_MAX: usize = 1024;
 const LOST_PER_SLICE: usize = 256;
-/// Maximum size of the postponed requests. A request that does not fit gets no response.
+/// Maximum size of the postponed requests. A request that does not fit gets its error at once.
 const POSTPONED_BYTES_MAX: usize = 8 << 20;
 const POSTPONE_INTERVAL: Duration = Duration::from_millis(100);
 const CONGESTION_BACKOFF: Duration = Duration::from_millis(2);
@@ -394,18 +394,20 @@ impl Router {
         lost
     }
 
-    /// Makes [`Router::take_lost_requests`] return a request again in a moment.
-    pub fn postpone_lost_request(&mut self, request: LostRequest) {
+    /// Makes [`Router::take_lost_requests`] return a request again in a moment. Returns the request
+    /// if too many are postponed.
+    pub fn postpone_lost_request(&mut self, request: LostRequest) -> Option<LostRequest> {
         let open = &mut self.links.open_requests;
         let due_at = self.now.after(POSTPONE_INTERVAL);
         let postponed = PostponedRequest { request, due_at };
         if open.postponed_bytes + postponed.bytes() > POSTPONED_BYTES_MAX {
-            return;
+            return Some(postponed.request);
         }
 
         open.postponed_bytes += postponed.bytes();
         open.postponed.push_back(postponed);
         open.schedule_check(due_at);
+        None
     }
 }
 

@@ -1,8 +1,7 @@
 //! Responds to stream requests that were in flight to a server that was lost. *Control path.*
 //!
-//! A publish with a message ID gets no error from here. The stream's next leader receives an
-//! *inquiry* instead, and responds with the ack or with "no responders". If that is not possible,
-//! the publish times out. Publishers retry after both, and the ID makes that safe.
+//! For a publish with a message ID, the stream's next leader receives an *inquiry*, and responds
+//! with the ack or with "no responders". Only if that is not possible is the outcome unknown.
 //!
 //! Invariant: a publish is never reported as failed, and an ack is never confirmed, because the
 //! outcome of a lost request is unknown. Clients treat any response but "no responders" as a
@@ -18,8 +17,8 @@ use trunkline_protocols::events::client_info::FAST_BATCH_SUFFIX;
 use trunkline_routing::router::{LostRequest, RequestKind, Router};
 use trunkline_routing::services::Services;
 
-/// A publish of this age no longer waits for a leader, because its client has timed out.
-const INQUIRY_AGE_MAX: Duration = Duration::from_secs(10);
+/// A publish of this age no longer waits for a leader, because clients time out after five seconds.
+const INQUIRY_AGE_MAX: Duration = Duration::from_secs(4);
 
 /// Responds to the next few lost requests, if any are due.
 pub(crate) fn respond_to_lost_requests(router: &mut Router, services: &mut Services) {
@@ -36,34 +35,32 @@ pub(crate) fn respond_to_lost_requests(router: &mut Router, services: &mut Servi
             continue;
         }
 
-        if let Some(publish) = &lost.publish
-            && idempotency_id(&publish.headers).is_some()
-        {
-            inquire(lost, router, services);
+        let Some(lost) = inquire(lost, router, services) else {
             continue;
-        }
+        };
 
         let (headers, payload): (&[u8], &[u8]) = match lost.kind {
             RequestKind::Publish => (b"", publish_response.get_or_insert_with(lost_publish_ack)),
             RequestKind::Ack | RequestKind::DirectGet => (NO_RESPONDERS, b""),
         };
-        services.publish_server_message(router, lost.account, reply, headers, payload);
+        services.publish_server_message(router, lost.account, &lost.reply, headers, payload);
     }
 }
 
 /// Sends the inquiry about a lost publish with an ID, or postpones it until there is a leader.
-fn inquire(lost: LostRequest, router: &mut Router, services: &mut Services) {
+/// Returns the request if no leader can respond to it.
+fn inquire(lost: LostRequest, router: &mut Router, services: &mut Services) -> Option<LostRequest> {
     let Some(publish) = &lost.publish else {
-        return;
+        return Some(lost);
+    };
+    let Some(id) = idempotency_id(&publish.headers) else {
+        return Some(lost);
     };
 
     // A leader cannot rule out that a message is stored later, while the server that it was sent to
     // can still read it and lead the stream.
-    let Some(server) = publish.closed_server else {
-        return;
-    };
-    if router.links.has_route_to(server) {
-        return;
+    if (publish.closed_server).is_none_or(|server| router.links.has_route_to(server)) {
+        return Some(lost);
     }
 
     let accounts = router.interest.accounts();
@@ -72,22 +69,19 @@ fn inquire(lost: LostRequest, router: &mut Router, services: &mut Services) {
     let subject = [inquiries::prefix(&account).as_bytes(), &publish.subject].concat();
     let age = router.now().since(publish.sent_at);
     if !router.has_interest(system, &subject) {
-        if age < INQUIRY_AGE_MAX {
-            router.postpone_lost_request(lost);
+        if age >= INQUIRY_AGE_MAX {
+            return Some(lost);
         }
-        return;
+        return router.postpone_lost_request(lost);
     }
 
     let payload = messages::encode(&ToReplica::Inquiry(Inquiry {
         account,
         reply: Base64Bytes(lost.reply.to_vec()),
-        id: Base64Bytes(
-            idempotency_id(&publish.headers)
-                .unwrap_or_default()
-                .to_vec(),
-        ),
+        id: Base64Bytes(id.to_vec()),
         age,
     }));
     router.charge(payload.len() * cost::JSON_BYTE);
     services.publish_server_message(router, system, &subject, b"", &payload);
+    None
 }
