@@ -49,6 +49,10 @@ groups:
         expr: trunkline_trouble{kind=~"messages_lost|replica_forked"}
         annotations:
           summary: "{{ $labels.stream_name }} may have lost acknowledged messages"
+      - alert: TrunklineDamagedFiles
+        expr: trunkline_trouble{kind=~"damaged_files"}
+        annotations:
+          summary: "The files of {{ $labels.stream_name }} are damaged"
       - alert: TrunklineClockSkew
         expr: trunkline_trouble{kind=~"clock_skew"}
         for: 5m

@@ -102,7 +102,7 @@ pub fn stream_alerts(
         .find_map(|consumer| max_age_alert(info, consumer));
     let alerts = [
         unhealthy,
-        lost(info),
+        lost(info).or_else(|| damaged_files(info)),
         stream_full_alert(info).or_else(|| size_limit_alert(info, consumers)),
         missing_replica_alert(info).or_else(|| unplaced_replica_alert(info)),
         lagging_replica_alert(info),
@@ -188,6 +188,17 @@ fn lost(info: &StreamInfo) -> Option<Alert> {
         last_loss,
         ..Alert::critical("messages_lost", text)
     })
+}
+
+/// The alert for damage that has cost no message, and so has hit other records.
+fn damaged_files(info: &StreamInfo) -> Option<Alert> {
+    let bytes = info.state.lost.as_ref()?.bytes;
+    if bytes == 0 {
+        return None;
+    }
+    let text =
+        format!("has {bytes} damaged bytes in its files, so removed messages may have come back");
+    Some(Alert::warning("damaged_files", text))
 }
 
 fn origin_down_alert(info: &StreamInfo) -> Option<Alert> {

@@ -2,8 +2,8 @@
 //! one, and costs no message.
 
 use super::tools::{PATIENCE, await_health, health, segments, sequence_in, store_check};
-use crate::support::Launch;
 use crate::support::jetstream::{ApiClient, StoringServer};
+use crate::support::{Launch, http, wait_until};
 use std::fs;
 use std::time::Duration;
 
@@ -258,4 +258,8 @@ fn a_destroyed_removal_is_reported() {
     server.start_again();
     assert_eq!(server.client().state("S")["messages"], 3);
     assert!(server.server().logs_within(TEXT, PATIENCE));
+    assert!(wait_until(PATIENCE, || {
+        let metrics = http::get(server.server().monitor(), "/metrics");
+        metrics.is_ok_and(|page| page.text().contains(r#"kind="damaged_files""#))
+    }));
 }
