@@ -9,7 +9,7 @@ use crate::wal::{has_direct_writes, page_cache_id, sentinel};
 use crate::work::file_identity;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
-use trunkline_wal::{ANCHOR_BYTES, FileName, ReplayReader};
+use trunkline_wal::{ANCHOR_BYTES, ReplayReader};
 
 impl Replay {
     /// Adds the contents of the WALs.
@@ -23,14 +23,7 @@ impl Replay {
             .files
             .iter()
             .filter(|name| !name.is_early_log());
-        // A kill never cuts a direct write short, but a failure may.
-        let has_whole_writes = |name: &FileName| {
-            // Startup has removed the sentinels of earlier runs.
-            let may_have_failed = name.run >= self.directory.run()
-                && sentinel::may_have_failed_write(store.path(), (name.run, name.wal_id));
-            !may_have_failed && has_direct_writes(&self.directory.path.join(name.to_string()))
-        };
-        if files.all(has_whole_writes) {
+        if files.all(|name| has_direct_writes(&self.directory.path.join(name.to_string()))) {
             reader.assume_direct_writes();
         }
         for name in &self.directory.files {
@@ -42,6 +35,19 @@ impl Replay {
             let added = reader.add_file(*name, &bytes);
             added
                 .map_err(|_| with_path(io::Error::other("it is encrypted with a different key")))?;
+        }
+        // Startup has removed the sentinels of earlier runs.
+        let wals = self
+            .directory
+            .files
+            .iter()
+            .map(|name| (name.run, name.wal_id));
+        for (run, wal) in wals.collect::<BTreeSet<_>>() {
+            if run >= self.directory.run()
+                && sentinel::may_have_failed_write(store.path(), (run, wal))
+            {
+                reader.expect_failed_write(run, wal);
+            }
         }
         for (run, wal) in &self.sentinels {
             reader.expect_wal(*run, *wal);

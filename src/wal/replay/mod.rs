@@ -57,6 +57,8 @@ struct WalFiles {
     highest_headless: u64,
     /// The WAL is known to have had a durable batch.
     is_expected: bool,
+    /// The last write may have failed, and left any part of its blocks behind.
+    has_failed_write: bool,
     early: EarlyFiles,
 }
 
@@ -219,6 +221,11 @@ impl ReplayReader {
         self.wals.entry((run, wal)).or_default().is_expected = true;
     }
 
+    /// Declares that this WAL's last write may have failed. An incomplete one is then no damage.
+    pub fn expect_failed_write(&mut self, run: u64, wal: u64) {
+        self.wals.entry((run, wal)).or_default().has_failed_write = true;
+    }
+
     /// Adds a Raft log in an earlier format, or `None` for a damaged one. It is used unless a WAL
     /// has something newer.
     pub fn add_legacy(&mut self, stream: u64, member: Option<Member>) {
@@ -255,7 +262,13 @@ impl ReplayReader {
                 continue;
             }
             let mut extents = ExtentCollector::default();
-            let tail_status = wal_files.tail_status(self.page_cache, self.are_writes_direct);
+            // A failed write leaves the same gaps as a power cut.
+            let page_cache = if wal_files.has_failed_write {
+                0
+            } else {
+                self.page_cache
+            };
+            let tail_status = wal_files.tail_status(page_cache, self.are_writes_direct);
             let damage = wal_files.replay(run, wal, tail_status, &mut histories, &mut extents);
             // Vacating a file of a damaged or torn WAL could hide that from the next startup.
             if damage.is_empty() && matches!(tail_status, TailStatus::Intact) {
