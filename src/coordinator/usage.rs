@@ -27,6 +27,8 @@ pub(super) struct Usage {
     streams: BTreeMap<u64, (StreamUsage, Peer)>,
     /// The streams that were just created, and whose leaders have not reported yet.
     new_streams: BTreeSet<u64>,
+    /// Grows whenever a stream of unknown size may have been reported or deleted.
+    pub(super) sizes_revision: u64,
     /// The streams that local hosts lead, and whether each is replicated.
     led_locally: BTreeMap<u64, (HostId, bool)>,
     /// The streams in `led_locally` whose usage has not been sent in a heartbeat yet.
@@ -110,6 +112,7 @@ impl Usage {
                 None => {
                     self.streams.remove(number);
                     self.new_streams.remove(number);
+                    self.sizes_revision += 1;
                     continue;
                 }
             };
@@ -232,7 +235,8 @@ impl Usage {
             // A server that has just started receives usage before it has the catalog.
             let stream = catalog.and_then(|it| it.streams.get(&usage.number));
             if stream.is_some_and(|it| it.phase != Phase::Deleted) || !has_been_current {
-                self.streams.insert(usage.number, (usage, from));
+                let previous = self.streams.insert(usage.number, (usage, from));
+                self.sizes_revision += u64::from(previous.is_none());
                 self.new_streams.remove(&usage.number);
                 self.stale_streams.insert(usage.number);
             }

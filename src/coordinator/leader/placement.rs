@@ -55,7 +55,7 @@ pub(super) struct PlacementRules<'a> {
     pub(super) size: ReplicaSize,
 }
 
-/// What a new replica of an existing stream brings to its server.
+/// The storage and memory that a replica needs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReplicaSize {
     /// The size of the stream's messages.

@@ -236,10 +236,11 @@ impl Placer<'_> {
             } else {
                 vec![self.context.known_peers.cluster_of(&old.wanted)]
             };
-            let size = if is_moved || config.num_replicas > old.config.num_replicas {
-                self.size_of(old)?
-            } else {
-                self.size_of(old).unwrap_or_default()
+            let needs_space = is_moved || config.num_replicas > old.config.num_replicas;
+            let size = match self.size_of(old) {
+                Ok(size) => size,
+                Err(error) if needs_space => return Err(error),
+                Err(_) => ReplicaSize::default(),
             };
             let targets = self.place(config, size, &retained, &clusters)?;
             new.move_to(targets, |peer| self.context.boot_id_of(peer));

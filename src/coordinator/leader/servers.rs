@@ -44,7 +44,7 @@ pub(super) fn admit_servers(round: &RoundContext<'_>, changes: &mut CatalogChang
                     cluster_name: server.cluster_name.clone(),
                     declined: records
                         .get(peer)
-                        .map(|it| it.declined.clone())
+                        .map(|record| record.declined.clone())
                         .unwrap_or_default(),
                     ..ServerRecord::default()
                 },
@@ -89,10 +89,10 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, changes: &mut CatalogChan
         catalog
             .servers
             .get(peer)
-            .filter(|it| it.dismissed.is_some())
+            .filter(|record| record.dismissed.is_some())
     };
     let is_gone = |peer: &Peer| {
-        dismissed_record(peer).is_some_and(|it| it.is_removed)
+        dismissed_record(peer).is_some_and(|record| record.is_removed)
             && !round.context.known_peers.is_up(*peer)
     };
     // A stream that never gets a leader must not hold up the others for ever.
@@ -122,7 +122,7 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, changes: &mut CatalogChan
                 .holders
                 .iter()
                 .copied()
-                .filter(|it| !is_gone(it) || stream.is_active_on(*it));
+                .filter(|peer| !is_gone(peer) || stream.is_active_on(*peer));
             new = Some(Assignment {
                 holders: holders.collect(),
                 ..(**stream).clone()
@@ -153,12 +153,15 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, changes: &mut CatalogChan
         } else if stream.phase == Phase::Ready {
             new = placer.keep_running_replicas(stream);
         }
-        // The server loads include a placement only once it is committed, so limit the placements
-        // in one round.
-        is_placement_done |= new.as_ref().is_some_and(|it| it.wanted != stream.wanted)
-            && (changes.streams.len() >= SMALL_PLACEMENTS_MAX
-                || size.is_some_and(|it| it.bytes > SMALL_STREAM_BYTES));
-        new.into_iter().for_each(|new| changes.put(new));
+
+        if let Some(new) = new {
+            // The server loads include a placement only once it is committed, so limit the
+            // placements in one round.
+            let is_large = size.unwrap_or_default().bytes > SMALL_STREAM_BYTES;
+            let is_round_full = changes.streams.len() >= SMALL_PLACEMENTS_MAX;
+            is_placement_done |= new.wanted != stream.wanted && (is_large || is_round_full);
+            changes.put(new);
+        }
         if changes.streams.len() >= CHANGES_PER_ROUND_MAX {
             break;
         }

@@ -16,7 +16,7 @@ use trunkline_base::clock::MonoTime;
 use trunkline_consensus::{ABSENT_WAIT, Peer};
 use trunkline_jetstream::cluster::messages::StatusUpdate;
 use trunkline_jetstream::cluster::report::LeaderlessReport;
-use trunkline_jetstream::cluster::{Assignment, HEARTBEAT_INTERVAL, Phase};
+use trunkline_jetstream::cluster::{Assignment, Phase};
 
 #[derive(Debug)]
 pub(crate) struct Upkeep {
@@ -29,8 +29,15 @@ pub(crate) struct Upkeep {
     founder_wait_since: BTreeMap<u64, MonoTime>,
     /// Servers have joined, left or changed, so any stream may need repair.
     needs_repair: bool,
-    /// When to try the repairs again that wait for the sizes of streams.
-    repair_retry_at: MonoTime,
+    /// Set while repairs wait for the sizes of streams. They are tried again when it changes.
+    size_wait: Option<SizeWait>,
+}
+
+/// What decides whether a repair has to wait for the sizes of streams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct SizeWait {
+    sizes_revision: u64,
+    has_timed_out: bool,
 }
 
 /// Maximum number of pending updates. Servers resend the dropped ones.
@@ -46,7 +53,7 @@ impl Upkeep {
             redefinitions: Redefinitions::default(),
             founder_wait_since: BTreeMap::new(),
             needs_repair: true,
-            repair_retry_at: MonoTime::NEVER,
+            size_wait: None,
         }
     }
 
@@ -88,14 +95,15 @@ impl Upkeep {
             self.apply_update(from, update, pending_responses, round, changes);
         }
         self.check_founders(round, changes);
-        let now = round.context.time.now;
-        if changes.is_empty() && (self.needs_repair || self.repair_retry_at <= now) {
+
+        let size_wait = SizeWait {
+            sizes_revision: round.view.usage.sizes_revision,
+            has_timed_out: round.time_as_leader >= ABSENT_WAIT,
+        };
+        self.needs_repair |= self.size_wait.is_some_and(|earlier| earlier != size_wait);
+        if changes.is_empty() && self.needs_repair {
             let is_waiting = servers::repair_streams(round, changes);
-            self.repair_retry_at = if is_waiting {
-                now.after(HEARTBEAT_INTERVAL)
-            } else {
-                MonoTime::NEVER
-            };
+            self.size_wait = is_waiting.then_some(size_wait);
             self.needs_repair = !changes.is_empty();
         }
         self.redefinitions

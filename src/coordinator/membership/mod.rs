@@ -107,7 +107,7 @@ const FOUNDING_TIMEOUT: Duration = Duration::from_secs(3);
 impl Membership {
     /// Removes the catalog's member and the stored promise (see `ballot`) from `replay`.
     pub(super) fn take_members(replay: &mut Replay) -> [Option<trunkline_wal::Member>; 2] {
-        [StreamId::CATALOG, StreamId::PROMISE].map(|it| replay.members.remove(&it.0))
+        [StreamId::CATALOG, StreamId::PROMISE].map(|id| replay.members.remove(&id.0))
     }
 
     /// `found` is the catalog's directory. Each cluster that the server joins gets a new
@@ -298,10 +298,10 @@ impl Membership {
         let candidate = self.vote.promised_in(self.position().0);
         // The candidate to which this server has made a promise is down, or has no log entries any
         // more.
-        let lost_candidate = candidate.filter(|it| {
+        let lost_candidate = candidate.filter(|candidate| {
             !detector
                 .up()
-                .any(|(peer, heartbeat)| peer == *it && heartbeat.log.2 > 0)
+                .any(|(peer, heartbeat)| peer == *candidate && heartbeat.log.2 > 0)
         });
         let alert = match &self.replica {
             _ if has_nats_server => Some(
@@ -407,8 +407,11 @@ impl Membership {
         context: &Context,
     ) -> bool {
         let now = context.time.now;
-        let is_empty = self.replica().is_some_and(|it| it.group().last().0 == 0);
-        if !is_empty || !self.leader_watch.is_leaderless_for(FOUNDING_TIMEOUT, now) {
+        let Some(replica) = self.replica() else {
+            return false;
+        };
+        let (own_last_index, _) = replica.group().last();
+        if own_last_index > 0 || !self.leader_watch.is_leaderless_for(FOUNDING_TIMEOUT, now) {
             return false;
         }
 
@@ -455,20 +458,21 @@ impl Membership {
         let local = from_replica.or_else(from_stale);
         let is_allowed_by_policy = self.lost_majority.is_candidate(local, detector, context);
         let is_requested =
-            local.is_some_and(|it| self.rescue.is_due(it.position, detector, context));
+            local.is_some_and(|log| self.rescue.is_due(log.position, detector, context));
         let status = CandidacyStatus {
             position: self.position(),
             has_leader: self
                 .replica()
-                .is_some_and(|it| it.group().leader().is_some()),
+                .is_some_and(|replica| replica.group().leader().is_some()),
             is_candidate: is_allowed_by_policy || is_requested,
             has_won: self.rescue.is_between_groups(),
         };
         let supporters = self.vote.update(status, detector, context);
         let cluster = context.known_peers.cluster;
-        let is_won = is_allowed_by_policy && local.is_some_and(|it| it.is_won_by(&supporters))
-            || is_requested && self.rescue.is_won_by(&supporters, detector, cluster);
-        is_won && !supporters.is_empty()
+        let wins_by_policy =
+            is_allowed_by_policy && local.is_some_and(|log| log.is_won_by(&supporters));
+        let wins_by_request = is_requested && self.rescue.is_won_by(&supporters, detector, cluster);
+        (wins_by_policy || wins_by_request) && !supporters.is_empty()
     }
 
     fn keep_or_rescue(
@@ -482,7 +486,7 @@ impl Membership {
             let cluster = detector
                 .up()
                 .map(|(_, heartbeat)| heartbeat.cluster)
-                .find(|it| *it != 0);
+                .find(|cluster| *cluster != 0);
             self.replica = Some(stale.into_replica(cluster, context));
             self.former_cluster = 0;
             self.rescue.start();
