@@ -409,6 +409,14 @@ impl Services {
         self.end_pulls(router);
     }
 
+    /// Whether a subscription waits for a pull that only this shard can withdraw.
+    pub fn awaits_remote_pull(&self, router: &Router, id: SubscriptionId) -> bool {
+        self.pending_keys_for(router, id)
+            .into_iter()
+            .filter_map(|key| self.replies.get(key))
+            .any(|pending| pending.remote_pull.is_some())
+    }
+
     /// Expires timed-out pending responses, as far as the budget allows.
     pub fn expire(&mut self, router: &mut Router) {
         while !router.is_spent()

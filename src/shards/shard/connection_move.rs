@@ -236,7 +236,12 @@ impl Sessions {
         let may_be_slow = self.router.outboxes.has_overflowed();
         // The driver has yet to switch the connection's compression.
         let switches_compression = self.requests.compressions.iter().any(|(it, _)| *it == id);
+        // Pending responses stay on this shard, which would not notice that the client has left.
+        let awaits_remote_pull = subscriptions
+            .iter()
+            .any(|id| self.services.awaits_remote_pull(&self.router, *id));
         if has_delivery_limit
+            || awaits_remote_pull
             || is_moving
             || may_be_slow
             || switches_compression
