@@ -340,6 +340,7 @@ impl Definitions<'_> {
             };
             let value = restarted.unwrap_or_else(|| value.to_vec());
             self.core.log.put_state(&state_name, &value);
+            self.core.follower_consumer_count.take();
             let changes = Vec::new();
             states.insert(state_name.into_boxed_slice(), SavedState { value, changes });
         }
