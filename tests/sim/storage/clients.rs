@@ -36,6 +36,10 @@ pub(super) struct Clients {
 #[derive(Debug, Default)]
 struct Connection {
     server: usize,
+    /// Its name and password. `None`: the default user.
+    user: Option<&'static str>,
+    /// It is closed, and does not connect again.
+    has_left: bool,
     /// The start of the server that it is connected to, and its socket.
     plug: Option<(u32, usize)>,
     /// The beginning of a line.
@@ -69,8 +73,7 @@ pub(super) struct Heard {
     pub(super) payload: Vec<u8>,
 }
 
-const CONNECT: &str =
-    r#"CONNECT {"verbose":false,"headers":true,"no_responders":true,"protocol":1}"#;
+const CONNECT_FIELDS: &str = r#""verbose":false,"headers":true,"no_responders":true,"protocol":1"#;
 
 /// Where bytes can be lost, a client gives a request up after this time.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(2_500);
@@ -91,6 +94,33 @@ impl Clients {
             moves: plan.moves,
             mutant: plan.mutant,
         }
+    }
+
+    /// Connects a further client, and returns it.
+    pub(super) fn log_in(
+        &mut self,
+        cluster: &mut Cluster,
+        server: usize,
+        user: &'static str,
+    ) -> usize {
+        let client = self.connections.len();
+        self.connections.push(Connection {
+            server,
+            user: Some(user),
+            ..Connection::default()
+        });
+        self.reconnect(cluster, client);
+        client
+    }
+
+    /// Closes a client's connection for good.
+    pub(super) fn log_out(&mut self, cluster: &mut Cluster, client: usize) {
+        trace(cluster.now, || format!("c{client} leaves"));
+        if let Some(socket) = self.socket(cluster, client) {
+            socket.has_ended = true;
+        }
+        self.connections[client].has_left = true;
+        self.connections[client].plug = None;
     }
 
     /// `None` while its server is down.
@@ -241,8 +271,13 @@ impl Clients {
         }
 
         let server = &mut cluster.servers[own.server];
-        if server.is_up() {
-            let mut words = format!("{CONNECT}\r\nSUB in.{client}.* 0\r\n");
+        if server.is_up() && !own.has_left {
+            let login = match own.user {
+                Some(user) => format!(r#","user":"{user}","pass":"{user}""#),
+                None => String::new(),
+            };
+            let mut words =
+                format!("CONNECT {{{CONNECT_FIELDS}{login}}}\r\nSUB in.{client}.* 0\r\n");
             for (sid, it) in self.subscriptions.iter().filter(|it| it.1.client == client) {
                 words += &format!("SUB {} {sid}\r\n", it.words);
             }

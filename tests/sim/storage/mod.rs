@@ -17,12 +17,14 @@
 //! | `model`, `verdicts`, `rules` | what clients know; what servers say; the promises |
 //! | `cluster`, `server`, `disks` | the machines |
 //! | `mutant`, `mutants` | mistakes that must be noticed |
+//! | `disasters` | random runs that lose majorities, with the rules that still hold then |
 //! | `cases`, `stories` | plans and scripts for what few seeds meet |
 
 mod app;
 mod cases;
 mod clients;
 mod cluster;
+mod disasters;
 mod disks;
 mod ending;
 mod faults;

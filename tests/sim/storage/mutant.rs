@@ -104,6 +104,14 @@ pub(crate) enum Mutant {
     /// A start takes a damaged last write for one that was never finished.
     NoDoubt,
 
+    // Disasters.
+    /// The pull of a client that has left another server is not withdrawn.
+    KeepPulls,
+    /// The list of losses lacks the uncommitted messages of a survivor.
+    TrustSurvivor,
+    /// A stream that lacks a replica raises no alert.
+    SilentLack,
+
     // Order by key.
     /// The consumer does not get the setting.
     NoOrder,

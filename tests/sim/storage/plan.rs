@@ -1,6 +1,7 @@
 //! What kind of run a seed is. Each seed switches a random part of the workloads and of the faults
 //! off, so that the others get their turn.
 
+use super::disasters::{self, Disaster};
 use super::faults::Fault;
 use super::mutant::Mutant;
 use super::server::options_of;
@@ -26,6 +27,8 @@ pub(super) struct Plan {
     /// All streams have `durability: written`. To keep all rules, only a minority may lose power.
     pub(super) is_written: bool,
     pub(super) continues_without_majority: bool,
+    /// Set in the runs of `disasters`, which have their own workloads and faults.
+    pub(super) disaster: Option<Disaster>,
     /// So many of the last servers have small disks, and the cluster rebalances.
     pub(super) small_servers: usize,
     pub(super) rounds: u32,
@@ -100,6 +103,7 @@ impl Plan {
             victim: Some(rng.below(3) as usize),
             is_written: chance(rng, 35),
             continues_without_majority: false,
+            disaster: None,
             small_servers: 0,
             rounds: range(rng, 1, 3),
             pace: Duration::from_micros(*pick(rng, &[150, 150, 1_000, 20_000])),
@@ -272,6 +276,9 @@ impl Plan {
             let routes = (0..self.servers).map(|other| format!("\"nats://n{other}:6222\""));
             let routes = routes.collect::<Vec<_>>().join(", ");
             text += &format!("cluster {{ name: sim, port: 6222, routes: [{routes}] }}\n");
+        }
+        if self.disaster.is_some() {
+            text += disasters::ACCOUNTS;
         }
         for workload in &self.workloads {
             text += &workload.config(self, revision);

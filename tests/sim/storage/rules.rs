@@ -100,9 +100,11 @@ pub(super) enum Rule {
     Checkpointed,
     /// The cache, and the entries, windows and copies of a server stay within their budgets.
     Budget,
-    /// A stream takes only what a majority has room for.
+    /// A stream takes only what a majority has room for. No server gets a stream that it cannot
+    /// hold.
     Room,
-    /// When all is deleted, budgets, files and tables are back where they began.
+    /// When all is deleted, budgets, files and tables are back where they began. No pull outlasts
+    /// its client.
     NothingStays,
 
     // Verdicts.

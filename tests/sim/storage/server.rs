@@ -15,7 +15,7 @@ use trunkline::config::language::ConfigEnv;
 use trunkline::config::{FileRequest, Options};
 use trunkline::jetstream::capacity::{Capacity, Tuning};
 use trunkline::log::Log;
-use trunkline::protocol::info::ServerInfo;
+use trunkline::protocol::info::{RoutedPeers, ServerInfo, Topology};
 use trunkline::session::settings::Settings;
 use trunkline::shard::{Shard, distribute_streams};
 use trunkline::wal::Suspicion;
@@ -27,6 +27,8 @@ pub(crate) struct Server {
     pub(crate) options: Options,
     /// Those of the last start or reload.
     settings: Arc<Settings>,
+    /// What its routes reach. A new JetStream cluster waits for these servers.
+    routed: RoutedPeers,
     /// Without shards while the server is down.
     pub(crate) host: Host,
     pub(crate) disks: Disks,
@@ -100,6 +102,7 @@ impl Server {
             name: name.to_owned(),
             settings: Arc::new(settings_of(name, &options)),
             options,
+            routed: RoutedPeers::default(),
             host: Host::default(),
             disks: Disks::new(seed),
             boot: 0,
@@ -135,6 +138,7 @@ impl Server {
         self.boot += 1;
         self.is_dark = false;
         self.settings = Arc::new(settings_of(&self.name, &self.options));
+        self.update_topology();
         let capacity = self.capacity();
         if let Some(bytes) = self.replication_bytes {
             capacity.replication.set_limit(bytes);
@@ -213,6 +217,29 @@ impl Server {
         let renewed = (self.settings).reloaded(&self.options, info, NonceKey::new([0; 32]));
         self.settings = Arc::new(renewed.expect("valid accounts"));
         self.host.reload(&self.settings);
+        true
+    }
+
+    /// Reports to its shards what its routes reach, as the supervisor does.
+    pub(crate) fn set_routed(&mut self, routed: RoutedPeers) {
+        self.routed = routed;
+        if self.is_up() && !self.host.is_reloading() && self.update_topology() {
+            self.host.reload(&self.settings);
+        }
+    }
+
+    /// Returns whether the settings have changed.
+    fn update_topology(&mut self) -> bool {
+        let known = &self.settings.info.topology;
+        if known.routed == self.routed {
+            return false;
+        }
+        let topology = Topology {
+            routed: self.routed.clone(),
+            ..Topology::clone(known)
+        };
+        let settings = self.settings.with_topology(topology);
+        self.settings = Arc::new(settings.expect("valid accounts"));
         true
     }
 

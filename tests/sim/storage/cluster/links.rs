@@ -15,6 +15,7 @@ use trunkline::base::clock::MonoTime;
 use trunkline::base::ids::{ClientNumber, ShardId};
 use trunkline::config::cluster::Compression;
 use trunkline::links::{AccountShare, Link, LinkInfo, RouteSlot};
+use trunkline::protocol::info::RoutedPeers;
 
 #[derive(Debug)]
 pub(in crate::storage) struct Links {
@@ -123,6 +124,29 @@ impl Links {
         }
     }
 
+    /// The other servers, by whether this one has a route to them.
+    pub(super) fn routed_peers(&self, place: usize, servers: &[Server]) -> RoutedPeers {
+        let own = &servers[place];
+        let is_open = |end: &End| {
+            end.server == place
+                && end
+                    .plug
+                    .is_some_and(|(boot, _)| boot == own.boot && own.is_up())
+        };
+
+        let mut routed = RoutedPeers::default();
+        for other in (0..servers.len()).filter(|other| *other != place) {
+            let cables = &self.cables[cables_between(place, other)];
+            let name = servers[other].name.clone();
+            if cables.iter().flat_map(|cable| &cable.ends).any(is_open) {
+                routed.with_jetstream.push(name);
+            } else {
+                routed.unreachable_routes.push(name);
+            }
+        }
+        routed
+    }
+
     pub(super) fn heal(&mut self) {
         self.replica_links.heal();
         for cable in &mut self.cables {
@@ -212,6 +236,7 @@ impl Links {
                 Mutant::UncommittedCopy => wiretap::falsify_copy(&mut sent),
                 Mutant::UncheckedHistory => sent = wiretap::without_checks(&sent).unwrap_or(sent),
                 Mutant::OwnClock => wiretap::hide_clock(&mut sent),
+                Mutant::KeepPulls => wiretap::spoil_withdrawal(&mut sent),
                 _ => {}
             }
             let forged = match self.mutant {

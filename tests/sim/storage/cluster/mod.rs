@@ -29,6 +29,8 @@ pub(super) struct Cluster {
     pub(super) rngs: Rngs,
     moves: Moves,
     pub(super) are_streams_moved: bool,
+    /// Whether servers learn which routes are down. That matters once a majority has no store.
+    reports_routes: bool,
     /// A step with work takes up to so many microseconds.
     step_micros: u32,
 }
@@ -60,6 +62,7 @@ impl Cluster {
             moves: Moves::new(rngs.schedule.next_u64()),
             rngs,
             are_streams_moved: true,
+            reports_routes: plan.disaster.is_some(),
             step_micros: if plan.is_single() { 60 } else { 400 },
         }
     }
@@ -69,6 +72,12 @@ impl Cluster {
         let now = self.now;
         let rngs = &mut self.rngs;
         let mut is_busy = self.links.step(&mut self.servers, now, rngs)?;
+        if self.reports_routes {
+            for place in 0..self.servers.len() {
+                let routed = self.links.routed_peers(place, &self.servers);
+                self.servers[place].set_routed(routed);
+            }
+        }
         for server in &mut self.servers {
             if !server.is_up() && server.down_until <= now {
                 server.begin(now, rngs);

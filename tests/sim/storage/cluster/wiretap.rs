@@ -5,6 +5,7 @@ use crate::storage::seen::{Seen, trace, trace_level};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use trunkline::base::clock::MonoTime;
+use trunkline::base::subject::CANCEL_PULL_BODY;
 use trunkline::consensus::link::Address;
 use trunkline::consensus::{Body, Frame, Peer, ReadIndex, SnapshotStep};
 use trunkline::jetstream::cluster::PREFIX;
@@ -115,6 +116,13 @@ pub(super) fn without_checks(sent: &[u8]) -> Option<Vec<u8>> {
 pub(super) fn hide_clock(sent: &mut [u8]) {
     if let Some(at) = memchr::memmem::find(sent, b"\"clock\":") {
         sent[at + 1] = b'b';
+    }
+}
+
+/// Turns the withdrawal of a pull into an invalid request.
+pub(super) fn spoil_withdrawal(sent: &mut [u8]) {
+    if let Some(at) = memchr::memmem::find(sent, CANCEL_PULL_BODY) {
+        sent[at] = b'[';
     }
 }
 
