@@ -1,5 +1,8 @@
 //! Accepts connections on all listeners, and assigns each to a shard. *Once per connection, on
 //! shard 0.*
+//!
+//! With `placement: pack`, `balance` chooses the shard. With `spread`, a connection goes to the
+//! shard with the fewest, and stays there. Leaf nodes are then assigned round-robin.
 
 use super::balance::{ConnectionPlacer, Loads};
 use super::directive::{Accepted, Directive, NewConnection};

@@ -3,6 +3,8 @@
 //!
 //! Messages match nats-server's where it has an equivalent, because tools and test suites search
 //! for them.
+//!
+//! Only trace lines show payloads, and no line shows a signature or the credentials in a URL.
 
 mod repeats;
 

@@ -9,6 +9,8 @@
 //!   its lines can therefore neither flood the log nor hide other lines.
 //! - Lines that are not about one client have keys chosen by the server, and a separate limit.
 //! - Each one-second period starts with its first line, so no timer runs while the log is quiet.
+//!
+//! Authentication failures and failed TLS handshakes are always logged.
 
 use super::{ConnectionInfo, Level, Line, Record};
 use crate::clock::MonoTime;

@@ -1,6 +1,8 @@
 //! The machine that the broker runs on: its cores, scheduler and memory, and the process's usage of
 //! them. *Start-up, and for the monitor.*
 //!
+//! The server also runs without `/proc`.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `cores` | the cores that the process may use, and their assignment to shards |

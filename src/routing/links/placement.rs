@@ -5,6 +5,9 @@
 //! it starts on the shard with the fewest links of the same kind and slot (position in the route
 //! pool, or pinned account). A busy account uses the same slot to every server. Counting all links
 //! alike could therefore put all its busy links on one shard.
+//!
+//! A link with more than 8,192 subscriptions never migrates, so a server with several such busy
+//! links needs `spread`.
 
 use super::{FIRST_LINK_SHARD, LinkInfo, LinkKind, RouteSlot};
 use std::collections::BTreeMap;

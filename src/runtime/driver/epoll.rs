@@ -5,6 +5,9 @@
 //! receive needs no system call. A request-response exchange costs three system calls: the wait,
 //! the receive and the send.
 //!
+//! A message does not end a linger (see `idle`), so one-way messages cost less CPU time than with
+//! io_uring, and have a higher latency.
+//!
 //! Invariants
 //! - A socket that may have bytes stays marked readable until a receive shows that it has none.
 //! - A descriptor is registered here only while it is open and on this shard ([`Epoll::release`],

@@ -5,6 +5,11 @@
 //! dropped or replaced. They are reassembled into batches as the client catches up. A *fixed* batch
 //! is one that must be sent as it is.
 //!
+//! Such a client never slows a publisher. Its backlog holds at most `ENTRIES_MAX` messages, in
+//! order per subject. `keep_last` drops the oldest if there are too many subjects, and never
+//! replaces a request or a response (`is_replaceable_message`). Messages in the kernel's buffers
+//! cannot be dropped.
+//!
 //! Invariants
 //! - Bytes are sent in this order: the fixed batches at the front of the outbox, the lossy backlog,
 //!   and then the other batches.

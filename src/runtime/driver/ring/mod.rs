@@ -4,6 +4,8 @@
 //! kernel runs completion work only when this thread enters it. An idle thread sleeps in the ring,
 //! which also polls the shard's doorbell (its wakeup eventfd).
 //!
+//! The server keeps running if the kernel has no memory for more I/O.
+//!
 //! Invariants
 //! - Submissions reach the kernel in order, however many there are. Those that the kernel rejects
 //!   for lack of memory are resubmitted.

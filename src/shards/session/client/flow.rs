@@ -2,6 +2,11 @@
 //!
 //! A limited client's input is cut before the first message that must wait. The rest is buffered
 //! and the client is paused, so that TCP applies backpressure.
+//!
+//! Every publish counts, including replies, acks, API requests, and those of MQTT and HTTP clients.
+//! Links are exempt, and the system account is exempt from the `connection` limit. Buffered
+//! messages are published even if the client disconnects, but a client that closes without a flush
+//! can lose those in its own socket buffer.
 
 use super::Client;
 use super::login::LoginStage;
