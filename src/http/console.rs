@@ -1,6 +1,10 @@
 //! Handles requests on the console's port: its pages, which the monitor's thread renders, and its
 //! login, which is an ordinary WebSocket (docs/decisions/0045).
 //!
+//! A failed `Host` or `Origin` check gets 403, and is logged. A request without `Origin` passes. A
+//! reload applies certificates and `allowed_origins`, but rejects a new address. Lame duck mode
+//! closes the port. A login counts towards `max_connections`.
+//!
 //! Invariant: `Host` and `Origin` are checked before any page is rendered or any session starts.
 
 use super::response::Failure;

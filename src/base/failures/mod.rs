@@ -4,6 +4,39 @@
 //! The code that decides on a failure creates a [`Failure`], and its shard adds that to a
 //! [`FailureTable`]. The monitor reads the tables, and raises an alert for any failure that
 //! persists. A new reason therefore needs no alert rule of its own (docs/decisions/0055).
+//!
+//! | outcome | examples | alert |
+//! |---|---|---|
+//! | `refused_publish` | a full or offline stream, a denied subject | `refused` |
+//! | `refused_request` | a JetStream, HTTP or `$SYS` error, no responders | `refused` |
+//! | `refused_subscription` | a permission or a limit | `refused` |
+//! | `refused_connection` | a failed login or handshake, `max_connections` | `refused` |
+//! | `disconnected` | `max_payload`, a duplicate MQTT client id, a slow link | `disconnected` |
+//! | `dropped` | a removed message with a pending ack, a full link or MQTT session | `dropped` |
+//! | `given_up` | `max_deliver`, an abandoned atomic batch | `given_up` |
+//! | `repeated` | an MQTT device misses `ack_wait` | `redelivering` |
+//!
+//! These are not failures: a message with neither a reply subject nor a subscriber, an empty pull,
+//! a message that permissions withhold from a subscriber or a link, and a rejection on the
+//! monitoring port. While the first shard is overloaded, failures on other threads than the shards
+//! are not counted. The counts do not survive a restart. `tests/tidy/failures.rs` checks that no
+//! code bypasses them.
+//!
+//! Healthy applications cause the following *expected* failures, which are counted, but hidden by
+//! default:
+//!
+//! - a failed compare-and-set, a missing key or message, and a duplicate `Nats-Msg-Id`;
+//! - a message that interest retention discards, that its client terminates, or that becomes a dead
+//!   letter;
+//! - a lookup of a missing stream or consumer, or the creation of an existing one;
+//! - an unacknowledged message that is removed from a stream with `max_msgs_per_subject`;
+//! - a pull whose consumer is deleted, whose pin is wrong, or whose `max_bytes` is too small;
+//! - a request that is rejected with `409 Leadership Change`;
+//! - an expired MQTT message or session, and a message that a link's permissions deny;
+//! - the HTTP statuses 401, 404, 405 and 412, and an idle HTTP connection;
+//! - a request to `$SRV.>` or `$SYS.>` without responders;
+//! - a client that disappears or whose token expires, and a probe that uses another protocol or
+//!   omits required TLS.
 
 mod table;
 

@@ -1,5 +1,9 @@
 // Reads and writes objects as the client libraries store them: the content as chunks under a random
 // subject, and then one message with the object's name, size and digest, its *info*.
+//
+// An upload keeps the old object until the new one is stored. A failed upload purges its chunks, or
+// shows the subject to purge, but closing the tab leaves them. A download follows links, buffers
+// the whole object, and verifies its size and digest.
 
 import { sha256 } from "./vendor/sha256.js";
 import { bytesOf } from "./files.js";

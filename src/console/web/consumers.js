@@ -1,4 +1,7 @@
 // The list of consumers, and the page of one.
+//
+// "Move" works for the deliver policies in `MOVABLE`, between the consumer's start and the stream's
+// end. A work queue keeps the skipped messages.
 
 import { html } from "./vendor/views.js";
 import { consumerLink, href, link, streamLink } from "./address.js";

@@ -1,4 +1,7 @@
 // Collects the definitions of an account's streams and durable consumers.
+//
+// It omits consumer positions, ephemeral consumers, pauses, `_nats.*` metadata, MQTT streams,
+// offline streams, and whatever the user may not list.
 
 import { definitionOf } from "./definitions-file.js";
 import { reason } from "./format.js";

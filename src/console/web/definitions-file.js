@@ -1,6 +1,10 @@
 // The file with the definitions of streams and consumers. It has the configurations as the
 // JetStream API has them: `{"streams": [{"config": {…}, "consumers": [{…}]}]}`. Only the server
 // reads the configurations themselves. Like it, this file ignores the case of a key.
+//
+// Sizes are in bytes, and durations in nanoseconds. An import also accepts the `--json` output of
+// `nats stream info` and `nats consumer info`, a bare stream configuration, or an array of these,
+// in UTF-8 or UTF-16, with comments and trailing commas.
 
 import { textOf } from "./files.js";
 import { reason } from "./format.js";

@@ -1,6 +1,10 @@
 // Compares definitions with what an account has, and creates or updates them. It never deletes.
 //
 // The server says what it would make of a definition, and that is both shown and saved.
+//
+// An import creates origins before their copies, creates sealed streams unsealed, and continues
+// after a rejected definition. A duration below 100 ms gets a hint, because its unit is probably
+// wrong.
 
 import { reason } from "./format.js";
 import { api, checkedName, checkedSubject, readingsOf } from "./jetstream.js";

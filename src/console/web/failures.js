@@ -1,4 +1,7 @@
 // What the servers have refused, dropped or given up lately, and whom that has hit.
+//
+// "Find the client" looks for the subscriber of a failure's latest reply subject. Like a consumer's
+// page, it finds no client in another account, cluster or leaf node.
 
 import { html, useState } from "./vendor/views.js";
 import { change, consumerLink, link, streamLink } from "./address.js";

@@ -1,4 +1,6 @@
 // The picture of a stream's flow: what feeds it, what reads from it, and where dead letters go.
+//
+// It names no publishers, because the server would have to record each message's sender.
 
 import { html } from "./vendor/views.js";
 import { href } from "./address.js";

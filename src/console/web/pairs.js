@@ -1,5 +1,10 @@
 // The links between two servers as one pair, with its rates and its state. The servers send
 // counters, so both come from the difference between two answers.
+//
+// A pair has the worst state of its links. Only this cluster's servers report, so nothing behind a
+// gateway or a leaf node is known, and no link between slow or older servers. Beyond `PAIRS_MAX`,
+// healthy leaf nodes are omitted first. A hub does not know which leaf nodes to expect, so one is
+// shown as down only if it disconnects while the page is open, for `MISSED_FOR_MS`.
 
 import { useEffect, useRef, useState } from "./vendor/views.js";
 import { bytes, plain, some } from "./format.js";

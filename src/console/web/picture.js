@@ -1,5 +1,9 @@
 // Boxes with lines between them. The boxes are ordinary links and buttons that pictures.css places,
 // so their text wraps and the keyboard reaches them. The lines are drawn to where the boxes are.
+//
+// No layout library is used. Layered layouts (dagre, ELK) choose their own width, which does not
+// suit phones. Force-directed layouts move the boxes when a leaf node connects, and a tree cannot
+// represent a mesh.
 
 import { html, useEffect, useRef, useState } from "./vendor/views.js";
 import { count } from "./format.js";

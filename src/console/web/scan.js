@@ -1,5 +1,8 @@
 // Reads a stream for messages that match. It only gets messages by their sequence, so it creates no
 // consumer, and takes nothing from a work queue.
+//
+// A search therefore needs the same permission as browsing. It runs from old to new, and pauses at
+// `MESSAGES_MAX`, `BYTES_MAX` or `MATCHES_MAX`.
 
 import { getMessage, headerOf } from "./jetstream.js";
 

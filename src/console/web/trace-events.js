@@ -1,4 +1,13 @@
 // Asks the servers where a message would go. Each server that it reaches answers with one event.
+//
+// A trace is an empty message with `Nats-Trace-Dest` and `Nats-Trace-Only`, published at the server
+// of the login. Servers report to an inbox under `_INBOX.>`, or under the login's inbox prefix. A
+// user with grants needs that subject in `publish.allow`. A trace:
+// - cannot show whether a payload would fit into a stream;
+// - omits subscriptions and links that are denied the subject, and other accounts without
+//   `allow_trace`;
+// - shows only one member of a queue group, and one destination of a weighted mapping;
+// - ends at a stream, so it shows no mirrors, sources or `republish`.
 
 import { reason } from "./format.js";
 import { checkedSubject, optionsOf } from "./jetstream.js";

@@ -1,5 +1,9 @@
 // A stream in a trace, with the consumers whose filters take the message. A trace ends at the stream,
 // so the consumers come from the JetStream API.
+//
+// It reads up to `CONSUMERS_READ` consumers per stream of the user's account. That needs
+// `$JS.API.CONSUMER.LIST.<stream>`, `$JS.API.STREAM.NAMES`, and a JetStream domain behind a leaf
+// node.
 
 import { html } from "./vendor/views.js";
 import { consumerLink, streamLink } from "./address.js";
