@@ -2,6 +2,9 @@
 //!
 //! The request is rewritten as HTTP/1.1 and validated by `wire::websocket`, so origins, cookies and
 //! compression follow one set of rules. Frames are relayed without being parsed.
+//!
+//! Chromium uses RFC 8441 only on an existing HTTP/2 connection. HTTP/1.1 is cheaper for the
+//! server.
 
 use super::HttpClient;
 use super::response::{Failure, Response, empty, set_header};

@@ -6,6 +6,12 @@
 //!   can connect earlier.
 //! - Shutdown removes the file only if it is the one that this process created, because a successor
 //!   may have replaced it.
+//!
+//! The socket never uses TLS or PROXY headers. Abstract sockets are rejected, because they have no
+//! permissions. Lame duck mode removes the file, and the ports file lists it under `unix`.
+//!
+//! A client's address is shown as `unix:pid=4242,uid=1000`. Its `INFO` has no `client_ip`, and
+//! without a TCP port the `host` is `unix:/path`.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

@@ -1,5 +1,8 @@
 //! Selects the signature keys from a JSON Web Key Set (RFC 7517), and records why the other keys
 //! are unusable. *Control path.* No I/O.
+//!
+//! An RSA key needs 2,048 to 8,192 bits. If no key is usable, the log says why, as does `-t` for a
+//! `keys_file`.
 
 use super::OIDC_ALGORITHMS;
 use data_encoding::BASE64URL_NOPAD;

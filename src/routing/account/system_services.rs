@@ -2,6 +2,9 @@
 //! all accounts import them. nats-server does the same in `addSystemAccountExports` and
 //! `registerSystemImports`.
 //!
+//! In operator mode, an account needs no export to import its own `CONNZ` and `STATZ`, `USER.INFO`,
+//! and `$SYS.DEBUG.SUBSCRIBERS`.
+//!
 //! Invariants
 //! - An import or export configured by the operator overrides the built-in one.
 //! - An account can only query itself, because the server inserts the account's name into the

@@ -1,6 +1,9 @@
 //! Auth callout (ADR-26): logins are delegated to a service that is named in the configuration.
 //! `tokens` implements the equivalent for operator mode.
 //!
+//! For a client without credentials, the request has those of the `no_auth_user`. The `subs` and
+//! `payload` limits of the returned JWT do not apply in configured accounts.
+//!
 //! Invariant: only the server can publish a callout request. Clients in the service's account
 //! cannot.
 

@@ -1,6 +1,10 @@
 //! The user directory, which authenticates clients.
 //!
 //! The order of the checks and the rejection texts follow nats-server (`auth.go`).
+//!
+//! On a Unix socket, a client without credentials becomes the first user whose `peer_user` and
+//! `peer_group` match its process. A client that names a user must match that user's. Such a user
+//! has no password, and cannot be the `no_auth_user`.
 
 use super::callout::{CALLOUT_CHANGED, CalloutRules, Delegation};
 use super::certificate::CertificateNames;

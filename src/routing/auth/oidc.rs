@@ -1,6 +1,8 @@
 //! OpenID Connect logins: finds a token's issuer, and maps its claims to a user. Another thread
 //! verifies the signature, audience and validity period ([`TokenCheck`]).
 //!
+//! Each issuer is configured once, but its `audience` may be a list.
+//!
 //! Invariant: an identity from this module is valid only after that check has passed for the
 //! provider that the identity was built for.
 //!

@@ -2,6 +2,9 @@
 //!
 //! The order of the checks and their texts follow nats-server
 //! (`processClientOrLeafAuthentication`). None of the texts is sent to the client.
+//!
+//! A JWT is valid from `nbf` to `exp`. A client is disconnected when its own or its account's JWT
+//! expires. Lowering an account's `conn` limit disconnects its newest clients.
 
 use super::callout::{Delegation, with_logins_hidden, with_requests_denied};
 use super::directory::{DELEGATED, LoginAttempt, Rejection, Verdict};

@@ -2,6 +2,12 @@
 //! that refer to streams and consumers). An *inquiry* is one such lookup, and a *finding* is its
 //! result.
 //!
+//! If JetStream does not respond, a client's request gets error 10008 after the `ATTEMPT_TIMEOUTS`,
+//! about 4 s. A message without a reply subject waits up to `PUBLISH_LOOKUP_TIMEOUT`, and the
+//! client's later messages queue behind it. It is then dropped with a `Permissions Violation`, and
+//! the log has the real reason. Over a link whose round trip takes seconds, users therefore need
+//! subject permissions instead of grants.
+//!
 //! Invariant: every inquiry ends with a finding. A request that is lost in an election is retried.
 
 use super::Lookup;

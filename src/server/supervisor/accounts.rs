@@ -4,6 +4,13 @@
 //! Account changes are distributed like a reload: shard 0 gets the new settings first, then the
 //! others. Changes that arrive in the meantime are batched.
 //!
+//! - While the resolver lacks the system account's JWT, a user signed with that account's own key
+//!   can log in and push it.
+//! - A reload rereads `resolver_preload` and the files of loaded accounts.
+//! - A server with a gateway loads each account that has subscriptions in its cluster.
+//! - For `DELETION_GRACE_SECONDS` after a deletion, only a push restores the account. After that, a
+//!   server that missed the deletion brings it back, as in nats-server.
+//!
 //! Invariants
 //! - The server accepts only tokens signed by a trusted operator, whereas nats-server stores others
 //!   too.

@@ -2,6 +2,9 @@
 //!
 //! *Control path.* Each file is written atomically, under a temporary name, and then renamed. As in
 //! nats-server, the pid file stays when the server exits, and the ports file is removed.
+//!
+//! These files are created without following a symbolic link that another user has put in their
+//! place.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

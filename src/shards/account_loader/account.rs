@@ -2,6 +2,11 @@
 //!
 //! - The account gets the same values as one from a configuration file, and passes the same checks.
 //! - As in nats-server, invalid parts of an account are omitted, and the rest still applies.
+//!
+//! A JWT with a malformed subject or a value of the wrong type is rejected whole, as is a push with
+//! an invalid mapping. A conflicting or unauthorized export or import is only skipped and logged.
+//!
+//! The JetStream tiers `R1` to `R5` apply by replica count. Streams without a tier stay readable.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,5 +1,8 @@
 //! The total storage reserved by the JWTs of all loaded accounts.
 //!
+//! An account whose limits would exceed the server's keeps its previous ones, or stays without
+//! JetStream, until its next JWT or a reload.
+//!
 //! Invariant: on a single server, no JWT may raise a total above the server's capacity.
 
 use trunkline_configuration::config::Jetstream;

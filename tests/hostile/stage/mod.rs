@@ -349,8 +349,7 @@ const CALM: Duration = Duration::from_millis(100);
 const ATTACK_TIME: Duration = Duration::from_millis(300);
 const TRIES_MAX: u32 = 5;
 /// How much an attack may add to a bystander's longest round trip. The goal is 10 ms on a quiet
-/// machine with a release build (`docs/internals/access-rules.md`). A test shares its cores with
-/// other programs.
+/// machine with a release build. A test shares its cores with other programs.
 const LONGEST_MORE: Duration = Duration::from_millis(100);
 /// How much it may add to the median.
 const MEDIAN_MORE: Duration = Duration::from_millis(50);

@@ -4,6 +4,9 @@
 //! Messages are applied to the log as on a follower, so the stream's limits remove none until the
 //! restore has finished. A chunk is acknowledged once it has been parsed, provided that the disk
 //! keeps up. The final response waits until everything is durable.
+//!
+//! The backup is untrusted: no length in it sizes an allocation, and no name in it is used as a
+//! path.
 
 use super::legacy::LegacyRestore;
 use super::timeout::TransferTimeout;

@@ -4,6 +4,8 @@
 //! rustls would keep resuming a session for hours after that certificate expired, whereas Go falls
 //! back to a full handshake and reports why the client is rejected. To match Go, each stored
 //! session is prefixed with the expiry time of its certificates.
+//!
+//! A session can be resumed on any shard, unless its certificate is revoked.
 
 use super::peer::PeerCertificate;
 use rustls::server::{ProducesTickets, StoresServerSessions};

@@ -5,6 +5,17 @@
 //! need the whole chain again to recheck an existing connection. So this module verifies each
 //! signature once, with rustls's algorithms, and keeps only the serial numbers.
 //!
+//! CRLs also apply to outbound routes, gateways and leaf node links, even with `insecure`. An HTTPS
+//! proxy's certificate is checked only on connecting. `resolver_tls` supports neither `crl_file`
+//! nor `watch_files`.
+//!
+//! A CRL's signer, even an intermediate authority, must be in `ca_file`, with `cRLSign` if it has a
+//! key usage. A `crl_file` is also rejected if it is empty, corrupt or above 16 MiB, or has PKCS#7,
+//! a delta CRL or entries for other authorities. Startup or the reload then fails.
+//!
+//! Reading the files warns about an expired CRL, and about an authority in `ca_file` without one.
+//! A CRL that expires after it was loaded causes no warning.
+//!
 //! Invariants
 //! - Every CRL is signed by an authority in `ca_file`, or the whole file is rejected.
 //! - A certificate is revoked if any CRL lists it or an authority above it. An authority without a

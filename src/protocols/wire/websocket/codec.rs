@@ -7,6 +7,9 @@
 //! Deflating one byte costs as much as delivering a small message, and each subscriber needs its
 //! own compressed copy. The codec therefore has a budget for each turn (one pass of the shard's
 //! event loop).
+//!
+//! The budget is about 128 KiB, and further messages are sent uncompressed. A client's message may
+//! inflate to 16 KiB before login, and to `max_payload` afterwards.
 
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 use trunkline_base::budget::{Budget, cost};

@@ -2,6 +2,9 @@
 //!
 //! *Once per connection.* The checks, their order and their error texts match nats-server
 //! (`websocket.go`).
+//!
+//! The port rejects PROXY headers, but logs `X-Forwarded-For`. In operator mode, the
+//! `authorization` of the `websocket` block has no effect.
 
 use super::Policy;
 use super::framing::{Browser, NegotiatedOptions};

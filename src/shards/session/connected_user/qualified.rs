@@ -1,6 +1,12 @@
 //! Qualifies the subjects in allowed messages of a user with grants, so that they can only reach
 //! what was authorized: an inbox gets the user's name, and an ack gets its domain and account. *Hot
 //! path* for such users.
+//!
+//! The default ack subject has no domain, so it reaches the consumers of that name in all linked
+//! domains. Trunkline's consumers ignore a foreign ack, but nats-server's do not. The server knows
+//! the domain and the account only for its own streams. So if users with grants reach a hub's
+//! streams from a leaf node, both servers need `js_ack_fc_v2`. The leaf node then rejects acks
+//! without the hub's domain.
 
 use super::ConnectedUser;
 use crate::grants::AckRoute;
