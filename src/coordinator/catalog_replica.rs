@@ -3,6 +3,9 @@
 //!
 //! The catalog is stored like a stream with the number [`StreamId::CATALOG`]. Its Raft state is in
 //! the write-ahead log of the first shard.
+//!
+//! The meta group is outside the replication memory budget, so it accepts entries when that is
+//! full.
 
 use super::catalog::Catalog;
 use super::context::Context;

@@ -13,6 +13,11 @@
 //!
 //! Both timeouts restart after a pause of this server: a period in which its process did not run.
 //!
+//! A proxy acknowledges packets itself, so the loss of a machine behind it is detected only after
+//! `peer_timeout`. So is the loss of a server in another cluster, without a gateway connection to
+//! it. A server with a stalled disk is up (see `disk_watch`), but its streams effectively have one
+//! replica fewer.
+//!
 //! Invariants
 //! - A server that is up also has `is_reachable` set.
 //! - This server has no entry, and there are at most [`SERVERS_MAX`] entries.

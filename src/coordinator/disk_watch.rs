@@ -8,6 +8,10 @@
 //! A stuck disk raises the alert `disk`, and `/healthz` returns 503 until a write completes, which
 //! halts a rolling upgrade. With `js-enabled-only` or `js-server-only` it still returns 200, so
 //! that a liveness probe does not kill the server. An idle disk is not checked.
+//!
+//! A new stream that needs a stalled server for a replica gets another leader. Only a server that
+//! is down or in lame duck mode ranks lower. A single server has no such check, because a restart
+//! would not help: its `/healthz` stays at 200 during a stall.
 
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;

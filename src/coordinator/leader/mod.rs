@@ -5,6 +5,17 @@
 //! *upkeep*, which applies the servers' status updates. Or it decides API requests, and stops after
 //! the first request that changes the catalog.
 //!
+//! Edge cases of scaling and placement:
+//!
+//! - If a server that was to keep the stream goes down during a scale-down, the stream keeps a
+//!   running replica instead. The request may get an error and still take effect.
+//! - A scale-down while most replicas are down gets error 10008, because the lost replicas may have
+//!   acknowledged messages that the others lack. It takes effect when they return, or after a
+//!   `peer-remove`.
+//! - A scale-down also lowers the `num_replicas` of the stream's consumers.
+//! - A full server gets a replica if the other servers form a majority. While its disk is full, a
+//!   stream with `max_bytes` that needs it gets error 10005.
+//!
 //! | file | what it does |
 //! |---|---|
 //! | `round` | a round's view of the cluster |

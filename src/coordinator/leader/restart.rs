@@ -17,6 +17,10 @@
 //! Before it accepts a loss, the group waits [`trunkline_consensus::ABSENT_WAIT`] for an absent
 //! replica.
 //!
+//! A stream that was created while some of its servers were down, and then loses a replica that its
+//! majority needs, resumes when an absent server starts. If replicas lose their data, it does not
+//! wait for the absent servers, which never had any.
+//!
 //! Invariant: a stream that restarts from a replica that may lack an acknowledged message reports a
 //! loss. The exception is a memory stream of which nothing is left.
 

@@ -6,6 +6,10 @@
 //! a majority with empty stores cannot know whether an absent server has streams or a catalog (the
 //! meta group's state).
 //!
+//! Servers without JetStream count towards no majority. If empty servers found a cluster, and an
+//! absent server returns with an earlier cluster's meta group, they join that cluster. If they are
+//! its majority, it needs a rescue.
+//!
 //! Invariants
 //! - A server does not agree to found a cluster while a known server is absent, unless an operator
 //!   says so or warnings have been logged for [`ABSENCE_TIMEOUT`].

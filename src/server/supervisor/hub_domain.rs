@@ -4,6 +4,11 @@
 //! nats-server would join the hub's cluster. A Trunkline server without streams disables its own
 //! JetStream instead, so that its clients use the hub's. A server with streams keeps them, and
 //! raises an alert.
+//!
+//! A server also keeps its JetStream if it runs NATS Streaming, or if `extension_hint` is
+//! `no_extend`. An explicit `enabled: false` is better than this switch: clients can create local
+//! streams while the hub is unreachable, and a member of a leaf cluster waits up to `META_WAIT`
+//! after a restart.
 
 use super::Broker;
 use std::sync::atomic::Ordering::Relaxed;

@@ -8,6 +8,8 @@
 //! Events about a single client (connect, disconnect, rejected login) come from that client's shard
 //! instead (`session::connected_user::events`).
 //!
+//! Requests beyond `max_pending` bytes that the services have not read yet are dropped and logged.
+//!
 //! Invariants
 //! - Requests are answered with the data of the monitor's pages. They wait in bounded queues
 //!   (`request_queues`). The system account has its own queue, so other accounts cannot delay an

@@ -1,6 +1,12 @@
 //! Tracks the other servers from their events: which ones exist, and how many clients and leaf
 //! nodes each has in each account (nats-server `updateRemoteServer`).
 //!
+//! This includes the servers behind gateways, and leaf nodes with a remote for the system account.
+//! All of them are in `active_servers`, and an account's limits on clients and leaf nodes apply to
+//! their total. A server that learns that the total is over the limit closes its newest
+//! connections. A server stops counting in lame duck mode or when it is cut off, so each side of a
+//! partition allows the full limit.
+//!
 //! Invariants
 //! - A server's counts are dropped when it announces its stop, when its last link ends, or when it
 //!   has been silent for [`PEER_TIMEOUT`].

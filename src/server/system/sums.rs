@@ -1,5 +1,8 @@
 //! Subscriber counts that are being aggregated across servers (nats-server `debugSubscribers`). A
 //! *sum* is one pending request, with the total so far.
+//!
+//! `$SYS.DEBUG.SUBSCRIBERS` returns the sum over all servers, whereas each server responds to
+//! `NSUBS` itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,17 @@
 //! Keeps a replica within its server's memory budget and storage limit. *Hot path.*
+//!
+//! A message needs space on the leader and on a majority, or gets error 10023
+//! (docs/decisions/0037). Elections, acks, purges and deletions continue when a majority is full,
+//! so consumers can drain a work queue. At `max_file_store` or `max_memory_store`, a stream still
+//! accepts a message that displaces old ones. A full disk accepts none.
+//!
+//! - A server near its limit transfers the leadership of its streams, if most servers have much
+//!   more space.
+//! - At its limit, if a majority has more space, its replicas stop storing and serving direct gets.
+//!   `/healthz` reports that, and the stream raises `replica_behind`.
+//! - If another server of the majority then fails, it catches up if that exceeds its limit by at
+//!   most an eighth, or by 4 MiB. Otherwise the stream commits nothing. Only a file stream goes
+//!   further, in the cases that the decision lists.
 
 use super::StreamReplica;
 use crate::cluster::messages::HostEvent;

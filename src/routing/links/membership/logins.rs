@@ -3,6 +3,9 @@
 //!
 //! A password may be a bcrypt hash, which is slow to check. So the caller checks the credentials,
 //! and reports those that failed.
+//!
+//! A reload of the route credentials closes the links that other servers opened with the old ones.
+//! Unless both passwords are listed, the mesh is then incomplete until all servers have reloaded.
 
 use super::Membership;
 use crate::auth::ServerCredentials;

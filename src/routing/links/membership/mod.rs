@@ -5,6 +5,10 @@
 //! *remote* is another server of the cluster. The route to it has several *links* (connections),
 //! one per *slot*: a position in the route pool, or a pinned account.
 //!
+//! A reload closes the links of a removed route, and those of peers that `crl_file` or
+//! `pinned_certs` no longer accepts. A change to `ca_file`, to the server's certificate or to the
+//! compression affects only new links.
+//!
 //! Invariants
 //! - Each slot of a remote has at most one link. If two Trunkline servers request the same slot
 //!   from each other at once, the dial of the lower server ID wins. Against nats-server,

@@ -5,6 +5,10 @@
 //! dialled the route is sure to have a working address, so that server dials. If the other server
 //! wants the link, it sends an `INFO` that asks for the dial.
 //!
+//! Between clusters, and after the warning `No replica link to "n2"`, replication uses the gateway
+//! or the route. One cause of the warning is a load balancer that sends each connection to a
+//! different server.
+//!
 //! Invariants
 //! - A remote that has not advertised its shards is neither dialled nor asked.
 //! - A pair of shards has at most one link and one dial in flight. A replica link closes with the

@@ -10,6 +10,8 @@
 //! Messages sent while a link is replaced are lost. An account that is removed from `accounts` has
 //! no link until all servers have reloaded.
 //!
+//! By default, a route has four links: a pool of three, and one for the system account.
+//!
 //! Invariant: a remote's links are consistent with each other, so no account is carried on two of
 //! them.
 

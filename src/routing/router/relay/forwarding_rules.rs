@@ -1,5 +1,14 @@
 //! Decides whether a message may be forwarded on a link, and in which form. *Hot path* on a server
 //! with leaf nodes or gateways.
+//!
+//! - If a whole cluster is a leaf node, the hub sends a message to each of its servers that has a
+//!   matching subscription. They do not forward it to each other, even behind a service import, so
+//!   a queue group receives it once per server that has a member. JetStream executes a request
+//!   once.
+//! - A message that an import on a leaf node brings into another account is not sent back to a hub.
+//!   An import that connects two accounts of the hub belongs on the hub.
+//! - A response through a service import reaches every subscriber of the reply subject. nats-server
+//!   does not forward it from the hub to the other servers of a leaf cluster.
 
 use super::{ApiRole, Links, OpenLink, imports_copy};
 use crate::account::Accounts;

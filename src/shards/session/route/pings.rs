@@ -4,6 +4,9 @@
 //! A **flush** takes two round trips. The first `PONG` is handled after the shard has read its
 //! queues from the other shards, so by then the link has announced every subscription that any
 //! shard had when the flush began.
+//!
+//! Routes and gateways ping every 5 seconds by default. A link that still carries data stays open,
+//! even if its pings are queued behind the backlog.
 
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;

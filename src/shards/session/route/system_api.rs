@@ -5,6 +5,15 @@
 //! servers. If the account has its own remote, the request applies to the hub account that the
 //! remote logs in to. Otherwise it applies to the account with the same name.
 //!
+//! If the hub has no domain, the leaf node sets
+//! `jetstream { enabled: false, extension_hint: will_extend }`. With
+//! `jetstream { enabled: false, domain: hub }`, only nats-server uses this link, and Trunkline
+//! addresses the domain instead. An empty `default_js_domain` on either side disables this path.
+//!
+//! Publishes, push deliveries and acks use their own account's link. Pulls, direct gets and
+//! key-value puts get "no responders", so they need a domain. The server that the leaf node
+//! connects to must run JetStream, and no server in the leaf node's cluster should.
+//!
 //! Invariant: a request may name its account only on such a link, and only if it has passed the
 //! permissions of the link's user.
 
