@@ -3,7 +3,8 @@
 //! A *late* request was delayed in an agent (a shard's relay to the session store). It carries the
 //! wall-clock time at which it was made, so that it does not replace a later message. The log has
 //! the time of every other retained message. The times of late messages and of deletions are kept
-//! only in memory.
+//! only in memory, for at least the last 32,768 topics, and are lost on a restart or a leader
+//! change. They come from the clocks of different servers, which must therefore be synchronized.
 //!
 //! Invariants
 //! - Only a subject's last retained message counts, and an empty one means none. A crash before the

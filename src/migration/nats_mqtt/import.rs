@@ -9,6 +9,16 @@
 //! nats-server holds a QoS 2 message back until its `PUBREL`, whereas the session store does not.
 //! Held messages are therefore published during the import, and their packet identifiers stay in
 //! use.
+//!
+//! - Only persistent sessions receive a held message, and its publisher's permissions are not
+//!   checked.
+//! - Unacknowledged messages are redelivered with new packet identifiers, as after a restart of
+//!   nats-server.
+//! - If a subscription's consumer had memory storage, its position is lost. It receives all stored
+//!   messages that match it, possibly for the second time.
+//! - The sessions of all JetStream domains are converted. If a client ID has a session in several,
+//!   `--accept-loss` keeps the one that was written last.
+//! - The result is always a single session store.
 
 use crate::nats_mqtt::format::{self as theirs, MqttStream, SessionRecord, header};
 use serde_json::json;

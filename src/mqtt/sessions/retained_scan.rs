@@ -2,6 +2,10 @@
 //!
 //! For a persistent session with QoS 1 or 2, the scan is persisted in the log, so it resumes after
 //! a restart. Such a scan proceeds in log order, so that one sequence describes its progress.
+//!
+//! A retained message that is published during a `SUBSCRIBE` may arrive twice. In a cluster and
+//! across a link, it can be missed unless both have QoS 1 or 2. A clean session can also miss it if
+//! the publisher uses another JetStream.
 
 use super::{Outgoing, Subscribed};
 use crate::store_protocol::records::{Addition, Subscription};

@@ -1,5 +1,10 @@
 //! The members and the queue of a shared subscription (MQTT 5 §4.8.2). *Hot path.*
 //!
+//! A shared subscription is identified by its name and its filter. At the moment when the first
+//! persistent member joins clean ones, a message can reach two members, or none. A NATS member does
+//! not read from the queue, so a queued message also goes to a device. The devices of a mixed group
+//! should therefore subscribe with QoS 0.
+//!
 //! Invariant: a shared subscription and each of its members list each other as partners.
 
 use super::table::SessionTable;

@@ -1,4 +1,9 @@
 //! How many messages a session may have in flight (MQTT 5 §4.9). *Hot path.*
+//!
+//! With several session stores, `max_session_bytes` applies per store. A device has at most 1,022
+//! unacknowledged messages from one store, and `max_ack_pending` from all stores together. Each
+//! store may send a device two messages beyond its share of `max_pending`. So `max_pending` should
+//! hold three messages of `max_payload` per store, and the server warns if it does not.
 
 use super::{Outgoing, Session};
 use crate::store_protocol::layout::packet_id_range;

@@ -17,6 +17,9 @@
 //! The first store raises the target once all new streams have reported, and the count once every
 //! new store has received from every sender.
 //!
+//! `session_stores` takes effect at startup or on reload, once the account has a device on that
+//! server. The number is then stored in the first stream, and all servers and leaf nodes follow it.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `leader` | the first store has the streams created, and issues the plans |

@@ -2,6 +2,10 @@
 //! keeps an account's MQTT sessions in a stream. An agent acts for the account's MQTT clients on
 //! one shard.
 //!
+//! `$MQTT.TL.`, `$MQTT.msgs.` and `$MQTT.rmsgs.` are reserved. No client's publish, reply subject
+//! or mapping can reach them, and no stream's `republish`, deliver subject or dead letter. A
+//! configured import can, and so can a client of a linked nats-server.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `channel` | frames: a bidirectional byte stream that detects loss |

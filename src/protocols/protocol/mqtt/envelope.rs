@@ -20,6 +20,13 @@
 //!
 //! A message that a NATS client republishes with `Nmqtt-Stored` is neither queued nor retained. To
 //! have it queued or retained, the client must remove that header.
+//!
+//! `Nmqtt-Pub` and `Nmqtt-Retain` work only if the NATS client's server has an `mqtt` block, and
+//! not on replies to `_INBOX.>`, or on JetStream and `$SYS` subjects. Without them, a message has
+//! QoS 0. It keeps its reply subject either way, so streams and services that receive it reply too.
+//!
+//! The reply subject of a request with correlation data is an inbox of the device's connection, so
+//! the NATS service needs permission to publish to `_INBOX.>`.
 
 use super::properties::{self, FORWARDED, Properties, Value, as_text};
 use crate::protocol::headers;

@@ -17,6 +17,27 @@
 //! messages until the store is back. Unreachable clean sessions miss them too, and reachable ones
 //! may receive them ahead of older queued messages.
 //!
+//! A leaf node without JetStream is cut off while its hub is unreachable, and so is a cluster
+//! without a quorum. Meanwhile:
+//!
+//! - A persistent session gets "server unavailable". A clean one takes over its client ID on the
+//!   reachable servers. When the store is back, an older session with that ID ends. If the ID has
+//!   since connected elsewhere, the local device is disconnected instead.
+//! - A new subscription gets its retained messages only when the store is back. It still has no
+//!   queue then, so it can lose messages when a link breaks.
+//! - QoS 0 messages reach the reachable subscribers. Up to 2 MiB of retained ones per shard are
+//!   stored afterwards, unless their topics have later ones. The rest are not retained.
+//! - QoS 1 messages, and QoS 2 from a clean session, are acknowledged and reach the reachable
+//!   subscribers. But if one is retained, or matches the filter of a persistent session or of a
+//!   shared subscription with a queue, it is not acknowledged, and its device is disconnected.
+//! - The will of a clean session reaches the reachable clean sessions and NATS clients, and is
+//!   retained and queued afterwards. That of a persistent session is published afterwards, unless
+//!   the store has already published it on its own side.
+//!
+//! After about 40 seconds, the store considers the devices of a silent server disconnected, and
+//! publishes their wills on its own side. When the server is back, it disconnects the devices that
+//! have a will, or a clean session with a queue, so that they reconnect.
+//!
 //! Invariants
 //! - If two connections with the same client ID learn of each other, exactly one is closed.
 //! - If the agent has published a will, the session store only stores it.

@@ -1,5 +1,9 @@
 //! An MQTT client's topic filters, and their subscriptions in the router. *Per subscription.*
 //!
+//! Permissions also apply to retained and queued messages. A reload that denies a subscribed filter
+//! disconnects the device. Filters under `$MQTT/` are rejected, because those subjects carry the
+//! messages of all topics.
+//!
 //! Invariant: the filters are sorted by name, and removing a filter removes all its subscriptions.
 
 use crate::session::connected_user::ConnectedUser;

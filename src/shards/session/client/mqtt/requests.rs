@@ -1,5 +1,8 @@
 //! The requests that an MQTT connection (a *device*) sends to its session stores, and the responses
 //! to its client that wait for them. *Hot path* of QoS 1 and 2.
+//!
+//! When the session store's leader changes, only devices that are waiting for an acknowledgement
+//! are disconnected, so that they resend the message.
 
 use super::Device;
 use super::output::{resume_after_suback, send_packet};

@@ -14,6 +14,13 @@
 //! If leaf node links are possible, only the second reason applies to a shared subscription. Its
 //! queue would depend on copies from other session stores, and an older server does not report
 //! whether they will arrive.
+//!
+//! Clean sessions have queues in a cluster, with a gateway, on a server that accepts leaf nodes,
+//! and on a leaf node without JetStream. There, a device receives every message that was
+//! acknowledged to another device after its `SUBACK`, or is disconnected. These messages are
+//! fsynced, so they are no faster than those for persistent sessions.
+//!
+//! A device that resubscribes with QoS 0 still gets the messages that are already queued.
 
 use super::filters::Filter;
 use super::requests::{PendingResponse, ResponseKind, StoreTarget};
