@@ -6,7 +6,7 @@
 //!
 //! The digest holds the kinds of pattern that occur in millions: literals, and the prefix patterns
 //! of the `prefixed` module. Other patterns and queue groups are in every shard's trie
-//! (docs/decisions/0016).
+//! (docs/decisions/0026).
 //!
 //! Gain: without the digest and `prefixed`, a remote inbox takes nine times the memory on eight
 //! shards.

@@ -4,7 +4,7 @@
 //! the login and the `INFO` exchange. `routing::links` makes the decisions. The connection is then
 //! handed to its shard, with its stages (TLS, WebSocket, S2) and any bytes already received. A
 //! shard therefore never waits for DNS, and sees no unauthenticated server, apart from leaf nodes
-//! (docs/decisions/0016).
+//! (docs/decisions/0026).
 //!
 //! | file | contents |
 //! |---|---|
