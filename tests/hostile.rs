@@ -5,11 +5,9 @@
 //! `HOSTILE_SECONDS=30` sets the duration of each attack. `scripts/hostile-table` also runs the
 //! attacks on nats-server, and prints a table of both.
 //!
-//! A test fails if the bystanders are not served, if the broker exceeds the attack's memory limit,
-//! or if the attack leaves anything behind. `scripts/perf-job "" attacks` also checks the timing.
-//! It fails if, in each of five attempts, an attack adds more than 100 ms to the longest round trip
-//! or 50 ms to the median. `scripts/hostile-table` repeats a run if the whole machine stalled
-//! during the longest round trip.
+//! That script repeats a run if the whole machine stalled during the longest round trip.
+//! `scripts/perf-job "" attacks` checks the timing. It fails if, in each of five attempts, an
+//! attack adds more than 100 ms to the longest round trip or 50 ms to the median.
 
 // The rules on clocks, sockets and threads are for the broker only.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]

@@ -6,8 +6,6 @@
 //! is, and the entry identifies the requester. The number consists of a slab key and a random part,
 //! so finding an entry takes one lookup, and a responder cannot guess another entry's subject.
 //!
-//! Reply subjects that cross accounts are unpredictable.
-//!
 //! Invariants
 //! - Each entry is in the list for its threshold (the export's response timeout), oldest first, so
 //!   expired entries are at the front.
