@@ -13,6 +13,17 @@
 //!    └─────────────── log removed ◄────── marks removed ◄───────────┘
 //! ```
 //!
+//! With `written`, deliveries, gets and double-ack confirmations are sent before the fsync, like
+//! publish acks. The following still wait for it:
+//!
+//! - API changes, such as a purge or a new consumer, and stream info requests. When an info request
+//!   is answered, all earlier messages have been fsynced, unless the disk has failed.
+//! - The first messages after startup or after 30 idle seconds, while the server creates its files.
+//! - Bursts, in the cases that docs/decisions/0063 lists under "Limits". With replicas, its 16 MiB
+//!   limit is lower on a server with less than 512 MiB of memory per shard.
+//! - In a single-replica stream, any batch that starts a new segment.
+//! - A single-replica stream whose disk has less than 128 MiB free.
+//!
 //! Invariants
 //! - A stream has a durable mark while it has an unsynced record, or is listed in
 //!   [`UnflushedStreams`].

@@ -1,4 +1,7 @@
 //! A stream's *origins*: the stream that it mirrors, or its sources. *Control path.*
+//!
+//! Origins that would form a cycle within an account are rejected. Within one account,
+//! `mirror_direct` follows the origin's `allow_direct`.
 
 use super::names::{is_asset_name, is_valid, overlap};
 use super::{StreamConfig, SubjectTransform};

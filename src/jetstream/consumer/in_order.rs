@@ -15,6 +15,17 @@
 //! - A pull's `min_pending` is compared with `num_pending` minus `num_deferred`, because a pull
 //!   cannot receive a deferred message.
 //!
+//! The consumer's info has these fields:
+//!
+//! - `num_deferred` counts the deferred messages, which `num_pending` includes. It is omitted if 0.
+//!   A message counts once the consumer has scanned it, which happens only while a client is
+//!   requesting messages.
+//! - `order_by` has the `pattern`, the number of `blocked_keys` with deferred messages, and up to
+//!   ten of them in `longest_blocked`. An entry's `since` is the time of its in-flight message's
+//!   first delivery, or of the last restart or leader change.
+//! - `ack_floor.stream_seq` is just below the first in-flight or deferred message.
+//! - `delivered.stream_seq` is the highest delivered sequence. Earlier ones may still be deferred.
+//!
 //! Invariants
 //! - A message is first delivered only when its key has no other message in flight, and no earlier
 //!   one deferred.

@@ -1,6 +1,8 @@
 //! The status messages that a consumer sends: header blocks with a code and a text. Clients match
 //! on the texts, so they are the same as nats-server's. Used on both the hot path and the control
 //! path.
+//!
+//! At shutdown, waiting pull requests get `409 Server Shutdown`.
 
 use crate::json::Nanos;
 use std::fmt;

@@ -1,5 +1,8 @@
 //! A consumer's timers: ack wait expiry, heartbeats, pull request expiry, and deletion for
 //! inactivity. *Off the hot path.*
+//!
+//! With replicas or order by key, a delivery waits until it is recorded. That wait consumes at most
+//! a tenth of the ack wait, so a stalled disk or link causes no redelivery.
 
 use super::activity::RetryCause;
 use super::delivery::ReplySubject;

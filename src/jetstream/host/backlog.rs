@@ -1,5 +1,8 @@
 //! FIFO queues of messages that are waiting for a stream to load, or for the frontend (the part
 //! that takes an account's API requests). *Control path.*
+//!
+//! While a stream loads, its publishes and requests wait, and `/jsz` and the metrics may
+//! undercount.
 
 use crate::stream::Publication;
 use std::collections::VecDeque;

@@ -3,6 +3,19 @@
 //! While the disk is full, anything that would use more space is rejected. Acks, purges, expiry and
 //! deletions continue: the disk has a reserve for their records, and these operations then free
 //! space.
+//!
+//! - **The disk is full.** Publishes and the creation of file streams and their consumers get error
+//!   10023, and the server publishes `$JS.EVENT.ADVISORY.SERVER.OUT_OF_STORAGE`. Without a reserve
+//!   or free inodes, writes fail as in the next case, but with error 10023. Deleting a stream still
+//!   frees space.
+//! - **A write fails.** The stream rejects messages, and other changes and ack confirmations wait.
+//!   After about 3 s, an API request gets error 10077, but may still take effect: the change is
+//!   applied in memory, and is written when possible. A restart before then undoes it.
+//! - **A read fails.** Getting or deleting a message gets error 10077, and a direct get status 500.
+//!   A message that should be displaced stays until it can be read. An account is offline while its
+//!   directory cannot be listed.
+//! - **The disk stalls.** Requests wait, and the count of `trunkline_store_write_seconds` stops
+//!   rising. `coordinator/disk_watch.rs` says how a cluster reacts.
 
 use super::{Quota, Stream};
 use crate::config::{Compression, StreamConfig};

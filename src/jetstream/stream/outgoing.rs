@@ -1,5 +1,8 @@
 //! A stream's outputs to its host, which runs it on a shard: messages for clients, events to
 //! report, and effects (I/O for the host to perform). *Hot path.*
+//!
+//! `republish` costs one more publish per message, after the fsync. A `domain` costs a mapping
+//! lookup per new subject.
 
 use super::messages::Outgoing;
 use super::{Outlet, Stream, StreamEffect};

@@ -7,6 +7,10 @@
 //! A replica's message temporarily needs space twice, because the write-ahead log (WAL) releases it
 //! only once it is in its segment. If the WAL used up the space that those segments need, it could
 //! never shrink.
+//!
+//! Each fsync adds a commit record of 44 bytes. A stream that removes only its oldest messages uses
+//! about 1.03 times its reported bytes plus one segment, or 1.3 times for 128-byte messages that
+//! are fsynced separately.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

@@ -8,6 +8,13 @@
 //!
 //! Like nats-server, we write the older form by default. The newer form (`js_ack_fc_v2`) adds the
 //! domain and the account, and may gain more tokens at its end. Both forms are always accepted.
+//!
+//! Flow control subjects get the same two tokens. The domain is `_` if there is none. Changing the
+//! setting needs a restart.
+//!
+//! An ack in the older form can reach several consumers. Each compares the subject's timestamp with
+//! its own message's, and ignores a foreign ack, whereas nats-server makes no such check. A mirror
+//! has its origin's timestamps, so a mirror with its origin's name always uses the newer form.
 
 mod template;
 

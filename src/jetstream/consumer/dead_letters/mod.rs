@@ -7,6 +7,11 @@
 //! they are disabled, messages whose dead letters are still pending are treated as on any other
 //! consumer: the terminated ones are complete, and leave their work queue.
 //!
+//! The added headers can make a dead letter exceed `max_payload`, and a leaf node link may then
+//! reject it until the limit is raised on both ends, or the original is deleted. One with more than
+//! 64 KiB of headers stays pending until the original is deleted, which also breaks loops between
+//! consumers.
+//!
 //! Invariants
 //! - Such a message stays pending until a stream has acknowledged its dead letter. The log
 //!   therefore needs no record of dead letters: after a crash, the message reaches its limit or is

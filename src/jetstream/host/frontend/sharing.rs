@@ -5,6 +5,9 @@
 //! origin is external (in another account or domain), a local stream may have the same name. That
 //! stream must join the group, or both would respond. Other streams stay out of the group, because
 //! routing to a queue group costs more.
+//!
+//! A mirror without `external` thus answers direct gets only when its origin is gone. On one
+//! server, sharing them would gain nothing.
 
 use super::{Frontend, PendingChange};
 use crate::host::messages::ToHost;

@@ -4,6 +4,26 @@
 //! The replica responds once it has applied the entries up to that round's index. One round serves
 //! all waiting gets. The gets stay queued across a leader change, so a failover only delays them.
 //!
+//! A get that cannot be confirmed returns neither a value nor "key not found". The HTTP gateway
+//! returns 503 for each of these statuses:
+//!
+//! - `500 Read Not Confirmed By A Majority`: immediately, if the replica knows that it cannot reach
+//!   a majority. Otherwise `GET_TIMEOUT` after the get arrived, if no leader has responded or the
+//!   replica is still behind. `trunkline_store_unconfirmed_gets_total` counts these.
+//! - `503`, or "no responders": the replica is gone or unreachable, or lost leadership while the
+//!   response was waiting for a write. A get sent to a hung server gets it only once that server is
+//!   declared down, and one on a hung leaf node link or gateway gets no response.
+//! - `429 Too Many Requests`: 4 MiB of gets are queued at the replica, or 32 MiB at all of the
+//!   account's replicas on one shard.
+//!
+//! Each get goes to a random replica, so a retry may succeed. A get writes nothing to disk. It
+//! costs one extra round trip, two on a follower with four or five replicas, and none with a single
+//! replica. The leader also delays its responses until its in-flight writes are committed.
+//!
+//! A setting other than `true` or `false` gets error 10052, or counts as unset if it comes from a
+//! backup. A connected replica learns of a change within a round trip, and a mirror within about
+//! two seconds.
+//!
 //! Invariants
 //! - A get is served from a log that has every change committed before the get arrived.
 //! - Every get receives a response or an error within [`GET_TIMEOUT`].

@@ -1,6 +1,9 @@
 //! Backup and restore through the API: a stream sends a backup to a client, or is created from one.
 //! A *transfer* is a backup, a restore, or a fill session of a live migration. *Off the hot path.*
 //!
+//! A stream with a damaged consumer rejects backups that include consumers. A restored stream
+//! resumes each source after its last message from that source.
+//!
 //! | file | purpose |
 //! |---|---|
 //! | `sending` | sends a stream's backup in chunks |

@@ -1,4 +1,6 @@
 //! The job that removes messages which consumers have finished with. *Hot path.*
+//!
+//! With interest or work queue retention, each ack checks all consumers.
 
 use crate::consumer::config::ConsumerConfig;
 use std::fmt::Debug;

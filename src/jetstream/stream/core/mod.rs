@@ -2,6 +2,8 @@
 //! the replies that wait for the log. The stream's other parts operate on it from outside. *Hot
 //! path.*
 //!
+//! Timestamps strictly increase, so that a client can resume by time.
+//!
 //! | file | purpose |
 //! |---|---|
 //! | `observed` | appends or removes one message, for the stream and for its service |

@@ -1,5 +1,9 @@
 //! Bulk removals: purges, rollups and releases (removals of messages that consumers no longer
 //! need). They may take several slices, which are bounded amounts of work.
+//!
+//! A bulk removal drops whole segments unread. Messages are removed individually in a purge by
+//! subject, in a stream with delete markers, and in a segment with more than 8,192 subjects,
+//! pending messages, TTLs or schedules.
 
 use super::{Core, RemovalEvent};
 use crate::api::{self, PurgeResponse};

@@ -5,6 +5,19 @@
 //! origin through the API. The origin can therefore be in any account or domain, and on Trunkline
 //! or nats-server. The host, which runs the stream on a shard, executes each [`StreamEffect`].
 //!
+//! A rollup, or the last message of a schedule, removes messages from the copy only if the copy has
+//! `allow_rollup_hdrs`.
+//!
+//! In these cases a feed may not notice that its origin reuses sequences (see `history`), and then
+//! skips the new messages below its next sequence:
+//!
+//! - The clock has gone back, and the origin has removed the new message with the copy's last
+//!   sequence.
+//! - A source has no timestamp, because it has copied nothing since an import or a restore. It
+//!   notices only while the origin is behind it.
+//! - The origin is on nats-server. The feed notices only if it receives a new message with an old
+//!   sequence, as it does from a durable consumer.
+//!
 //! | file | purpose |
 //! |---|---|
 //! | `feeds` | the interface for the stream and its host |

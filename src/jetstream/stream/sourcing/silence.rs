@@ -18,6 +18,8 @@
 //! A consumer is durable if the origin has work queue or interest retention, or if the
 //! configuration names a `consumer`. A message that takes longer than the first silence and probe
 //! timeouts together (70 s) is then sent more than once.
+//!
+//! The timeout is 5 to 40 s for an ephemeral consumer, and 10 to 640 s for a durable one.
 
 use super::Sourcing;
 use super::consumer_request::{is_token, random_token};

@@ -5,6 +5,11 @@
 //! ends. When the connection ends, that server responds to each unacknowledged delivery on the
 //! worker's behalf, which triggers a redelivery. The consumer ignores a response for a message that
 //! was redelivered in the meantime.
+//!
+//! That server may be any Trunkline server or leaf node. It tracks at least the last 16,384
+//! deliveries per connection that have the header `Trunkline-Redeliver`. A message still waits for
+//! `ack_wait` if that server is killed, cannot reach the stream, or receives the message after the
+//! connection has closed.
 
 use super::Client;
 use crate::session::role::Context;

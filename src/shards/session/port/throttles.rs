@@ -9,6 +9,10 @@
 //!
 //! Clients of other servers in a cluster are throttled by those servers (`remote_throttles`).
 //!
+//! Throttles also apply through imports, and regardless of `no_fast_producer_stall`. Meanwhile the
+//! server reads from clients 16 KiB at a time, because data from a throttled publisher stays in
+//! memory.
+//!
 //! Invariants
 //! - A throttle expires unless it is renewed, so no client stays paused forever.
 //! - A stream throttles clients only while it drains. After [`STALL_TIMEOUT`] without progress,
