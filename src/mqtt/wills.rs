@@ -9,10 +9,6 @@
 //! only deletes that message, as do all wills after the first 256 KiB of them, until the store has
 //! space again. Other JetStreams apply the same change, but retain such a will with QoS 0.
 //!
-//! After a restart, the will of a persistent session is published when the device reconnects, or
-//! after 30 to 45 seconds. As in nats-server, the will of a clean session is lost if the stream's
-//! leader stops together with the connection.
-//!
 //! Invariant: a will is published exactly once, unless its client sent `DISCONNECT` or reconnected
 //! within the delay. So the will of a clean session is in the log too, and a published will leaves
 //! a tombstone there. A full store writes neither, and then relies on its memory.
