@@ -6,7 +6,8 @@
 //! first dismisses a connection that has a will, and grants the claim once that connection has
 //! left.
 //!
-//! After a crash, a stored will is published when its device reconnects, or after 30 to 45 seconds.
+//! A will is fsynced before the `CONNACK` of a device that names its client id, even for a clean
+//! session. After a crash, it is published when the device reconnects, or after 30 to 45 seconds.
 //!
 //! Invariant: at most one claim is deferred per client id, and the agent that relayed it still has
 //! the same channel to the store.
