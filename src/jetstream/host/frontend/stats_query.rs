@@ -99,10 +99,7 @@ impl Frontend {
             Some(page) => {
                 let streams = &mut totals.streams;
                 streams.sort_cold_by(|a, b| a.config.name.cmp(&b.config.name));
-                let infos = totals
-                    .streams
-                    .into_iter()
-                    .map(StreamInfo::for_client);
+                let infos = totals.streams.into_iter().map(StreamInfo::for_client);
                 catalog.list(&call, page, infos.collect())
             }
             None => catalog.account_info(&call, server, &totals.usage, &totals.requests),
