@@ -46,6 +46,8 @@ pub(crate) struct Server {
     pub(crate) start_crashes: u32,
     /// Its last start could not prove that all its Raft logs are whole.
     pub(crate) is_suspect: bool,
+    /// Its last start found a complete write with a wrong checksum, which may be corruption.
+    pub(crate) has_torn_write: bool,
     /// Its sockets have gone without a word.
     pub(crate) is_dark: bool,
     /// How far its wall clock is ahead of the true time.
@@ -112,6 +114,7 @@ impl Server {
             may_lose_power: true,
             start_crashes: 0,
             is_suspect: false,
+            has_torn_write: false,
             is_dark: false,
             clock_ahead: Duration::ZERO,
             down_until: MonoTime::ZERO,
@@ -168,6 +171,8 @@ impl Server {
             .members
             .values()
             .any(|it| it.state.suspicion != Suspicion::None);
+        let mut members = replay.members.values();
+        self.has_torn_write = members.any(|member| member.state.suspicion == Suspicion::Torn);
         self.disks.wal.open(&mut self.host, &replay);
         if !is_single {
             return self.host.shards[0].start_coordinator(found, replay);

@@ -221,6 +221,9 @@ impl Run {
         let app = &self.app;
         let mut intact = self.connected_servers();
         intact.retain(|place| !self.outages.borrow().wiped.contains(place));
+        if intact.len() < app.plan.servers {
+            intact.retain(|place| !app.stage().cluster.servers[*place].has_torn_write);
+        }
         if 2 * intact.len() <= app.plan.servers {
             return Ok(None);
         }
