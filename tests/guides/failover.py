@@ -47,7 +47,7 @@ class Run:
 def printed(page: str, name: str) -> Any:
     """A function of the page's first program."""
     names: dict[str, Any] = {}
-    exec(programs_of(page)[0].code.replace("asyncio.run(main())", ""), names)
+    exec(programs_of(page)[0].code.replace("asyncio.run(main())", ""), names)  # noqa: S102
     return names[name]
 
 

@@ -433,7 +433,7 @@ fn unquoted(error: &[u8]) -> String {
 fn version(info: &Value) -> String {
     let build = info["git_commit"].as_str().unwrap_or_default();
     let release = build.strip_prefix("trunkline-");
-    if let Some(version) = release.or(info["trunkline"].as_str()) {
+    if let Some(version) = release.or_else(|| info["trunkline"].as_str()) {
         return format!("trunkline {version}");
     }
     match info["version"].as_str() {
