@@ -79,7 +79,8 @@ impl Content {
             losses,
             next,
             states: states.collect(),
-            has_doubts: !report.suspect_states.is_empty(),
+            // A state whose only record lay in a gap is absent, and so cannot be named as suspect.
+            has_doubts: !report.suspect_states.is_empty() || !report.gaps.is_empty(),
         })
     }
 
