@@ -1,6 +1,7 @@
 //! Which messages end a schedule, and what a restart leaves of it.
 
 use super::{PATIENCE, assert_stored, await_more, count, store_with};
+use crate::jetstream::copies::backups::{back_up, restore};
 use crate::support::jetstream::{ApiClient, StoringServer};
 use crate::support::{Launch, wait_until};
 use std::time::SystemTime;
@@ -108,4 +109,22 @@ fn an_ended_schedule_stays_ended_without_its_plain_message() {
         assert_eq!(count(&mut client, "F", "f.silent"), before);
         assert_eq!(count(&mut client, "F", "f.ended"), 1);
     }
+}
+
+#[test]
+fn an_ended_schedule_stays_ended_in_a_snapshot() {
+    let (_server, mut client) = start(Launch::trunkline(2));
+    schedule(&mut client, "f.ended", "@every 1s", "f.silent");
+    let plain = format!(r#"{{"seq":{}}}"#, client.store("f.ended", b"")["seq"]);
+    client.must("STREAM.MSG.DELETE.F", &plain);
+    let before = count(&mut client, "F", "f.silent");
+    schedule(&mut client, "f.running", "@every 1s", "f.clock");
+
+    let (description, archive) = back_up(&mut client, "F");
+    client.must("STREAM.DELETE.F", "");
+    let answer = restore(&mut client, &description, &archive);
+    assert!(answer["error"].is_null(), "{answer}");
+
+    await_more(&mut client, "F", "f.clock", 2);
+    assert_eq!(count(&mut client, "F", "f.silent"), before);
 }

@@ -30,6 +30,7 @@ use crate::stream::follower::Follower;
 use crate::stream::readers::StreamInfoJob;
 use crate::stream::saved::STREAM;
 use crate::stream::sourcing::LearnedPositions;
+use crate::stream::timers::ended::EndedSchedules;
 use crate::stream::{
     OutboundMessage, Publication, Quota, SliceStatus, StreamEffect, StreamSubscription,
 };
@@ -86,6 +87,7 @@ pub(super) struct RestoredContent {
     pub(super) state: Option<BackupState>,
     consumers: BTreeMap<String, BackupConsumer>,
     consumers_bytes: usize,
+    ended_schedules: EndedSchedules,
     positions: LearnedPositions,
 }
 
@@ -243,7 +245,9 @@ impl TransferState {
         };
         let result = result.and_then(|status| {
             if status == SliceStatus::Idle {
-                let bytes = restore.reader.bytes() + restore.content.consumers_bytes;
+                let bytes = restore.reader.bytes()
+                    + restore.content.consumers_bytes
+                    + restore.content.ended_schedules.bytes();
                 TransferState::charge_buffered(&mut self.buffered_bytes, bytes, follower.core)?;
             }
             Ok(status)
@@ -537,8 +541,10 @@ impl RestoredContent {
         if entry.name != STATE_ENTRY {
             return Err(restore_error("expected state.json first"));
         }
-        let state: BackupState = serde_json::from_slice(entry.payload)
-            .map_err(|error| restore_error(format_args!("error in state.json: {error}")))?;
+
+        let invalid = |error| restore_error(format_args!("error in state.json: {error}"));
+        let state: BackupState = serde_json::from_slice(entry.payload).map_err(invalid)?;
+        self.ended_schedules = serde_json::from_slice(entry.payload).map_err(invalid)?;
         if state.last_seq >= CLIENT_SEQUENCE_MAX || state.first_seq > state.last_seq + 1 {
             return Err(restore_error(
                 "invalid stream state: inconsistent message count or sequence range",
@@ -615,6 +621,8 @@ impl RestoredContent {
                 time,
             },
         ));
+        self.ended_schedules
+            .restore(&mut follower.core.log, sequence);
         follower.core.log.meter.count(
             cost::STORE_MESSAGE + (headers.len() + payload.len()) / cost::COPIED_BYTES_PER_STEP,
         );

@@ -17,6 +17,7 @@ use crate::consumer::{BackupProgress, Interest};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
 use crate::stream::core::Core;
+use crate::stream::timers::ended::EndedSchedules;
 use crate::stream::{
     OutboundMessage, Quota, Request, SliceStatus, StreamEffect, StreamSubscription,
 };
@@ -26,6 +27,15 @@ use trunkline_base::budget::cost;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::subject::{is_pedantic_publish, is_publishable};
 use trunkline_log::{Lookup, Position, Sequence, ViewId, ViewItem};
+
+/// The contents of a backup's first entry.
+#[derive(serde::Serialize)]
+struct StateEntry {
+    #[serde(flatten)]
+    state: StreamState,
+    #[serde(flatten)]
+    ended_schedules: EndedSchedules,
+}
 
 #[derive(Debug)]
 pub(super) struct OutgoingBackup {
@@ -127,7 +137,10 @@ impl Transfers<'_> {
         let state = self.core.state();
         let start = Time::since_epoch(self.core.time.wall);
         let mut writer = Writer::default();
-        let payload = &json::write(&StreamState::new(&state, consumers.len()));
+        let payload = &json::write(&StateEntry {
+            state: StreamState::new(&state, consumers.len()),
+            ended_schedules: EndedSchedules::from_log(&self.core.log),
+        });
         writer.add(&Entry {
             name: STATE_ENTRY,
             time: start.nanos(),

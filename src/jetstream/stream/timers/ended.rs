@@ -10,6 +10,8 @@
 //! ```
 
 use crate::stream::saved::work;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use trunkline_base::budget::cost;
 use trunkline_log::{Log, Sequence};
@@ -20,7 +22,7 @@ const RUN_LENGTH: u64 = 4 * WORD_BITS;
 const REMOVALS_PER_SWEEP: usize = 64;
 
 /// The ended schedules of one run.
-#[derive(Default, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Bitmap([u64; 4]);
 
 impl Bitmap {
@@ -34,6 +36,48 @@ impl Bitmap {
 
     fn contains(&self, sequence: Sequence) -> bool {
         self.0[Bitmap::word_index(sequence)] & (1 << (sequence % WORD_BITS)) != 0
+    }
+}
+
+/// All ended schedules of a stream, as a field of a snapshot's `state.json`. nats-server ignores
+/// it.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(in crate::stream) struct EndedSchedules {
+    /// By the first sequence of each run.
+    #[serde(
+        default,
+        rename = "trunkline_ended_schedules",
+        skip_serializing_if = "BTreeMap::is_empty"
+    )]
+    runs: BTreeMap<Sequence, Bitmap>,
+}
+
+impl EndedSchedules {
+    pub(in crate::stream) fn from_log(log: &Log) -> EndedSchedules {
+        let mut runs = BTreeMap::new();
+        let mut next = 0;
+        while let Some(first) = first_run_from(log, next) {
+            runs.insert(
+                first,
+                work::get(log, &state_name(first)).unwrap_or_default(),
+            );
+            next = first + RUN_LENGTH;
+        }
+        EndedSchedules { runs }
+    }
+
+    /// Approximate memory usage.
+    pub(in crate::stream) fn bytes(&self) -> usize {
+        self.runs.len() * 2 * size_of::<(Sequence, Bitmap)>()
+    }
+
+    /// Records the end of a restored message's schedule, if it has ended.
+    #[inline]
+    pub(in crate::stream) fn restore(&self, log: &mut Log, sequence: Sequence) {
+        let run = self.runs.get(&(sequence - sequence % RUN_LENGTH));
+        if run.is_some_and(|bitmap| bitmap.contains(sequence)) {
+            record(log, sequence);
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The per-message timers of a stream: TTLs and schedules. *Hot path.*
 
 mod backfill;
-mod ended;
+pub(super) mod ended;
 mod lifetimes;
 mod schedules;
 mod timetable;
