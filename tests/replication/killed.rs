@@ -168,6 +168,25 @@ fn a_lost_publish_with_an_id_gets_an_error_if_no_leader_follows() {
 }
 
 #[test]
+fn a_lost_request_for_a_flow_of_messages_gets_an_error() {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    let (leader, mut client) = begin(&cluster);
+
+    cluster[leader].signal("STOP");
+    let push = r#"{"stream_name":"S","config":{"name":"P","deliver_subject":"to"}}"#;
+    let replies = [
+        client.begin("$JS.API.CONSUMER.CREATE.S.P", &[], push),
+        client.begin("$JS.API.CONSUMER.RESET.S.C", &[], ""),
+    ];
+    std::thread::sleep(FORWARDED);
+    cluster[leader].stop("KILL");
+
+    for answer in answers(&mut client, &replies) {
+        assert_unknown(&answer.json());
+    }
+}
+
+#[test]
 fn a_request_answered_just_before_a_kill_gets_no_second_answer() {
     let mut cluster = Cluster::start(trunkline(), 3);
     let (leader, mut client) = begin(&cluster);

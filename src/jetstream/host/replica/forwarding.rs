@@ -6,7 +6,7 @@
 //! created, and the frontend relays the response. The request arrives over a different link than
 //! the account's subscriptions, so the leader first waits briefly for one to the reply subject.
 
-use super::receipts::gets_ticket;
+use super::receipts::may_be_relayed;
 use super::{ClusterContext, Replicas, StreamReplica};
 use crate::advisory::{Action, Advisory};
 use crate::api::{self, Call, Kind, Success};
@@ -423,9 +423,14 @@ impl Relay<'_> {
             subjects::leader(cluster.known_peers.cluster, &request.account, call.stream);
         let is_direct =
             is_for_stream(&call) && clients.has_system_receiver(leader_subject.as_bytes());
-        if gets_ticket(&call, message.payload) {
+        // A restore gets no ticket. The server that creates the stream responds without seeing the
+        // request, so it could not send a receipt.
+        if call.kind != Kind::Restore {
             let now = self.responder.time.now;
             cluster.tickets.issue(&mut request, is_direct, now);
+            if !may_be_relayed(&call, message.payload) {
+                request.relay_prefix.clear();
+            }
         }
         if is_direct {
             cluster

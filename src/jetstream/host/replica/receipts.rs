@@ -4,8 +4,9 @@
 //! a *ticket* (a unique number). The response returns to the frontend, which relays it only if the
 //! ticket is still open. If a server goes down, requests with an open ticket get an error.
 //!
-//! Release 0.7 relays nothing. If either side runs it, the leader responds to the client directly,
-//! and then returns the ticket in a *receipt*.
+//! A response that precedes a flow of messages is not relayed, and nor is any if either side runs
+//! release 0.7. The leader then responds to the client directly, and returns the ticket in a
+//! *receipt*.
 //!
 //! Invariants
 //! - Only the step that closes a ticket sends a response.
@@ -112,10 +113,10 @@ impl OpenTicket {
 }
 
 /// Whether a request's response may return through the frontend. It may not if the request starts a
-/// flow of messages, which would overtake the response. Such a request times out if it is lost.
-pub(super) fn gets_ticket(call: &Call<'_>, body: &[u8]) -> bool {
+/// flow of messages, which would overtake the response.
+pub(super) fn may_be_relayed(call: &Call<'_>, body: &[u8]) -> bool {
     match call.kind {
-        Kind::Restore | Kind::Backup | Kind::ConsumerReset => false,
+        Kind::Backup | Kind::ConsumerReset => false,
         Kind::ConsumerCreate | Kind::DurableCreate => {
             let request: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
             let deliver_subject = request["config"]["deliver_subject"].as_str();
@@ -282,7 +283,9 @@ impl ClusterContext {
         commit_wait: Option<(StreamId, Position)>,
         now: MonoTime,
     ) {
-        if request.ticket > 0 && self.receipts.0.len() < RECEIPTS_MAX {
+        if request.origin == self.known_peers.me {
+            self.tickets.close(request.ticket);
+        } else if request.ticket > 0 && self.receipts.0.len() < RECEIPTS_MAX {
             self.receipts.0.push_back(Receipt {
                 origin: request.origin,
                 ticket: request.ticket,
