@@ -1,5 +1,5 @@
-//! The value of [`crate::PENDING_LOSS_STATE`]: a loss at the end of a log whose sequences the stream
-//! has yet to skip. *Control path.*
+//! The value of [`crate::PENDING_LOSS_STATE`]: a loss at the end of a log whose sequences the
+//! stream has yet to skip. *Control path.*
 
 use crate::Sequence;
 use crate::losses::LossCause;

@@ -35,8 +35,8 @@ pub enum Suspicion {
     /// The last write of its WAL never reached its end, so it was never acknowledged to another
     /// server. Only a disk that has dropped fsynced blocks leaves the same traces.
     Interrupted,
-    /// The last write of its WAL reached its end, but is invalid. Most likely a power loss tore that
-    /// write, and it was never acknowledged. But one corrupted sector looks the same.
+    /// The last write of its WAL reached its end, but is invalid. Most likely a power loss tore
+    /// that write, and it was never acknowledged. But one corrupted sector looks the same.
     Torn,
     /// The page cache was lost, possibly with entries that had been reported as written.
     Unflushed,

@@ -1,5 +1,5 @@
-//! Programs that fail on extra fields work with the default settings, and the status of our features
-//! is available with and without `strict_compatibility`.
+//! Programs that fail on extra fields work with the default settings, and the status of our
+//! features is available with and without `strict_compatibility`.
 
 use crate::links::nodes::{Brand::Trunkline, Node};
 use crate::support::jetstream::{ApiClient, StoringServer};

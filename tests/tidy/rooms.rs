@@ -29,7 +29,7 @@ const ORDERS: &[(&str, &[&str])] = &[
         &[
             "buffers format",
             "entry_parts losses messages report states",
-            "files replication",
+            "files pending_loss replication",
             "tap",
             "log",
             "recovery",

@@ -69,8 +69,8 @@ pub(crate) enum Difference {
     Content(u64),
     /// The original counts this message, but does not serve it.
     Unreadable(u64),
-    /// The original counts at least this many messages that it does not serve. It has too many holes
-    /// to identify them.
+    /// The original counts at least this many messages that it does not serve. It has too many
+    /// holes to identify them.
     Unserved(u64),
     /// The original has too many holes to list, and removals during the read could hide a message
     /// that it does not serve.

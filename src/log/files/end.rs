@@ -44,9 +44,6 @@ pub(crate) const UNSYNCED_END: Salt = Salt(1);
 /// The value of the salt field in a progress mark.
 pub(crate) const PROGRESS: Salt = Salt(2);
 
-// Later batches stay in the mark's segment, so the sequences that a stream skips cover them.
-const _: () = assert!(crate::messages::segment::SEQUENCES_MAX <= crate::RELEASED_SEQUENCES_MAX);
-
 /// Maximum write attempts. The server is about to exit, so they follow each other immediately.
 const MAX_ATTEMPTS: u32 = 3;
 

@@ -29,8 +29,8 @@ const CRITICAL_DELIVERY_COUNT: u32 = 5;
 /// consumer.
 const UNCLAIMED_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// How far a stream's last timestamp may be ahead of the clock. A smaller lead ends by itself before
-/// an operator could act.
+/// How far a stream's last timestamp may be ahead of the clock. A smaller lead ends by itself
+/// before an operator could act.
 const TIMESTAMP_LEAD_MAX: Duration = Duration::from_secs(60);
 
 /// The lag in entries at which a replica counts as behind. A busy replica normally has a few dozen
@@ -213,8 +213,8 @@ fn origin_down_alert(info: &StreamInfo) -> Option<Alert> {
     Some(Alert::warning("origin_down", text))
 }
 
-/// The alert for a stream that was timestamped by a clock that was ahead. Timestamps never decrease,
-/// so its new messages inherit that time.
+/// The alert for a stream that was timestamped by a clock that was ahead. Timestamps never
+/// decrease, so its new messages inherit that time.
 fn future_timestamp_alert(info: &StreamInfo) -> Option<Alert> {
     let lead = age(info.time, info.state.last_time);
     if lead <= TIMESTAMP_LEAD_MAX {

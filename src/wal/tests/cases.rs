@@ -86,7 +86,8 @@ fn a_write_that_lacks_its_first_or_last_block_was_interrupted() {
         assert_eq!(replay.damage, []);
         replay.members[&0].state.suspicion
     });
-    let [end, middle] = [Suspicion::Interrupted, Suspicion::Torn];
+    let end = Suspicion::Interrupted;
+    let middle = Suspicion::Torn;
     assert_eq!(
         suspicions.collect::<Vec<_>>(),
         [end, middle, middle, middle, end]

@@ -222,6 +222,9 @@ impl OpenedLog {
     }
 }
 
+// Later batches stay in a progress mark's segment, so the skipped sequences cover them.
+const _: () = assert!(crate::messages::segment::SEQUENCES_MAX <= RELEASED_SEQUENCES_MAX);
+
 /// Size of one read.
 const READ_BYTES: u32 = 2 << 20;
 
