@@ -7,14 +7,16 @@
 //! - **Spin** (busy-poll) if the next message nearly always arrives within the spin budget, as with
 //!   a client that waits for each response. If messages arrive at random times, as from many
 //!   independent clients, spinning would waste the core. The shard also does not spin while several
-//!   request-response exchanges are active, because one wakeup then serves several of them. Waits
-//!   for the disk are tracked separately, so a client that waits for each stream ack finds the
-//!   shard awake.
+//!   request-response exchanges are active, because one wakeup then serves several of them. Nor
+//!   does it spin for one-way traffic, for which no client waits. Waits for the disk are tracked
+//!   separately, so a client that publishes again right after each stream ack finds the shard
+//!   awake.
 //! - **Linger** if many messages arrive a few at a time and no client is waiting for a response.
 //!   Lingering is a short sleep that single messages do not interrupt. Each turn then finds several
 //!   messages, and no thread pays for waking the shard. The shard also lingers after a turn (one
 //!   pass of its event loop) with few messages, unless they came from another shard that had
-//!   already batched them. The lower the message rate, the shorter it lingers.
+//!   already batched them. By default, a linger costs less time than the wakeups that it saves, and
+//!   grows only at rates at which CPU time is scarce.
 //! - **Sleep** otherwise, until an event arrives.
 
 use std::time::Duration;
@@ -28,16 +30,26 @@ pub(super) const LINGER_ARRIVALS: usize = 64;
 /// A lingering shard's turns may use `1 / LINGER_SHARE` of a core. It lingers longer if they cost
 /// more.
 const LINGER_SHARE: u32 = 8;
-/// The rate, in messages per second in and out, at which a shard lingers for the full `linger_us`.
-/// Below it, the shard has time to spare, and lingers proportionally less.
+/// The default linger. It is shorter than the wakeup of a halted core, so it adds little latency.
+const SHORT_LINGER: Duration = Duration::from_micros(14);
+/// Between these rates, in messages per second in and out, the default linger grows to
+/// `LONG_LINGER`. With short turns, the shard would fall behind there.
+const BUSY_RATE: f64 = 2_000_000.0;
+const SATURATED_RATE: f64 = 4_000_000.0;
+const LONG_LINGER: Duration = Duration::from_micros(400);
+/// The rate at which a shard lingers for the whole of an explicit `linger_us`. Below it, the shard
+/// has time to spare, and lingers proportionally less.
 const FULL_LINGER_RATE: f64 = 750_000.0;
 /// The minimum fraction of `linger_us`, however low the rate.
 const MIN_LINGER_FRACTION: f64 = 0.25;
+/// How long after a request or a reply an explicit `linger_us` is limited to `SHORT_LINGER`. The
+/// shard cannot see a request while it lingers, so it expects another.
+const EXCHANGE_MEMORY: Duration = Duration::from_millis(100);
 /// The number of received bytes that count as one more message in the rate.
 const MESSAGE_BYTES: u64 = 256;
-/// Minimum number of messages, in and out, that a linger must be expected to batch: two publishes
-/// and their deliveries. With fewer, it would only add delay.
-const MIN_BATCHED_MESSAGES: f64 = 4.0;
+/// Minimum number of messages, in and out, that a linger must be expected to batch: one publish
+/// and its delivery. With fewer, it would only add delay.
+const MIN_BATCHED_MESSAGES: f64 = 2.0;
 /// With more messages than this between two idle moments, or more received bytes than
 /// `MAX_BATCHED_BYTES`, lingering gains little. Senders that fast would fill the sleeping shard's
 /// incoming queues and socket buffers, and have to wait.
@@ -72,8 +84,23 @@ const LONG_IDLE_PENALTY: i8 = 8;
 pub struct IdlePolicy {
     /// The maximum spin duration.
     pub spin: Duration,
-    /// The longest delay that lingering may add to a message.
-    pub linger: Duration,
+    /// The longest delay that lingering may add to a message. `None` lets the load decide.
+    pub linger: Option<Duration>,
+}
+
+impl IdlePolicy {
+    /// The longest linger at this rate of messages per second, in and out.
+    fn max_linger(self, rate: f64, expects_exchange: bool) -> Duration {
+        let Some(linger) = self.linger else {
+            let scarcity = ((rate - BUSY_RATE) / (SATURATED_RATE - BUSY_RATE)).clamp(0.0, 1.0);
+            return LONG_LINGER.mul_f64(scarcity).max(SHORT_LINGER);
+        };
+
+        if expects_exchange {
+            return linger.min(SHORT_LINGER);
+        }
+        linger.mul_f64((rate / FULL_LINGER_RATE).clamp(MIN_LINGER_FRACTION, 1.0))
+    }
 }
 
 /// One shard's statistics on its idle periods.
@@ -86,11 +113,17 @@ pub(super) struct IdleState {
     /// The score for the first idle period after the shard has submitted file I/O.
     disk_score: i8,
     awaits_disk: bool,
+    /// Whether the last idle period without file I/O was short. A client that waits for each ack
+    /// publishes again at once.
+    is_client_prompt: bool,
     lingers: bool,
     /// How long a linger lasts.
     linger_time: Duration,
     /// Whether at most one request-response exchange was active recently.
     is_single_exchange: bool,
+    /// Whether the shard's clients have recently sent messages, and hardly any waited for one.
+    is_one_way: bool,
+    expects_exchange_until: MonoTime,
     decided_at: MonoTime,
     /// This thread's CPU time at the last decision.
     last_cpu_time: Duration,
@@ -144,9 +177,12 @@ impl IdleState {
             score: SPIN_SCORE,
             disk_score: 0,
             awaits_disk: false,
+            is_client_prompt: true,
             lingers: false,
-            linger_time: idle_policy.linger,
+            linger_time: idle_policy.linger.unwrap_or(SHORT_LINGER),
             is_single_exchange: true,
+            is_one_way: false,
+            expects_exchange_until: MonoTime::ZERO,
             decided_at: MonoTime::ZERO,
             last_cpu_time: Duration::ZERO,
             last_activity: Activity::default(),
@@ -206,18 +242,26 @@ impl IdleState {
             // Messages arrive in bursts, and most lingers gathered nothing.
             self.cooldown_until = now.after(LINGER_COOLDOWN);
         }
+
+        let has_waiting_clients = exchanges > arrivals / EXCHANGE_SHARE;
+        self.is_one_way = arrivals > 0 && !has_waiting_clients;
+        if exchanges > 0 {
+            self.expects_exchange_until = now.after(EXCHANGE_MEMORY);
+        }
+
         let bytes = activity.bytes - last_activity.bytes;
         let rate = (messages + bytes / MESSAGE_BYTES) as f64 / elapsed.as_secs_f64();
-        let fraction = (rate / FULL_LINGER_RATE).clamp(MIN_LINGER_FRACTION, 1.0);
-        let max_linger = self.idle_policy.linger.mul_f64(fraction);
+        let expects_exchange = now < self.expects_exchange_until;
+        let max_linger = self.idle_policy.max_linger(rate, expects_exchange);
         let expected_batch = messages as f64 * max_linger.div_duration_f64(elapsed);
         let was_lingering = self.lingers;
         self.lingers = expected_batch >= MIN_BATCHED_MESSAGES
             && messages <= MAX_BATCHED_MESSAGES * idle_count
             && bytes <= MAX_BATCHED_BYTES * idle_count
-            && exchanges <= arrivals / EXCHANGE_SHARE
+            && !has_waiting_clients
             && !(has_single_source && messages >= BATCHED_PARCEL_MESSAGES * parcels)
             && now >= self.cooldown_until;
+
         if self.lingers {
             let cpu_now = cpu_time();
             if was_lingering {
@@ -257,11 +301,14 @@ impl IdleState {
     /// Spins until `has_work`, if that is likely to pay off. Returns whether work arrived, or
     /// `None` if it did not spin.
     pub(super) fn spin(&mut self, clock: Clock, has_work: impl FnMut() -> bool) -> Option<bool> {
+        let is_client_waiting = !self.is_one_way && (!self.awaits_disk || self.is_client_prompt);
         let is_promising = self.is_single_exchange && *self.current_score() >= SPIN_SCORE;
-        if self.idle_policy.spin.is_zero() || !is_promising {
+        if self.idle_policy.spin.is_zero() || !is_client_waiting || !is_promising {
             return None;
         }
+
         let has_work_arrived = clock.spin(self.spin_budget(), has_work);
+        self.is_client_prompt |= has_work_arrived;
         self.update_score(has_work_arrived);
         // If no work arrived, the same idle period continues with a sleep.
         self.awaits_disk &= !has_work_arrived;
@@ -271,6 +318,9 @@ impl IdleState {
     /// Updates the score from a sleep's duration, which shows whether a spin would have sufficed.
     pub(super) fn record_sleep(&mut self, duration: Duration) {
         self.update_score(duration < self.spin_budget() + WAKEUP_LATENCY);
+        if !self.awaits_disk {
+            self.is_client_prompt = duration < self.idle_policy.spin * DISK_SPIN_FACTOR;
+        }
         self.awaits_disk = false;
     }
 
@@ -292,7 +342,7 @@ mod tests {
     const BUDGET: Duration = Duration::from_micros(40);
     const POLICY: IdlePolicy = IdlePolicy {
         spin: BUDGET,
-        linger: Duration::from_micros(200),
+        linger: Some(Duration::from_micros(200)),
     };
 
     /// The number of spins in a hundred idle periods.
@@ -443,6 +493,7 @@ mod tests {
             let mut activity = Activity::default();
             for look in 1..=2 {
                 (0..12).for_each(|arrival| activity.record_received(id(arrival % connections), 1));
+                activity.exchanges += 12;
                 linger(&mut idle, DECISION_INTERVAL * look, activity);
             }
             idle.spin(Clock::start(), || true).is_some()
@@ -453,8 +504,53 @@ mod tests {
     }
 
     #[test]
+    fn it_does_not_spin_for_one_way_traffic() {
+        let mut idle = IdleState::new(POLICY);
+        linger(&mut idle, DECISION_INTERVAL, activity(30, 15, 0));
+        assert_eq!(idle.spin(Clock::start(), || true), None);
+    }
+
+    #[test]
+    fn it_spins_for_the_disk_only_if_the_client_publishes_again_at_once() {
+        let spins_after = |pause: Duration| {
+            let mut idle = IdleState::new(POLICY);
+            for _ in 0..MAX_SCORE {
+                idle.await_disk();
+                idle.record_sleep(2 * BUDGET);
+                idle.record_sleep(pause);
+            }
+            idle.await_disk();
+            idle.spin(Clock::start(), || true).is_some()
+        };
+        assert!(spins_after(2 * BUDGET));
+        assert!(!spins_after(20 * BUDGET));
+    }
+
+    #[test]
+    fn by_default_it_lingers_long_only_where_it_would_fall_behind() {
+        let idle_policy = IdlePolicy {
+            linger: None,
+            ..POLICY
+        };
+        let micros = |rate| idle_policy.max_linger(rate, false).as_micros();
+        assert_eq!([4e4, 1.6e6, 3e6, 1e7].map(micros), [14, 14, 200, 400]);
+    }
+
+    #[test]
+    fn a_rare_request_shortens_an_explicit_linger() {
+        let mut idle = IdleState::new(POLICY);
+        let mut linger_at = |millis: u32| {
+            let messages = 1000 * u64::from(millis);
+            let feed = activity(messages, messages, 1);
+            linger(&mut idle, DECISION_INTERVAL * millis, feed)
+        };
+        assert!((1..=100).all(|millis| linger_at(millis) == Some(SHORT_LINGER)));
+        assert_eq!(linger_at(101), POLICY.linger);
+    }
+
+    #[test]
     fn it_does_not_linger_for_few_messages_or_in_conversations() {
-        assert!(!lingers_after(POLICY, 79, activity(79, 79, 0)));
+        assert!(!lingers_after(POLICY, 39, activity(39, 39, 0)));
         assert!(!lingers_after(POLICY, 640, activity(640, 640, 11)));
         assert!(!lingers_after(POLICY, 50, activity(100, 50, 50)));
     }
@@ -475,7 +571,7 @@ mod tests {
     /// this interval. When not lingering, the shard sleeps until the next burst.
     fn lingers_among_heaps(heap: u64, every: Duration) -> u128 {
         let mut idle = IdleState::new(IdlePolicy {
-            linger: Duration::from_micros(50),
+            linger: Some(Duration::from_micros(50)),
             ..POLICY
         });
         let mut elapsed = Duration::ZERO;
@@ -502,7 +598,7 @@ mod tests {
     #[test]
     fn without_a_linger_time_it_never_lingers() {
         let idle_policy = IdlePolicy {
-            linger: Duration::ZERO,
+            linger: Some(Duration::ZERO),
             ..POLICY
         };
         assert!(!lingers_after(idle_policy, 40, activity(400, 400, 0)));

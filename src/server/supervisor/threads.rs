@@ -148,7 +148,7 @@ pub(super) fn spawn(
         clock,
         idle_policy: IdlePolicy {
             spin: Duration::from_micros(u64::from(options.spin_us)),
-            linger: Duration::from_micros(u64::from(options.linger_us)),
+            linger: (options.linger_us).map(|micros| Duration::from_micros(micros.into())),
         },
         account_changes: account_changes.clone(),
         history: history_queue,

@@ -724,10 +724,11 @@ draft.options.trace_headers = on;
             flags: &["spin_us"], operand: "<number>", keys: &["spin_us"], default: SPIN_US_DEFAULT,
             reload: Rejected("SpinUs"),
         }
-        linger_us: u32 = integer(0..=LINGER_US_MAX, ZeroMeaning::Literal) {
-            help: "Microseconds a shard batches one-way messages, 0 for none",
-            flags: &["linger_us"], operand: "<number>", keys: &["linger_us"], default: LINGER_US_DEFAULT,
+        linger_us: Option<u32> = integer(0..=LINGER_US_MAX, ZeroMeaning::Literal) {
+            help: "Microseconds a shard batches one-way messages, 0 for none (default: by load)",
+            flags: &["linger_us"], operand: "<number>", keys: &["linger_us"],
             reload: Rejected("LingerUs"),
+            shown: Some(|options| options.linger_us.map_or_else(|| "auto".to_owned(), |micros| micros.to_string())),
         }
     }
 
@@ -764,9 +765,8 @@ const CONTROL_LINE_MAX: i64 = SUBJECT_BYTES_MAX as i64;
 const CLOSED_CLIENTS_MAX: i64 = 1_000_000;
 /// The upper bound of `spin_us`. Spinning for longer only wastes the core.
 const SPIN_US_MAX: i64 = 10_000;
-/// Chosen by measurement, like [`LINGER_US_DEFAULT`]: see docs/decisions/0006.
+/// Chosen by measurement: see docs/decisions/0006.
 const SPIN_US_DEFAULT: &str = "40";
-const LINGER_US_DEFAULT: &str = "400";
 /// The upper bound of `linger_us`. With a longer delay, messages fill the receive buffers.
 const LINGER_US_MAX: i64 = 1_000;
 
