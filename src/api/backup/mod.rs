@@ -6,6 +6,8 @@
 //!           name, headers, payload
 //! ```
 //!
+//! Between the entries, the S2 stream may have *annexes*: chunks that nats-server skips.
+//!
 //! Versions up to 2.14 write an S2-compressed tar file of the stream's directory, which can be read
 //! too. The formats of the files in it are in [`nats_files`].
 //!
@@ -77,6 +79,12 @@ impl Writer {
         }
     }
 
+    /// Adds an annex, which a reader gets after all entries so far.
+    pub fn add_annex(&mut self, data: &[u8]) {
+        self.compress(self.uncompressed.len());
+        self.s2.encode_annex(data, &mut self.compressed);
+    }
+
     pub fn finish(&mut self) {
         self.add(&Entry::default());
         self.compress(self.uncompressed.len());
@@ -127,13 +135,21 @@ pub enum Next<'a> {
     NeedsInput,
 }
 
-#[derive(Debug)]
-struct DecompressedBuffer(Vec<u8>);
+#[derive(Debug, Default)]
+struct DecompressedBuffer {
+    bytes: Vec<u8>,
+    /// The last annex, until it is taken.
+    annex: Option<Vec<u8>>,
+}
 
 impl stages::Reader for DecompressedBuffer {
     fn read(&mut self, bytes: &mut [u8]) -> usize {
-        self.0.extend_from_slice(bytes);
+        self.bytes.extend_from_slice(bytes);
         bytes.len()
+    }
+
+    fn read_annex(&mut self, data: &[u8]) {
+        self.annex = Some(data.to_vec());
     }
 
     /// The decoder reports its work here. Returning `false` stops it after each block.
@@ -153,7 +169,7 @@ impl Default for Reader {
             s2: S2::new(false),
             compressed: Vec::new(),
             compressed_offset: 0,
-            decompressed: DecompressedBuffer(Vec::new()),
+            decompressed: DecompressedBuffer::default(),
             decompressed_offset: 0,
             has_stream_header: false,
             version: Version::Unknown,
@@ -172,7 +188,12 @@ impl Reader {
 
     /// Returns the approximate memory usage.
     pub fn bytes(&self) -> usize {
-        self.compressed.len() + self.decompressed.0.len()
+        self.compressed.len() + self.decompressed.bytes.len()
+    }
+
+    /// Takes the annex that the last call of [`Reader::next`] has passed, if any.
+    pub fn take_annex(&mut self) -> Option<Vec<u8>> {
+        self.decompressed.annex.take()
     }
 
     /// Parses the next item. `bytes_max` limits the combined size of an entry's headers and
@@ -183,7 +204,7 @@ impl Reader {
     #[inline]
     pub fn next(&mut self, bytes_max: u64) -> Result<Next<'_>, String> {
         if self.version == Version::Unknown {
-            match &self.decompressed.0[..] {
+            match &self.decompressed.bytes[..] {
                 start if start.starts_with(MAGIC) => {
                     (self.version, self.decompressed_offset) = (Version::Entries, MAGIC.len())
                 }
@@ -203,7 +224,7 @@ impl Reader {
         if self.version == Version::Tar {
             return self.next_file();
         }
-        let mut rest = &self.decompressed.0[self.decompressed_offset..];
+        let mut rest = &self.decompressed.bytes[self.decompressed_offset..];
         let available = rest.len();
         let Some([name, time, sequence, headers, payload]) = rest.take_varints() else {
             return if available < HEADER_BYTES_MAX {
@@ -224,7 +245,8 @@ impl Reader {
         }
         let start = self.decompressed_offset + available - rest.len();
         self.decompressed_offset = start + name + headers + payload;
-        let (name, content) = self.decompressed.0[start..self.decompressed_offset].split_at(name);
+        let (name, content) =
+            self.decompressed.bytes[start..self.decompressed_offset].split_at(name);
         let (headers, payload) = content.split_at(headers);
         // Zigzag decoding.
         let time = ((time >> 1) ^ (time & 1).wrapping_neg()).cast_signed();
@@ -243,7 +265,7 @@ impl Reader {
     }
 
     fn next_file(&mut self) -> Result<Next<'_>, String> {
-        let rest = &self.decompressed.0[self.decompressed_offset..];
+        let rest = &self.decompressed.bytes[self.decompressed_offset..];
         let Some((head, rest)) = rest.split_first_chunk::<TAR_BLOCK>() else {
             return self.decompress();
         };
@@ -289,9 +311,9 @@ impl Reader {
         }
         self.has_stream_header = true;
         self.decompressed
-            .0
+            .bytes
             .drain(..std::mem::take(&mut self.decompressed_offset));
-        let len_before = self.decompressed.0.len();
+        let len_before = self.decompressed.bytes.len();
         let progress = self.s2.open(
             &self.compressed[self.compressed_offset..],
             &mut self.decompressed,
@@ -299,7 +321,9 @@ impl Reader {
         self.compressed_offset += progress.consumed;
         match progress.end {
             Some(StreamEnd::Malformed(reason)) => Err(reason),
-            _ => Ok(Next::Decompressed(self.decompressed.0.len() - len_before)),
+            _ => Ok(Next::Decompressed(
+                self.decompressed.bytes.len() - len_before,
+            )),
         }
     }
 }

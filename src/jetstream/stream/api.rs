@@ -72,7 +72,10 @@ impl Stream {
                 .map(|job| self.start_job(Job::Purge(Box::new(job)))),
             Kind::MessageGet => MessageGet::new(request, &self.core.server)
                 .map(|job| self.start_job(Job::Get(Box::new(job)))),
-            Kind::Backup => self.transfers().start_backup(request),
+            Kind::Backup => {
+                self.save_pending_state();
+                self.transfers().start_backup(request)
+            }
             Kind::MessageDelete => DeleteJob::new(&self.core, request)
                 .map(|job| self.start_job(Job::Delete(Box::new(job)))),
             // Only consumer requests remain, because the catalog handles all other kinds before

@@ -12,6 +12,7 @@ mod narrow_backups;
 mod refusals;
 mod restores;
 mod reused_sequences;
+mod snapshot_contents;
 mod sources;
 
 use crate::support::jetstream::{ApiClient, StoringServer};

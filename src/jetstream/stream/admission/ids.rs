@@ -1,20 +1,23 @@
 //! The message IDs within the duplicate window. *Hot path.*
 //!
 //! IDs can be long, so each is represented by a 12-byte fingerprint from two hashes with secret
-//! keys. A client cannot craft a collision, and accidental ones do not happen in practice.
+//! keys. A publisher cannot craft a collision, and accidental ones do not happen in practice.
 //! Fingerprints are kept in message order, grouped into *runs*, within which sequence and time are
 //! stored as small offsets.
 
 use crate::json::Nanos;
 use std::collections::VecDeque;
 use trunkline_base::key_table::KeyTable;
-use trunkline_base::keyed::StableHasher;
+use trunkline_base::keyed::{KeyedHasher, StableHasher};
 use trunkline_log::Sequence;
 
 #[derive(Debug)]
 pub(in crate::stream) struct MessageIds {
     seed: u64,
     hashers: [StableHasher; 2],
+    /// Hashes fingerprints for `latest`. Backups reveal `seed`, and a restored one chooses its own
+    /// fingerprints, so the table needs a secret that is never saved.
+    table_hasher: KeyedHasher,
     runs: VecDeque<IdRun>,
     /// The key of the oldest ID. A key combines a run's number with an index in that run, and wraps
     /// around.
@@ -99,6 +102,7 @@ impl MessageIds {
         MessageIds {
             seed,
             hashers: [seed, !seed.rotate_left(17)].map(StableHasher::with_seed),
+            table_hasher: KeyedHasher::default(),
             runs: VecDeque::new(),
             first_key: 0,
             count: 0,
@@ -171,7 +175,7 @@ impl MessageIds {
         time: u64,
     ) {
         if let Some(previous_key) = previous_key {
-            self.latest.remove(hash_of(fingerprint), previous_key);
+            self.latest.remove(self.hash_of(fingerprint), previous_key);
         }
         let last = self.runs.back();
         let offsets = last.and_then(|run| run.offsets(sequence, time));
@@ -195,7 +199,7 @@ impl MessageIds {
             offsets,
         });
         let key = self.first_run_key().wrapping_add(offset);
-        self.latest.insert(hash_of(fingerprint), key);
+        self.latest.insert(self.hash_of(fingerprint), key);
         self.count += 1;
     }
 
@@ -213,7 +217,7 @@ impl MessageIds {
             }
             let is_last_of_run = (self.first_key % IDS_PER_RUN) as usize + 1 == run.ids.len();
             self.latest
-                .remove(hash_of(entry.fingerprint), self.first_key);
+                .remove(self.hash_of(entry.fingerprint), self.first_key);
             self.count -= 1;
             if !is_last_of_run {
                 self.first_key += 1;
@@ -239,7 +243,7 @@ impl MessageIds {
             if run.sequence_of(entry) < first {
                 return;
             }
-            self.latest.remove(hash_of(entry.fingerprint), key);
+            self.latest.remove(self.hash_of(entry.fingerprint), key);
             self.count -= 1;
             self.runs[index].ids.pop();
             if self.runs[index].ids.is_empty() {
@@ -285,7 +289,13 @@ impl MessageIds {
 
     fn key_of(&self, fingerprint: IdFingerprint) -> Option<u32> {
         let is_match = |key: u32| self.entry_at(key).1.fingerprint == fingerprint;
-        self.latest.find(hash_of(fingerprint), is_match)
+        self.latest.find(self.hash_of(fingerprint), is_match)
+    }
+
+    #[inline]
+    fn hash_of(&self, fingerprint: IdFingerprint) -> u64 {
+        self.table_hasher
+            .hash_bytes(fingerprint.map(u32::to_le_bytes).as_flattened())
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "it takes halves")]
@@ -303,6 +313,7 @@ impl MessageIds {
             // These only determine how entries are identified.
             seed: _,
             hashers: _,
+            table_hasher: _,
             first_key: _,
         } = self;
         inherited.iter().for_each(MessageIds::check_invariants);
@@ -510,10 +521,19 @@ fn take<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
     rest.split_off(..BYTES)?.try_into().ok()
 }
 
-/// The hash of a fingerprint in `latest`. Only the upper 32 bits are filled, because the table uses
-/// only those.
-fn hash_of(fingerprint: IdFingerprint) -> u64 {
-    u64::from(fingerprint[0]) << 32
+/// Cuts the IDs of messages after `last` off a serialized run. Returns `None` if it is malformed.
+pub(super) fn truncate_run(saved: &[u8], last: Sequence) -> Option<&[u8]> {
+    let mut entries = saved;
+    let run = take_run_head(&mut entries)?;
+    let kept = read_entries(entries)?
+        .take_while(|entry| run.sequence_of(*entry) <= last)
+        .count();
+    if kept > IDS_PER_RUN as usize {
+        return None;
+    }
+
+    let head_len = saved.len() - entries.len();
+    Some(&saved[..head_len + kept * size_of::<IdEntry>()])
 }
 
 fn is_expired(time: u64, window: Nanos, now: u64) -> bool {

@@ -74,6 +74,7 @@ pub(super) use fast::{BatchStatus, Notifier, fast_batch_reply};
 pub(super) use headroom::{Headroom, PlainMessage};
 pub(super) use ids::MessageIds;
 pub use quota::{BATCHES_BYTES_MAX, Quota};
+pub(super) use removed_ids::{IdExport, IdImport};
 pub(super) use rewrites::random_below;
 
 /// The state that a stream needs to check incoming messages.

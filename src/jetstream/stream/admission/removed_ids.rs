@@ -12,6 +12,8 @@
 //! change:  further IDs of the run
 //! ```
 //!
+//! A backup has each state as an annex: its name, its value and its changes.
+//!
 //! The *writer* is a random number for each leadership. Leaders group their IDs differently, so one
 //! must not overwrite the state of another.
 //!
@@ -19,14 +21,14 @@
 //! unless the disk is full, or that batch removes more than [`RUNS_PER_SLICE`] runs.
 
 use super::MessageIds;
-use super::ids::{RunTail, window_nanos};
+use super::ids::{RunTail, truncate_run, window_nanos};
 use crate::json::Nanos;
 use crate::stream::core::Core;
 use crate::stream::{Role, SliceStatus};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Bound, RangeInclusive};
 use trunkline_base::budget::cost;
-use trunkline_log::{REMOVED_IDS_PREFIX, SavedState, Sequence, Storage};
+use trunkline_log::{Log, REMOVED_IDS_PREFIX, SavedState, Sequence, Storage};
 
 #[derive(Debug, Default)]
 pub(in crate::stream) struct RemovedIds {
@@ -58,6 +60,11 @@ struct SavedRun {
 const RUNS_PER_SLICE: usize = 64;
 /// A state with this many changes gets a new value, because each change costs memory of its own.
 const CHANGES_MAX: usize = 100;
+const NAME_BYTES: usize = REMOVED_IDS_PREFIX.len() + 32;
+const KEYS_BYTES: usize = 16;
+/// Maximum number of different hash keys in a backup, because each publish looks its ID up once per
+/// key. A stream gains a key only with a new replica, or with a start that has no checkpoint.
+const IMPORTED_KEYS_MAX: usize = 256;
 
 impl StateKey {
     fn name(self) -> Vec<u8> {
@@ -272,4 +279,77 @@ fn inherit(ids: &mut MessageIds, state: &SavedState, core: &Core) -> Option<u64>
     run.extend(state.changes.iter().flatten());
     core.log.meter.count(run.len() / 16 * cost::LOOKUP);
     ids.inherit_run(keys, &run, core.config.duplicate_window, core.time.wall)
+}
+
+/// Reads the states for a backup, while the stream continues.
+#[derive(Debug)]
+pub(in crate::stream) struct IdExport {
+    /// The name of the last exported state.
+    previous: Box<[u8]>,
+    /// The backup's last sequence. A restored stream must accept the IDs of later messages.
+    last: Sequence,
+}
+
+impl IdExport {
+    pub(in crate::stream) fn up_to(last: Sequence) -> IdExport {
+        IdExport {
+            previous: REMOVED_IDS_PREFIX.into(),
+            last,
+        }
+    }
+
+    /// Returns the next annex, or `None` after the last.
+    pub(in crate::stream) fn next_annex(&mut self, log: &Log) -> Option<Vec<u8>> {
+        let following = (Bound::Excluded(&*self.previous), Bound::Unbounded);
+        for (name, state) in log.states().range::<[u8], _>(following) {
+            if StateKey::parse(name)?.run_start > self.last {
+                return None;
+            }
+
+            let mut value = state.value.clone();
+            value.extend(state.changes.iter().flatten());
+            if let Some((keys, run)) = value.split_at_checked(KEYS_BYTES)
+                && let Some(run) = truncate_run(run, self.last)
+            {
+                self.previous = name.clone();
+                return Some([&name[..], keys, run].concat());
+            }
+        }
+        None
+    }
+}
+
+/// Writes the states of a backup to a stream that is being restored.
+#[derive(Debug, Default)]
+pub(in crate::stream) struct IdImport {
+    keys: BTreeSet<[u8; KEYS_BYTES]>,
+}
+
+impl IdImport {
+    /// Adds one annex of a backup that ends at `last`.
+    pub(in crate::stream) fn add(
+        &mut self,
+        log: &mut Log,
+        annex: &[u8],
+        last: Sequence,
+    ) -> Result<(), &'static str> {
+        const MALFORMED: &str = "the ids of removed messages are malformed";
+        let (name, value) = annex.split_at_checked(NAME_BYTES).ok_or(MALFORMED)?;
+        let (keys, run) = value.split_first_chunk().ok_or(MALFORMED)?;
+        let has_valid_name = StateKey::parse(name).is_some_and(|key| key.name() == name);
+        if !has_valid_name || truncate_run(run, last) != Some(run) {
+            return Err(MALFORMED);
+        }
+
+        self.keys.insert(*keys);
+        if self.keys.len() > IMPORTED_KEYS_MAX {
+            return Err("the ids of removed messages have too many hash keys");
+        }
+
+        if log.storage() == Storage::File {
+            log.meter.count(annex.len() / cost::COPIED_BYTES_PER_STEP);
+            log.put_state(name, value);
+        }
+        Ok(())
+    }
 }

@@ -1,6 +1,8 @@
 //! Restores a new stream from the chunks of a backup.
 //!
 //! A backup is a sequence of *entries*: the stream's state, its consumers, and then its messages.
+//! Annexes before the messages have the IDs of removed ones.
+//!
 //! Messages are applied to the log as on a follower, so the stream's limits remove none until the
 //! restore has finished. A chunk is acknowledged once it has been parsed, provided that the disk
 //! keeps up. The final response waits until everything is durable.
@@ -23,13 +25,13 @@ use crate::consumer::config::{self, ConsumerConfig};
 use crate::consumer::{BASE_BYTES, Moment};
 use crate::errors::{self, ApiError};
 use crate::json::Time;
-use crate::stream::admission::STORED_TOKENS_MAX;
+use crate::stream::admission::{IdImport, STORED_TOKENS_MAX};
 use crate::stream::consumer_api::Definitions;
 use crate::stream::core::Core;
 use crate::stream::follower::Follower;
 use crate::stream::readers::StreamInfoJob;
 use crate::stream::saved::STREAM;
-use crate::stream::sourcing::LearnedPositions;
+use crate::stream::sourcing::{LearnedPositions, SavedPositions};
 use crate::stream::timers::ended::EndedSchedules;
 use crate::stream::{
     OutboundMessage, Publication, Quota, SliceStatus, StreamEffect, StreamSubscription,
@@ -88,7 +90,9 @@ pub(super) struct RestoredContent {
     consumers: BTreeMap<String, BackupConsumer>,
     consumers_bytes: usize,
     ended_schedules: EndedSchedules,
+    removed_ids: IdImport,
     positions: LearnedPositions,
+    saved_positions: SavedPositions,
 }
 
 /// Maximum size of an entry that is not a message.
@@ -417,6 +421,10 @@ impl Restore {
                 }
                 Next::NeedsInput | Next::End => return Err(restore_error("backup was truncated")),
             }
+
+            if let Some(annex) = self.reader.take_annex() {
+                self.content.handle_annex(follower.core, &annex, quota)?;
+            }
         }
         let grown = follower.core.log.bytes().saturating_sub(bytes_before);
         if grown > capacity || grown > 0 && !quota.has_index {
@@ -455,6 +463,8 @@ impl Restore {
             stream.consumers.start(&name);
         }
         stream.await_clients(None);
+        std::mem::take(&mut self.content.saved_positions)
+            .restore(&mut stream.log, &mut self.content.positions);
         self.step = RestoreStep::Complete;
         self.reader = Reader::default();
         stream.is_restoring = false;
@@ -545,6 +555,8 @@ impl RestoredContent {
         let invalid = |error| restore_error(format_args!("error in state.json: {error}"));
         let state: BackupState = serde_json::from_slice(entry.payload).map_err(invalid)?;
         self.ended_schedules = serde_json::from_slice(entry.payload).map_err(invalid)?;
+        self.saved_positions = serde_json::from_slice(entry.payload).map_err(invalid)?;
+        self.saved_positions.retain_for(&stream.config);
         if state.last_seq >= CLIENT_SEQUENCE_MAX || state.first_seq > state.last_seq + 1 {
             return Err(restore_error(
                 "invalid stream state: inconsistent message count or sequence range",
@@ -556,6 +568,24 @@ impl RestoredContent {
         } else {
             Ok(())
         }
+    }
+
+    fn handle_annex(
+        &mut self,
+        stream: &mut Core,
+        annex: &[u8],
+        quota: &Quota,
+    ) -> Result<(), ApiError> {
+        let Some(state) = self.state else {
+            return Err(restore_error("expected state.json first"));
+        };
+        if !quota.has_index {
+            return Err(insufficient_storage(stream));
+        }
+
+        self.removed_ids
+            .add(&mut stream.log, annex, state.last_seq)
+            .map_err(restore_error)
     }
 
     fn handle_consumer(&mut self, stream: &Core, entry: &Entry<'_>) -> Result<(), ApiError> {

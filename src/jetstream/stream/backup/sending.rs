@@ -16,7 +16,9 @@ use crate::consumer::config::{ConsumerConfig, is_reserved_destination};
 use crate::consumer::{BackupProgress, Interest};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
+use crate::stream::admission::IdExport;
 use crate::stream::core::Core;
+use crate::stream::sourcing::SavedPositions;
 use crate::stream::timers::ended::EndedSchedules;
 use crate::stream::{
     OutboundMessage, Quota, Request, SliceStatus, StreamEffect, StreamSubscription,
@@ -35,6 +37,8 @@ struct StateEntry {
     state: StreamState,
     #[serde(flatten)]
     ended_schedules: EndedSchedules,
+    #[serde(flatten)]
+    positions: SavedPositions,
 }
 
 #[derive(Debug)]
@@ -51,6 +55,8 @@ pub(super) struct OutgoingBackup {
     writer: Writer,
     /// The consumers not yet written, each with its progress record.
     consumers: Vec<(ConsumerConfig, Vec<u8>)>,
+    /// The IDs of removed messages not yet written. `None` once all are written.
+    removed_ids: Option<IdExport>,
     /// The view of the messages not yet written. `None` once all are written.
     view: Option<ViewId>,
     /// The last message that had to be read from disk.
@@ -140,6 +146,7 @@ impl Transfers<'_> {
         let payload = &json::write(&StateEntry {
             state: StreamState::new(&state, consumers.len()),
             ended_schedules: EndedSchedules::from_log(&self.core.log),
+            positions: SavedPositions::from_log(&self.core.log),
         });
         writer.add(&Entry {
             name: STATE_ENTRY,
@@ -185,6 +192,7 @@ impl Transfers<'_> {
             subscriber_deadline: Some(now.after(SUBSCRIBER_TIMEOUT)),
             writer,
             consumers,
+            removed_ids: Some(IdExport::up_to(state.last)),
             view: Some(self.core.log.views().open()),
             last_read: None,
             chunk_bytes,
@@ -425,6 +433,19 @@ impl OutgoingBackup {
             });
             return Ok(true);
         }
+
+        if let Some(removed_ids) = &mut self.removed_ids {
+            match removed_ids.next_annex(&stream.log) {
+                Some(annex) => {
+                    let steps = cost::LOOKUP + annex.len() / cost::TLS_RECORD_BYTES;
+                    stream.log.meter.count(steps);
+                    self.writer.add_annex(&annex);
+                }
+                None => self.removed_ids = None,
+            }
+            return Ok(true);
+        }
+
         let view = self
             .view
             .expect("the view is open until all messages are written");

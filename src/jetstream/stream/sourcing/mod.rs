@@ -65,7 +65,9 @@ pub(super) use consistent_origin::{NoticeSender, reject_serving_mirror};
 pub(super) use consumer_request::{IDENTITY_HEADER, SOURCE_PREFIX, identity_of};
 pub use feeds::Feeds;
 pub(super) use history::CopyMark;
-pub(super) use positions::{LearnedPositions, MARK_KEY, POSITIONS, is_valid_positions};
+pub(super) use positions::{
+    LearnedPositions, MARK_KEY, POSITIONS, SavedPositions, is_valid_positions,
+};
 
 #[derive(Debug, Default)]
 pub(super) struct Sourcing {

@@ -24,11 +24,12 @@ use crate::stream::headers::{HeaderName, PublishHeaders};
 use crate::stream::saved::work;
 use crate::stream::scan::next_with_headers_from;
 use crate::stream::{Role, SliceStatus};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::time::Duration;
 use trunkline_base::codec::{Decode, Encode};
-use trunkline_log::{LogState, SavedState, Sequence};
+use trunkline_log::{Log, LogState, SavedState, Sequence};
 
 pub(in crate::stream) const POSITIONS: &[u8] = b".sources";
 /// The key of a triple that holds the mark of the preceding source.
@@ -61,6 +62,56 @@ impl LearnedPositions {
             && (self.0.len() < LEARNED_MAX || self.0.contains_key(&key))
         {
             self.0.insert(key, (sequence, identity.to_owned(), None));
+        }
+    }
+}
+
+/// How far a stream has copied, as fields of a snapshot's `state.json` that nats-server ignores.
+/// The messages alone do not say it: they have no marks, and the last ones may be gone.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(in crate::stream) struct SavedPositions {
+    #[serde(
+        default,
+        rename = "trunkline_sources",
+        skip_serializing_if = "BTreeMap::is_empty"
+    )]
+    sources: PositionMap,
+    #[serde(
+        default,
+        rename = "trunkline_mirror",
+        skip_serializing_if = "Option::is_none"
+    )]
+    mirror: Option<CopyMark>,
+}
+
+/// An origin's identity is a short hash.
+const IDENTITY_BYTES_MAX: usize = 256;
+
+impl SavedPositions {
+    pub(in crate::stream) fn from_log(log: &Log) -> SavedPositions {
+        let saved = log.states().get(POSITIONS);
+        SavedPositions {
+            sources: saved.map_or_default(|saved| Positions::restored(saved).retired),
+            mirror: work::get(log, work::ORIGIN),
+        }
+    }
+
+    /// Drops what a stream with this configuration cannot use.
+    pub(in crate::stream) fn retain_for(&mut self, config: &StreamConfig) {
+        let keys: BTreeSet<String> = config.sources.iter().map(StreamSource::key).collect();
+        self.sources.retain(|key, (position, identity, _)| {
+            keys.contains(key) && *position < Sequence::MAX && identity.len() <= IDENTITY_BYTES_MAX
+        });
+        if config.mirror.is_none() {
+            self.mirror = None;
+        }
+    }
+
+    /// Replaces the positions that a restore has learned from the messages.
+    pub(in crate::stream) fn restore(self, log: &mut Log, learned: &mut LearnedPositions) {
+        learned.0.extend(self.sources);
+        if let Some(mark) = self.mirror {
+            work::put(log, work::ORIGIN, &mark);
         }
     }
 }

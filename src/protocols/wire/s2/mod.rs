@@ -24,6 +24,9 @@ const COMPRESSED: u8 = 0;
 const STORED: u8 = 1;
 /// Chunks of this kind and above may be skipped. Identifiers and padding are among them.
 const SKIPPABLE: u8 = 0x80;
+/// A skippable chunk with the layout of a stored one. Its content is not part of the stream, so
+/// other implementations ignore it.
+const ANNEX: u8 = 0x8a;
 const HEAD_BYTES: usize = 4;
 const CHECKSUM_BYTES: usize = 4;
 /// The largest block that S2 allows.
@@ -71,6 +74,15 @@ impl S2 {
         for plain in slices.flat_map(|slice| slice.chunks(WRITE_BLOCK_BYTES)) {
             self.write_chunk(plain, out);
         }
+    }
+
+    /// Appends an *annex*: data beside the stream, which [`Reader::read_annex`] receives.
+    pub fn encode_annex(&self, data: &[u8], out: &mut Vec<u8>) {
+        assert!(self.has_written_identifier && data.len() <= BLOCK_BYTES_MAX);
+        out.push(ANNEX);
+        out.extend_from_slice(&(CHECKSUM_BYTES + data.len()).to_le_bytes()[..3]);
+        out.extend_from_slice(&checksum(data));
+        out.extend_from_slice(data);
     }
 
     fn write_chunk(&mut self, plain: &[u8], out: &mut Vec<u8>) {
@@ -128,7 +140,9 @@ impl S2 {
         decode(&self.partial_chunk, &mut self.plain)?;
         // An S2 block is charged like a TLS record.
         let steps = cost::TLS_RECORD + self.plain.len() / cost::TLS_RECORD_BYTES;
-        if !self.plain.is_empty() {
+        if self.partial_chunk[0] == ANNEX {
+            session.read_annex(&self.plain);
+        } else if !self.plain.is_empty() {
             let consumed = session.read(&mut self.plain);
             result.unread.extend_from_slice(&self.plain[consumed..]);
         }
@@ -155,7 +169,12 @@ pub fn decode_stream(mut stream: &[u8], bytes_max: usize) -> Result<Vec<u8>, &'s
     while !stream.is_empty() {
         let len = chunk_len(stream)?;
         plain.clear();
-        decode(stream.split_off(..len).ok_or(block::CORRUPT)?, &mut plain)?;
+        let chunk = stream.split_off(..len).ok_or(block::CORRUPT)?;
+        if chunk[0] == ANNEX {
+            continue;
+        }
+
+        decode(chunk, &mut plain)?;
         if plain.len() > bytes_max - content.len() {
             return Err("its content is too long");
         }
@@ -182,13 +201,13 @@ fn chunk_len(bytes: &[u8]) -> Result<usize, &'static str> {
 fn decode(chunk: &[u8], plain: &mut Vec<u8>) -> Result<(), &'static str> {
     let kind = chunk[0];
     let content = &chunk[HEAD_BYTES..];
-    if kind >= SKIPPABLE {
+    if kind >= SKIPPABLE && kind != ANNEX {
         return Ok(());
     }
     let (expected, data) = content.split_first_chunk().ok_or(block::CORRUPT)?;
     match kind {
         COMPRESSED => block::decode(data, BLOCK_BYTES_MAX, plain)?,
-        STORED => plain.extend_from_slice(data),
+        STORED | ANNEX => plain.extend_from_slice(data),
         _ => return Err("unsupported input"),
     }
     if checksum(plain) == *expected {

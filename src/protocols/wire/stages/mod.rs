@@ -49,6 +49,9 @@ pub trait Reader {
     /// of them unless the budget is exhausted.
     fn read(&mut self, bytes: &mut [u8]) -> usize;
 
+    /// Receives data that an S2 stream carries beside its content. Only backups have any.
+    fn read_annex(&mut self, _data: &[u8]) {}
+
     /// Charges a stage's work to the budget. Returns whether the budget allows more.
     fn charge(&mut self, steps: usize) -> bool;
 
