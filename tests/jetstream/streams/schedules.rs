@@ -128,3 +128,25 @@ fn an_ended_schedule_stays_ended_in_a_snapshot() {
     await_more(&mut client, "F", "f.clock", 2);
     assert_eq!(count(&mut client, "F", "f.silent"), before);
 }
+
+/// nats-server and release 0.7 do not record the end.
+#[test]
+fn a_schedule_that_nats_server_has_ended_stays_ended() {
+    let (_origin, mut client) = start(Launch::nats_server().expect("nats-server is installed"));
+    schedule(&mut client, "f.ended", "@every 1s", "f.silent");
+    let plain = format!(r#"{{"seq":{}}}"#, client.store("f.ended", b"")["seq"]);
+    let (description, archive) = back_up(&mut client, "F");
+
+    let mut server = StoringServer::start(Launch::trunkline(2));
+    let mut client = server.client();
+    let answer = restore(&mut client, &description, &archive);
+    assert!(answer["error"].is_null(), "{answer}");
+    let before = count(&mut client, "F", "f.silent");
+    client.must("STREAM.MSG.DELETE.F", &plain);
+    server.restart("KILL");
+
+    let mut client = server.client();
+    schedule(&mut client, "f.running", "@every 1s", "f.clock");
+    await_more(&mut client, "F", "f.clock", 2);
+    assert_eq!(count(&mut client, "F", "f.silent"), before);
+}

@@ -65,6 +65,8 @@ pub(in crate::stream) struct Schedules {
     /// The time and sequence up to which all schedules have fired.
     fired_up_to: (u64, Sequence),
     sweep: ended::Sweep,
+    /// The sequence from which [`Schedules::record_inferred_ends`] continues.
+    in_doubt_from: Option<Sequence>,
     /// Whether a due message is being read from disk.
     pub(in crate::stream) is_reading: bool,
 }
@@ -102,6 +104,7 @@ const RETRY_NANOS: u64 = 10_000_000_000;
 
 /// The memory used by a schedule in `by_subject` and `entries`.
 const ENTRY_BYTES: usize = 64;
+const INFERRED_ENDS_PER_SLICE: usize = 256;
 
 impl Schedules {
     /// Sets a subject's schedule, replacing any earlier one.
@@ -111,6 +114,8 @@ impl Schedules {
         self.entries.insert(sequence, entry);
         if entry.unchecked_messages == 0 {
             self.times.set(sequence, entry.first_due);
+        } else {
+            self.in_doubt_from = Some(0);
         }
     }
 
@@ -200,6 +205,7 @@ impl Schedules {
             entries,
             fired_up_to: _,
             sweep: _,
+            in_doubt_from: _,
             is_reading: _,
         } = self;
         times.check_invariants();
@@ -480,6 +486,7 @@ impl Schedules {
     /// Otherwise the time of the stream's last message implies it.
     pub(in crate::stream) fn save(&mut self, log: &mut Log) {
         self.sweep.advance(log);
+        self.record_inferred_ends(log);
         if self.is_empty() {
             return;
         }
@@ -488,6 +495,28 @@ impl Schedules {
             work::put(log, work::SCHEDULES, &self.fired_up_to);
         } else {
             work::remove(log, work::SCHEDULES);
+        }
+    }
+
+    /// Does one slice of ending the schedules that recovery has left in doubt. A plain message has
+    /// superseded them without a record, as in release 0.7 and nats-server, and may be removed.
+    fn record_inferred_ends(&mut self, log: &mut Log) {
+        let Some(from) = self.in_doubt_from.take() else {
+            return;
+        };
+
+        let mut entries = self.entries.range(from..);
+        let superseded: Vec<Sequence> = entries
+            .by_ref()
+            .take(INFERRED_ENDS_PER_SLICE)
+            .filter(|(_, entry)| entry.unchecked_messages > 0)
+            .map(|(sequence, _)| *sequence)
+            .collect();
+        self.in_doubt_from = entries.next().map(|(sequence, _)| *sequence);
+
+        for sequence in superseded {
+            self.remove(sequence);
+            ended::record(log, sequence);
         }
     }
 
