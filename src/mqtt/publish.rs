@@ -1,6 +1,6 @@
 //! Stores a published message, as a retained message and in the queues of sessions. *Hot path.*
 
-use crate::call_context::{Io, fits_max_payload};
+use crate::call_context::Io;
 use crate::core::Core;
 use crate::failures::StoreFailure;
 use crate::federation::outbound_copies::copy_to_peers;
@@ -14,7 +14,7 @@ use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_log::{MESSAGE_BYTES_MAX, Sequence};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
-use trunkline_protocols::protocol::mqtt::{Reason, envelope, sparkplug};
+use trunkline_protocols::protocol::mqtt::{Reason, copies, envelope, sparkplug};
 use trunkline_protocols::protocol::reply::no_responders_headers;
 
 /// Error responses for a NATS client whose message is rejected.
@@ -79,9 +79,11 @@ pub(crate) fn inject(
     let headers = marked_headers.as_deref().unwrap_or(content.headers);
     let stored = Content { headers, ..content };
     let next_seq = io.log.next_sequence();
-    let error_response = if marked_headers.is_some()
-        && !fits_max_payload(headers, content.payload, io)
-    {
+    let mut stored_bytes = headers.len() + content.payload.len();
+    if envelope.qos > 0 {
+        stored_bytes += copies::reserved_bytes(core.partition.id);
+    }
+    let error_response = if marked_headers.is_some() && stored_bytes > io.payload_max {
         core.output
             .warn("cannot store a message that exceeds max_payload with its headers".to_owned());
         core.output

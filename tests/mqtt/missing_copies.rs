@@ -125,6 +125,22 @@ fn clusters_without_domains_give_each_other_a_message_once() {
 }
 
 #[test]
+fn the_largest_accepted_message_has_space_for_its_note() {
+    let [hub, leaf] = hub_and_leaf(ACCOUNTS, "b", "");
+    let mut subscriber = member(&Hello::persistent("p"), &leaf, "sensors/#", 1);
+    let _local = member(&Hello::persistent("local"), &hub, "sensors/#", 1);
+    assert!(settle_clients(hub.client_of("a"), leaf.client()));
+
+    let mut publisher = hub.client_of("a");
+    let is_accepted = |size: &usize| {
+        let ack = publisher.request("sensors.a", &["Nmqtt-Pub: 1"], &vec![b'x'; *size]);
+        ack.json()["error"].is_null()
+    };
+    let largest = (0..=(64 << 10) - 30).rev().find(is_accepted);
+    assert_eq!(Some(subscriber.take().payload.len()), largest);
+}
+
+#[test]
 fn a_note_does_not_take_a_message_beyond_the_limit_of_the_link() {
     let accounts = r#"accounts { A {
       users: [{ user: a, password: p }

@@ -14,10 +14,11 @@
 //!   on, all of its QoS 1 and 2 messages go through its stream.
 //! - It does not detect a JetStream that imports only part of `$MQTT.msgs.>` from the account.
 //!   Offline devices there miss the messages that no session on this side subscribes to.
-//! - A message within 15 bytes of `max_payload` has no space for the header `Nmqtt-Copy`.
-//!   Persistent sessions and shared subscriptions with a queue then miss a message that the other
-//!   side has imported for them, even while connected. If both sides are clusters without a
-//!   JetStream domain, they instead receive the other side's own messages twice.
+//! - If a server on the way has a lower `max_payload` than the publisher's, a message within 15
+//!   bytes of it has no space for the header `Nmqtt-Copy`. Persistent sessions and shared
+//!   subscriptions with a queue then miss a message that the other side has imported for them. If
+//!   both sides are clusters without a JetStream domain, they instead receive the other side's own
+//!   messages twice.
 
 pub(crate) mod outbound_copies;
 pub(crate) mod shared_subscriptions;

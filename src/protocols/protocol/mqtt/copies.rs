@@ -87,6 +87,16 @@ impl CopyState {
     }
 }
 
+/// The bytes that a link may add to a QoS 1 or 2 message of this session store. A message without
+/// that space would miss sessions behind the link, so it is rejected where it is published.
+#[inline]
+pub fn reserved_bytes(store_id: u64) -> usize {
+    if site_of(store_id) == 0 {
+        return 0;
+    }
+    COPY_HEADER.len() + ": 0\r\n".len()
+}
+
 /// Records in the headers of an MQTT client's message that no session store will copy it.
 #[inline]
 pub fn mark_missing(block: &mut Vec<u8>) {

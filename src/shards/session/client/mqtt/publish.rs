@@ -220,12 +220,15 @@ impl Device {
             properties: None,
         };
         envelope.write(properties, headers);
-        if qos > 0 && !needs_store && site_of(envelope.store_id) != 0 {
+        let mut reserved_bytes = 0;
+        if qos > 0 && needs_store {
+            reserved_bytes = copies::reserved_bytes(envelope.store_id);
+        } else if qos > 0 && site_of(envelope.store_id) != 0 {
             // No store will copy this message, so record that in its headers. The session store may
             // not have noticed a JetStream behind a link yet.
             copies::mark_missing(headers);
         }
-        if headers.len() + payload.len() > user.member.rules.payload_max {
+        if headers.len() + reserved_bytes + payload.len() > user.member.rules.payload_max {
             return Err(TOO_LARGE);
         }
         user.stamp(headers);
@@ -251,7 +254,7 @@ impl Device {
         }
         if publish.is_retained
             && let Some(with_publisher) =
-                with_publisher_header(user, headers, payload.len(), context)
+                with_publisher_header(user, headers, reserved_bytes + payload.len(), context)
         {
             *headers = with_publisher;
         }
