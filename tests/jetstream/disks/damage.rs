@@ -7,6 +7,7 @@ use crate::support::{Launch, wait_until};
 use serde_json::json;
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 /// A stopped server whose stream has 200 messages of 1,000 bytes, each with its number.
 fn stopped(signals: &[&str]) -> StoringServer {
@@ -139,6 +140,42 @@ fn a_segment_that_is_cut_after_a_crash_is_reported() {
         }
         skips_the_lost_tail(server, 50, 200);
     }
+}
+
+/// `11-progress-mark.tar.gz` is from a killed server, whose file `end` says how far it had written.
+/// `WRITE_STORE=DIR` writes it.
+#[test]
+fn a_store_with_a_progress_mark_is_read() {
+    const SAMPLE: &str = "11-progress-mark.tar.gz";
+    let tar = |mode: &str, folder: &Path, store: &Path| {
+        let mut tar = Command::new("tar");
+        tar.arg(mode).arg(folder.join(SAMPLE)).arg("-C").arg(store);
+        assert!(tar.arg("jetstream").status().expect("tar runs").success());
+    };
+    if let Some(folder) = std::env::var_os("WRITE_STORE") {
+        return tar("-czf", Path::new(&folder), stopped(&["KILL"]).store());
+    }
+
+    let unpacked = || {
+        let mut server = StoringServer::start(Launch::trunkline(1));
+        server.stop("INT");
+        fs::remove_dir_all(server.store().join("jetstream")).expect("a store");
+        let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/store");
+        tar("-xzf", &samples, server.store());
+        server
+    };
+    let mut intact = unpacked();
+    intact.start_again();
+    let state = intact.client().state("S");
+    assert!(
+        state["messages"] == 200 && state["lost"].is_null(),
+        "{state}"
+    );
+
+    let cut = unpacked();
+    let newest = segments(cut.store(), "S").pop().expect("a segment");
+    change(&newest, |bytes| bytes.truncate(place_of(bytes, 50) - 33));
+    skips_the_lost_tail(cut, 50, 200);
 }
 
 #[test]
