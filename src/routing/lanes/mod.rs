@@ -302,6 +302,14 @@ impl Lanes {
         self.open_parcel(shard).put_pause(publisher, pause);
     }
 
+    /// Asks the shards that have recently got messages from this one whether the stalls of a
+    /// publisher delay their subscribers.
+    pub fn send_stall_probe(&mut self, publisher: ConnectionId) {
+        for shard in self.with_buffers.union(self.with_open_parcel).iter() {
+            self.open_parcel(shard).put_stall_probe(publisher);
+        }
+    }
+
     /// Sends a value to the streams of an account on another shard, in order with messages.
     pub fn send_host_message(
         &mut self,

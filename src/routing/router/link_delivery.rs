@@ -683,7 +683,7 @@ impl<W: Watch> Delivering<'_, W> {
         }
         if delivered == Delivered::OverShare {
             self.outboxes
-                .apply_backpressure(slot, envelope.routing.publisher);
+                .apply_link_backpressure(slot, envelope.routing.publisher);
         }
         true
     }

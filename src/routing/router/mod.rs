@@ -27,6 +27,7 @@
 //! | `jetstream_permissions` | permissions for JetStream deliveries |
 //! | `client_move` | subscriptions and messages of connections that change shard |
 //! | `link_move` | the same for links |
+//! | `stall_probes` | whether a slow subscriber's stalls delay other subscribers |
 //! | `budget` | charging routing work to the budget |
 //! | `observed_deliveries`, `delivery_hooks` | deliveries observed by logs, sessions, traces |
 //!
@@ -75,6 +76,7 @@ pub mod relay;
 mod remote_backpressure;
 mod remote_queue_choice;
 mod send_batch;
+mod stall_probes;
 pub mod standby;
 
 #[cfg(test)]

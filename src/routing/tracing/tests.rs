@@ -176,6 +176,7 @@ impl Routers {
                 | Item::HostMessage(..)
                 | Item::Pause(..)
                 | Item::Resume(_)
+                | Item::StallProbe(_)
                 | Item::Migration(_)
                 | Item::PublishBatch(_)
                 | Item::Shown(..)

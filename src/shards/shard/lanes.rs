@@ -21,7 +21,7 @@ use trunkline_base::clock::MonoTime;
 use trunkline_base::histogram::Histogram;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet};
 use trunkline_routing::interest::Lookahead;
-use trunkline_routing::lanes::{ForwardedMessages, InflowStats, Item, Parcel, Remainder};
+use trunkline_routing::lanes::{ForwardedMessages, InflowStats, Item, Parcel, Remainder, Sender};
 use trunkline_routing::router::relay::message_origin;
 use trunkline_routing::router::{LinkControl, ThrottleNotice, standby};
 use trunkline_routing::services::Requester;
@@ -210,6 +210,10 @@ impl Shard {
                     services.handle_responder(router, account, subject, info);
                 }
                 Item::Pause(publisher, pause) => self.sessions.pause(publisher, pause),
+                Item::StallProbe(publisher) => {
+                    let outboxes = &mut self.sessions.router.outboxes;
+                    outboxes.start_probe(Sender::new(peer, publisher));
+                }
                 Item::Resume(publisher) => {
                     // The publisher may publish now, as a connection of this shard.
                     let this_shard = self.id();

@@ -10,7 +10,7 @@ use crate::session::intake::Intake;
 use std::collections::VecDeque;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ConnectionId;
-use trunkline_routing::lanes::Pause;
+use trunkline_routing::lanes::{Pause, Sender};
 
 /// Queues of sessions, oldest first.
 #[derive(Debug, Default)]
@@ -57,20 +57,47 @@ impl WaitQueues {
 impl Sessions {
     /// Pauses a publisher because its messages cannot be sent as fast as they arrive.
     pub(super) fn pause(&mut self, id: ConnectionId, pause: Pause) {
-        let until = self.now.after(pause.duration());
+        let publisher = Sender::new(self.router.lanes.shard(), id);
+        match pause {
+            Pause::Short | Pause::Stall(_) | Pause::Long | Pause::Throttled => {
+                self.pause_until(id, pause, self.now.after(pause.duration()));
+            }
+            Pause::SubscriberStall(_) => {
+                if let Some(until) = self.router.admit_stall(id, pause.duration()) {
+                    self.pause_until(id, pause, until);
+                }
+            }
+            Pause::Objection => {
+                self.router.outboxes.set_objection(publisher, true);
+                if self.intake(id).is_some_and(|intake| !intake.is_throttled()) {
+                    self.resume_later(id);
+                }
+            }
+            Pause::Withdrawal => self.router.outboxes.set_objection(publisher, false),
+            Pause::Unthrottled => {
+                if self.intake(id).is_some_and(|intake| intake.is_throttled()) {
+                    self.resume_later(id);
+                }
+            }
+        }
+    }
+
+    /// Ends a pause. The session is queued instead of run, since many pauses may end at once.
+    fn resume_later(&mut self, id: ConnectionId) {
+        if let Some(intake) = self.intake(id)
+            && intake.paused_until().is_some()
+        {
+            intake.resume();
+            intake.fall_behind();
+            self.enqueue(id);
+        }
+    }
+
+    fn pause_until(&mut self, id: ConnectionId, pause: Pause, until: MonoTime) {
         let Some(intake) = self.intake(id) else {
             return;
         };
-        if pause == Pause::Unthrottled {
-            if intake.is_throttled() {
-                // Queue the session instead of running it, since many throttles may be lifted at
-                // once.
-                intake.resume();
-                intake.fall_behind();
-                self.enqueue(id);
-            }
-            return;
-        }
+
         let is_new_pause = intake.pause(until);
         let has_new_deadline = is_new_pause || pause != Pause::Short && intake.extend_pause(until);
         if pause == Pause::Throttled {

@@ -2,6 +2,7 @@
 
 mod flooding_publisher_is_slowed_not_buffered;
 mod rate_limits;
+mod slow_consumer_beside_healthy;
 mod slow_consumer_is_explained;
 mod slow_consumer_pending;
 mod slow_consumer_policies;

@@ -8,6 +8,7 @@
 //! | `PublishBatch` | differing messages that the sender routed the same way | see below |
 //! | `Pause` | one of its publishers fills an outbox or a stream | no backpressure |
 //! | `Resume` | that outbox has drained | the pause times out |
+//! | `StallProbe` | a subscriber stalls this publisher of the sender | it is repeated |
 //! | `Responder` | the publisher of the following response | a measurement lacks a name |
 //! | `Traced` | a message with a trace | see below |
 //! | `TraceReport` | the outcome of a traced message | see below |
@@ -72,6 +73,7 @@ pub enum Item<'a> {
     },
     Pause(ConnectionId, Pause),
     Resume(ConnectionId),
+    StallProbe(ConnectionId),
     Traced(TraceTicket, ForwardedMessages<'a>),
     TraceReport(TraceReport<'a>),
     Migration(Migration),
@@ -158,6 +160,12 @@ pub enum Pause {
     Short,
     /// The consumer is near its limit. The value is the pause in milliseconds.
     Stall(u8),
+    /// Like [`Pause::Stall`], but an objection overrules it.
+    SubscriberStall(u8),
+    /// Another subscriber keeps up with the publisher, so the stalls delay it.
+    Objection,
+    /// The subscriber that objected has fallen behind too.
+    Withdrawal,
     /// The shard of the publisher's consumers is behind on sending, or the queue of a socketless
     /// session is too long.
     Long,
@@ -172,9 +180,11 @@ impl Pause {
     pub fn duration(self) -> Duration {
         match self {
             Pause::Short => limits::PUBLISHER_PAUSE,
-            Pause::Stall(millis) => Duration::from_millis(millis.into()),
+            Pause::Stall(millis) | Pause::SubscriberStall(millis) => {
+                Duration::from_millis(millis.into())
+            }
             Pause::Long | Pause::Throttled => limits::PUBLISHER_PAUSE_LONG,
-            Pause::Unthrottled => Duration::ZERO,
+            Pause::Unthrottled | Pause::Objection | Pause::Withdrawal => Duration::ZERO,
         }
     }
 }
@@ -197,6 +207,10 @@ const PAUSE_STALL: u8 = 14;
 const PUBLISH_BATCH: u8 = 16;
 const IN_DELIVERY_BATCH: u8 = 15;
 const CONTEXT: u8 = 17;
+const PAUSE_SUBSCRIBER_STALL: u8 = 18;
+const PAUSE_OBJECTION: u8 = 19;
+const PAUSE_WITHDRAWAL: u8 = 20;
+const STALL_PROBE: u8 = 21;
 
 impl Parcel {
     /// Creates an empty parcel from a recycled buffer.

@@ -2,9 +2,10 @@
 
 use super::head::{COUNT_MAX, HEAD_LEN, MessageHead, PICKS_MAX, PICKS_OFFSET};
 use super::{
-    CONTEXT, HOST_MESSAGE, INTEREST_UPDATE, MIGRATION, Migration, PAUSE, PAUSE_LONG, PAUSE_STALL,
-    PAUSE_THROTTLED, PAUSE_UNTHROTTLED, PUBLISH_BATCH, Parcel, Pause, RESPONDER, RESUME, Routing,
-    SHOWN, TRACE_REPORT, TRACED, TraceReport, TraceTicket, to_u32,
+    CONTEXT, HOST_MESSAGE, INTEREST_UPDATE, MIGRATION, Migration, PAUSE, PAUSE_LONG,
+    PAUSE_OBJECTION, PAUSE_STALL, PAUSE_SUBSCRIBER_STALL, PAUSE_THROTTLED, PAUSE_UNTHROTTLED,
+    PAUSE_WITHDRAWAL, PUBLISH_BATCH, Parcel, Pause, RESPONDER, RESUME, Routing, SHOWN, STALL_PROBE,
+    TRACE_REPORT, TRACED, TraceReport, TraceTicket, to_u32,
 };
 use crate::interest::{InterestUpdate, Layer};
 use bytes::Bytes;
@@ -140,13 +141,21 @@ impl Parcel {
         self.packed.push(match pause {
             Pause::Short => PAUSE,
             Pause::Stall(_) => PAUSE_STALL,
+            Pause::SubscriberStall(_) => PAUSE_SUBSCRIBER_STALL,
+            Pause::Objection => PAUSE_OBJECTION,
+            Pause::Withdrawal => PAUSE_WITHDRAWAL,
             Pause::Long => PAUSE_LONG,
             Pause::Throttled => PAUSE_THROTTLED,
             Pause::Unthrottled => PAUSE_UNTHROTTLED,
         });
-        if let Pause::Stall(millis) = pause {
+        if let Pause::Stall(millis) | Pause::SubscriberStall(millis) = pause {
             self.packed.push(millis);
         }
+        self.put_connection(publisher);
+    }
+
+    pub fn put_stall_probe(&mut self, publisher: ConnectionId) {
+        self.packed.push(STALL_PROBE);
         self.put_connection(publisher);
     }
 

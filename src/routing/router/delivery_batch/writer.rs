@@ -234,7 +234,7 @@ impl Router {
             );
         }
         if delivered == Delivered::OverShare {
-            self.outboxes.apply_backpressure(slot, batch.sender);
+            self.outboxes.apply_link_backpressure(slot, batch.sender);
         }
         true
     }

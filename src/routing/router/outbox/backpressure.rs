@@ -5,12 +5,13 @@
 //! consumer that does not keep up must not stall its publishers. So each pause costs credit, and
 //! only draining earns credit.
 //!
-//! Above three quarters of the outbox's limit, which is nats-server's threshold, pauses cost no
-//! credit and are proportional to the incoming bytes. A stuck connection gets no such pauses, and
-//! is soon closed.
+//! Above three quarters of the outbox's limit, which is nats-server's threshold, the outbox also
+//! *stalls* its publishers: these pauses need no credit, and are proportional to the incoming bytes.
+//! A stuck connection gets no stalls, and is soon closed. Nor does a subscriber whose stalls delay
+//! others (see `stalls`).
 
 use super::{Outbox, Outboxes};
-use crate::lanes::{Pause, Sender};
+use crate::lanes::{Origin, Pause, Sender};
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::Slot;
@@ -23,65 +24,105 @@ use trunkline_base::limits::{
 pub(super) const STUCK_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Outboxes {
-    /// Slows a publisher that fills an outbox above its share (the size at which backpressure
-    /// starts).
+    /// Slows a publisher that fills a subscriber's outbox above its share (the size at which
+    /// backpressure starts). Returns whether it has requested a stall.
     #[cold]
     #[inline(never)]
-    pub(in crate::router) fn apply_backpressure(&mut self, slot: Slot, publisher: Sender) {
+    pub(in crate::router) fn apply_backpressure(&mut self, slot: Slot, publisher: Sender) -> bool {
+        // A stream sends what its consumers' clients have asked for, so it has no pace to keep.
+        if publisher.origin() == Origin::Stream {
+            return self.slow_publisher(slot, publisher, Pause::Stall);
+        }
+        self.slow_publisher(slot, publisher, Pause::SubscriberStall)
+    }
+
+    /// Like [`Outboxes::apply_backpressure`], for the outbox of a link. Its stalls cannot be
+    /// overruled, because all subscribers behind the link would lose messages.
+    #[cold]
+    #[inline(never)]
+    pub(in crate::router) fn apply_link_backpressure(&mut self, slot: Slot, publisher: Sender) {
+        self.slow_publisher(slot, publisher, Pause::Stall);
+    }
+
+    fn slow_publisher(&mut self, slot: Slot, publisher: Sender, stall: fn(u8) -> Pause) -> bool {
+        let outbox = &self.slots[slot.index()];
+        let waiting_bytes = outbox.pending + outbox.window_bytes;
+        if waiting_bytes <= self.share {
+            self.answer_probe(slot, publisher);
+            return false;
+        }
+
+        self.record_falling_behind(slot, publisher);
         if self.schedule_lossy_backlog(slot, publisher) {
-            return;
+            return false;
         }
         let may_pause = self.limits.may_stall_publishers && publisher.connection().is_some();
         if !may_pause
             || self.pause_while_behind(slot, publisher)
-            || self.pauses.iter().any(|(paused, _)| *paused == publisher)
+            || self.is_pause_requested(publisher)
         {
-            return;
+            return false;
         }
-        let share = self.share;
+
         let nearly_full_bytes = self.limits.pending / 4 * 3;
         let now = self.now;
         let outbox = &mut self.slots[slot.index()];
-        let is_nearly_full = outbox.pending + outbox.window_bytes > nearly_full_bytes;
-        let pause = if is_nearly_full && now.since(outbox.progress_at) < STUCK_TIMEOUT {
-            outbox.resume_below = nearly_full_bytes - share / 2;
-            outbox.proportional_pause(now)
-        } else if outbox.credit >= BYTES_PER_PAUSE_CREDIT {
-            outbox.resume_below = share / 2;
-            Pause::Short
-        } else {
-            return;
-        };
-        // Publishers that are paused within the same pause period cost credit only once.
-        let started_at = match outbox.last_pause {
-            Some((started_at, _)) if now.since(started_at) < PUBLISHER_PAUSE => started_at,
-            _ => {
-                outbox.credit = outbox.credit.saturating_sub(BYTES_PER_PAUSE_CREDIT);
-                now
-            }
-        };
-        outbox.last_pause = Some((started_at, outbox.traffic.bytes));
-        self.pauses.push_back((publisher, pause));
-        if outbox.paused_publishers.len() < PAUSED_PUBLISHERS_MAX
-            && !outbox.paused_publishers.contains(&publisher)
-        {
-            outbox.paused_publishers.push(publisher);
+        let has_credit = outbox.credit >= BYTES_PER_PAUSE_CREDIT;
+        let may_stall =
+            waiting_bytes > nearly_full_bytes && now.since(outbox.progress_at) < STUCK_TIMEOUT;
+        if !has_credit && !may_stall {
+            return false;
         }
+
+        // The pause that the outbox has paid for remains if its stall is ignored.
+        if has_credit {
+            outbox.resume_below = self.share / 2;
+            self.pauses.push_back((publisher, Pause::Short));
+        }
+        if may_stall {
+            outbox.resume_below = nearly_full_bytes - self.share / 2;
+            let pause = stall(outbox.stall_millis(now));
+            self.pauses.push_back((publisher, pause));
+        }
+        outbox.record_pause(publisher, now);
+        may_stall
+    }
+
+    fn is_pause_requested(&self, publisher: Sender) -> bool {
+        self.pauses.iter().any(|(paused, pause)| {
+            *paused == publisher && !matches!(pause, Pause::Objection | Pause::Withdrawal)
+        })
     }
 }
 
 impl Outbox {
-    /// A pause proportional to the bytes added since the last one, so a publisher that adds little
-    /// hardly waits.
-    fn proportional_pause(&self, now: MonoTime) -> Pause {
+    /// The length of a stall. It is proportional to the bytes added since the last pause, so a
+    /// publisher that adds little hardly waits.
+    fn stall_millis(&self, now: MonoTime) -> u8 {
         let last_pause = self
             .last_pause
             .filter(|(at, _)| now.since(*at) < STUCK_TIMEOUT);
         let added_bytes =
             last_pause.map_or(0, |(_, bytes)| self.traffic.bytes.saturating_sub(bytes));
-        match u8::try_from(added_bytes / STALL_BYTES_PER_MILLI) {
-            Ok(0 | 1) => Pause::Short,
-            millis => Pause::Stall(millis.unwrap_or(u8::MAX).min(STALL_MILLIS_MAX)),
+        let millis = u8::try_from(added_bytes / STALL_BYTES_PER_MILLI).unwrap_or(u8::MAX);
+        millis.clamp(1, STALL_MILLIS_MAX)
+    }
+
+    fn record_pause(&mut self, publisher: Sender, now: MonoTime) {
+        // Publishers that are paused within the same pause period cost credit only once.
+        let started_at = match self.last_pause {
+            Some((started_at, _)) if now.since(started_at) < PUBLISHER_PAUSE => started_at,
+            _ => {
+                self.credit = self.credit.saturating_sub(BYTES_PER_PAUSE_CREDIT);
+                now
+            }
+        };
+        self.last_pause = Some((started_at, self.traffic.bytes));
+
+        if self.paused_publishers.len() < PAUSED_PUBLISHERS_MAX
+            && !self.paused_publishers.contains(&publisher)
+        {
+            self.paused_publishers.push(publisher);
         }
     }
 }

@@ -67,7 +67,7 @@ impl Outboxes {
         }
         let added = head.len() + tail.len();
         outbox.record_added_bytes(added, slot, &mut self.work_lists, self.limits.pending);
-        outbox.delivery_status(self.share)
+        outbox.delivery_status(self.cold_above)
     }
 
     /// Appends a delivery that must be re-encoded for this connection, so that the publisher's
@@ -89,7 +89,7 @@ impl Outboxes {
         let added = buffer.len() - len_before;
         outbox.traffic.count(size);
         outbox.record_added_bytes(added, slot, &mut self.work_lists, self.limits.pending);
-        outbox.delivery_status(self.share)
+        outbox.delivery_status(self.cold_above)
     }
 
     /// Whether an outbox can accept `bytes` more and stay within its limit.
@@ -153,7 +153,7 @@ impl Outboxes {
             &mut self.work_lists,
             limit,
         );
-        (uniform.count, outbox.delivery_status(self.share))
+        (uniform.count, outbox.delivery_status(self.cold_above))
     }
 }
 
@@ -184,8 +184,8 @@ impl Outbox {
 
     /// The result for a delivery that the outbox has just accepted.
     #[inline(always)]
-    pub(super) fn delivery_status(&self, share: usize) -> Delivered {
-        if self.pending > share {
+    pub(super) fn delivery_status(&self, cold_above: usize) -> Delivered {
+        if self.pending > cold_above {
             Delivered::OverShare
         } else {
             Delivered::Accepted

@@ -36,6 +36,6 @@ impl Outboxes {
         let added = buffer.len() - len_before;
         debug_assert!(added <= lengths.written_max);
         outbox.record_added_bytes(added, slot, &mut self.work_lists, self.limits.pending);
-        outbox.delivery_status(self.share)
+        outbox.delivery_status(self.cold_above)
     }
 }

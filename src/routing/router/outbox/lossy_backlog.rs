@@ -309,7 +309,7 @@ mod tests {
             let outboxes = &mut self.outboxes;
             match outboxes.deliver(SLOT, head.as_bytes(), tail.as_bytes(), None, 1000) {
                 Delivered::OverShare => {
-                    outboxes.apply_backpressure(SLOT, Sender::server(ShardId(0)))
+                    outboxes.apply_backpressure(SLOT, Sender::server(ShardId(0)));
                 }
                 delivered => assert_eq!(delivered, Delivered::Accepted),
             }

@@ -23,6 +23,7 @@ mod mqtt_windows;
 mod self_limited;
 mod sink;
 mod slow_consumer_report;
+mod stalls;
 mod traffic;
 mod zero_copy;
 
@@ -37,6 +38,7 @@ use memory_limit::MemoryAccounting;
 use move_gate::Gate;
 use mqtt_windows::Windows;
 use sink::Sinks;
+use stalls::Stalls;
 use std::collections::VecDeque;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ShardId, Slot};
@@ -67,6 +69,9 @@ pub struct Outboxes {
     limits: OutboxLimits,
     /// The number of pending bytes above which an outbox slows publishers.
     share: usize,
+    /// The number of pending bytes above which a delivery is [`Delivered::OverShare`]. It is 0
+    /// during a probe (see `stalls`), and otherwise `share`.
+    cold_above: usize,
     now: MonoTime,
     work_lists: WorkLists,
     send_queue: SendQueue,
@@ -85,6 +90,7 @@ pub struct Outboxes {
     sinks: Sinks,
     windows: Windows,
     lossy_backlogs: LossyBacklogs,
+    stalls: Stalls,
 }
 
 /// The slots whose outboxes need attention.
@@ -103,7 +109,7 @@ pub(super) enum Delivered {
     /// The connection accepts no more messages.
     Rejected,
     Accepted,
-    /// The message was accepted, and the outbox now exceeds its share. The caller must call
+    /// The message was accepted, and the outbox may now exceed its share. The caller must call
     /// [`Outboxes::apply_backpressure`].
     OverShare,
 }
@@ -145,6 +151,9 @@ struct Outbox {
     /// `resume_below`.
     paused_publishers: Vec<Sender>,
     resume_below: usize,
+    /// Whether the outbox has objected to a publisher's stalls, and until when it may not.
+    has_objected: bool,
+    outrun_until: MonoTime,
     traffic: Traffic,
     /// The message count of `traffic` when a batch was last taken for sending. `delivered_at` is
     /// when a batch with new messages was last taken.
@@ -158,6 +167,7 @@ impl Outboxes {
             slots: Vec::new(),
             limits,
             share: share(limits),
+            cold_above: share(limits),
             now: MonoTime::ZERO,
             work_lists: WorkLists::default(),
             send_queue: SendQueue::default(),
@@ -171,6 +181,7 @@ impl Outboxes {
             sinks: Sinks::default(),
             windows: Windows::default(),
             lossy_backlogs: LossyBacklogs::new(),
+            stalls: Stalls::default(),
         }
     }
 
@@ -178,6 +189,15 @@ impl Outboxes {
     pub fn set_limits(&mut self, limits: OutboxLimits) {
         self.share = share(limits);
         self.limits = limits;
+        self.update_cold_threshold();
+    }
+
+    fn update_cold_threshold(&mut self) {
+        self.cold_above = if self.stalls.has_probes() {
+            0
+        } else {
+            self.share
+        };
     }
 
     /// Runs `action` with a different pending limit, for an outbox that has its own.

@@ -99,7 +99,7 @@ impl Outboxes {
             outbox.traffic.count(message.payload().len());
         }
         (
-            outbox.delivery_status(self.share.saturating_sub(outbox.window_bytes)),
+            outbox.delivery_status(self.cold_above.saturating_sub(outbox.window_bytes)),
             outcome,
         )
     }

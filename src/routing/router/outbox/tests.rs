@@ -144,7 +144,7 @@ fn pauses_granted(outboxes: &mut Outboxes, from: MonoTime) -> (usize, MonoTime) 
     for granted in 0..1000 {
         outboxes.set_now(now);
         outboxes.apply_backpressure(SLOT, FAST);
-        if outboxes.next_pause().is_none() {
+        if std::iter::from_fn(|| outboxes.next_pause()).count() == 0 {
             return (granted, now);
         }
         now = now.after(PUBLISHER_PAUSE);
@@ -160,18 +160,19 @@ fn near_its_limit_it_stalls_a_publisher_by_the_bytes_that_it_adds() {
         let delivered = outboxes.deliver(SLOT, b"", &vec![0; bytes], None, bytes);
         assert_eq!(delivered, Delivered::OverShare);
         outboxes.apply_backpressure(SLOT, FAST);
-        outboxes.next_pause().map(|(_, pause)| pause)
+        let (_, pause) = std::iter::from_fn(|| outboxes.next_pause()).last()?;
+        Some(pause)
     };
-    assert_eq!(pause_after(100), Some(Pause::Short));
-    assert_eq!(pause_after(66_000), Some(Pause::Stall(10)));
-    assert_eq!(pause_after(100), Some(Pause::Short));
-    assert_eq!(pause_after(1_500_000), Some(Pause::Stall(200)));
+    assert_eq!(pause_after(100), Some(Pause::SubscriberStall(1)));
+    assert_eq!(pause_after(66_000), Some(Pause::SubscriberStall(10)));
+    assert_eq!(pause_after(100), Some(Pause::SubscriberStall(1)));
+    assert_eq!(pause_after(1_500_000), Some(Pause::SubscriberStall(200)));
 }
 
 #[test]
 fn pauses_cost_credit_that_only_draining_earns() {
     let mut outboxes = opened();
-    fill(&mut outboxes, OUTBOX_SHARE_BYTES * 3);
+    fill(&mut outboxes, OUTBOX_SHARE_BYTES * 4);
     let (granted, now) = pauses_granted(&mut outboxes, MonoTime::ZERO);
     assert_eq!(granted, CREDIT_MAX / BYTES_PER_PAUSE_CREDIT);
     let _batch = outboxes.take_batch(SLOT).expect("a batch");

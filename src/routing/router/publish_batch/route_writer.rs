@@ -116,7 +116,8 @@ impl Delivering<'_, Unwatched> {
         self.counters.to_links.add(traffic);
         self.links.traffic_mut(account, family).sent.add(traffic);
         if delivered == Delivered::OverShare {
-            self.outboxes.apply_backpressure(slot, routing.publisher);
+            self.outboxes
+                .apply_link_backpressure(slot, routing.publisher);
         }
         true
     }

@@ -188,6 +188,9 @@ impl Outboxes {
         if pending_before > OUTBOX_SHARE_BYTES && sink.feeders.add(sender, bytes) {
             self.pause(sender, Pause::Long);
         }
+        if self.stalls.has_probes() && pending_before <= OUTBOX_SHARE_BYTES {
+            self.answer_probe(slot, sender);
+        }
     }
 
     /// The total number of messages that this shard's sinks have received.
