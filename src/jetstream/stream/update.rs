@@ -40,7 +40,7 @@ impl Stream {
         let warning = STREAM_EXTENSIONS.new_warning(&old.metadata, &self.core.config.metadata);
         self.core.warnings.extend(warning);
         self.confirm_config();
-        self.save(STREAM);
+        self.core.save_config(STREAM);
         self.apply_config_change(&old);
         Ok(())
     }

@@ -20,5 +20,6 @@ mod rig;
 mod slow_disk;
 mod stalled_files;
 mod tools;
+mod unchanged;
 mod unwritable;
 mod workload;

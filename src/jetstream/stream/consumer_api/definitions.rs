@@ -168,7 +168,7 @@ impl Definitions<'_> {
             self.core
                 .handle_interest_ended(old_filter, Cause::Abandoned);
         }
-        self.core.save(&config_state_name(name));
+        self.core.save_config(&config_state_name(name));
         self.mark_redefined(name);
         if let Some(removal) = removal {
             self.core.record_removal(*removal);
@@ -207,7 +207,7 @@ impl Definitions<'_> {
             self.core
                 .ledger
                 .inherit(&consumer.ledger().lost, self.core.time.wall);
-            self.core.log.remove_state(&lost_work_state_name(name));
+            self.core.remove_state(&lost_work_state_name(name));
         }
         let consumer = self
             .core
@@ -217,8 +217,8 @@ impl Definitions<'_> {
         for (cause, count) in consumer.take_unrecorded_losses() {
             self.core.record_consumer_loss(name, cause, count);
         }
-        self.core.log.remove_state(&config_state_name(name));
-        self.core.log.remove_state(name.as_bytes());
+        self.core.remove_state(&config_state_name(name));
+        self.core.remove_state(name.as_bytes());
         let filter = self.core.consumers.remove(name, &self.core.log);
         self.core
             .handle_interest_ended(filter.expect("the consumer was found above"), cause);

@@ -19,6 +19,28 @@ impl Core {
         true
     }
 
+    /// Writes a configuration, unless the log already has it. Clients declare the same one at each
+    /// start, and a write would make them wait for an fsync. A damaged log may need the record.
+    pub(in crate::stream) fn save_config(&mut self, name: &[u8]) {
+        let Some(value) = self.serialize_state(name) else {
+            return;
+        };
+
+        let saved = self.log.states().get(name);
+        let is_saved = saved.is_some_and(|saved| saved.value == value && saved.changes.is_empty());
+        if !is_saved || self.log.damage().is_some() {
+            self.put_state(name, &value);
+        }
+    }
+
+    /// Removes a state, if the log may have it. It has none for the memory consumers through which
+    /// clients read a bucket, so such a read needs no fsync.
+    pub(in crate::stream) fn remove_state(&mut self, name: &[u8]) {
+        if self.log.states().contains_key(name) || self.log.damage().is_some() {
+            self.log.remove_state(name);
+        }
+    }
+
     /// Writes a full value, and charges the cost of serializing it.
     pub(in crate::stream) fn put_state(&mut self, name: &[u8], value: &[u8]) {
         self.log.meter.count(value.len() * cost::JSON_BYTE);
