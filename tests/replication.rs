@@ -89,6 +89,7 @@ mod cases {
     mod scaling;
     mod servers;
     mod shards;
+    mod shared_commits;
     mod slow_members;
     mod stepdown;
     mod streaming;

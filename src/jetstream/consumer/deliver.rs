@@ -495,7 +495,9 @@ impl Consumer {
             };
         }
         match peeked {
-            PeekResult::Message(sequence) if log.position_of(sequence) > log.durable() => {
+            PeekResult::Message(sequence)
+                if log.position_of(sequence) > self.deliverable_end(log) =>
+            {
                 Err(StopReason::Yield(RunState::AwaitingSync))
             }
             PeekResult::Message(sequence) => Ok(sequence),

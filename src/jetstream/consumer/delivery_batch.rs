@@ -18,7 +18,7 @@ use super::{
     send_end_statuses,
 };
 use trunkline_base::clock::MonoTime;
-use trunkline_log::{Log, Sequence, Stored};
+use trunkline_log::{Log, Position, Sequence, Stored};
 
 /// Whether a recipient accepts a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +53,8 @@ impl<'a> MessageSource<'a> for CursorSource<'a> {
 /// Selects the messages of a batch.
 struct BatchBuilder<'a> {
     log: &'a Log,
+    /// See [`Consumer::deliverable_end`].
+    deliverable_end: Position,
     format: DeliveryFormat,
     /// The delivery metadata of the first message, except for its sequence and timestamp.
     first_metadata: DeliveryMetadata,
@@ -103,13 +105,12 @@ impl<'a> BatchBuilder<'a> {
     ) -> Option<DeliveryBatch> {
         let mut batch = None::<DeliveryBatch>;
         let mut amount = BatchSize::default();
-        let durable = self.log.durable();
         while !amount.reaches(self.limit) {
             let Some(message) = source.peek() else {
                 break;
             };
             let sequence = message.sequence;
-            if sequence >= self.end || self.log.position_of(sequence) > durable {
+            if sequence >= self.end || self.log.position_of(sequence) > self.deliverable_end {
                 break;
             }
             let first_metadata =
@@ -164,6 +165,7 @@ impl Consumer {
         let format = self.delivery_format();
         let mut builder = BatchBuilder {
             log,
+            deliverable_end: self.deliverable_end(log),
             format,
             first_metadata: DeliveryMetadata {
                 deliveries: 1,
@@ -268,7 +270,7 @@ impl Consumer {
             .displaced
             .first()
             .map_or(Sequence::MAX, |(copy_seq, _)| copy_seq);
-        if next >= end || ready_deferred == 0 && log.position_of(next) > log.durable() {
+        if next >= end || ready_deferred == 0 && log.position_of(next) > self.deliverable_end(log) {
             return None;
         }
         let bytes = match &self.mode {

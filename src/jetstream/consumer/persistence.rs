@@ -84,6 +84,20 @@ impl Consumer {
         has_other_replicas && (self.awaits_acks() || !self.config.direct) || self.orders_keys()
     }
 
+    /// The log position up to which messages may be chosen for delivery.
+    ///
+    /// In a replicated stream, a delivery that needs an ack is held until its own record has
+    /// committed, which follows the message in the log. So it need not wait for the message first,
+    /// and both share one Raft entry.
+    #[inline]
+    pub(super) fn deliverable_end(&self, log: &Log) -> Position {
+        if log.is_replicated() && self.awaits_acks() && self.logs_deliveries(true) {
+            log.end()
+        } else {
+            log.durable()
+        }
+    }
+
     /// Confirms all acks so far, once the log is durable up to `waits_for`.
     pub fn confirm_acks(&mut self, waits_for: Position, outputs: &mut Vec<Output>) {
         let replies = self.progress.take_ack_replies();
