@@ -199,6 +199,11 @@ impl IdleState {
         self.lingers
     }
 
+    /// Whether the last message arrived right after the shard had become idle.
+    pub(super) fn is_client_prompt(&self) -> bool {
+        self.is_client_prompt
+    }
+
     /// How long to linger in this idle moment, or `None` for not at all. `cpu_time` reads
     /// this thread's CPU time.
     pub(super) fn linger(

@@ -1,11 +1,11 @@
 //! The disk interface of one shard's WAL. *Hot path, on the shard.* Nothing here blocks on the
 //! disk.
 //!
-//! In a cluster, a shard writes through its io_uring if it can. Otherwise the batches go to a
-//! dedicated thread, which is started when first needed. That thread also retries writes that
-//! failed on the ring, so it alone handles errors and the reserve (disk space set aside for a full
-//! disk). The store's worker pool writes the first batch. It also writes all later batches for as
-//! long as the dedicated thread cannot be started.
+//! A shard writes through its io_uring if it can, except on a busy standalone server. Otherwise the
+//! batches go to a dedicated thread, which is started when first needed. That thread also retries
+//! writes that failed on the ring, so it alone handles errors and the reserve (disk space set aside
+//! for a full disk). The store's worker pool writes the first batch. It also writes all later
+//! batches for as long as the dedicated thread cannot be started.
 
 use super::WalFile;
 use super::jobs::{WalJobDone, WalJobRequest};
@@ -81,12 +81,13 @@ impl WalWriter {
 
     /// Returns the descriptor for a write on the shard's ring, or `None` if the thread should write
     /// the batch. The ring uses less CPU time, which matters on every replica. On a standalone
-    /// server, the thread gives waiting clients higher throughput.
-    pub fn ring_fd(&self, write: &BatchWrite) -> Option<BorrowedFd<'_>> {
-        let is_replicated = self.shared.disk.store.is_replicated();
-        self.file_of(write)
-            .direct_fd()
-            .filter(|_| is_replicated && self.was_last_batch_durable)
+    /// server, the thread gives higher throughput to clients that publish again at once.
+    pub fn ring_fd(&self, write: &BatchWrite, has_prompt_client: bool) -> Option<BorrowedFd<'_>> {
+        let prefers_ring = self.shared.disk.store.is_replicated() || !has_prompt_client;
+        if !prefers_ring || !self.was_last_batch_durable {
+            return None;
+        }
+        self.file_of(write).direct_fd()
     }
 
     /// Submits an early log batch to its thread, and briefly yields the shard's core to it. If no

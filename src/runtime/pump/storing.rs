@@ -51,7 +51,7 @@ impl Pump {
         }
         wal.record_write_start(&write, self.io.now);
         let ring = self.io.driver.ring();
-        match ring.zip(wal.ring_fd(&write)) {
+        match ring.zip(wal.ring_fd(&write, self.idle.is_client_prompt())) {
             Some((ring, file)) => ring.write(file, write),
             None => wal.write_on_thread(write),
         }
