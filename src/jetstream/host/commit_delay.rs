@@ -16,11 +16,14 @@
 //! they publish during the fsync, while waiting clients are silent. Each wasted wait disables the
 //! delay for longer.
 //!
+//! A round that has only messages of pipelined publishers waits longer (see `pipelines`).
+//!
 //! Invariant: no message is delayed here for more than twice [`MAX_DELAY`].
 //!
 //! Gain: without the delay, eight clients reach only two thirds of the rate that they reach with it
 //! if an fsync takes 2 ms, and about three quarters if it takes 0.1 ms.
 
+use super::pipelines::Pipelines;
 use crate::ids::StreamId;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
@@ -39,6 +42,8 @@ const MIN_GROUP_SIZE: usize = 4;
 /// Additional wait for a group, capped at two fsync times. Each write also costs several wake-ups
 /// on the cores that the clients' messages need, which matters when the fsync is short.
 const GROUP_EXTRA_WAIT: Duration = Duration::from_micros(160);
+/// With slower fsyncs, pipelined publishers fill each round while the previous one is written.
+const PIPELINED_SYNC_TIME_MAX: Duration = Duration::from_millis(1);
 /// The delay is disabled for at most 2 to the power of this many fsync times.
 const PENALTY_MAX: u32 = 9;
 
@@ -68,16 +73,25 @@ pub(super) struct CommitDelay {
     /// The next round is the first after the delay was disabled, so the clients still alternate in
     /// two sets.
     is_probing: bool,
+    pipelines: Pipelines,
 }
 
 impl CommitDelay {
     /// Records that a stream has accepted `count` messages whose acknowledgements wait for an
     /// fsync.
     #[inline]
-    pub(super) fn record_messages(&mut self, stream: StreamId, count: usize, now: MonoTime) {
-        if now < self.disabled_until || self.is_oversized() {
+    pub(super) fn record_messages(
+        &mut self,
+        stream: StreamId,
+        reply: &[u8],
+        count: usize,
+        now: MonoTime,
+    ) {
+        let is_pipelined = self.pipelines.record(reply, count, now);
+        if !is_pipelined && now < self.disabled_until || self.is_oversized() {
             return;
         }
+
         if !self.is_holding(stream) {
             self.held_streams.push(stream);
         }
@@ -94,6 +108,18 @@ impl CommitDelay {
         self.held_messages > MAX_ROUND_MESSAGES || self.held_streams.len() > MAX_ROUND_STREAMS
     }
 
+    /// Whether the next round is waiting for more messages of pipelined publishers.
+    #[inline]
+    pub(super) fn awaits_pipelines(&self) -> bool {
+        self.pipelines.held_until().is_some()
+    }
+
+    /// Stops waiting for pipelined publishers, because another client waits for their messages.
+    pub(super) fn stop_awaiting_pipelines(&mut self, now: MonoTime) {
+        self.pipelines.rest(now);
+        self.deadline = now;
+    }
+
     /// Whether a stream's changes are held for the next round.
     #[inline]
     pub(super) fn is_holding(&self, stream: StreamId) -> bool {
@@ -105,7 +131,7 @@ impl CommitDelay {
         if self.held_streams.is_empty() {
             MonoTime::NEVER
         } else {
-            self.deadline
+            self.pipelines.held_until().unwrap_or(self.deadline)
         }
     }
 
@@ -120,12 +146,20 @@ impl CommitDelay {
         if self.held_streams.is_empty() {
             return;
         }
-        let is_complete = self.syncing.is_empty() && self.missing_clients == 0;
+
         let is_oversized = self.is_oversized();
-        if !is_complete && !is_oversized && now < self.deadline {
-            self.has_delayed = true;
-            return;
+        let is_complete = self.syncing.is_empty() && self.missing_clients == 0;
+        match self.pipelines.held_until() {
+            Some(_) if self.sync_time > PIPELINED_SYNC_TIME_MAX => self.pipelines.rest(now),
+            Some(held_until) if !is_oversized && now < held_until => return,
+            Some(_) => self.pipelines.release(now),
+            None if !is_complete && !is_oversized && now < self.deadline => {
+                self.has_delayed = true;
+                return;
+            }
+            None => {}
         }
+
         let was_wasted = is_oversized || self.has_delayed && !self.was_wait_useful();
         self.is_probing = was_wasted;
         if was_wasted {
@@ -231,7 +265,7 @@ mod tests {
             while times.pop_if(|at| *at <= step).is_some() {
                 log.skip_one();
                 open.push(step);
-                delay.record_messages(stream, 1, now);
+                delay.record_messages(stream, b"inbox", 1, now);
             }
             if step == done_at {
                 durable = submitted;
@@ -272,7 +306,7 @@ mod tests {
         for round in 0..100 {
             for client in 0..8 {
                 now = now.after(Duration::from_micros(25));
-                delay.record_messages(StreamId(1), 1, now);
+                delay.record_messages(StreamId(1), b"inbox", 1, now);
                 if round > 0 || client == 7 {
                     delay.start_round(now, |_| Some(end));
                 }

@@ -32,6 +32,7 @@
 //! | `failed`, `open_failure` | streams whose files cannot be opened |
 //! | `open_stream` | when an open stream runs, and when its log is written |
 //! | `commit_delay` | lets clients that wait for each acknowledgement share one fsync |
+//! | `pipelines` | recognises publishers that do not wait, which share an fsync too |
 //! | `late_flush` | when a replica's segments are written |
 //! | `scrubbing` | scans for corruption in the background |
 //! | `subscriptions` | the subscriptions that a stream has in each state |
@@ -113,6 +114,7 @@ mod messages;
 mod open_failure;
 mod open_stream;
 mod outputs;
+mod pipelines;
 mod publishes;
 mod ready_queue;
 mod refusals;

@@ -41,7 +41,7 @@ impl StreamView<'_> {
             let now = self.context.responder.time.now;
             self.context
                 .commit_delay
-                .record_messages(self.slot.id, count, now);
+                .record_messages(self.slot.id, reply, count, now);
         }
     }
 
@@ -97,6 +97,7 @@ impl StreamView<'_> {
             self.run_background(quota, clients);
         }
         let slot = &mut *self.slot;
+        let id = slot.id;
         let open = slot.as_open_mut().expect("the stream is still open");
         let was_ready = open.stream.is_ready();
         let has_more = open.run(&quota, time, clients);
@@ -106,6 +107,13 @@ impl StreamView<'_> {
             !was_ready && open.stream.is_ready() && open.stream.may_have_effects();
         if has_more || unblocks_background {
             self.context.scheduler.busy.push(self.key);
+        }
+        let commit_delay = &mut self.context.commit_delay;
+        if commit_delay.awaits_pipelines()
+            && commit_delay.is_holding(id)
+            && open.stream.has_waiting_readers()
+        {
+            commit_delay.stop_awaiting_pipelines(time.now);
         }
         self.context.usage.cache.update(self.key, open);
         self.context.responder.alerts.extend(open.poll_alert());

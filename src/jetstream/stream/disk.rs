@@ -68,6 +68,11 @@ impl Stream {
             || self.service().is_some_and(|part| part.awaits_log())
     }
 
+    /// Whether any subscriber gets the uncommitted messages as soon as they are durable.
+    pub(crate) fn has_waiting_readers(&self) -> bool {
+        self.core.consumers.awaits_log(&self.core.log) || self.core.config.republish.is_some()
+    }
+
     /// Returns the disk error that may hold back the waiting replies for a long time, if any.
     #[inline]
     pub fn reply_blocking_error(&self) -> Option<FileError> {
