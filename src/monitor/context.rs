@@ -4,7 +4,7 @@ use super::events::History;
 use super::reply::Rejection;
 use super::server_state::ServerState;
 use super::site::{RequestCounts, Site};
-use super::surveyor::Collector;
+use super::surveyor::{Collector, Overview};
 use super::troubles::AlertState;
 use super::troubles::rules::Alert;
 use std::cell::Cell;
@@ -20,7 +20,7 @@ use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_os::machine::usage;
 use trunkline_routing::links::LinkFamily;
 use trunkline_shards::session::route::RouteRecord;
-use trunkline_shards::shard::survey::EdgeFilter;
+use trunkline_shards::shard::survey::{EdgeFilter, StatsQuery};
 
 /// Everything that a page needs to query the server. A page that is being rendered during a reload
 /// keeps the state that it started with.
@@ -35,6 +35,7 @@ pub struct MonitorContext {
     /// always shown as the same date.
     wall: Rc<Cell<WallClock>>,
     cpu_sample: Rc<Cell<CpuSample>>,
+    core_sample: Rc<Cell<CoreSample>>,
     watcher_count: Rc<Cell<usize>>,
     indirect_servers: Rc<Cell<usize>>,
     pub alert_state: Rc<AlertState>,
@@ -47,6 +48,13 @@ struct CpuSample {
     at: MonoTime,
     cpu_time: Duration,
     percent: f64,
+}
+
+/// The number of cores that the process may use, as last read for a page.
+#[derive(Clone, Copy, Debug, Default)]
+struct CoreSample {
+    expires_at: MonoTime,
+    count: usize,
 }
 
 /// Maximum number of browsers that watch the dashboard. Each makes the monitor poll every shard
@@ -65,16 +73,23 @@ impl Drop for Watcher {
 
 /// The minimum interval over which CPU usage is measured.
 const CPU_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the number of cores is reused. It rarely changes, and reading it opens several cgroup
+/// files, which costs as much as the rest of `/varz`.
+const CORE_SAMPLE_TTL: Duration = Duration::from_secs(60);
 
 impl MonitorContext {
     pub(super) fn new(state_rx: watch::Receiver<Arc<ServerState>>, site: &Site) -> MonitorContext {
         let server_state = Arc::clone(&state_rx.borrow());
         MonitorContext {
-            collector: Rc::new(Collector::new(server_state.doorbells.clone())),
+            collector: Rc::new(Collector::new(
+                server_state.doorbells.clone(),
+                server_state.clock,
+            )),
             requests: Rc::clone(&site.request_counts),
             base_path: site.base_path.clone(),
             wall: Rc::new(Cell::new(server_state.clock.wall())),
             cpu_sample: Rc::default(),
+            core_sample: Rc::default(),
             watcher_count: Rc::default(),
             indirect_servers: Rc::default(),
             alert_state: Rc::default(),
@@ -198,6 +213,33 @@ impl MonitorContext {
         }
     }
 
+    /// The shards' counters. With JetStream, also the stream totals, the meta group's report as in
+    /// [`MonitorContext::meta_report`], and the responses to `stream_queries`.
+    pub(crate) async fn overview(
+        &self,
+        stream_queries: Vec<StatsQuery>,
+    ) -> Result<Overview, Rejection> {
+        let options = &self.server_state.options;
+        if options.jetstream.is_none() {
+            return Ok(Overview {
+                counts: self.collector.counts_for_totals().await?,
+                ..Overview::default()
+            });
+        }
+
+        let mut queries = vec![StatsQuery::Counts];
+        if options.is_replicated() {
+            queries.push(StatsQuery::MetaGroup);
+        }
+        queries.extend(stream_queries);
+
+        let mut overview = self.collector.overview(queries).await?;
+        if options.is_replicated() {
+            overview.meta.get_or_insert_default();
+        }
+        Ok(overview)
+    }
+
     pub fn time_of_day(&self, at: MonoTime) -> SystemTime {
         SystemTime::UNIX_EPOCH + self.wall().at(at)
     }
@@ -219,6 +261,18 @@ impl MonitorContext {
             });
         }
         self.cpu_sample.get().percent
+    }
+
+    /// The number of cores that the process may use, within its CPU quota.
+    pub(crate) fn cores(&self) -> usize {
+        let now = self.server_state.clock.now();
+        if now >= self.core_sample.get().expires_at {
+            self.core_sample.set(CoreSample {
+                expires_at: now.after(CORE_SAMPLE_TTL),
+                count: std::thread::available_parallelism().map_or(1, usize::from),
+            });
+        }
+        self.core_sample.get().count
     }
 
     /// The accounts with their IDs. `$SYS` always has an ID, but is listed only if it is the system

@@ -3,8 +3,8 @@
 //! A shard's mailbox is in `doorbell`. It is bounded, and a shard handles a few directives per turn
 //! (one pass of its event loop).
 
-use super::pulse::PumpStats;
 use super::pump::socket_move::MovedConnection;
+use super::stats_request::StatsRequest;
 use std::convert::Infallible;
 use std::fmt;
 use std::os::fd::OwnedFd;
@@ -25,7 +25,6 @@ use trunkline_shards::session::settings::Settings;
 use trunkline_shards::shard::Shard;
 use trunkline_shards::shard::command::{Command, CommandResponse};
 use trunkline_shards::shard::connection_move::MoveRemainder;
-use trunkline_shards::shard::survey::{StatsPage, StatsQuery};
 
 /// A command to a shard.
 #[derive(Debug)]
@@ -69,7 +68,7 @@ pub enum Directive {
     AdoptMoved(Box<MovedConnection>),
     /// The rest of a migrated connection's outbox.
     CompleteMove(Box<MoveRemainder>),
-    /// Respond to a monitoring query.
+    /// Add a page to the response to monitoring queries.
     Query(StatsRequest),
     /// Run a function on the shard: to let the archive list or read streams, or to count another
     /// thread's failure.
@@ -194,22 +193,6 @@ impl MoveReply {
 impl fmt::Debug for MoveReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("MoveReply")
-    }
-}
-
-/// A monitoring query for a shard, and a callback for the result.
-pub struct StatsRequest {
-    pub query: StatsQuery,
-    /// Called on the shard's thread, between the steps of a turn. Must not block.
-    pub reply: StatsReply,
-}
-
-/// Receives one page of the result, and the shard's utilization.
-pub type StatsReply = Box<dyn FnOnce(StatsPage, &PumpStats) + Send>;
-
-impl fmt::Debug for StatsRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.query.fmt(f)
     }
 }
 

@@ -2,18 +2,25 @@
 //! peer.*
 //!
 //! `sleep_state` explains why no wakeup is lost.
+#![allow(
+    clippy::disallowed_types,
+    reason = "only the monitor and a shard without sockets take the lock, to copy a pointer"
+)]
 
 use super::directive::{Directive, ShardCall};
 use super::sleep_state::{Fenced, SleepState};
+use super::stats_request::{PublishedStats, StatsResponse};
 use rustix::event::{EventfdFlags, eventfd};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, TrySendError, channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::Failure;
 use trunkline_base::ids::{ShardId, ShardSet};
+use trunkline_shards::shard::survey::StatsQuery;
 
 /// The capacity of a shard's mailbox. Only a burst of new connections comes close to it.
 const MAILBOX_CAPACITY: usize = 4096;
@@ -41,6 +48,8 @@ struct Doorbell {
     departed: AtomicU64,
     /// The total number of connections that have migrated to the shard.
     moved_in: AtomicU64,
+    /// Set only between two turns of the shard, so it is never stale.
+    stats: Mutex<Option<Arc<PublishedStats>>>,
 }
 
 /// The shard's end of its mailbox.
@@ -80,6 +89,7 @@ impl Doorbells {
                 unread,
                 departed: AtomicU64::new(0),
                 moved_in: AtomicU64::new(0),
+                stats: Mutex::default(),
             });
         }
         Ok((
@@ -102,6 +112,32 @@ impl Doorbells {
                 Some(directive)
             }
         }
+    }
+
+    /// Responds on behalf of a sleeping shard that has published its statistics. Returns `None` if
+    /// the shard itself must respond.
+    ///
+    /// Such a shard gets work only from its doorbell and its timers. Once either is due, it must
+    /// respond itself, so a shard that hangs with work to do is still detected.
+    pub fn respond_for_sleeping(
+        &self,
+        shard: ShardId,
+        queries: &[StatsQuery],
+        now: MonoTime,
+    ) -> Option<StatsResponse> {
+        let bell = &self.shards[shard.index()];
+        if !bell.state.is_undisturbed() {
+            return None;
+        }
+
+        let stats = bell.lock_stats().clone()?;
+        stats.respond(queries, now)
+    }
+
+    /// Publishes a shard's statistics before it sleeps. It must withdraw them, with `None`, before
+    /// its next turn.
+    pub(super) fn publish_stats(&self, shard: ShardId, stats: Option<Arc<PublishedStats>>) {
+        *self.shards[shard.index()].lock_stats() = stats;
     }
 
     /// Asks shard 0 to count a failure from a non-shard thread. A flood of rejections must not
@@ -206,6 +242,11 @@ impl Doorbells {
 }
 
 impl Doorbell {
+    fn lock_stats(&self) -> MutexGuard<'_, Option<Arc<PublishedStats>>> {
+        // Poisoning can be ignored, because a panicking shard ends the process.
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Sends a directive unless the mailbox is full. Concurrent senders may each exceed the limit
     /// by one.
     fn try_send(&self, directive: Directive) -> Result<(), TrySendError<Directive>> {

@@ -22,6 +22,7 @@
 //! | [`environment`] | a shard's handles to the other threads |
 //! | [`directive`] | messages between threads |
 //! | [`doorbell`], `sleep_state` | a shard's mailbox, and how to wake it |
+//! | [`stats_request`] | monitoring queries, and their responses |
 //! | [`account_changes`] | changes in the accounts' client counts |
 //! | [`history_queue`] | events for the history of streams |
 //! | [`password_worker`] | threads that compare passwords with bcrypt hashes |
@@ -52,6 +53,7 @@ mod pump;
 mod send_queue;
 mod sleep_state;
 mod socket;
+pub mod stats_request;
 pub mod thread;
 mod trimming;
 pub mod unix_listener;

@@ -46,6 +46,11 @@ impl SleepState {
         self.is_asleep.store(false, Ordering::Relaxed);
     }
 
+    /// Whether the shard is asleep, and no thread has tried to wake it since.
+    pub(super) fn is_undisturbed(&self) -> bool {
+        self.is_asleep.load(Ordering::Relaxed) && !self.has_mail()
+    }
+
     /// Whether the caller must wake the shard. Among concurrent callers, only one gets `true`. With
     /// `is_lazy`, a shard without sessions is left asleep.
     #[inline]

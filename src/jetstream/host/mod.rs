@@ -166,7 +166,7 @@ pub use outputs::{Output, PendingMessages};
 pub use refusals::Limit;
 pub use replica::frame_subject;
 pub use startup::{RecoveredPart, distribute, superseded};
-pub use stats::{StreamTotals, Unhealthy};
+pub use stats::{StreamSummary, StreamTotals, Unhealthy};
 pub use stream_move::Gate;
 
 /// The progress of deleting an account's streams. The variants are ordered, and the overall

@@ -5,7 +5,7 @@ use super::slot::StreamSlot;
 use super::{JetStreamAccount, Limit};
 use crate::api::{ApiCounts, Cluster, ConsumerInfo, Server, StreamInfo};
 use crate::catalog::{Entry, Usage};
-use crate::config::API_LEVEL;
+use crate::config::{API_LEVEL, Storage};
 use crate::consumer::Moment;
 use crate::host::messages::{HostStats, ToFrontend};
 use crate::host::stream_host::StreamHost;
@@ -51,6 +51,17 @@ pub struct StreamTotals {
     pub rejected_at_limit: [u64; Limit::ALL.len()],
     /// Consistent gets since startup that no majority confirmed in time.
     pub unconfirmed_gets: u64,
+}
+
+/// The numbers from a stream's info that `/jsz` adds up. Unlike the info, they need no allocation.
+#[derive(Clone, Copy, Debug)]
+pub struct StreamSummary<'a> {
+    pub name: &'a str,
+    pub storage: Storage,
+    pub max_bytes: i64,
+    pub messages: u64,
+    pub bytes: u64,
+    pub consumers: usize,
 }
 
 /// Why a stream is unhealthy. It displays as text that follows the stream's name.
@@ -202,6 +213,31 @@ impl StreamHost {
 }
 
 impl StreamSlot {
+    /// Returns `None` in the same cases as [`StreamSlot::info`].
+    fn summary(&self) -> Option<StreamSummary<'_>> {
+        let (messages, bytes) = match (self.as_open(), self.unloaded()) {
+            (Some(open), _) => {
+                let state = open.stream.log().state();
+                (state.messages, state.bytes)
+            }
+            (None, Some(unloaded)) if !unloaded.loads_at_startup() => {
+                let state = unloaded.state();
+                (state.messages, state.bytes)
+            }
+            (None, _) => return None,
+        };
+
+        let config = self.config()?;
+        Some(StreamSummary {
+            name: &self.name,
+            storage: config.storage,
+            max_bytes: config.max_bytes,
+            messages,
+            bytes,
+            consumers: self.consumer_count(),
+        })
+    }
+
     /// The stream's info for a list. Returns `None` if it is offline or deleted, or its state is
     /// unknown.
     pub(super) fn info(
@@ -319,10 +355,19 @@ impl JetStreamAccount {
         host.info(host.streams.key_by_name(name)?, time)
     }
 
-    /// The local streams in name order, starting after `after`.
-    pub fn streams_after(&self, after: &str, time: Moment) -> impl Iterator<Item = StreamInfo> {
+    /// The local streams that have an info, in name order, starting after `after`.
+    pub fn streams_after(&self, after: &str) -> impl Iterator<Item = StreamSummary<'_>> + use<'_> {
         let keys = self.host.streams.by_name(Bound::Excluded(after));
-        keys.filter_map(move |(_, key)| self.host.info(key, time))
+        keys.filter_map(move |(_, key)| self.host.streams[key].summary())
+    }
+
+    /// The number of replicas on this shard, which is zero on a standalone server. The costs of
+    /// [`Self::totals`] and [`Self::unhealthy_streams`] are proportional to it.
+    pub fn replica_count(&self) -> usize {
+        match self.host.replicas {
+            Some(_) => self.host.streams.named_count(),
+            None => 0,
+        }
     }
 
     /// The names of the local streams, starting at `from`, and whether each has consumers.

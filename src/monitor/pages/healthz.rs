@@ -9,6 +9,7 @@ use crate::context::MonitorContext;
 use crate::health::{AccountHealth, Failure, HealthError, Scope, check_meta_group, check_streams};
 use crate::query::Query;
 use crate::reply::{JSON, Rejection, Reply};
+use crate::surveyor::{Overview, streams_query};
 use crate::troubles::disk_error;
 use hyper::StatusCode;
 use serde::Serialize;
@@ -16,6 +17,7 @@ use std::ops::ControlFlow;
 use trunkline_base::go_text::go_quote;
 use trunkline_base::log::{Level, Record};
 use trunkline_os::logger::Logger;
+use trunkline_shards::shard::survey::{StatsQuery, StreamListing};
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     run_checks(context, query).await.map(reply)
@@ -92,37 +94,89 @@ async fn run_checks(
     query: &Query,
 ) -> Result<(StatusCode, Health), Rejection> {
     let check = CheckOptions::parse(query)?;
-    let mut failure = check_required_names(query);
-    if failure.is_none() {
-        failure = check_readiness(context).await;
-    }
-    if failure.is_none() && check.with_mesh {
-        failure = check_mesh(context);
-    }
-    if failure.is_none() && check.with_jetstream {
-        let names = ["account", "stream", "consumer"].map(|name| query.text(name));
-        failure = check_jetstream(context, names, check.is_meta_only).await?;
-    }
+    let failure = find_failure(context, query, &check).await?;
     let logger = &context.server_state.logger;
     Ok(log_and_build_health(logger, failure, check.with_details))
 }
 
-/// Whether the JetStream checks pass. Unlike the page, this logs nothing.
-pub(super) async fn streams_are_healthy(context: &MonitorContext) -> Result<bool, Rejection> {
-    // Empty names select all streams, and `false` checks more than the meta group.
-    Ok(check_jetstream(context, [""; 3], false).await?.is_none())
+async fn find_failure(
+    context: &MonitorContext,
+    query: &Query,
+    check: &CheckOptions,
+) -> Result<Option<Failure>, Rejection> {
+    if let Some(failure) = check_required_names(query) {
+        return Ok(Some(failure));
+    }
+    let scope = Scope {
+        account: query.text("account"),
+        stream: query.text("stream"),
+        is_meta_only: check.is_meta_only,
+    };
+
+    // Clients cannot connect if a shard is not responding, or in lame duck mode.
+    let overview = match query_shards(context, check, scope).await {
+        Ok(overview) => overview,
+        Err(Rejection::Unavailable(text)) => return Ok(Some(not_ready(&text))),
+        Err(_) => return Ok(Some(not_ready("server"))),
+    };
+    if overview
+        .counts
+        .iter()
+        .any(|shard| shard.counts.in_lame_duck)
+    {
+        return Ok(Some(not_ready("server")));
+    }
+
+    if check.with_mesh
+        && let Some(failure) = check_mesh(context)
+    {
+        return Ok(Some(failure));
+    }
+    if !check.with_jetstream {
+        return Ok(None);
+    }
+    match check_jetstream(context, &overview, scope) {
+        ControlFlow::Break(verdict) => Ok(verdict),
+        ControlFlow::Continue(()) => {
+            check_existence(context, &overview, scope, query.text("consumer")).await
+        }
+    }
 }
 
-/// Returns a failure if clients cannot connect because the server is in lame duck mode or a shard
-/// is not responding.
-async fn check_readiness(context: &MonitorContext) -> Option<Failure> {
-    let failed = |component: &str| Some(not_ready(component));
-    match context.collector.counts().await {
-        Ok(shards) if shards.iter().any(|shard| shard.counts.in_lame_duck) => failed("server"),
-        Ok(_) => None,
-        Err(Rejection::Unavailable(text)) => failed(&text),
-        Err(_) => failed("server"),
+/// Fetches the data for all requested checks.
+async fn query_shards(
+    context: &MonitorContext,
+    check: &CheckOptions,
+    scope: Scope<'_>,
+) -> Result<Overview, Rejection> {
+    // A check that does not cover the streams does not wait for the scans of other pages.
+    let is_meta_only = scope.is_meta_only && context.server_state.options.is_replicated();
+    if !check.with_jetstream || is_meta_only {
+        let mut overview = Overview {
+            counts: context.collector.counts_for_totals().await?,
+            ..Overview::default()
+        };
+        if check.with_jetstream {
+            overview.meta = context.meta_report().await?;
+        }
+        return Ok(overview);
     }
+
+    let mut queries = vec![streams_query(StreamListing::Health)];
+    if !scope.stream.is_empty()
+        && let Some((account, _)) = context.account_named(scope.account)
+    {
+        let name = scope.stream.into();
+        queries.push(StatsQuery::Stream { account, name });
+    }
+    context.overview(queries).await
+}
+
+/// Whether the JetStream checks pass, given an overview with [`StreamListing::Health`]. Unlike the
+/// page, this logs nothing.
+pub(super) fn streams_are_healthy(context: &MonitorContext, overview: &Overview) -> bool {
+    let verdict = check_jetstream(context, overview, Scope::default());
+    !matches!(verdict, ControlFlow::Break(Some(_)))
 }
 
 fn not_ready(component: &str) -> Failure {
@@ -147,25 +201,32 @@ fn check_mesh(context: &MonitorContext) -> Option<Failure> {
     ))
 }
 
-/// Checks the meta group, if the server is clustered, and then the streams. `names` holds the
-/// account, stream and consumer to check. An empty name selects all.
-async fn check_jetstream(
+/// Checks the meta group, if the server is clustered, and then the streams. `Break` carries the
+/// verdict, where `None` means healthy. `Continue` leaves the verdict to [`check_existence`].
+fn check_jetstream(
     context: &MonitorContext,
-    names: [&str; 3],
-    is_meta_only: bool,
-) -> Result<Option<Failure>, Rejection> {
-    let [account, stream, consumer] = names;
-    let scope = Scope {
-        account,
-        stream,
-        is_meta_only,
-    };
-    if let Some(report) = context.meta_report().await?
-        && let ControlFlow::Break(verdict) = check_meta_group(&report, scope)
-    {
-        return Ok(verdict);
+    overview: &Overview,
+    scope: Scope<'_>,
+) -> ControlFlow<Option<Failure>> {
+    if context.server_state.options.jetstream.is_none() {
+        return ControlFlow::Break(None);
     }
-    check_stream_health(context, scope, consumer).await
+    if let Some(report) = &overview.meta {
+        check_meta_group(report, scope)?;
+    }
+    if let Some(failure) = check_disk(context) {
+        return ControlFlow::Break(Some(failure));
+    }
+
+    let health = overview.accounts.iter().map(|(id, account)| AccountHealth {
+        name: context.account_name(*id),
+        is_restoring: account.is_restoring,
+        unhealthy_failure: &account.unhealthy,
+    });
+    match check_streams(&health.collect::<Vec<_>>(), scope) {
+        Some(failure) => ControlFlow::Break(Some(failure)),
+        None => ControlFlow::Continue(()),
+    }
 }
 
 fn check_disk(context: &MonitorContext) -> Option<Failure> {
@@ -181,33 +242,20 @@ fn check_disk(context: &MonitorContext) -> Option<Failure> {
     Some(Failure::jetstream(code, "STREAM", text, &names))
 }
 
-/// Checks that the streams are healthy, and that the named account, stream or consumer exists.
-/// Always passes without JetStream.
-async fn check_stream_health(
+/// Checks that the named account, stream or consumer exists.
+async fn check_existence(
     context: &MonitorContext,
+    overview: &Overview,
     scope: Scope<'_>,
     consumer: &str,
 ) -> Result<Option<Failure>, Rejection> {
-    if context.server_state.options.jetstream.is_none() {
-        return Ok(None);
-    }
-    if let Some(failure) = check_disk(context) {
-        return Ok(Some(failure));
-    }
     let Scope {
         account, stream, ..
     } = scope;
-    let scan = context.collector.scan().await?;
-    let mut accounts = scan.streams().await?;
-    let health = accounts.iter().map(|(id, account_streams)| AccountHealth {
-        name: context.account_name(*id),
-        is_restoring: account_streams.is_restoring,
-        unhealthy_failure: &account_streams.unhealthy,
-    });
-    let failure = check_streams(&health.collect::<Vec<_>>(), scope);
-    if failure.is_some() || account.is_empty() {
-        return Ok(failure);
+    if account.is_empty() {
+        return Ok(None);
     }
+
     let names = [account, stream, consumer];
     let not_found = |kind, text, names| {
         let code = StatusCode::NOT_FOUND;
@@ -215,23 +263,25 @@ async fn check_stream_health(
     };
     let [quoted_account, quoted_stream, quoted_consumer] = names.map(go_quote);
     let id = context.account_named(account).map(|(id, _)| id);
-    let Some((id, account_streams)) = id.and_then(|id| Some((id, accounts.remove(&id)?))) else {
+    let Some(id) = id.filter(|id| overview.accounts.contains_key(id)) else {
         let text = format!("JetStream account {quoted_account} not found");
         return not_found("ACCOUNT", text, &names[..1]);
     };
-    let mut stream_infos = account_streams.streams.iter();
-    if !stream.is_empty() && !stream_infos.any(|info| info.config.name == stream) {
+    if stream.is_empty() {
+        return Ok(None);
+    }
+
+    let Some((shard, _)) = &overview.stream else {
         let text =
             format!("JetStream stream {quoted_stream} not found on account {quoted_account}");
         return not_found("STREAM", text, &names[..2]);
-    }
+    };
     if consumer.is_empty() {
         return Ok(None);
     }
-    let consumers = match account_streams.shards.get(stream) {
-        Some(shard) => scan.consumers(*shard, id, stream).await?,
-        None => Vec::new(),
-    };
+
+    let scan = context.collector.scan().await?;
+    let consumers = scan.consumers(*shard, id, stream).await?;
     if consumers.iter().any(|info| info.name == consumer) {
         return Ok(None);
     }

@@ -6,7 +6,7 @@ use crate::context::MonitorContext;
 use crate::go_json::{Time, nanos, pretty};
 use crate::query::{Page, Query};
 use crate::reply::{JSON, Rejection, Reply};
-use crate::surveyor::{AccountStreams, Scan};
+use crate::surveyor::{AccountStreams, Overview, Scan, streams_query};
 use crate::troubles::ledger_rules;
 use crate::troubles::rules::Alert;
 use crate::troubles::stream_rules::{consumer_alert, stream_alerts};
@@ -27,6 +27,7 @@ use trunkline_jetstream::json;
 use trunkline_jetstream::ledger::{ConsumerLedger, StreamLedger};
 use trunkline_log::{Loss, Losses};
 use trunkline_protocols::events::server_hash;
+use trunkline_shards::shard::survey::{StreamListing, StreamSums};
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     let page = Jsz::new(context, &JszQuery::parse(query)?).await?;
@@ -47,8 +48,15 @@ pub(crate) async fn account_detail<'a>(
     let Some((id, _)) = context.account_named(name) else {
         return reject(format!("account {name:?} not found"));
     };
+
+    let listing = if request.streams {
+        StreamListing::InfosOf(id)
+    } else {
+        StreamListing::Sums
+    };
     let scan = context.collector.scan().await?;
-    let Some(streams) = scan.streams().await?.remove(&id) else {
+    let mut overview = scan.overview(vec![streams_query(listing)]).await?;
+    let Some(streams) = overview.accounts.remove(&id) else {
         return reject(format!("account {name:?} not jetstream enabled"));
     };
     AccountDetail::new(context, &scan, id, streams, &request).await
@@ -104,13 +112,26 @@ impl JszQuery {
         })
     }
 
-    /// Requests the full details of all accounts, streams and consumers.
-    pub(super) fn all_details() -> JszQuery {
+    /// The least that the shards must report for this page.
+    fn listing(&self, context: &MonitorContext) -> StreamListing {
+        // Leaders are counted from the infos.
+        if self.raft || self.streams && self.accounts {
+            return StreamListing::Infos;
+        }
+        if self.streams
+            && let Some((id, _)) = context.account_named(&self.account)
+        {
+            return StreamListing::InfosOf(id);
+        }
+        StreamListing::Sums
+    }
+
+    /// Requests the details of all accounts, streams and consumers that the metrics use.
+    pub(super) fn for_metrics() -> JszQuery {
         JszQuery {
             accounts: true,
             streams: true,
             consumers: true,
-            config: true,
             raft: true,
             ledger: true,
             ..JszQuery::default()
@@ -131,26 +152,24 @@ pub(super) struct Stats {
 }
 
 impl Stats {
-    fn add(&mut self, stream: &StreamInfo) {
-        let reserved = u64::try_from(stream.config.max_bytes).unwrap_or(0);
-        let (used, total_reserved) = match stream.config.storage {
-            Storage::Memory => (&mut self.memory, &mut self.reserved_memory),
-            Storage::File => (&mut self.storage, &mut self.reserved_storage),
-        };
-        *used += stream.state.bytes;
-        *total_reserved = total_reserved.saturating_add(reserved);
-    }
-
     fn from_accounts<'a>(accounts: impl Iterator<Item = &'a AccountStreams>) -> Stats {
         let mut stats = Stats::default();
+        let mut sums = StreamSums::default();
         stats.api.level = API_LEVEL;
         for account in accounts {
             stats.accounts += 1;
             stats.api.total += account.requests.total;
             stats.api.errors += account.requests.errors;
-            account.streams.iter().for_each(|stream| stats.add(stream));
+            sums.add(&account.sums);
         }
-        stats
+
+        Stats {
+            memory: sums.memory,
+            storage: sums.storage,
+            reserved_memory: sums.reserved_memory,
+            reserved_storage: sums.reserved_storage,
+            ..stats
+        }
     }
 }
 
@@ -243,23 +262,24 @@ pub(crate) struct JetstreamVarz {
 }
 
 impl JetstreamVarz {
-    pub(crate) async fn new(context: &MonitorContext) -> Result<JetstreamVarz, Rejection> {
+    pub(crate) fn new(context: &MonitorContext, overview: &Overview) -> JetstreamVarz {
         let options = &context.server_state.options;
         if options.jetstream.is_none() {
-            return Ok(JetstreamVarz::default());
+            return JetstreamVarz::default();
         }
-        let totals = context.collector.scan().await?.stream_totals().await?;
-        let meta = context.meta_report().await?.map(Meta::from);
+
+        let totals = overview.stream_totals();
+        let meta = overview.meta.clone().map(Meta::from);
         let stats = Stats {
             ha_assets: meta.as_ref().map_or(0, |_| ha_assets(&totals)),
             ..Stats::from(totals)
         };
-        Ok(JetstreamVarz {
+        JetstreamVarz {
             config: config(options),
             stats: Some(stats),
             meta,
             limits: limits(options),
-        })
+        }
     }
 
     /// Reduces this section for the statistics that are sent to other servers, omitting the local
@@ -372,23 +392,30 @@ impl<'a> Jsz<'a> {
         if page.disabled {
             return Ok(page);
         }
+
         let scan = context.collector.scan().await?;
-        let mut accounts = scan.streams().await?;
-        page.stats = Stats::from_accounts(accounts.values());
+        let query = streams_query(request.listing(context));
+        let overview = scan.overview(vec![query]).await?;
+        page.stats = Stats::from_accounts(overview.accounts.values());
         if page.meta_cluster.is_some() {
-            page.stats.ha_assets = ha_assets(&scan.stream_totals().await?);
+            page.stats.ha_assets = ha_assets(&overview.stream_totals());
         }
+
+        let mut accounts = overview.accounts;
         page.total = accounts.len();
+        for AccountStreams { sums, .. } in accounts.values() {
+            page.streams += sums.streams;
+            page.consumers += sums.consumers;
+            page.messages += sums.messages;
+            page.bytes += sums.memory + sums.storage;
+        }
         for stream in accounts.values().flat_map(|account| &account.streams) {
-            page.streams += 1;
-            page.consumers += stream.state.consumer_count;
-            page.messages += stream.state.messages;
-            page.bytes += stream.state.bytes;
             if request.raft && stream_cluster(context, stream).leader == *server {
                 page.streams_leader += 1;
                 page.consumers_leader += stream.state.consumer_count;
             }
         }
+
         for id in selected_accounts(context, &accounts, request) {
             if let Some(streams) = accounts.remove(&id) {
                 let detail = AccountDetail::new(context, &scan, id, streams, request).await?;

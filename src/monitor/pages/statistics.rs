@@ -8,6 +8,7 @@ use crate::context::MonitorContext;
 use crate::go_json::{Float, Time};
 use crate::reply::Rejection;
 use crate::totals::{ByKind, Totals};
+use futures_lite::future::try_zip;
 use serde::Serialize;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
@@ -104,16 +105,17 @@ impl GatewayStatistics {
 }
 
 pub(crate) async fn statistics(context: &MonitorContext) -> Result<Statistics, Rejection> {
-    let counts = context.collector.counts().await?;
-    let totals = Totals::from_shards(&counts);
+    // Send all requests together, so that each shard wakes only once.
+    let all_links = try_zip(context.links(), context.gateways());
+    let (overview, (links, gateways)) = try_zip(context.overview(Vec::new()), all_links).await?;
+
+    let totals = Totals::from_shards(&overview.counts);
     let non_zero = |counts: ByKind| (counts.sum() > 0).then_some(counts);
-    let links = context.links().await?;
-    let gateways = context.gateways().await?;
     let outbound = gateways.iter().filter(|link| is_outbound(link));
     Ok(Statistics {
         start: Time(context.time_of_day(MonoTime::ZERO)),
         mem: usage::resident_bytes(),
-        cores: std::thread::available_parallelism().map_or(1, usize::from),
+        cores: context.cores(),
         cpu: Float(context.cpu_percent()),
         connections: totals.connections,
         total_connections: totals.total_connections,
@@ -133,11 +135,10 @@ pub(crate) async fn statistics(context: &MonitorContext) -> Result<Statistics, R
             .map(|link| GatewayStatistics::new(link, &gateways))
             .collect(),
         active_servers: context.active_servers(),
-        jetstream: JetstreamVarz::new(context)
-            .await?
+        jetstream: JetstreamVarz::new(context, &overview)
             .for_peers(&context.server_state.info.server_name),
         // The number of shards stands in for Go's `GOMAXPROCS`.
-        gomaxprocs: counts.len(),
+        gomaxprocs: overview.counts.len(),
     })
 }
 

@@ -28,13 +28,14 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     let is_account_valid = account_name.is_empty() || account.is_some();
     let stats = match account {
         // No account was requested, so report on the whole server.
-        None if is_account_valid => Totals::from_shards(&context.collector.counts().await?)
-            .index
-            .into(),
+        None if is_account_valid => {
+            let counts = context.collector.counts_for_totals().await?;
+            Totals::from_shards(&counts).index.into()
+        }
         None => SublistStats::default(),
         Some(account) => {
-            let totals = context.collector.scan().await?.accounts().await?;
-            SublistStats::for_account(totals.get(account).subscriptions)
+            let scan = context.collector.scan().await?;
+            SublistStats::for_account(scan.subscription_count(account).await?)
         }
     };
     let mut subsz = Subsz {

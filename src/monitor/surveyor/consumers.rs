@@ -25,8 +25,8 @@ impl Scan<'_> {
             stream: stream.into(),
             consumer: consumer.into(),
         };
-        Ok(match self.collector.query(shard, query).await? {
-            StatsPage::InFlight(Some(found)) => found,
+        Ok(match self.collector.query_page(shard, query).await? {
+            Some(StatsPage::InFlight(Some(found))) => found,
             _ => InFlight::default(),
         })
     }
@@ -38,23 +38,16 @@ impl Scan<'_> {
         account: AccountId,
         inboxes: Inboxes,
     ) -> Result<Vec<[String; 2]>, Rejection> {
-        let inboxes = Arc::new(inboxes);
+        let query = StatsQuery::ConsumersOfClient {
+            account,
+            after: Default::default(),
+            inboxes: Arc::new(inboxes),
+        };
+        let mut responses = self.collector.query_all(&[query]).await?;
+
         let mut results = Vec::new();
-        for shard in self.collector.shards() {
-            let mut cursor = Some(Default::default());
-            while let Some(after) = cursor.take() {
-                let query = StatsQuery::ConsumersOfClient {
-                    account,
-                    after,
-                    inboxes: Arc::clone(&inboxes),
-                };
-                if let StatsPage::ConsumersOfClient { found, next } =
-                    self.collector.query(shard, query).await?
-                {
-                    results.extend(found);
-                    cursor = next;
-                }
-            }
+        while let Some((_, StatsPage::ConsumersOfClient { found, .. })) = responses.next().await? {
+            results.extend(found);
         }
         Ok(results)
     }
@@ -67,16 +60,17 @@ impl Scan<'_> {
         account: AccountId,
         pairs: &[[String; 2]],
     ) -> Result<Vec<Option<StoredSubject>>, Rejection> {
+        let chunks = pairs.chunks(MONITOR_STREAMS_PER_TURN);
+        let queries = chunks.map(|chunk| StatsQuery::StoredSubjects {
+            account,
+            keys: chunk.to_vec(),
+        });
+        let requests = vec![(shard, queries.collect())];
+        let mut responses = self.collector.query_each(requests).await?;
+
         let mut results = Vec::new();
-        for chunk in pairs.chunks(MONITOR_STREAMS_PER_TURN) {
-            let pairs = chunk.to_vec();
-            let query = StatsQuery::StoredSubjects {
-                account,
-                keys: pairs,
-            };
-            if let StatsPage::StoredSubjects(page) = self.collector.query(shard, query).await? {
-                results.extend(page);
-            }
+        while let Some((_, StatsPage::StoredSubjects(page))) = responses.next().await? {
+            results.extend(page);
         }
         Ok(results)
     }
@@ -90,8 +84,8 @@ impl Scan<'_> {
     ) -> Result<Option<AccountUsage>, Rejection> {
         let account = account.into();
         let query = StatsQuery::UsageInCluster { account, requests };
-        Ok(match self.collector.query(ShardId(0), query).await? {
-            StatsPage::UsageInCluster(usage) => usage,
+        Ok(match self.collector.query_page(ShardId(0), query).await? {
+            Some(StatsPage::UsageInCluster(usage)) => usage,
             _ => None,
         })
     }
@@ -101,16 +95,13 @@ impl Scan<'_> {
     pub(crate) async fn dead_letter_subjects(
         &self,
     ) -> Result<BTreeSet<(String, String)>, Rejection> {
+        let from = Box::default();
+        let query = StatsQuery::DeadLetterSubjects { from };
+        let mut responses = self.collector.query(ShardId(0), query).await?;
+
         let mut results = BTreeSet::new();
-        let mut next = Some(Box::default());
-        while let Some(cursor) = next.take() {
-            let query = StatsQuery::DeadLetterSubjects { from: cursor };
-            if let StatsPage::DeadLetterSubjects(page) =
-                self.collector.query(ShardId(0), query).await?
-            {
-                results.extend(page.subjects);
-                next = page.next;
-            }
+        while let Some((_, StatsPage::DeadLetterSubjects(page))) = responses.next().await? {
+            results.extend(page.subjects);
         }
         Ok(results)
     }

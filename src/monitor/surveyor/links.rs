@@ -18,15 +18,13 @@ const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 impl Collector {
     /// All routes, oldest first.
     pub(crate) async fn links(&self) -> Result<Vec<RouteRecord>, Rejection> {
+        let mut responses = self.query_all(&[StatsQuery::Routes]).await?;
+
         let mut records = Vec::new();
         let mut migrated = Vec::new();
-        for shard in self.shards() {
-            if let CommandResponse::Routes(current, moved) =
-                self.run(shard, Command::Routes).await?
-            {
-                records.extend(current);
-                migrated.extend(moved);
-            }
+        while let Some((_, StatsPage::Routes { routes, departed })) = responses.next().await? {
+            records.extend(routes);
+            migrated.extend(departed);
         }
         records.extend(migrated);
         sort_and_dedup_links(&mut records, |record| record);
@@ -75,29 +73,27 @@ impl Collector {
         filter: EdgeFilter,
         check: impl Fn(&EdgeRecord) -> Result<(), Rejection>,
     ) -> Result<Vec<EdgeRecord>, Rejection> {
-        let filter = Arc::new(filter);
+        let query = StatsQuery::Edges {
+            from: EdgeCursor::default(),
+            filter: Arc::new(filter),
+        };
+        let mut responses = self.query_all(&[query]).await?;
+
         let mut records = Vec::<EdgeRecord>::new();
         let mut all_migrated = Vec::new();
-        for shard in self.shards() {
-            let mut cursor = Some(EdgeCursor::default());
-            while let Some(next) = cursor.take() {
-                let filter = Arc::clone(&filter);
-                let page = self.query(shard, StatsQuery::Edges { from: next, filter });
-                if let StatsPage::Edges {
-                    edges,
-                    departed: migrated,
-                    next,
-                } = page.await?
-                {
-                    edges.iter().try_for_each(&check)?;
-                    edges
-                        .into_iter()
-                        .for_each(|edge| push_or_merge(edge, &mut records));
-                    all_migrated.extend(migrated);
-                    cursor = next;
+        while let Some((_, page)) = responses.next().await? {
+            if let StatsPage::Edges {
+                edges, departed, ..
+            } = page
+            {
+                for edge in edges {
+                    check(&edge)?;
+                    push_or_merge(edge, &mut records);
                 }
+                all_migrated.extend(departed);
             }
         }
+
         records.extend(all_migrated.into_iter().map(|link| EdgeRecord {
             link,
             accounts: BTreeMap::new(),

@@ -1,39 +1,44 @@
 //! Queries the shards and combines their responses.
 //!
+//! Most of the cost of a small page is in waking threads. So a page sends all of its queries to all
+//! shards at once (`responses`), each shard responds with many pages together, and idle shards
+//! without connections are left asleep.
+//!
 //! Invariants
 //! - A *scan* is a series of queries for one HTTP request. Scans run one at a time, with at most
-//!   one query in flight per shard. They queue here rather than at the shards.
+//!   one request in flight per shard. They queue here rather than at the shards.
 //! - A cancelled request leaves nothing behind: shards keep no cursors, and late responses are
 //!   dropped.
 
 mod consumers;
 mod links;
+mod overview;
 mod replicas;
+mod responses;
 mod streaming;
 mod streams;
 mod subjects;
 
 use super::reply::Rejection;
+pub(super) use overview::Overview;
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 pub(super) use streaming::Adapter;
-pub(super) use streams::AccountStreams;
+pub(super) use streams::{AccountStreams, streams_query};
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};
 use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::{RecentFailure, RowKey};
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::limits::{
-    MONITOR_ACCOUNTS_PER_TURN, MONITOR_CONNECTIONS_PER_TURN, MONITOR_FAILURES_PER_PAGE,
-    MONITOR_RECORDS_PER_TURN,
+    MONITOR_ACCOUNTS_PER_TURN, MONITOR_CONNECTIONS_PER_TURN, MONITOR_RECORDS_PER_TURN,
 };
+use trunkline_os::clock::Clock;
 use trunkline_routing::router::LinkTraffic;
 use trunkline_routing::router::Traffic;
-use trunkline_runtime::directive::{
-    CommandRequest, Directive, MoveReply, MoveRequest, StatsRequest,
-};
+use trunkline_runtime::directive::{CommandRequest, Directive, MoveReply, MoveRequest};
 use trunkline_runtime::doorbell::Doorbells;
 use trunkline_runtime::pulse::PumpStats;
 use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
@@ -55,7 +60,10 @@ const MAILBOX_RETRY_DELAY: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub struct Collector {
     doorbells: Doorbells,
+    clock: Clock,
     scan_lock: Semaphore,
+    /// The number of streams that had arrived from another shard at the last scan of streams.
+    stream_moves: Cell<u64>,
 }
 
 /// The counters of one shard.
@@ -67,39 +75,19 @@ pub struct ShardCounts {
     pub pump_stats: PumpStats,
 }
 
-type ShardResponse = (StatsPage, PumpStats);
-
 impl Collector {
-    pub(super) fn new(doorbells: Doorbells) -> Collector {
+    pub(super) fn new(doorbells: Doorbells, clock: Clock) -> Collector {
         Collector {
             doorbells,
+            clock,
             scan_lock: Semaphore::new(1),
+            stream_moves: Cell::new(0),
         }
     }
 
-    pub(super) fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
+    pub(super) fn shards(&self) -> impl DoubleEndedIterator<Item = ShardId> + use<> {
         let count = u8::try_from(self.doorbells.shards()).unwrap_or(u8::MAX);
         (0..count).map(ShardId)
-    }
-
-    /// The counters of all shards, which are queried concurrently.
-    pub async fn counts(&self) -> Result<Vec<ShardCounts>, Rejection> {
-        let mut pending = Vec::new();
-        for shard in self.shards() {
-            pending.push((shard, self.send(shard, StatsQuery::Counts).await?));
-        }
-        let mut results = Vec::new();
-        for (shard, response) in pending {
-            let (page, pump_stats) = receive(shard, response).await?;
-            if let StatsPage::Counts(counts) = page {
-                results.push(ShardCounts {
-                    shard,
-                    counts: *counts,
-                    pump_stats,
-                });
-            }
-        }
-        Ok(results)
     }
 
     /// Acquires the exclusive permit to run a scan.
@@ -168,29 +156,6 @@ impl Collector {
             Ok(()) => Ok(()),
             Err(_) => Err(timeout_error(shard)),
         }
-    }
-
-    async fn query(&self, shard: ShardId, query: StatsQuery) -> Result<StatsPage, Rejection> {
-        let response = self.send(shard, query).await?;
-        receive(shard, response).await.map(|(page, _)| page)
-    }
-
-    async fn send(
-        &self,
-        shard: ShardId,
-        query: StatsQuery,
-    ) -> Result<oneshot::Receiver<ShardResponse>, Rejection> {
-        let (sender, receiver) = oneshot::channel();
-        let request = StatsRequest {
-            query,
-            reply: Box::new(move |page, pump_stats| {
-                // The HTTP request may have been cancelled.
-                let _ = sender.send((page, pump_stats.clone()));
-            }),
-        };
-        self.send_directive(shard, Directive::Query(request))
-            .await?;
-        Ok(receiver)
     }
 }
 
@@ -331,42 +296,55 @@ impl Scan<'_> {
     /// if it closes during the scan, so an account's totals never decrease and never exceed the
     /// server's.
     pub async fn accounts(&self) -> Result<PerAccount, Rejection> {
+        let queries = [
+            StatsQuery::Accounts { from: 0 },
+            StatsQuery::ConnectionTotals { from: 0 },
+        ];
+        let mut responses = self.collector.query_all(&queries).await?;
+
         let mut accounts = PerAccount::default();
-        for shard in self.collector.shards() {
-            let mut closed_during_scan = ClosedDuringScan::default();
-            let mut cursor = Some(0);
-            while let Some(next) = cursor.take() {
-                let query = StatsQuery::Accounts { from: next };
-                if let StatsPage::Accounts {
-                    counts,
-                    ended,
-                    next,
-                } = self.collector.query(shard, query).await?
-                {
+        let mut closed_by_shard: BTreeMap<ShardId, ClosedDuringScan> = BTreeMap::new();
+        while let Some((shard, page)) = responses.next().await? {
+            let closed_during_scan = closed_by_shard.entry(shard).or_default();
+            match page {
+                StatsPage::Accounts { counts, ended, .. } => {
                     for counts in counts {
                         accounts.entry(counts.account).add(&counts);
                     }
                     closed_during_scan.account_page_seqs.push(ended);
-                    cursor = next;
                 }
-            }
-            let mut cursor = Some(0);
-            while let Some(next) = cursor.take() {
-                let query = StatsQuery::ConnectionTotals { from: next };
-                if let StatsPage::ConnectionTotals { sums, ended, next } =
-                    self.collector.query(shard, query).await?
-                {
+                StatsPage::ConnectionTotals { sums, ended, .. } => {
                     for (account, sums) in sums {
                         accounts.entry(account).open.add(&sums);
                     }
                     closed_during_scan.slot_page_seqs.push(ended);
-                    cursor = next;
                 }
+                _ => {}
             }
-            self.add_missing(shard, &closed_during_scan, &mut accounts)
+        }
+
+        for (shard, closed_during_scan) in &closed_by_shard {
+            self.add_missing(*shard, closed_during_scan, &mut accounts)
                 .await?;
         }
         Ok(accounts)
+    }
+
+    /// The number of subscriptions in an account. It needs no scan of the connections.
+    pub(super) async fn subscription_count(&self, account: AccountId) -> Result<usize, Rejection> {
+        let query = StatsQuery::Accounts { from: account.0 };
+        let mut responses = self.collector.query_all(&[query]).await?;
+
+        let mut count = 0;
+        while let Some((_, page)) = responses.next().await? {
+            if let StatsPage::Accounts { counts, .. } = page
+                && let Some(first) = counts.first()
+                && first.account == account
+            {
+                count += first.subscriptions;
+            }
+        }
+        Ok(count)
     }
 
     /// Adds the connections that closed during the scan.
@@ -376,26 +354,28 @@ impl Scan<'_> {
         closed_during_scan: &ClosedDuringScan,
         accounts: &mut PerAccount,
     ) -> Result<(), Rejection> {
-        let mut cursor = closed_during_scan.first_missing();
-        while let Some(next) = cursor.take() {
-            let query = StatsQuery::Closed { from: next };
-            if let StatsPage::Closed {
-                connections,
-                first,
-                next,
-            } = self.collector.query(shard, query).await?
-            {
-                for (close_seq, closed) in (first..).zip(connections) {
-                    if closed_during_scan.is_missing(close_seq, &closed.record) {
-                        let closed_traffic = &mut accounts.entry(closed.record.account).closed;
-                        closed_traffic.add(&ClosedTraffic {
-                            received: closed.record.received,
-                            sent: closed.record.sent,
-                            slow_consumers: u64::from(closed.reason.is_slow_consumer()),
-                        });
-                    }
+        let Some(from) = closed_during_scan.first_missing() else {
+            return Ok(());
+        };
+
+        let query = StatsQuery::Closed { from };
+        let mut responses = self.collector.query(shard, query).await?;
+        while let Some((
+            _,
+            StatsPage::Closed {
+                connections, first, ..
+            },
+        )) = responses.next().await?
+        {
+            for (close_seq, closed) in (first..).zip(connections) {
+                if closed_during_scan.is_missing(close_seq, &closed.record) {
+                    let closed_traffic = &mut accounts.entry(closed.record.account).closed;
+                    closed_traffic.add(&ClosedTraffic {
+                        received: closed.record.received,
+                        sent: closed.record.sent,
+                        slow_consumers: u64::from(closed.reason.is_slow_consumer()),
+                    });
                 }
-                cursor = next;
             }
         }
         Ok(())
@@ -406,55 +386,55 @@ impl Scan<'_> {
         filter: ConnectionFilter,
     ) -> Result<OpenConnections, Rejection> {
         let filter = Arc::new(filter);
+        let query = StatsQuery::Connections { from: 0, filter };
+        let mut responses = self.collector.query_all(&[query]).await?;
+
         let mut open = OpenConnections::default();
-        for shard in self.collector.shards() {
-            let mut cursor = Some(0);
-            while let Some(next) = cursor.take() {
-                let filter = Arc::clone(&filter);
-                let query = StatsQuery::Connections { from: next, filter };
-                if let StatsPage::Connections {
-                    ranked,
-                    account_total,
-                    next,
-                } = self.collector.query(shard, query).await?
-                {
-                    open.ranked
-                        .extend(ranked.into_iter().map(|entry| (shard, entry)));
-                    open.account_total += account_total;
-                    cursor = next;
-                }
+        while let Some((shard, page)) = responses.next().await? {
+            if let StatsPage::Connections {
+                ranked,
+                account_total,
+                ..
+            } = page
+            {
+                open.ranked
+                    .extend(ranked.into_iter().map(|entry| (shard, entry)));
+                open.account_total += account_total;
             }
         }
         Ok(open)
     }
 
-    /// The full records of the given connections of one shard, in no particular order. Connections
-    /// that have closed are omitted.
+    /// The full records of the given connections, in no particular order. Connections that have
+    /// closed are omitted.
     pub(super) async fn records(
         &self,
-        shard: ShardId,
-        ids: &[ConnectionId],
+        ids_by_shard: &HashMap<ShardId, Vec<ConnectionId>>,
     ) -> Result<Vec<ConnectionRecord>, Rejection> {
-        let mut results = Vec::with_capacity(ids.len());
-        for chunk in ids.chunks(MONITOR_RECORDS_PER_TURN) {
-            let query = StatsQuery::Records {
+        let requests = ids_by_shard.iter().map(|(shard, ids)| {
+            let chunks = ids.chunks(MONITOR_RECORDS_PER_TURN);
+            let queries = chunks.map(|chunk| StatsQuery::Records {
                 keys: chunk.to_vec(),
-            };
-            if let StatsPage::Records(records) = self.collector.query(shard, query).await? {
-                results.extend(records);
-            }
+            });
+            (*shard, queries.collect())
+        });
+        let mut responses = self.collector.query_each(requests.collect()).await?;
+
+        let mut results = Vec::new();
+        while let Some((_, StatsPage::Records(records))) = responses.next().await? {
+            results.extend(records);
         }
         Ok(results)
     }
 
     /// The latest slow consumers of all shards, in any order.
     pub(super) async fn slow_consumers(&self) -> Result<Vec<SlowConsumer>, Rejection> {
+        let query = StatsQuery::SlowConsumers;
+        let mut responses = self.collector.query_all(&[query]).await?;
+
         let mut results = Vec::new();
-        for shard in self.collector.shards() {
-            let query = StatsQuery::SlowConsumers;
-            if let StatsPage::SlowConsumers(page) = self.collector.query(shard, query).await? {
-                results.extend(page);
-            }
+        while let Some((_, StatsPage::SlowConsumers(page))) = responses.next().await? {
+            results.extend(page);
         }
         Ok(results)
     }
@@ -464,42 +444,24 @@ impl Scan<'_> {
         &self,
         now: MonoTime,
     ) -> Result<Vec<(RowKey, RecentFailure)>, Rejection> {
+        let query = StatsQuery::Failures { after: None, now };
+        let mut responses = self.collector.query_all(&[query]).await?;
+
         let mut results = Vec::new();
-        for shard in self.collector.shards() {
-            let mut after = None;
-            while let StatsPage::Failures(rows) = (self.collector)
-                .query(shard, StatsQuery::Failures { after, now })
-                .await?
-            {
-                // Only a full page can be followed by another.
-                after =
-                    (rows.get(MONITOR_FAILURES_PER_PAGE - 1)).map(|(key, _)| Box::new(key.clone()));
-                results.extend(rows);
-                if after.is_none() {
-                    break;
-                }
-            }
+        while let Some((_, StatsPage::Failures(rows))) = responses.next().await? {
+            results.extend(rows);
         }
         Ok(results)
     }
 
     /// The closed connections that the shards retain, in no particular order.
     pub(super) async fn closed(&self) -> Result<Vec<Arc<ClosedConnection>>, Rejection> {
+        let query = StatsQuery::Closed { from: 0 };
+        let mut responses = self.collector.query_all(&[query]).await?;
+
         let mut results = Vec::new();
-        for shard in self.collector.shards() {
-            let mut cursor = Some(0);
-            while let Some(next) = cursor.take() {
-                if let StatsPage::Closed {
-                    connections, next, ..
-                } = self
-                    .collector
-                    .query(shard, StatsQuery::Closed { from: next })
-                    .await?
-                {
-                    results.extend(connections);
-                    cursor = next;
-                }
-            }
+        while let Some((_, StatsPage::Closed { connections, .. })) = responses.next().await? {
+            results.extend(connections);
         }
         Ok(results)
     }
@@ -513,27 +475,25 @@ impl Scan<'_> {
         skip: usize,
         take: usize,
     ) -> Result<(Vec<SubscriptionRecord>, usize), Rejection> {
+        let query = StatsQuery::Subscriptions {
+            from: 0,
+            filter: Arc::clone(filter),
+            skip,
+            take,
+        };
+        let mut responses = self.collector.query(shard, query).await?;
+
         let mut results = Vec::new();
-        let mut match_count = 0_usize;
-        let mut cursor = Some(0);
-        while let Some(next) = cursor.take() {
-            let query = StatsQuery::Subscriptions {
-                from: next,
-                filter: Arc::clone(filter),
-                skip: skip.saturating_sub(match_count),
-                take: take - results.len(),
-            };
+        let mut match_count = 0;
+        while let Some((_, page)) = responses.next().await? {
             if let StatsPage::Subscriptions {
-                matching: page_match_count,
-                records,
-                next,
-            } = self.collector.query(shard, query).await?
+                matching, records, ..
+            } = page
             {
-                match_count += page_match_count;
+                match_count += matching;
                 let bytes = records.iter().map(SubscriptionRecord::json_bytes).sum();
                 self.add_listed_bytes(bytes, "use limit to request fewer")?;
                 results.extend(records);
-                cursor = next;
             }
         }
         Ok((results, match_count))

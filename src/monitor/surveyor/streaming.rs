@@ -20,11 +20,10 @@ pub(crate) struct Adapter {
 impl Scan<'_> {
     /// Finds the adapter. Returns `None` if it is not currently running on this server.
     pub(crate) async fn adapter(&self, account: AccountId) -> Result<Option<Adapter>, Rejection> {
-        for shard in self.collector.shards() {
-            let query = StatsQuery::StreamingCounts { account };
-            if let StatsPage::StreamingCounts(Some(counts)) =
-                self.collector.query(shard, query).await?
-            {
+        let query = StatsQuery::StreamingCounts { account };
+        let mut responses = self.collector.query_all(&[query]).await?;
+        while let Some((shard, page)) = responses.next().await? {
+            if let StatsPage::StreamingCounts(Some(counts)) = page {
                 return Ok(Some(Adapter {
                     shard,
                     account,
@@ -47,8 +46,8 @@ impl Scan<'_> {
         while let Some(after) = cursor.take() {
             let account = adapter.account;
             let query = StatsQuery::StreamingClients { account, after };
-            let page = self.collector.query(adapter.shard, query).await?;
-            if let StatsPage::StreamingClients(clients) = page {
+            let page = self.collector.query_page(adapter.shard, query).await?;
+            if let Some(StatsPage::StreamingClients(clients)) = page {
                 // Only a full page can be followed by another.
                 let last = clients.get(MONITOR_RECORDS_PER_TURN - 1);
                 let next = last.map(|last| last.id.as_str().into());

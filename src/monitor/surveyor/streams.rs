@@ -7,12 +7,13 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{AccountId, ShardId};
-use trunkline_base::limits::MONITOR_CONSUMERS_PER_TURN;
 use trunkline_jetstream::api::{ApiCounts, ConsumerInfo, StreamInfo};
 use trunkline_jetstream::host::{PurgeProgress, StreamTotals, Unhealthy};
 use trunkline_runtime::directive::Directive;
 use trunkline_shards::shard::frontend_shard;
-use trunkline_shards::shard::survey::{StatsPage, StatsQuery, StreamCursor, UnservedStreams};
+use trunkline_shards::shard::survey::{
+    self, StatsPage, StatsQuery, StreamCursor, StreamListing, StreamSums, UnservedStreams,
+};
 
 /// The streams of one account, sorted by name.
 #[derive(Debug, Default)]
@@ -27,7 +28,29 @@ pub struct AccountStreams {
     pub(crate) is_restoring: bool,
     /// The first few unhealthy streams, each with the reason. An empty name stands for all streams.
     pub(crate) unhealthy: Vec<(String, Unhealthy)>,
+    pub(crate) sums: StreamSums,
     pub streams: Vec<StreamInfo>,
+}
+
+impl AccountStreams {
+    pub(super) fn add(&mut self, shard: ShardId, report: survey::AccountStreams) {
+        self.requests.total += report.requests.total;
+        self.requests.errors += report.requests.errors;
+        self.is_unserved |= report.is_unserved;
+        self.is_restoring |= report.is_restoring;
+        self.unhealthy.extend(report.unhealthy);
+        self.sums.add(&report.sums);
+
+        let names = report.streams.iter().map(|info| info.config.name.clone());
+        self.shards.extend(names.map(|name| (name, shard)));
+        self.streams.extend(report.streams);
+    }
+}
+
+/// The query for all pages of a list of streams.
+pub(crate) fn streams_query(listing: StreamListing) -> StatsQuery {
+    let from = StreamCursor::default();
+    StatsQuery::Streams { from, listing }
 }
 
 impl Collector {
@@ -48,113 +71,27 @@ impl Collector {
     }
 }
 
-/// Maximum number of attempts at a scan. A scan is retried if streams migrate between shards
-/// meanwhile, because they could be missed or counted twice. The last attempt is used regardless.
-const SCAN_ATTEMPTS_MAX: usize = 8;
-
 impl Scan<'_> {
     /// Totals over all streams. This is cheap, however many streams there are.
     pub async fn stream_totals(&self) -> Result<StreamTotals, Rejection> {
-        let shards = self.stream_totals_by_shard().await?;
-        Ok(shards.iter().sum())
-    }
-
-    /// The stream totals of each shard.
-    pub(crate) async fn stream_totals_by_shard(&self) -> Result<Vec<StreamTotals>, Rejection> {
-        for _ in 1..SCAN_ATTEMPTS_MAX {
-            let shards = self.totals_once().await?;
-            let sum: StreamTotals = shards.iter().sum();
-            // Every stream that left a shard has arrived at another, so the totals are consistent.
-            if sum.moved_in == sum.moved_out {
-                return Ok(shards);
-            }
-        }
-        self.totals_once().await
-    }
-
-    async fn totals_once(&self) -> Result<Vec<StreamTotals>, Rejection> {
-        let mut shards = Vec::new();
-        for shard in self.collector.shards() {
-            let mut sum = StreamTotals::default();
-            let mut cursor = Some(AccountId::default());
-            while let Some(next) = cursor.take() {
-                let query = StatsQuery::StreamTotals { from: next };
-                let page = self.collector.query(shard, query).await?;
-                let StatsPage::StreamTotals { totals, next } = page else {
-                    break;
-                };
-                sum.add(&totals);
-                cursor = next;
-            }
-            shards.push(sum);
-        }
-        Ok(shards)
+        Ok(self.overview(Vec::new()).await?.stream_totals())
     }
 
     /// All streams, by account. Accounts with JetStream are included even if they have no streams.
     pub async fn streams(&self) -> Result<BTreeMap<AccountId, AccountStreams>, Rejection> {
-        let mut before = self.stream_totals().await?;
-        for _ in 1..SCAN_ATTEMPTS_MAX {
-            let streams = self.streams_once().await?;
-            let after = self.stream_totals().await?;
-            // No migration was in progress at any time during the scan.
-            if before.moved_in == after.moved_out {
-                return Ok(streams);
-            }
-            before = after;
-        }
-        self.streams_once().await
-    }
-
-    async fn streams_once(&self) -> Result<BTreeMap<AccountId, AccountStreams>, Rejection> {
-        let mut by_account: BTreeMap<AccountId, AccountStreams> = BTreeMap::new();
-        for shard in self.collector.shards() {
-            let mut cursor = Some(StreamCursor::default());
-            let mut last_account = None;
-            while let Some(next) = cursor.take() {
-                let query = StatsQuery::Streams { from: next };
-                let page = self.collector.query(shard, query).await?;
-                let StatsPage::Streams { accounts, next } = page else {
-                    break;
-                };
-                for report in accounts {
-                    let merged = by_account.entry(report.account).or_default();
-                    // An account may span several pages, so count its totals only once per shard.
-                    if last_account.replace(report.account) != Some(report.account) {
-                        merged.requests.level = report.requests.level;
-                        merged.requests.total += report.requests.total;
-                        merged.requests.errors += report.requests.errors;
-                        merged.is_unserved |= report.is_unserved;
-                        merged.is_restoring |= report.is_restoring;
-                        merged.unhealthy.extend(report.unhealthy);
-                    }
-                    let names = report.streams.iter().map(|info| info.config.name.clone());
-                    merged.shards.extend(names.map(|name| (name, shard)));
-                    merged.streams.extend(report.streams);
-                }
-                cursor = next;
-            }
-        }
-        for AccountStreams { streams, .. } in by_account.values_mut() {
-            streams.sort_cold_by(|a, b| a.config.name.cmp(&b.config.name));
-            streams.dedup_by(|a, b| a.config.name == b.config.name);
-        }
-        Ok(by_account)
+        let query = streams_query(StreamListing::Infos);
+        Ok(self.overview(vec![query]).await?.accounts)
     }
 
     /// The streams of accounts that have had no JetStream since startup, by account.
     pub(crate) async fn unserved_streams(&self) -> Result<Vec<UnservedStreams>, Rejection> {
+        let after = Box::default();
+        let query = StatsQuery::UnservedStreams { after };
+        let mut responses = self.collector.query_all(&[query]).await?;
+
         let mut results = Vec::new();
-        for shard in self.collector.shards() {
-            let mut cursor = Some(Box::default());
-            while let Some(after) = cursor.take() {
-                let query = StatsQuery::UnservedStreams { after };
-                let page = self.collector.query(shard, query).await?;
-                if let StatsPage::UnservedStreams { accounts, next } = page {
-                    results.extend(accounts);
-                    cursor = next;
-                }
-            }
+        while let Some((_, StatsPage::UnservedStreams { accounts, .. })) = responses.next().await? {
+            results.extend(accounts);
         }
 
         results.sort_cold_by(|a, b| (&a.account, &a.first_name).cmp(&(&b.account, &b.first_name)));
@@ -173,12 +110,11 @@ impl Scan<'_> {
         account: AccountId,
         name: &str,
     ) -> Result<Option<(ShardId, StreamInfo)>, Rejection> {
-        for shard in self.collector.shards() {
-            let query = StatsQuery::Stream {
-                account,
-                name: name.into(),
-            };
-            if let StatsPage::Stream(Some(info)) = self.collector.query(shard, query).await? {
+        let name = name.into();
+        let query = StatsQuery::Stream { account, name };
+        let mut responses = self.collector.query_all(&[query]).await?;
+        while let Some((shard, page)) = responses.next().await? {
+            if let StatsPage::Stream(Some(info)) = page {
                 return Ok(Some((shard, *info)));
             }
         }
@@ -198,29 +134,25 @@ impl Scan<'_> {
         let with_consumers =
             with_consumers.map(|info| (&info.config.name, streams.shards[&info.config.name]));
         let shards: BTreeSet<ShardId> = with_consumers.clone().map(|(_, shard)| shard).collect();
+        let query = StatsQuery::AllConsumers {
+            account,
+            stream: Box::default(),
+            after: Box::default(),
+        };
+        let requests = shards.iter().map(|shard| (*shard, vec![query.clone()]));
+        let mut responses = self.collector.query_each(requests.collect()).await?;
+
         let mut by_stream: BTreeMap<String, Vec<ConsumerInfo>> = BTreeMap::new();
-        for shard in shards {
-            let mut cursor: Option<[Box<str>; 2]> = Some(Default::default());
-            while let Some([stream, after]) = cursor.take() {
-                let query = StatsQuery::AllConsumers {
-                    account,
-                    stream,
-                    after,
-                };
-                if let StatsPage::AllConsumers { consumers, next } =
-                    self.collector.query(shard, query).await?
-                {
-                    for info in consumers {
-                        let list = by_stream.entry(info.stream.clone()).or_default();
-                        // A migrating stream may be seen twice.
-                        if list.last().is_none_or(|last| last.name < info.name) {
-                            list.push(info);
-                        }
-                    }
-                    cursor = next;
+        while let Some((_, StatsPage::AllConsumers { consumers, .. })) = responses.next().await? {
+            for info in consumers {
+                let list = by_stream.entry(info.stream.clone()).or_default();
+                // A migrating stream may be seen twice.
+                if list.last().is_none_or(|last| last.name < info.name) {
+                    list.push(info);
                 }
             }
         }
+
         // A stream that has consumers but yielded none may have migrated, so query it separately.
         for (name, shard) in with_consumers {
             if !by_stream.contains_key(name) {
@@ -253,23 +185,17 @@ impl Scan<'_> {
         account: AccountId,
         stream: &str,
     ) -> Result<Vec<ConsumerInfo>, Rejection> {
-        let mut results: Vec<ConsumerInfo> = Vec::new();
-        loop {
-            let last = results.last().map(|last| last.name.as_str());
-            let query = StatsQuery::Consumers {
-                account,
-                stream: stream.into(),
-                after: last.unwrap_or_default().into(),
-            };
-            let page = self.collector.query(shard, query).await?;
-            let StatsPage::Consumers(mut consumers) = page else {
-                return Ok(results);
-            };
-            let is_last = consumers.len() < MONITOR_CONSUMERS_PER_TURN;
-            results.append(&mut consumers);
-            if is_last {
-                return Ok(results);
-            }
+        let query = StatsQuery::Consumers {
+            account,
+            stream: stream.into(),
+            after: Box::default(),
+        };
+        let mut responses = self.collector.query(shard, query).await?;
+
+        let mut results = Vec::new();
+        while let Some((_, StatsPage::Consumers(consumers))) = responses.next().await? {
+            results.extend(consumers);
         }
+        Ok(results)
     }
 }

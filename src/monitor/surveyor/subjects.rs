@@ -52,32 +52,26 @@ impl Level {
 impl Scan<'_> {
     /// Collects the tokens that follow `prefix` in the subscriptions of all shards.
     pub async fn subjects(&self, prefix: SubjectLevel) -> Result<Level, Rejection> {
-        let prefix = Arc::new(prefix);
+        let query = StatsQuery::Subjects {
+            from: 0,
+            level: Arc::new(prefix),
+        };
+        let mut responses = self.collector.query_all(&[query]).await?;
+
         let mut level = Level::default();
-        for shard in self.collector.shards() {
-            let mut cursor = Some(0);
-            while let Some(next) = cursor.take() {
-                let prefix = Arc::clone(&prefix);
-                let survey_query = StatsQuery::Subjects {
-                    from: next,
-                    level: prefix,
-                };
-                if let StatsPage::Subjects {
-                    branches,
-                    exact: exact_matches,
-                    exact_count: exact_match_count,
-                    next,
-                } = self.collector.query(shard, survey_query).await?
-                {
-                    branches.into_iter().for_each(|branch| level.add(branch));
-                    let capacity =
-                        MONITOR_SUBSCRIBERS_PER_SUBJECT.saturating_sub(level.exact_matches.len());
-                    level
-                        .exact_matches
-                        .extend(exact_matches.into_iter().take(capacity));
-                    level.exact_match_count += exact_match_count;
-                    cursor = next;
-                }
+        while let Some((_, page)) = responses.next().await? {
+            if let StatsPage::Subjects {
+                branches,
+                exact,
+                exact_count,
+                ..
+            } = page
+            {
+                branches.into_iter().for_each(|branch| level.add(branch));
+                let capacity =
+                    MONITOR_SUBSCRIBERS_PER_SUBJECT.saturating_sub(level.exact_matches.len());
+                level.exact_matches.extend(exact.into_iter().take(capacity));
+                level.exact_match_count += exact_count;
             }
         }
         Ok(level)

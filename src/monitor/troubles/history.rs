@@ -54,7 +54,7 @@ pub struct History {
 pub struct Sample([u64; 8], [u64; 2]);
 
 pub(super) async fn record(context: &MonitorContext) -> Result<(), Rejection> {
-    let shards = context.collector.counts().await?;
+    let shards = context.collector.counts_for_totals().await?;
     let now = context.clock();
     {
         let mut history = context.alert_state.history.borrow_mut();

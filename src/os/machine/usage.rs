@@ -5,16 +5,28 @@
     reason = "called on the monitor's thread, where a short wait harms nobody"
 )]
 
+use rustix::param::page_size;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 use std::fmt::Write;
 use std::fs;
+use std::io::Read;
 use std::time::Duration;
 use trunkline_base::cold::SortCold;
 
 /// The process's resident memory in bytes, or zero if it is unavailable.
 pub fn resident_bytes() -> u64 {
-    status_bytes("VmRSS:")
+    resident_pages().unwrap_or_default() * page_size() as u64
+}
+
+/// Reads `statm`, which has the same figure as `VmRSS` in `status`, and is much cheaper to produce.
+fn resident_pages() -> Option<u64> {
+    let mut buffer = [0; 256];
+    let mut file = fs::File::open("/proc/self/statm").ok()?;
+    let len = file.read(&mut buffer).ok()?;
+
+    let text = str::from_utf8(&buffer[..len]).ok()?;
+    text.split(' ').nth(1)?.parse().ok()
 }
 
 /// Reads a size field of `/proc/self/status`, in bytes.

@@ -6,6 +6,7 @@ use super::uncounted;
 use crate::acceptor::Acceptor;
 use crate::directive::{Directive, Reload, Report};
 use crate::doorbell::Directives;
+use crate::stats_request::StatsRequest;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -115,12 +116,7 @@ impl Pump {
             Directive::Move(request) => self.migrations.start(&mut self.io, request),
             Directive::AdoptMoved(connection) => self.migrations.adopt(&mut self.io, *connection),
             Directive::CompleteMove(remainder) => shard.complete_move(remainder),
-            Directive::Query(request) => {
-                (request.reply)(shard.query_stats(&request.query), &self.io.stats);
-                // Exhaust the budget: a page is a whole turn's work, and the next one may already
-                // be requested.
-                shard.set_budget(0);
-            }
+            Directive::Query(request) => self.continue_query(request),
             Directive::Call(call) => (call.0)(shard),
             Directive::Ping => self.report(Report::Alive),
             Directive::LameDuck => shard.enter_lame_duck(),
@@ -155,6 +151,23 @@ impl Pump {
                 }
                 self.io.shard.shut_down();
             }
+        }
+    }
+
+    fn continue_query(&mut self, mut request: StatsRequest) {
+        self.publishing = self.publishing.max(request.publishing());
+        let has_more = request.add_page(&self.io.shard);
+        // Exhaust the budget, because a page is a whole turn's work.
+        self.io.shard.set_budget(0);
+        if !has_more {
+            return request.respond(&self.io.stats);
+        }
+
+        // Queue behind the other directives. If the mailbox is full, the monitor requests the rest.
+        let directive = Directive::Query(request);
+        let rejected = self.io.doorbells.try_send(self.io.id(), directive);
+        if let Some(Directive::Query(request)) = rejected {
+            request.respond(&self.io.stats);
         }
     }
 

@@ -7,8 +7,10 @@ use super::Pump;
 use super::shard_io::ShardIo;
 use crate::acceptor::Acceptor;
 use crate::idle::LINGER_ARRIVALS;
+use crate::stats_request::{PublishedStats, Publishing};
 use crate::trimming::trim;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
@@ -87,9 +89,11 @@ impl Pump {
             .before_sleep(slept_at, self.io.shard.table_entries());
         if self.trimming.before_sleep(slept_at, self.store.is_some()) || has_grown {
             trim();
+            self.publishing = Publishing::WithSums;
             slept_at = self.io.clock.now();
         }
         self.io.stats.parks += 1;
+        let has_published = self.publishing != Publishing::NotDue && self.publish_stats();
         self.io
             .doorbells
             .prepare_to_sleep(id, self.io.shard.is_unused());
@@ -99,10 +103,37 @@ impl Pump {
             self.io.driver.sleep(max_wait)?;
         }
         self.io.doorbells.wake_up(id);
+        if has_published {
+            self.io.doorbells.publish_stats(id, None);
+        }
         let asleep = self.io.clock.now().since(slept_at);
         self.idle.record_sleep(asleep);
         self.trimming.record_sleep(asleep);
         Ok(())
+    }
+
+    /// Lets the monitor read the shard's statistics while it sleeps, if it has no sockets. Returns
+    /// whether it did.
+    ///
+    /// The doorbell does not show that a socket has input waiting. So only a response proves that a
+    /// shard with connections or listeners is running.
+    #[cold]
+    fn publish_stats(&mut self) -> bool {
+        let with_sums = std::mem::take(&mut self.publishing) == Publishing::WithSums;
+        if self.acceptor.is_some() {
+            return false;
+        }
+        let Some(shard) = self.io.shard.idle_stats(with_sums) else {
+            return false;
+        };
+
+        let stats = Arc::new(PublishedStats {
+            shard,
+            pump_stats: self.io.stats.clone(),
+            expires_at: self.wake_at().unwrap_or(MonoTime::NEVER),
+        });
+        self.io.doorbells.publish_stats(self.io.id(), Some(stats));
+        true
     }
 
     /// The earliest time at which the shard must wake without an event.

@@ -47,6 +47,7 @@ use super::environment::Environment;
 use super::history_queue::HistoryQueue;
 use super::idle::IdleState;
 use super::password_worker::PasswordWorkers;
+use super::stats_request::Publishing;
 use super::trimming::{GrowthTracker, TrimSchedule, trim};
 use directives::Mailbox;
 use rustix::io::Errno;
@@ -100,6 +101,7 @@ pub(super) struct Pump {
     idle: IdleState,
     trimming: TrimSchedule,
     growth: GrowthTracker,
+    publishing: Publishing,
     /// Builds the io_uring of a shard that is on standby (has never had a session). `None` once
     /// that has been tried, or if it is not needed.
     ring_source: Option<DriverChoice>,
@@ -153,6 +155,7 @@ impl Pump {
             idle: IdleState::new(idle_policy),
             trimming: TrimSchedule::default(),
             growth: GrowthTracker::default(),
+            publishing: Publishing::WithoutSums,
             ring_source: Some(driver_choice).filter(|it| it.chosen() == Io::IoUring && !has_ring),
             rejection_logged_at: None,
         })

@@ -11,11 +11,11 @@ use super::{Lookup, TokenSource};
 use crate::lookup::token_files::NOT_FOUND;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tokio::sync::oneshot;
 use trunkline_base::ids::ShardId;
 use trunkline_configuration::model::TrustedAccount;
-use trunkline_runtime::directive::{CommandRequest, Directive};
-use trunkline_shards::shard::command::{Command, CommandResponse};
+use trunkline_runtime::directive::Directive;
+use trunkline_runtime::stats_request::StatsRequest;
+use trunkline_shards::shard::survey::{StatsPage, StatsQuery};
 
 /// Maximum number of concurrent requests to peers.
 pub(super) const MAX_PEER_REQUESTS: usize = 64;
@@ -54,22 +54,15 @@ impl Lookup {
     async fn count_peers(&self) -> usize {
         let mut server_ids = BTreeSet::new();
         for shard in (0..=u8::MAX).take(self.doorbells.shards()).map(ShardId) {
-            let (sender, outcome) = oneshot::channel();
-            let request = CommandRequest {
-                command: Command::Routes,
-                // Ignore a send error: the caller may have timed out.
-                reply: Box::new(move |outcome| drop(sender.send(outcome))),
-            };
+            let (request, response) = StatsRequest::new(vec![StatsQuery::Routes]);
             self.doorbells
-                .send_async(shard, Directive::Run(request))
+                .send_async(shard, Directive::Query(request))
                 .await;
-            if let Ok(CommandResponse::Routes(current, departed)) = outcome.await {
-                server_ids.extend(
-                    current
-                        .into_iter()
-                        .chain(departed)
-                        .map(|link| link.info.server_id),
-                );
+            for page in response.await.unwrap_or_default().pages {
+                if let StatsPage::Routes { routes, departed } = page {
+                    let links = routes.into_iter().chain(departed);
+                    server_ids.extend(links.map(|link| link.info.server_id));
+                }
             }
         }
         server_ids.len()

@@ -5,7 +5,7 @@ use super::sessions::Sessions;
 use super::slots::Slots;
 use crate::session::close::CloseReason;
 use crate::session::description::ClientView;
-use crate::session::route::{RemoteSubscription, RouteRecord};
+use crate::session::route::RemoteSubscription;
 use crate::session::settings::Settings;
 use std::time::Duration;
 use trunkline_base::cold::SortCold;
@@ -13,7 +13,6 @@ use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::log::Level;
 use trunkline_configuration::model;
 use trunkline_routing::auth::{Explanation, Operation};
-use trunkline_routing::links::LinkFamily;
 
 /// A command or query for a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,8 +34,6 @@ pub enum Command {
     /// Like `Newest`, for leaf nodes. `EnforceLeafLimits` likewise corresponds to `EnforceLimits`.
     NewestLeafs(AccountId, usize),
     EnforceLeafLimits(ConnectionId),
-    /// List the shard's routes.
-    Routes,
     /// Start a flush of every route, which confirms that the remote server has all current
     /// subscriptions.
     FlushRoutes,
@@ -63,9 +60,7 @@ pub enum CommandResponse {
     /// One flag per subject.
     HasSubscribers(Vec<bool>),
     Clients(Vec<(ClientNumber, ConnectionId)>),
-    /// The shard's routes, and the final records of those that have just moved away.
-    Routes(Vec<RouteRecord>, Vec<RouteRecord>),
-    /// For each link, the value of [`RouteRecord::flushed`] at which its flush is complete.
+    /// For each link, the value of `RouteRecord::flushed` at which its flush is complete.
     Flushing(Vec<(ClientNumber, u64)>),
     /// One page, and the start of the next if there is one.
     RouteSubscriptions(Vec<RemoteSubscription>, Option<u32>),
@@ -117,10 +112,6 @@ impl Sessions {
                 CommandResponse::Done
             }
             Command::FlushRoutes => CommandResponse::Flushing(self.flush_routes()),
-            Command::Routes => {
-                let moved_away = self.recently_departed_links(LinkFamily::Routes);
-                CommandResponse::Routes(self.route_records(), moved_away.cloned().collect())
-            }
             Command::RouteSubscriptions(number, from) => {
                 let (page, next) = self.route_subscriptions(*number, *from);
                 CommandResponse::RouteSubscriptions(page, next)

@@ -4,6 +4,7 @@
 mod accounts;
 mod activity;
 mod console;
+mod cost;
 mod dashboard;
 pub(crate) mod edges;
 mod expiries;

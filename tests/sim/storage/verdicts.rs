@@ -18,7 +18,9 @@ use trunkline::jetstream::json::Time;
 use trunkline::monitor::health::{AccountHealth, Scope, check_meta_group, check_streams};
 use trunkline::monitor::troubles::rules::Alert;
 use trunkline::monitor::troubles::{link_rules, stream_rules};
-use trunkline::shard::survey::{AccountStreams, StatsPage, StatsQuery, StreamCursor};
+use trunkline::shard::survey::{
+    AccountStreams, StatsPage, StatsQuery, StreamCursor, StreamListing,
+};
 
 #[derive(Debug, Default)]
 pub(super) struct Verdicts {
@@ -167,8 +169,9 @@ impl Survey {
         for shard in &server.host.shards {
             let mut cursor = Some(StreamCursor::default());
             while let Some(from) = cursor {
+                let listing = StreamListing::Infos;
                 let StatsPage::Streams { accounts, next } =
-                    shard.query_stats(&StatsQuery::Streams { from })
+                    shard.query_stats(&StatsQuery::Streams { from, listing })
                 else {
                     unreachable!("a page fits its query");
                 };

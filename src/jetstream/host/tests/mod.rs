@@ -575,7 +575,7 @@ fn a_resting_stream_wakes_when_it_is_used() {
         infos.iter().map(pending).collect::<Vec<_>>()
     };
     assert_eq!(numbers(&resting), numbers(&consumers));
-    assert_eq!(world.account.streams_after("", world.time).count(), 1);
+    assert_eq!(world.account.streams_after("").count(), 1);
 
     // The first message arrives while the files are being read, and is a duplicate.
     world.send("a.1", "NATS/1.0\r\nNats-Msg-Id: one\r\n\r\n", "x");

@@ -488,12 +488,12 @@ impl OpenDetails {
             }
         }
         let mut open = OpenDetails::default();
+        for record in scan.records(&by_shard).await? {
+            open.records.insert(record.number.0, record);
+        }
         for (shard, ids) in by_shard {
-            let records = scan.records(shard, &ids).await?;
-            open.slots_by_shard
-                .insert(shard, ids.iter().map(|id| id.slot).collect());
-            open.records
-                .extend(records.into_iter().map(|record| (record.number.0, record)));
+            let slots = ids.iter().map(|id| id.slot).collect();
+            open.slots_by_shard.insert(shard, slots);
         }
         Ok(open)
     }

@@ -35,9 +35,11 @@ use crate::context::MonitorContext;
 use crate::exposition::OPEN_METRICS;
 use crate::reply::{ChunkedBody, Rejection, Reply};
 use crate::slow_consumers::newest_slow_consumers;
+use crate::surveyor::streams_query;
 use crate::totals::Totals;
 use exporter::Exporter;
 use family::Families;
+use trunkline_shards::shard::survey::StreamListing;
 
 /// Maximum number of recent slow consumers that get their own series.
 const SLOW_CONSUMERS_MAX: usize = 16;
@@ -53,7 +55,9 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Rejection> {
     let totals = Totals::from_shards(&shards);
     let mut families = Families::default();
     let mut exporter = Exporter::new(&mut families, &context.server_state.info.server_id);
-    let jetstream_varz = JetstreamVarz::new(context).await?;
+    let health_query = streams_query(StreamListing::Health);
+    let overview = context.overview(vec![health_query]).await?;
+    let jetstream_varz = JetstreamVarz::new(context, &overview);
     exporter.add_page("varz", &Varz::new(context, &shards, jetstream_varz));
     exporter.add_page("subsz", &Subsz::new(context, totals.index.into()));
     let links = context.links().await?;
@@ -68,9 +72,9 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Rejection> {
         context.system_account(),
         &flags.collect(),
     );
-    let streams_are_healthy = super::healthz::streams_are_healthy(context).await?;
+    let streams_are_healthy = super::healthz::streams_are_healthy(context, &overview);
     exporter.add_health(!totals.in_lame_duck, streams_are_healthy);
-    let streams = Jsz::new(context, &JszQuery::all_details()).await?;
+    let streams = Jsz::new(context, &JszQuery::for_metrics()).await?;
     jetstream::add(&mut families, &context.server_state.info, streams);
     streaming::add(&mut families, context).await?;
     edges::add(&mut families, context).await?;
@@ -106,11 +110,8 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Rejection> {
     if let Some(store) = &context.server_state.store {
         let server_id = &context.server_state.info.server_id;
         own::add_store(&mut families, server_id, &store.snapshot());
-        let by_shard = (context.collector.scan().await?)
-            .stream_totals_by_shard()
-            .await?;
-        let totals = by_shard.iter().sum();
-        own::add_streams(&mut families, &by_shard);
+        let totals = overview.stream_totals();
+        own::add_streams(&mut families, &overview.totals_by_shard);
         let options = context.server_state.options.jetstream.as_ref();
         own::add_memory(&mut families, server_id, &totals, options);
         own::add_store_failures(&mut families, server_id, &totals);

@@ -27,9 +27,9 @@ use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_protocols::wire::tls::peer::hex;
 
 pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Rejection> {
-    let counts = context.collector.counts().await?;
-    let jetstream = JetstreamVarz::new(context).await?;
-    let varz = Varz::new(context, &counts, jetstream);
+    let overview = context.overview(Vec::new()).await?;
+    let jetstream = JetstreamVarz::new(context, &overview);
+    let varz = Varz::new(context, &overview.counts, jetstream);
     Ok(Reply::page(JSON, pretty(&varz)))
 }
 
@@ -310,7 +310,7 @@ impl<'a> Varz<'a> {
             now: Time(context.now()),
             uptime: uptime(server_state.clock.now().since(MonoTime::ZERO)),
             mem: usage::resident_bytes(),
-            cores: std::thread::available_parallelism().map_or(1, usize::from),
+            cores: context.cores(),
             gomaxprocs: counts.len(),
             cpu: Float(context.cpu_percent()),
             connections: totals.connections,

@@ -2,14 +2,16 @@
 //!
 //! Invariants
 //! - A page costs about 100 µs at most, however many connections and subscriptions there are. The
-//!   monitor requests the next page with the cursor from the previous one, and the shard keeps no
-//!   state in between.
+//!   query for the next page has the cursor from the previous one (`paging`), and the shard keeps
+//!   no state in between.
 //! - Connections and subscriptions keep their positions, so each one that exists throughout a
 //!   listing appears on exactly one page.
 //! - Monitoring adds no cost to any message.
 
 mod edges;
+mod idle;
 mod inboxes;
+mod paging;
 mod replicas;
 mod streams;
 mod subjects;
@@ -26,10 +28,11 @@ use crate::session::route::RouteRecord;
 use crate::session::slow_consumer::SlowConsumer;
 use crate::session::throttle::Limiters;
 pub use edges::{AccountInterest, EdgeCursor, EdgeDetail, EdgeFilter, EdgeRecord};
+pub use idle::IdleStats;
 pub use inboxes::Inboxes;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
-pub use streams::{AccountStreams, StreamCursor, UnservedStreams};
+pub use streams::{AccountStreams, StreamCursor, StreamListing, StreamSums, UnservedStreams};
 pub use subjects::{Branch, SubjectLevel};
 use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::{Reason, RecentFailure, RowKey};
@@ -83,6 +86,8 @@ pub enum StatsQuery {
         from: SubscriptionId,
         level: Arc<SubjectLevel>,
     },
+    /// The shard's routes.
+    Routes,
     /// Leaf nodes or gateways.
     Edges {
         from: EdgeCursor,
@@ -98,7 +103,10 @@ pub enum StatsQuery {
     /// Totals over each account's streams.
     StreamTotals { from: AccountId },
     /// Streams by account and name.
-    Streams { from: StreamCursor },
+    Streams {
+        from: StreamCursor,
+        listing: StreamListing,
+    },
     /// Stored streams whose accounts have had no JetStream since startup, by account name, starting
     /// after `after`.
     UnservedStreams { after: Box<str> },
@@ -192,6 +200,11 @@ pub enum StatsPage {
         exact: Vec<SubscriptionRecord>,
         exact_count: usize,
         next: Option<SubscriptionId>,
+    },
+    Routes {
+        routes: Vec<RouteRecord>,
+        /// The final records of the routes that have just moved to another shard.
+        departed: Vec<RouteRecord>,
     },
     /// A link with many subscriptions spans several consecutive pages.
     Edges {
@@ -448,6 +461,13 @@ impl<'a> StatsView<'a> {
                 take,
             } => self.subscriptions(*from, filter, *skip, *take),
             StatsQuery::Subjects { from, level } => self.subjects(*from, level),
+            StatsQuery::Routes => {
+                let departed = self.sessions.recently_departed_links(LinkFamily::Routes);
+                StatsPage::Routes {
+                    routes: self.sessions.route_records(),
+                    departed: departed.cloned().collect(),
+                }
+            }
             StatsQuery::Edges { from, filter } => self.edges(from, filter),
             StatsQuery::SlowConsumers => {
                 StatsPage::SlowConsumers(self.shard.slow_consumers().cloned().collect())
@@ -462,7 +482,7 @@ impl<'a> StatsView<'a> {
                 StatsPage::Failures(rows.take(MONITOR_FAILURES_PER_PAGE).collect())
             }
             StatsQuery::StreamTotals { from } => self.stream_totals(*from),
-            StatsQuery::Streams { from } => self.streams(from),
+            StatsQuery::Streams { from, listing } => self.streams(from, *listing),
             StatsQuery::UnservedStreams { after } => self.unserved_streams(after),
             StatsQuery::Stream { account, name } => self.stream(*account, name),
             StatsQuery::MetaGroup => {

@@ -8,9 +8,28 @@ use trunkline_base::limits::{
     MONITOR_RECORDS_PER_TURN, MONITOR_STREAMS_PER_TURN,
 };
 use trunkline_jetstream::api::{ApiCounts, StreamInfo};
+use trunkline_jetstream::config::Storage;
 use trunkline_jetstream::consumer::Moment;
-use trunkline_jetstream::host::{JetStreamAccount, StreamTotals, Unhealthy};
+use trunkline_jetstream::host::{JetStreamAccount, StreamSummary, StreamTotals, Unhealthy};
 use trunkline_stan::{Adapter, find_adapter};
+
+/// The work of one page, in units of reading the counters of one account or stream.
+const PAGE_COST_MAX: usize = MONITOR_ACCOUNTS_PER_TURN;
+/// The cost of building a stream's info, in the same units.
+const INFO_COST: usize = PAGE_COST_MAX / MONITOR_STREAMS_PER_TURN;
+
+/// How much a list of streams contains. Each level includes the previous ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StreamListing {
+    /// Each account's request counts and health.
+    Health,
+    /// The sums over each account's streams.
+    Sums,
+    /// The infos of one account's streams.
+    InfosOf(AccountId),
+    /// The infos of all streams.
+    Infos,
+}
 
 /// A cursor in a list of streams.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,8 +39,9 @@ pub struct StreamCursor {
     pub after: String,
 }
 
-/// Some streams of one account.
-#[derive(Debug)]
+/// Some streams of one account. If they span several pages, only the first has `requests` and
+/// `unhealthy`.
+#[derive(Clone, Debug, Default)]
 pub struct AccountStreams {
     pub account: AccountId,
     /// A reload removed the account, or disabled its JetStream.
@@ -32,7 +52,48 @@ pub struct AccountStreams {
     pub is_restoring: bool,
     /// The first unhealthy streams, each with the reason. An empty name means all streams.
     pub unhealthy: Vec<(String, Unhealthy)>,
+    pub sums: StreamSums,
     pub streams: Vec<StreamInfo>,
+}
+
+/// Sums over the streams that a list shows. Unlike [`StreamTotals`], they exclude streams that are
+/// offline or still loading.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StreamSums {
+    pub streams: usize,
+    pub consumers: usize,
+    pub messages: u64,
+    /// The bytes in memory streams, and in file streams.
+    pub memory: u64,
+    pub storage: u64,
+    /// The `max_bytes` of memory streams, and of file streams.
+    pub reserved_memory: u64,
+    pub reserved_storage: u64,
+}
+
+impl StreamSums {
+    pub fn add(&mut self, other: &StreamSums) {
+        self.streams += other.streams;
+        self.consumers += other.consumers;
+        self.messages += other.messages;
+        self.memory += other.memory;
+        self.storage += other.storage;
+        self.reserved_memory = self.reserved_memory.saturating_add(other.reserved_memory);
+        self.reserved_storage = self.reserved_storage.saturating_add(other.reserved_storage);
+    }
+
+    fn add_stream(&mut self, stream: &StreamSummary<'_>) {
+        self.streams += 1;
+        self.consumers += stream.consumers;
+        self.messages += stream.messages;
+
+        let (used, reserved) = match stream.storage {
+            Storage::Memory => (&mut self.memory, &mut self.reserved_memory),
+            Storage::File => (&mut self.storage, &mut self.reserved_storage),
+        };
+        *used += stream.bytes;
+        *reserved = reserved.saturating_add(u64::try_from(stream.max_bytes).unwrap_or(0));
+    }
 }
 
 /// The streams of an account without JetStream, which no client can reach.
@@ -53,71 +114,108 @@ impl StatsView<'_> {
     }
 
     pub(super) fn stream_totals(&self, from: AccountId) -> StatsPage {
-        let jetstream_accounts = &self.sessions.members.jetstream_accounts;
-        let slots = &self.sessions.slots;
-        let mut jetstream_accounts = jetstream_accounts.iter_from(from, slots);
         let mut totals = StreamTotals::default();
-        for (account, jetstream) in jetstream_accounts.by_ref().take(MONITOR_ACCOUNTS_PER_TURN) {
+        let mut cost = 0;
+        let jetstream_accounts = &self.sessions.members.jetstream_accounts;
+        for (account, jetstream) in jetstream_accounts.iter_from(from, &self.sessions.slots) {
+            if cost >= PAGE_COST_MAX {
+                let next = Some(account);
+                return StatsPage::StreamTotals { totals, next };
+            }
+            cost += 1 + jetstream.replica_count();
+
             let mut account_totals = jetstream.totals();
             // An account that has lost JetStream is not counted, though its streams are.
             account_totals.accounts *= usize::from(self.has_jetstream(account));
             totals.add(&account_totals);
         }
-        let next = jetstream_accounts.next().map(|(account, _)| account);
-        StatsPage::StreamTotals { totals, next }
+        StatsPage::StreamTotals { totals, next: None }
     }
 
-    /// Lists one page. An account without streams counts as one entry, which bounds the work per
-    /// page.
-    pub(super) fn streams(&self, from: &StreamCursor) -> StatsPage {
-        let mut remaining = MONITOR_STREAMS_PER_TURN;
+    pub(super) fn streams(&self, from: &StreamCursor, listing: StreamListing) -> StatsPage {
         let mut accounts = Vec::new();
-        let mut after = from.after.as_str();
+        let mut cost = 0;
         let jetstream_accounts = &self.sessions.members.jetstream_accounts;
         let slots = &self.sessions.slots;
         for (account, jetstream) in jetstream_accounts.iter_from(from.account, slots) {
-            if remaining == 0 {
+            let after = if account == from.account {
+                from.after.as_str()
+            } else {
+                ""
+            };
+            if cost >= PAGE_COST_MAX {
                 let after = String::new();
                 let next = Some(StreamCursor { account, after });
                 return StatsPage::Streams { accounts, next };
             }
-            let mut streams = Vec::new();
-            for info in jetstream.streams_after(after, self.moment(jetstream)) {
-                remaining = remaining.saturating_sub(page_weight(&info));
-                streams.push(info);
-                if remaining == 0 {
-                    break;
-                }
-            }
-            // An account without streams counts as one entry.
-            remaining -= usize::from(streams.is_empty());
-            if streams.is_empty() && !self.has_jetstream(account) {
-                after = "";
+            cost += 1;
+
+            // An account that has lost JetStream is listed only while it has streams.
+            let is_unserved = !self.has_jetstream(account);
+            if is_unserved && jetstream.streams_after(after).next().is_none() {
                 continue;
             }
-            let last = streams.last().filter(|_| remaining == 0);
-            let next = last.map(|last| StreamCursor {
+
+            let mut report = AccountStreams {
                 account,
-                after: last.config.name.clone(),
-            });
-            let unhealthy = jetstream.unhealthy_streams().take(MONITOR_STREAMS_PER_TURN);
-            accounts.push(AccountStreams {
-                account,
-                is_unserved: !self.has_jetstream(account),
-                requests: jetstream.requests(),
+                is_unserved,
                 is_restoring: jetstream.is_restoring(),
-                unhealthy: unhealthy
+                ..AccountStreams::default()
+            };
+            if after.is_empty() {
+                report.requests = jetstream.requests();
+                let unhealthy = jetstream.unhealthy_streams().take(MONITOR_STREAMS_PER_TURN);
+                report.unhealthy = unhealthy
                     .map(|(name, reason)| (name.to_owned(), reason))
-                    .collect(),
-                streams,
-            });
+                    .collect();
+                cost += jetstream.replica_count() + report.unhealthy.len();
+            }
+
+            let next = self.add_streams(&mut report, jetstream, after, listing, &mut cost);
+            accounts.push(report);
             if next.is_some() {
                 return StatsPage::Streams { accounts, next };
             }
-            after = "";
         }
         let next = None;
         StatsPage::Streams { accounts, next }
+    }
+
+    /// Adds an account's streams after `after` to its report. Returns a cursor if they fill the
+    /// page.
+    fn add_streams(
+        &self,
+        report: &mut AccountStreams,
+        jetstream: &JetStreamAccount,
+        after: &str,
+        listing: StreamListing,
+        cost: &mut usize,
+    ) -> Option<StreamCursor> {
+        let with_infos = match listing {
+            StreamListing::Health => return None,
+            StreamListing::Sums => false,
+            StreamListing::InfosOf(account) => account == report.account,
+            StreamListing::Infos => true,
+        };
+
+        let moment = self.moment(jetstream);
+        for stream in jetstream.streams_after(after) {
+            report.sums.add_stream(&stream);
+            if with_infos && let Some(info) = jetstream.stream_info(stream.name, moment) {
+                *cost += INFO_COST * page_weight(&info);
+                report.streams.push(info);
+            } else {
+                *cost += 1;
+            }
+
+            if *cost >= PAGE_COST_MAX {
+                return Some(StreamCursor {
+                    account: report.account,
+                    after: stream.name.to_owned(),
+                });
+            }
+        }
+        None
     }
 
     pub(super) fn unserved_streams(&self, after: &str) -> StatsPage {

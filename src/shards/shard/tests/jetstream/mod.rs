@@ -3,7 +3,9 @@
 mod stream_moves;
 
 use crate::session::settings::Settings;
-use crate::shard::survey::{StatsPage, StatsQuery, StreamCursor};
+use crate::shard::survey::{
+    AccountStreams, StatsPage, StatsQuery, StreamCursor, StreamListing, StreamSums,
+};
 use crate::shard::tests::{Driven, QUIET};
 use std::sync::Arc;
 use std::time::Duration;
@@ -138,18 +140,77 @@ fn streams_with_much_metadata_are_listed_a_few_at_a_time() {
         shards[0].say(id, &create);
         run(&mut shards);
     }
+
+    let pages = stream_pages(&shards[0], StreamListing::Infos);
+    let names = pages.iter().map(|page| {
+        let names = page.streams.iter().map(|info| info.config.name.as_str());
+        names.collect::<String>()
+    });
+    assert_eq!(names.collect::<Vec<_>>(), ["AB", "CD", "E"]);
+}
+
+/// All pages of the streams of a shard's only account.
+fn stream_pages(driven: &Driven, listing: StreamListing) -> Vec<AccountStreams> {
+    let from = StreamCursor::default();
+    let mut next = Some(StatsQuery::Streams { from, listing });
     let mut pages = Vec::new();
-    let mut cursor = Some(StreamCursor::default());
-    while let Some(from) = cursor {
-        let page = shards[0].shard.query_stats(&StatsQuery::Streams { from });
-        let StatsPage::Streams { accounts, next } = page else {
+    while let Some(query) = next {
+        let page = driven.shard.query_stats(&query);
+        next = query.next(&page);
+        let StatsPage::Streams { accounts, .. } = page else {
             panic!("a page of streams");
         };
-        let streams = accounts.into_iter().flat_map(|account| account.streams);
-        pages.push(streams.map(|info| info.config.name).collect::<String>());
-        cursor = next;
+        assert_eq!(accounts.len(), 1);
+        pages.extend(accounts);
     }
-    assert_eq!(pages, ["AB", "CD", "E"]);
+    pages
+}
+
+#[test]
+fn sums_and_health_take_few_pages_and_no_infos() {
+    const STREAMS: usize = 1100;
+    let mut shards = shards(1);
+    let id = shards[0].join(QUIET);
+    for number in 0..STREAMS {
+        let config = format!(r#"{{"name":"S{number}","storage":"memory","max_bytes":1000}}"#);
+        let create = publish(&format!("$JS.API.STREAM.CREATE.S{number}"), "in", &config);
+        shards[0].say(id, &create);
+        run(&mut shards);
+    }
+    let config = r#"{"stream_name":"S999","config":{"durable_name":"C","ack_policy":"explicit"}}"#;
+    shards[0].say(id, &publish("$JS.API.CONSUMER.CREATE.S999.C", "in", config));
+    for subject in ["S0", "S999"] {
+        shards[0].say(id, &publish(subject, "in", "hello"));
+    }
+    run(&mut shards);
+
+    let full_pages = stream_pages(&shards[0], StreamListing::Infos);
+    let infos = full_pages.iter().flat_map(|page| &page.streams);
+    let expected = StreamSums {
+        streams: STREAMS,
+        consumers: 1,
+        messages: 2,
+        memory: infos.map(|info| info.state.bytes).sum(),
+        reserved_memory: 1000 * STREAMS as u64,
+        ..StreamSums::default()
+    };
+
+    for (listing, page_count, expected) in [
+        (StreamListing::Health, 1, StreamSums::default()),
+        (StreamListing::Sums, 2, expected),
+        (StreamListing::InfosOf(AccountId::SYSTEM), 2, expected),
+        (StreamListing::Infos, 18, expected),
+    ] {
+        let pages = stream_pages(&shards[0], listing);
+        let mut sums = StreamSums::default();
+        pages.iter().for_each(|page| sums.add(&page.sums));
+        assert_eq!((pages.len(), sums), (page_count, expected), "{listing:?}");
+
+        let has_infos = pages.iter().any(|page| !page.streams.is_empty());
+        assert_eq!(has_infos, listing == StreamListing::Infos);
+        let requests: u64 = pages.iter().map(|page| page.requests.total).sum();
+        assert_eq!(requests, STREAMS as u64 + 1, "counted once");
+    }
 }
 
 #[test]
