@@ -1,10 +1,14 @@
 //! Measures the disk's fsync latency. If a server acknowledges only durable data, this is the lower
 //! bound for a client that waits for each ack.
+//!
+//! Also counts the disk's cache flushes. The kernel does not count a process's fsyncs without
+//! tracing, which slows the process down, but it does count the flushes that they cause.
 
 use crate::record::Disk;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Appends small blocks to a file in `directory`, and times an `fdatasync` after each.
@@ -17,7 +21,29 @@ pub fn measure(directory: &Path) -> io::Result<Disk> {
     Ok(Disk {
         flush_ns: times_ns[times_ns.len() / 2],
         flush_slowest_ns: times_ns[times_ns.len() - 1],
+        flushes: None,
     })
+}
+
+/// Returns the number of cache flushes since boot of the device that holds `directory`. `None` if
+/// it is not a block device, or has no cache to flush.
+pub fn flush_count(directory: &Path) -> Option<u64> {
+    let device = fs::metadata(directory).ok()?.dev();
+    let major = rustix::fs::major(device);
+    let minor = rustix::fs::minor(device);
+    let mut path = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
+
+    // The kernel counts flushes only for the whole disk.
+    if path.join("partition").exists() {
+        path.push("..");
+    }
+    parse_flush_count(&fs::read_to_string(path.join("stat")).ok()?)
+}
+
+/// Parses field 16 of a block device's `stat` file, which exists since Linux 5.5.
+fn parse_flush_count(stat: &str) -> Option<u64> {
+    let count = stat.split_whitespace().nth(15)?.parse().ok()?;
+    (count > 0).then_some(count)
 }
 
 fn fsync_times(path: &Path) -> io::Result<Vec<u64>> {
@@ -49,5 +75,13 @@ mod tests {
         let disk = measure(directory.path()).unwrap();
         assert!(0 < disk.flush_ns && disk.flush_ns <= disk.flush_slowest_ns);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_device_that_never_flushes_has_no_count() {
+        let before = "1 2 3 4 5 6 7 8 9 10 11 12 13 14 15";
+        assert_eq!(parse_flush_count(&format!("{before} 16 17")), Some(16));
+        assert_eq!(parse_flush_count(&format!("{before} 0 0")), None);
+        assert_eq!(parse_flush_count(before), None);
     }
 }

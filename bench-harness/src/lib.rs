@@ -5,12 +5,13 @@
 //! | `scenario` | load descriptions and scenario files | [`Scenario`] |
 //! | `cli` | the command line | [`cli::main`] |
 //! | `run` | one run: loads a server and measures it | [`run::Run`] |
+//! | `combined` | the results of several loads that ran at the same time |
 //! | `compare` | alternating runs of several servers, and their ratios | [`compare::compare`] |
 //! | `sweep` | one scenario at several rates or shard counts | [`sweep::rates`] |
 //! | `merge` | merges the records of several processes | [`merge::merge`] |
 //! | `timeline` | per-second statistics of a run | [`timeline::Interval`] |
 //! | `thresholds` | whether a run meets its rate and its limits | [`thresholds::Thresholds`] |
-//! | `disk` | the disk's fsync latency |
+//! | `disk` | the disk's fsync latency, and its count of flushes |
 //! | `cost` | CPU time and memory of the server | [`cost::ProcessMonitor`] |
 //! | `crash` | repeatedly kills a server, and verifies its data |
 //! | `trial` | interest storms and failover, on alternating clusters | [`trial::run`] |
@@ -34,6 +35,7 @@
 mod atomic_file;
 pub mod cli;
 mod columns;
+mod combined;
 pub mod compare;
 pub mod cost;
 pub mod crash;

@@ -9,7 +9,7 @@
 use crate::latency::Histograms;
 use crate::load::{self, Role};
 use crate::record::{Record, Stored, Verdict};
-use crate::scenario::{Exchange, Length, Rate, Scenario};
+use crate::scenario::{Exchange, Length, Rate, Scenario, Slow};
 use crate::timeline::{self, Interval};
 use crate::verification;
 
@@ -17,6 +17,10 @@ use crate::verification;
 pub fn merge(records: &[Record]) -> Result<Record, String> {
     check(records)?;
     let first = &records[0];
+    if !first.loads.is_empty() {
+        return merge_loads(records);
+    }
+
     let mut warnings = Vec::new();
     let mut verdict = Verdict::default();
     for record in records {
@@ -84,6 +88,9 @@ pub fn merge(records: &[Record]) -> Result<Record, String> {
             .reduce(|sum, next| Some(add_stored(sum?, next?)))
             .flatten(),
         part: None,
+        slow_subscribers: (records.iter())
+            .flat_map(|record| record.slow_subscribers.clone())
+            .collect(),
         // Each process divided the server's CPU time by only its own messages, so the costs cannot
         // be combined.
         server_cost: None,
@@ -96,6 +103,22 @@ pub fn merge(records: &[Record]) -> Result<Record, String> {
         warnings,
         ..first.clone()
     })
+}
+
+/// Merges the records of a combined scenario, load by load.
+fn merge_loads(records: &[Record]) -> Result<Record, String> {
+    let first = &records[0];
+    let mut loads = Vec::new();
+    for index in 0..first.loads.len() {
+        let parts: Option<Vec<Record>> = records
+            .iter()
+            .map(|record| record.loads.get(index).cloned())
+            .collect();
+        loads.push(merge(&parts.ok_or("a record lacks one of the loads")?)?);
+    }
+
+    let scenario = scale_scenario(&first.scenario, records.len());
+    Ok(Record::combine(scenario, loads))
 }
 
 fn check(records: &[Record]) -> Result<(), String> {
@@ -120,8 +143,15 @@ fn check(records: &[Record]) -> Result<(), String> {
 
 /// The load of `count` processes that each ran the scenario.
 fn scale_scenario(scenario: &Scenario, count: usize) -> Scenario {
+    let loads = scenario.loads.iter();
+    let loads = loads.map(|load| scale_scenario(load, count)).collect();
     let count = u32::try_from(count).expect("the number of records fits in a u32");
     Scenario {
+        loads,
+        slow: scenario.slow.map(|slow| Slow {
+            subscribers: slow.subscribers.saturating_mul(count),
+            ..slow
+        }),
         publishers: scenario.publishers.saturating_mul(count),
         subscribers: scenario.subscribers.saturating_mul(count),
         rate: match scenario.rate {

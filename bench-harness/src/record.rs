@@ -51,7 +51,10 @@ pub struct Record {
     /// Set if this process ran only the publishers or only the subscribers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part: Option<Part>,
-    /// Absent if the server's process is not known or not on this machine.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub slow_subscribers: Vec<SlowSubscriber>,
+    /// Absent if the server's process is not known or not on this machine, and in the record of one
+    /// load of a combined scenario.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server_cost: Option<ServerCost>,
     /// Only if the server stores messages in files, and this program started it.
@@ -63,6 +66,33 @@ pub struct Record {
     pub generator_cores: Vec<usize>,
     /// Reasons why the results may be misleading.
     pub warnings: Vec<String>,
+    /// For a combined scenario, the record of each load. This record then has their sums and the
+    /// server's cost, but no latency and no timeline.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub loads: Vec<Record>,
+}
+
+/// What happened to a slow subscriber. None of it counts in the verdict.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct SlowSubscriber {
+    /// The messages that it read during the measurement.
+    pub read: Traffic,
+    /// Published messages that it never got, although it read its backlog after the measurement.
+    pub missed: u64,
+    pub fate: Fate,
+    /// The error that the server sent, such as `Slow Consumer`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server_error: Option<String>,
+}
+
+/// The state of a slow subscriber's connection after the measurement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Fate {
+    Connected,
+    Closed,
+    /// The server neither closed the connection nor answered a flush in time.
+    Unknown,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -165,6 +195,9 @@ pub struct ServerCost {
     pub memory_peak_bytes: u64,
     pub voluntary_switches: u64,
     pub involuntary_switches: u64,
+    /// Bytes that the server wrote to storage, or dirtied in the page cache.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub written_bytes: Option<u64>,
     /// The busiest shard's share of the CPU time of all shards, 0 to 1. Only for a single server
     /// with several shards.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -194,15 +227,18 @@ pub struct ThreadCost {
     pub cpu_ns: u64,
 }
 
-/// The fsync latency of the server's disk, measured before the run.
+/// The server's disk. Its fsync latency is measured before the run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
     /// The median time to sync 4 KiB.
     pub flush_ns: u64,
     pub flush_slowest_ns: u64,
+    /// The device's cache flushes during the measurement, including those of other programs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flushes: Option<u64>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct GeneratorCost {
     pub threads: u32,
     pub user_ns: u64,
@@ -310,6 +346,9 @@ pub struct Case {
     /// server's; for throughput, the reverse. So a ratio above 1 means that the first server is
     /// better.
     pub ratios: BTreeMap<String, Ratios>,
+    /// For a combined scenario, the same for each load.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub load_ratios: Vec<BTreeMap<String, Ratios>>,
 }
 
 /// One run of every server. Every second round is in reverse order. A round added by the gate has

@@ -5,8 +5,8 @@ use crate::cost::{CallCounter, Calls, ProcessMonitor};
 use crate::disk;
 use crate::latency::Histograms;
 use crate::load::{self, Address, LoadError, Measurement, Observer, Progress, Settings, Target};
-use crate::record::{Disk, Machine, Record, SCHEMA, ServerCost, ServerIdentity, Traffic, Verdict};
-use crate::scenario::{API_PREFIX, Exchange, JetStream, Scenario, Storage};
+use crate::record::{Disk, Machine, Record, SCHEMA, ServerCost, ServerIdentity, Verdict};
+use crate::scenario::{API_PREFIX, Exchange, Scenario};
 use crate::server::Topology;
 use crate::timeline;
 use jiff::{Timestamp, Unit};
@@ -31,6 +31,7 @@ pub struct Run<'a> {
 }
 
 /// The result of a run. `record` holds the same histograms as `histograms`, but in compressed form.
+/// A combined scenario has histograms only in the records of its loads.
 #[derive(Debug)]
 pub struct Outcome {
     pub record: Record,
@@ -47,31 +48,70 @@ impl Run<'_> {
         let started = now();
         let (disk, disk_warning) = self.measure_disk();
         let mut observer = ServerObserver::new(&self, on_progress);
-        let measurement = load::run(
+        let measurements = load::run_all(
             self.scenario,
             &self.target,
             self.settings,
             &mut observer,
             stop,
         )?;
-        let messages = messages(self.scenario, measurement.published, measurement.delivered);
-        let (mut server_cost, mut cost_warnings) = observer.finish(messages);
-        if let Some(reason) = self.partial_cost_reason(&measurement) {
-            server_cost = None;
-            cost_warnings = vec![format!("the server's cost is not shown: {reason}")];
+        let partial_cost_reason = measurements
+            .iter()
+            .find_map(|measurement| self.partial_cost_reason(measurement));
+        let mut outcome = self.outcome(&started, measurements);
+
+        let record = &mut outcome.record;
+        record.disk = disk.map(|disk| Disk {
+            flushes: observer.flushes,
+            ..disk
+        });
+        let (server_cost, cost_warnings) = observer.finish(record.messages());
+        if let Some(reason) = partial_cost_reason {
+            let warning = format!("the server's cost is not shown: {reason}");
+            record.warnings.push(warning);
+        } else {
+            record.server_cost = server_cost;
+            record.warnings.extend(cost_warnings);
         }
-        let mut warnings = measurement.warnings;
-        warnings.extend(cost_warnings);
-        warnings.extend(disk_warning);
-        let record = Record {
+        record.warnings.extend(disk_warning);
+        Ok(outcome)
+    }
+
+    /// Builds the outcome from the measurement of each load, without the server's cost.
+    fn outcome(&self, started: &str, mut measurements: Vec<Measurement>) -> Outcome {
+        if !self.scenario.is_combined() {
+            let measurement = measurements.pop().expect("one load has one measurement");
+            return Outcome {
+                histograms: measurement.latency.clone(),
+                record: self.record(self.scenario.clone(), started, measurement),
+            };
+        }
+
+        let mut loads = Vec::new();
+        for (load, measurement) in self.scenario.loads.iter().zip(measurements) {
+            // The same load may also run alone or in other combinations, so reports name both.
+            let scenario = Scenario {
+                name: format!("{}/{}", self.scenario.name, load.name),
+                ..load.clone()
+            };
+            loads.push(self.record(scenario, started, measurement));
+        }
+        Outcome {
+            record: Record::combine(self.scenario.clone(), loads),
+            histograms: None,
+        }
+    }
+
+    fn record(&self, scenario: Scenario, started: &str, measurement: Measurement) -> Record {
+        Record {
             schema: SCHEMA,
-            started,
+            started: started.to_owned(),
             machine: Machine::detect(),
             server: ServerIdentity {
                 version: measurement.server_version,
-                ..self.server
+                ..self.server.clone()
             },
-            scenario: self.scenario.clone(),
+            scenario,
             interrupted: measurement.interrupted,
             aborted: measurement.aborted,
             measurement_started: Timestamp::try_from(measurement.started_at)
@@ -86,16 +126,14 @@ impl Run<'_> {
             verdict: measurement.verdict,
             stored: measurement.stored,
             part: measurement.part,
-            server_cost,
-            disk,
+            slow_subscribers: measurement.slow_subscribers,
+            server_cost: None,
+            disk: None,
             generator_cost: measurement.generator,
             generator_cores: self.settings.pin.clone(),
-            warnings,
-        };
-        Ok(Outcome {
-            record,
-            histograms: measurement.latency,
-        })
+            warnings: measurement.warnings,
+            loads: Vec::new(),
+        }
     }
 
     /// Returns the reason, if any, why the measured CPU time does not correspond to exactly this
@@ -109,9 +147,9 @@ impl Run<'_> {
             Some("it also serves the other processes of a run with --start-at")
         } else if counts.disconnects > 0 {
             Some("clients reconnected to other servers")
-        } else if self.scenario.jetstream.is_some() && self.target.api_prefix != API_PREFIX {
+        } else if self.scenario.has_streams() && self.target.api_prefix != API_PREFIX {
             Some("the streams may be in another JetStream domain")
-        } else if has_unlisted_servers && self.scenario.jetstream.is_some() {
+        } else if has_unlisted_servers && self.scenario.has_streams() {
             Some("the streams may be on servers that --server does not name")
         } else {
             None
@@ -121,9 +159,8 @@ impl Run<'_> {
     /// Measures the disk if the scenario uses file storage. Returns the result, or a warning if
     /// that failed.
     fn measure_disk(&self) -> (Option<Disk>, Option<String>) {
-        let is_needed = |jetstream: &JetStream| jetstream.storage == Storage::File;
         let directory = match self.directory {
-            Some(directory) if self.scenario.jetstream.as_ref().is_some_and(is_needed) => directory,
+            Some(directory) if self.scenario.has_file_streams() => directory,
             _ => return (None, None),
         };
         match disk::measure(directory) {
@@ -142,19 +179,42 @@ pub(crate) fn now() -> String {
     now.round(Unit::Second).unwrap_or(now).to_string()
 }
 
-/// The number of messages that the server's cost is divided by: messages in and out, or round
-/// trips.
-fn messages(scenario: &Scenario, published: Traffic, delivered: Traffic) -> u64 {
-    match scenario.exchange {
-        Exchange::Publish => published.messages.saturating_add(delivered.messages),
-        Exchange::Request { .. } => delivered.messages,
-    }
-}
-
 impl Record {
-    /// The number of messages that the server's cost is divided by.
+    /// The number of messages that the server's cost is divided by: each load's messages in and
+    /// out, or its round trips.
     pub(crate) fn messages(&self) -> u64 {
-        messages(&self.scenario, self.published, self.delivered)
+        let mut messages: u64 = 0;
+        for load in self.all_loads() {
+            messages = messages.saturating_add(load.delivered.messages);
+            if load.scenario.exchange == Exchange::Publish {
+                messages = messages.saturating_add(load.published.messages);
+            }
+        }
+        messages
+    }
+
+    pub(crate) fn written_bytes_per_message(&self) -> Option<f64> {
+        self.per_file_message(self.server_cost.as_ref()?.written_bytes?)
+    }
+
+    pub(crate) fn flushes_per_message(&self) -> Option<f64> {
+        self.per_file_message(self.disk?.flushes?)
+    }
+
+    /// Divides `total` by the messages that were published to streams in files. A load without
+    /// publishers counts its deliveries instead.
+    fn per_file_message(&self, total: u64) -> Option<f64> {
+        let mut messages = 0.0;
+        for load in self.all_loads() {
+            if !load.scenario.has_file_streams() {
+                continue;
+            }
+            messages += match load.scenario.publishers {
+                0 => load.delivered.messages as f64,
+                _ => load.published.messages as f64,
+            };
+        }
+        (messages > 0.0).then(|| total as f64 / messages)
     }
 }
 
@@ -163,16 +223,25 @@ struct ServerObserver<'a> {
     /// One monitor per server. Empty if any server's process cannot be monitored.
     monitors: Vec<ProcessMonitor>,
     calls: Option<CallCounter>,
+    /// The directory with the server's files, if it is known.
+    directory: Option<&'a Path>,
+    /// The disk's flush count at the start of the measurement.
+    flushes_before: Option<u64>,
+    /// The disk's flushes during the measurement, once that has ended.
+    flushes: Option<u64>,
     /// Warnings that explain why a metric is missing.
     warnings: Vec<String>,
     on_progress: &'a mut dyn FnMut(&Progress<'_>),
 }
 
 impl<'a> ServerObserver<'a> {
-    fn new(run: &Run<'_>, on_progress: &'a mut dyn FnMut(&Progress<'_>)) -> ServerObserver<'a> {
+    fn new(run: &Run<'a>, on_progress: &'a mut dyn FnMut(&Progress<'_>)) -> ServerObserver<'a> {
         let mut observer = ServerObserver {
             monitors: Vec::new(),
             calls: None,
+            directory: run.directory,
+            flushes_before: None,
+            flushes: None,
             warnings: Vec::new(),
             on_progress,
         };
@@ -243,6 +312,7 @@ impl Observer for ServerObserver<'_> {
         self.monitors
             .iter_mut()
             .for_each(ProcessMonitor::on_measurement_start);
+        self.flushes_before = self.directory.and_then(disk::flush_count);
     }
 
     fn progress(&mut self, progress: Progress<'_>) {
@@ -254,6 +324,10 @@ impl Observer for ServerObserver<'_> {
         self.monitors
             .iter_mut()
             .for_each(ProcessMonitor::on_measurement_end);
+        if let Some(before) = self.flushes_before {
+            let after = self.directory.and_then(disk::flush_count);
+            self.flushes = after.map(|after| after.saturating_sub(before));
+        }
         if let Some(counter) = &mut self.calls
             && let Err(error) = counter.on_measurement_end()
         {

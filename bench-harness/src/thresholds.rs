@@ -62,7 +62,44 @@ pub(crate) fn percentage(text: &str) -> Result<f64, String> {
 impl Thresholds {
     /// Describes each violated threshold. Empty if the run passes.
     pub fn violations(&self, record: &Record) -> Vec<String> {
+        if record.loads.is_empty() {
+            return self.own_violations(record);
+        }
+
+        // Only the loads of a combined scenario have latencies, and only the whole has a cost.
+        let for_loads = Thresholds {
+            max_p99_ns: self.max_p99_ns,
+            max_errors: self.max_errors,
+            ..Thresholds::default()
+        };
+        let mut violations = Vec::new();
+        for load in &record.loads {
+            for violation in for_loads.own_violations(load) {
+                violations.push(format!("{}: {violation}", load.scenario.name));
+            }
+        }
+
+        let for_whole = Thresholds {
+            max_p99_ns: None,
+            ..*self
+        };
+        for violation in for_whole.limit_violations(record) {
+            if !violations.contains(&violation) {
+                violations.push(violation);
+            }
+        }
+        violations
+    }
+
+    /// Checks a record with a single load.
+    fn own_violations(&self, record: &Record) -> Vec<String> {
         let mut violations = Vec::from_iter(self.verdict_violation(record));
+        violations.extend(self.limit_violations(record));
+        violations
+    }
+
+    fn limit_violations(&self, record: &Record) -> Vec<String> {
+        let mut violations = Vec::new();
         // Messages that were never sent are missing from the latencies, which makes the latencies
         // look too good. So these limits also require that the rate was reached.
         let limits = [self.max_p99_ns, self.max_server_ns_per_message];
@@ -133,6 +170,10 @@ impl Verdict {
 impl Record {
     /// Deliveries or successful replies per second. If the run has neither, publishes per second.
     pub fn throughput_per_s(&self) -> f64 {
+        if !self.loads.is_empty() {
+            return self.loads.iter().map(Record::throughput_per_s).sum();
+        }
+
         let scenario = &self.scenario;
         let has_receivers = scenario.subscribers > 0 && self.role() != Some(Role::Publishers);
         let is_request_reply = scenario.exchange != crate::scenario::Exchange::Publish;
@@ -154,6 +195,13 @@ impl Record {
 
     /// Describes the shortfall, if the run had a fixed rate and did not reach it.
     pub fn missed_rate(&self) -> Option<String> {
+        if !self.loads.is_empty() {
+            return self.loads.iter().find_map(|load| {
+                let missed = load.missed_rate()?;
+                Some(format!("{}: {missed}", load.scenario.name))
+            });
+        }
+
         let Rate::PerSecond(offered) = self.scenario.rate else {
             return None;
         };

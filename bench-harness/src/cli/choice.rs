@@ -119,7 +119,7 @@ impl LinkOptions {
     /// Rejects JetStream scenarios: each server would have its own JetStream, so their clients
     /// would see different streams.
     pub(super) fn check(&self, scenario: &Scenario) -> Result<(), Failure> {
-        if scenario.jetstream.is_some() && !self.topology().is_routes() {
+        if scenario.has_streams() && !self.topology().is_routes() {
             Err(failure(format!(
                 "{}: --leaf and --gateway do not work with streams",
                 scenario.name

@@ -69,7 +69,7 @@ pub(super) struct Arguments {
     /// Replicas per stream. Without --cluster, this many servers are started
     #[arg(long, value_name = "COUNT", value_parser = replicas(1), conflicts_with = "quick")]
     replicas: Option<u16>,
-    /// Only these scenarios or groups, such as everyday [default: all; with --cluster, --leaf
+    /// Only these scenarios or groups, such as paced [default: all; with --cluster, --leaf
     /// or --gateway, routed; with --replicas, replicated]
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     scenarios: Vec<String>,
@@ -87,10 +87,12 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "COUNT")]
     max_pairs: Option<usize>,
     /// Exit with 1 if the first server is significantly slower than the baseline by more than this,
-    /// such as 5%. Without --baseline, it must keep up with all other servers
+    /// such as 5%: in throughput, in CPU time, or in p50 latency at a fixed rate. Without
+    /// --baseline, it must keep up with all other servers
     #[arg(long, value_name = "PERCENT", value_parser = percentage, help_heading = "Thresholds")]
     max_regression: Option<f64>,
-    /// Scenarios whose regressions are reported, but do not change the exit code
+    /// Scenarios whose regressions are reported, but do not change the exit code; SCENARIO/LOAD
+    /// names one load
     #[arg(
         long,
         value_name = "NAMES",
@@ -267,8 +269,14 @@ impl Arguments {
     /// Builds the regression gate, which fails the comparison if the first server is too slow.
     /// Returns `None` without `--max-regression`.
     fn gate(&self, servers: &[Server], scenarios: &[Scenario]) -> Result<Option<Gate>, Failure> {
-        let is_known = |name: &&String| scenarios.iter().any(|it| it.name == **name);
-        if let Some(name) = self.accept.iter().find(|name| !is_known(name)) {
+        let mut known = Vec::new();
+        for scenario in scenarios {
+            known.push(scenario.name.clone());
+            for load in &scenario.loads {
+                known.push(format!("{}/{}", scenario.name, load.name));
+            }
+        }
+        if let Some(name) = self.accept.iter().find(|name| !known.contains(name)) {
             return Err(failure(format!(
                 "--accept {name}: no such scenario is compared"
             )));

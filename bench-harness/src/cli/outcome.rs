@@ -5,19 +5,46 @@ use crate::columns::{Row, align, row};
 use crate::latency::Histograms;
 use crate::record::{Disk, Distribution, GeneratorCost, Latency, Record, ServerCost, Traffic};
 use crate::report::quantity::{bytes, cores, count, plain, rate, seconds, time};
-use crate::report::{threads, timeline};
+use crate::report::{notes, threads, timeline};
 use crate::scenario::{Exchange, Work};
 
-/// Formats the full result. `pids` are the server processes. `is_tolerated` is set if the
-/// verification failures are within the user's error limit.
+/// Formats the full result. `pids` are the server processes. `is_tolerated` returns whether a
+/// load's verification failures are within the user's error limit.
 pub(super) fn text(
     record: &Record,
     histograms: Option<&Histograms>,
     pids: &[u32],
-    is_tolerated: bool,
+    is_tolerated: &dyn Fn(&Record) -> bool,
 ) -> String {
     let mut text = heading(record, pids);
-    text += &traffic(record);
+    if record.loads.is_empty() {
+        text += &load_text(record, histograms, is_tolerated(record));
+    } else {
+        for load in &record.loads {
+            text += &format!("{}\n", title(load));
+            text += &load_text(load, None, is_tolerated(load));
+            text += &warnings_text(load);
+            text.push('\n');
+        }
+        text += "all loads together\n";
+    }
+
+    if let Some(cost) = &record.server_cost {
+        text += &server_cost_text(record, cost);
+    }
+    if let Some(disk_stats) = &record.disk {
+        text += &disk_text(disk_stats);
+    }
+    if let Some(writes) = notes::disk_writes(&[record]) {
+        text += &format!("  writes      {writes}\n");
+    }
+    text += &generator_cost_text(record, &record.generator_cost);
+    text + &warnings_text(record)
+}
+
+/// Formats the traffic, the latencies and the verdict of one load.
+fn load_text(record: &Record, histograms: Option<&Histograms>, is_tolerated: bool) -> String {
+    let mut text = traffic(record);
     if let Some(latency) = &record.latency {
         text.push('\n');
         text += &latencies(record, latency);
@@ -42,26 +69,30 @@ pub(super) fn text(
     if let Some(missed) = record.missed_rate() {
         text += &format!("  rate        MISSED: {missed}\n");
     }
-    if let Some(cost) = &record.server_cost {
-        text += &server_cost_text(record, cost);
+    if let Some(slow) = notes::slow_subscribers(&[record]) {
+        text += &format!("  slow        {slow}\n");
     }
-    if let Some(disk_stats) = &record.disk {
-        text += &disk_text(disk_stats);
-    }
-    text += &generator_cost_text(record, &record.generator_cost);
+    text
+}
+
+fn warnings_text(record: &Record) -> String {
+    let mut text = String::new();
     for warning in &record.warnings {
         text += &format!("  warning: {warning}\n");
     }
     text
 }
 
-fn heading(record: &Record, pids: &[u32]) -> String {
+/// The scenario's name and description.
+fn title(record: &Record) -> String {
     let scenario = &record.scenario;
-    let about = if scenario.about.is_empty() {
-        String::new()
-    } else {
-        format!(": {}", scenario.about)
-    };
+    if scenario.about.is_empty() {
+        return scenario.title();
+    }
+    format!("{}: {}", scenario.title(), scenario.about)
+}
+
+fn heading(record: &Record, pids: &[u32]) -> String {
     let pids: Vec<String> = pids.iter().map(ToString::to_string).collect();
     let processes = match &pids[..] {
         [] => String::new(),
@@ -74,8 +105,8 @@ fn heading(record: &Record, pids: &[u32]) -> String {
         ""
     };
     format!(
-        "{}{about}\n{} at {}{}{processes}, measured {}{interrupted}\n\n",
-        scenario.title(),
+        "{}\n{} at {}{}{processes}, measured {}{interrupted}\n\n",
+        title(record),
         record.server.version,
         record.server.address,
         record.server.cluster_note(),

@@ -5,6 +5,7 @@ use crate::atomic_file::AtomicFile;
 use crate::latency::{Histograms, write_hgrm, write_hlog};
 use crate::record::Record;
 use crate::report::{self, Content, Input, csv};
+use crate::scenario::Scenario;
 use jiff::Timestamp;
 use std::iter::once;
 use std::path::{Path, PathBuf};
@@ -32,6 +33,21 @@ pub(super) struct Output {
     /// Write both latencies of each second as an HdrHistogram interval log
     #[arg(long, value_name = "FILE")]
     pub(super) hlog: Option<PathBuf>,
+}
+
+impl Output {
+    /// Rejects the files whose format holds only one load, if the scenario has several.
+    pub(super) fn check(&self, scenario: &Scenario) -> Result<(), Failure> {
+        let needs_single_load =
+            self.timeline.is_some() || self.hgrm.is_some() || self.hlog.is_some();
+        if needs_single_load && scenario.is_combined() {
+            return Err(failure(
+                "--timeline, --hgrm and --hlog need a scenario with a single load. --json and \
+                 --html have the timeline and the latencies of each load",
+            ));
+        }
+        Ok(())
+    }
 }
 
 pub(super) struct ResultFiles {

@@ -58,7 +58,7 @@ struct ThresholdOptions {
     /// Exit with 1 if fewer messages per second are delivered or acknowledged
     #[arg(long, value_name = "RATE", value_parser = positive_rate)]
     min_rate: Option<f64>,
-    /// Exit with 1 if the corrected p99 latency is higher, or if --rate is not reached
+    /// Exit with 1 if the corrected p99 latency of any load is higher, or if --rate is not reached
     #[arg(long, value_name = "TIME", value_parser = positive_ns)]
     max_p99: Option<f64>,
     /// Exit with 1 if the server needs more CPU time per message, or if --rate is not reached
@@ -73,6 +73,7 @@ struct ThresholdOptions {
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let scenario = arguments.setup.scenario()?;
     let output = &arguments.output;
+    output.check(&scenario)?;
     let needs_latency = output.hgrm.is_some() || output.hlog.is_some();
     if !scenario.latency && (needs_latency || arguments.limits.max_p99.is_some()) {
         return Err(failure(
@@ -92,8 +93,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     progress_line.clear();
     let record = &measurement.record;
     let histograms = measurement.histograms.as_ref();
-    let is_tolerated = arguments.limits.tolerates(record);
-    let text = outcome::text(record, histograms, &servers.pids, is_tolerated);
+    let is_tolerated = |load: &Record| arguments.limits.tolerates(load);
+    let text = outcome::text(record, histograms, &servers.pids, &is_tolerated);
     let abort_failure = record
         .aborted
         .as_ref()
@@ -117,9 +118,10 @@ pub(super) fn merge(arguments: &MergeArguments) -> Result<ExitCode, Failure> {
         records.push(*record);
     }
     let record = crate::merge::merge(&records).map_err(failure)?;
+    arguments.output.check(&record.scenario)?;
     let histograms = Histograms::decode(&record.latency).map_err(failure)?;
-    let is_tolerated = arguments.limits.tolerates(&record);
-    let text = outcome::text(&record, histograms.as_ref(), &[], is_tolerated);
+    let is_tolerated = |load: &Record| arguments.limits.tolerates(load);
+    let text = outcome::text(&record, histograms.as_ref(), &[], &is_tolerated);
     ResultFiles::open(&arguments.output)?.write_all(&text, &record, histograms.as_ref())?;
     match &record.aborted {
         Some(reason) => Err(failure(reason)),

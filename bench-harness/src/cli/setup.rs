@@ -17,7 +17,7 @@ use std::sync::atomic::AtomicBool;
 pub(super) struct Setup {
     /// Name of a scenario (see `trunkline-bench scenarios`) [default: one publisher and one
     /// subscriber]
-    #[arg(value_name = "SCENARIO")]
+    #[arg(value_name = "SCENARIO", conflicts_with = "loads")]
     pub(super) scenario: Option<String>,
     /// A file of scenarios, instead of the built-in ones
     #[arg(long, value_name = "FILE")]
@@ -93,6 +93,13 @@ impl Setup {
     /// Returns the selected scenario, before the options are applied. The default scenario is
     /// renamed to "custom" if `is_customized` is set.
     fn named_scenario(&self, is_customized: bool) -> Result<Scenario, Failure> {
+        if let Some(names) = &self.load.form.loads {
+            return Ok(Scenario {
+                name: "custom".to_owned(),
+                loads: listing::read(self.file.as_ref())?.loads(names)?,
+                ..Scenario::default()
+            });
+        }
         if let Some(name) = &self.scenario {
             return Ok(listing::read(self.file.as_ref())?.named(name)?.clone());
         }

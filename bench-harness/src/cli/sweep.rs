@@ -161,6 +161,10 @@ fn exit_code(sweep: &Sweep) -> ExitCode {
 impl Arguments {
     fn scenario(&self) -> Result<Scenario, Failure> {
         let mut scenario = self.setup.scenario()?;
+        if scenario.is_combined() {
+            return Err(failure("a sweep needs a scenario with a single load"));
+        }
+
         let options = self.setup.scenario_options();
         if let Length::Seconds(seconds) = &mut scenario.length
             && options.duration.is_none()

@@ -18,7 +18,10 @@
 use super::ratios::round_ratios;
 use super::statistics::{Estimate, REPORT_CONFIDENCE};
 use crate::record::{Case, Finding, Outcome, Round, Spread};
-use crate::report::difference::{COUNT_METRICS, CPU_PER_MESSAGE, Difference, Metric, THROUGHPUT};
+use crate::report::difference::{
+    COUNT_METRICS, CPU_PER_MESSAGE, Difference, Metric, P50_LATENCY, THROUGHPUT,
+};
+use crate::scenario::Rate;
 
 const REGRESSED_CONFIDENCE: f64 = 0.9999;
 const WITHIN_CONFIDENCE: f64 = 0.95;
@@ -33,7 +36,8 @@ pub struct Gate {
     pub max_regression: f64,
     /// The servers that the first one must keep up with.
     pub against: Vec<String>,
-    /// Scenarios whose regressions are reported, but do not fail the gate.
+    /// Scenarios whose regressions are reported, but do not fail the gate. A combined scenario
+    /// includes its loads, and `SCENARIO/LOAD` names one of them.
     pub accepted: Vec<String>,
 }
 
@@ -68,17 +72,23 @@ impl Gate {
                 details.extend(text.map(|text| format!("{}: {text}", metric.name)));
             }
         }
+
+        let whole = scenario.split('/').next().unwrap_or(scenario);
         Finding {
             scenario: scenario.to_owned(),
             against: other.to_owned(),
             outcome,
-            accepted: self.accepted.iter().any(|name| name == scenario),
+            accepted: self
+                .accepted
+                .iter()
+                .any(|name| name == scenario || name == whole),
             details,
         }
     }
 
-    /// Judges each metric. Throughput and CPU time always count. System calls and context switches
-    /// can only show a regression, and only if they are less noisy than the throughput.
+    /// Judges each metric. Throughput and CPU time always count, and so does the median latency at
+    /// a fixed rate. System calls and context switches can only show a regression, and only if they
+    /// are less noisy than the throughput.
     fn evaluate_metrics(
         &self,
         rounds: &[Round],
@@ -91,8 +101,16 @@ impl Gate {
             let interval = estimate.interval(WITHIN_CONFIDENCE);
             interval.high / interval.low
         };
+
+        // At saturation, latency only shows how full the buffers are.
+        let mut metrics = vec![&THROUGHPUT, &CPU_PER_MESSAGE];
+        let mut records = rounds.iter().flat_map(|round| &round.records);
+        if records.all(|record| record.scenario.rate != Rate::Saturate) {
+            metrics.push(&P50_LATENCY);
+        }
+
         let mut outcomes = Vec::new();
-        for metric in [&THROUGHPUT, &CPU_PER_MESSAGE] {
+        for metric in metrics {
             outcomes
                 .extend(estimate(metric).map(|entry| (metric, self.outcome(entry, is_last_round))));
         }

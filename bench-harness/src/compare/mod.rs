@@ -23,7 +23,7 @@ mod statistics;
 mod table;
 
 use crate::record::{
-    Case, Comparison, Finding, GateResult, Machine, Record, Round, SCHEMA, Spread,
+    Case, Comparison, Finding, GateResult, Machine, Ratios, Record, Round, SCHEMA, Spread,
 };
 use crate::scenario::{Rate, Scenario};
 use crate::server::Server;
@@ -162,8 +162,8 @@ impl Comparator<'_> {
     }
 
     fn run_cases(&mut self, scenario: &Scenario, eligible: &[usize]) {
-        // A scenario with a rate runs only at this rate.
-        if let Rate::PerSecond(_) = scenario.rate {
+        // A scenario with a rate runs only at this rate, as does each load of a combined one.
+        if scenario.rate != Rate::Saturate || scenario.is_combined() {
             self.run_case(scenario, eligible);
             return;
         }
@@ -225,7 +225,7 @@ impl Comparator<'_> {
             let participants = if round < self.plan.rounds {
                 eligible.clone()
             } else {
-                self.next_participants(&rounds, &eligible)
+                self.next_participants(scenario, &rounds, &eligible)
             };
             if participants.len() < 2 {
                 break;
@@ -249,6 +249,7 @@ impl Comparator<'_> {
         let ratios = self.ratios(scenario, &rounds, &eligible);
         let case = Case {
             scenario: scenario.clone(),
+            load_ratios: self.load_ratios(scenario, &rounds, &ratios),
             rounds,
             ratios,
         };
@@ -259,14 +260,25 @@ impl Comparator<'_> {
 
     /// Returns the servers that need another round, starting with the first server. Returns fewer
     /// than two if no round is needed.
-    fn next_participants(&self, rounds: &[Round], eligible: &[usize]) -> Vec<usize> {
+    fn next_participants(
+        &self,
+        scenario: &Scenario,
+        rounds: &[Round],
+        eligible: &[usize],
+    ) -> Vec<usize> {
         let name = |index: usize| self.plan.servers[index].name.as_str();
         let mut participants = eligible.to_vec();
         if let Some(gate) = &self.plan.gate {
+            // A combined scenario is undecided while the whole or any of its loads is.
+            let loads: Vec<Vec<Round>> = (0..scenario.loads.len())
+                .map(|load| Round::of_load(rounds, load))
+                .collect();
+            let is_undecided = |index| {
+                let mut parts = loads.iter().map(Vec::as_slice).chain([rounds]);
+                parts.any(|rounds| gate.is_undecided(rounds, name(0), name(index)))
+            };
             let is_gated = |index| gate.against.iter().any(|other| other == name(index));
-            participants.retain(|&index| {
-                index == 0 || is_gated(index) && gate.is_undecided(rounds, name(0), name(index))
-            });
+            participants.retain(|&index| index == 0 || is_gated(index) && is_undecided(index));
         } else if !eligible[1..]
             .iter()
             .any(|&index| is_inconclusive(rounds, name(0), name(index)))
@@ -284,6 +296,10 @@ impl Comparator<'_> {
         for other in &gate.against {
             self.findings
                 .push(gate.evaluate(&scenario.name, case, first, other));
+            for load in case.map(Case::load_cases).unwrap_or_default() {
+                let finding = gate.evaluate(&load.scenario.name, Some(&load), first, other);
+                self.findings.push(finding);
+            }
         }
     }
 
@@ -356,7 +372,7 @@ impl Comparator<'_> {
         scenario: &Scenario,
         rounds: &[Round],
         eligible: &[usize],
-    ) -> BTreeMap<String, crate::record::Ratios> {
+    ) -> BTreeMap<String, Ratios> {
         let first = &self.plan.servers[0].name;
         let is_first_valid = self.is_verified(scenario, rounds, first);
         self.is_valid &= is_first_valid;
@@ -368,6 +384,25 @@ impl Comparator<'_> {
             }
         }
         ratios
+    }
+
+    /// Returns each load's ratios against the servers for which the whole scenario has ratios.
+    fn load_ratios(
+        &self,
+        scenario: &Scenario,
+        rounds: &[Round],
+        whole: &BTreeMap<String, Ratios>,
+    ) -> Vec<BTreeMap<String, Ratios>> {
+        let first = &self.plan.servers[0].name;
+        let mut load_ratios = Vec::new();
+        for index in 0..scenario.loads.len() {
+            let rounds = Round::of_load(rounds, index);
+            let ratios = whole
+                .keys()
+                .map(|other| (other.clone(), ratios::ratios(&rounds, first, other)));
+            load_ratios.push(ratios.collect());
+        }
+        load_ratios
     }
 
     /// Whether the server passed verification in all rounds. If not, adds a warning.

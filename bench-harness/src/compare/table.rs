@@ -4,7 +4,7 @@
 use crate::columns::{Row, align, row};
 use crate::record::{Case, Comparison, Finding, Ratios, Record, Spread};
 use crate::report::difference::{Difference, Metric, TABLE_METRICS};
-use crate::report::quantity;
+use crate::report::{notes, quantity};
 use crate::scenario::{Exchange, Rate};
 use std::iter::once;
 
@@ -25,18 +25,25 @@ pub fn text(comparison: &Comparison) -> String {
         versions_line(comparison),
         pinning_note(comparison)
     );
+
+    let mut cases = Vec::new();
     for case in &comparison.cases {
+        cases.push(case.clone());
+        cases.extend(case.load_cases());
+    }
+    for case in &cases {
         text += &format_case(case, &comparison.servers);
     }
+
     if comparison.cases.iter().any(|case| !case.ratios.is_empty()) {
         text += &format!(
             "\n\"{first}'s is\": compared with the server above the line, median of the rounds. A difference\n\
              is named only if its 99 % confidence interval excludes equality.\n"
         );
     }
-    if comparison.cases.len() > 1 {
+    if cases.len() > 1 {
         for other in comparison.servers.iter().skip(1) {
-            text += &summary(&comparison.cases, first, other);
+            text += &summary(&cases, first, other);
         }
     }
     for warning in &comparison.warnings {
@@ -107,12 +114,21 @@ fn format_case(case: &Case, servers: &[String]) -> String {
             rows.extend(ratio_rows(first, ratios));
         }
     }
-    let notes: String = servers
-        .iter()
-        .filter_map(|server| first_warning(case, server))
-        .collect();
+
+    let mut remarks = String::new();
+    for server in servers {
+        for note in notes::all(&server_records(case, server)) {
+            remarks += &format!("  {server}: {note}\n");
+        }
+    }
+    remarks.extend(
+        servers
+            .iter()
+            .filter_map(|server| first_warning(case, server)),
+    );
+
     format!(
-        "\n{}, {rounds}{}\n{}{notes}",
+        "\n{}, {rounds}{}\n{}{remarks}",
         title(case),
         fsync_note(case),
         align(&rows, "  ")
@@ -133,6 +149,10 @@ fn fsync_note(case: &Case) -> String {
 /// Returns a title such as `fan-out-8, at saturation`.
 fn title(case: &Case) -> String {
     let name = case.scenario.title();
+    if case.scenario.is_combined() {
+        return format!("{name}, all loads together");
+    }
+
     match case.scenario.rate {
         Rate::Saturate => format!("{name}, at saturation"),
         Rate::PerSecond(rate) => format!("{name}, at {}", quantity::rate(rate)),

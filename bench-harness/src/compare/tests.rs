@@ -1,8 +1,10 @@
 //! Comparisons with fake servers.
 
 use super::*;
+use crate::latency::Histograms;
 use crate::record::{GeneratorCost, Outcome, ServerCost, ServerIdentity, Traffic, Verdict};
 use crate::rng::Rng;
+use crate::scenario::file::ScenarioFile;
 use crate::scenario::{Exchange, Sharing};
 use crate::server::{Capability, ServerTable};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -105,6 +107,7 @@ pub(crate) fn record(
         verdict: Verdict::default(),
         stored: None,
         part: None,
+        slow_subscribers: Vec::new(),
         server_cost: Some(ServerCost {
             user_ns: 0,
             system_ns: 0,
@@ -113,6 +116,7 @@ pub(crate) fn record(
             memory_peak_bytes: 1,
             voluntary_switches: 0,
             involuntary_switches: 0,
+            written_bytes: None,
             busiest_shard: None,
             busiest_thread: None,
             busiest_thread_name: None,
@@ -132,6 +136,7 @@ pub(crate) fn record(
         },
         generator_cores: vec![1],
         warnings: Vec::new(),
+        loads: Vec::new(),
     }
 }
 
@@ -451,4 +456,82 @@ fn a_regression_or_a_failed_baseline_fails_the_gate_unless_it_is_accepted() {
             assert_eq!(gate.has_failed(), accepted.is_empty());
         }
     }
+}
+
+/// Doubles the first server's latency for requests. All other figures are equal.
+struct SlowRequests;
+
+impl SlowRequests {
+    fn record(server: &Server, scenario: &Scenario) -> Record {
+        let is_slow = server.name == "trunkline" && scenario.exchange != Exchange::Publish;
+        let latency_ns = if is_slow { 200_000 } else { 100_000 };
+        let mut histograms = Histograms::default();
+        histograms.record(latency_ns, latency_ns);
+
+        Record {
+            latency: Some(histograms.latency()),
+            server_cost: None,
+            ..record(scenario, &server.name, 1000.0, 100.0)
+        }
+    }
+}
+
+impl Runner for SlowRequests {
+    fn run(
+        &mut self,
+        server: &Server,
+        scenario: &Scenario,
+        _: RunPosition,
+    ) -> Result<Record, String> {
+        if !scenario.is_combined() {
+            return Ok(SlowRequests::record(server, scenario));
+        }
+
+        let mut loads = Vec::new();
+        for load in &scenario.loads {
+            let mut record = SlowRequests::record(server, load);
+            record.scenario.name = format!("{}/{}", scenario.name, load.name);
+            loads.push(record);
+        }
+        Ok(Record::combine(scenario.clone(), loads))
+    }
+}
+
+fn gate_with_slow_requests(scenario: &str, accepted: &[&str]) -> GateResult {
+    let mut plan = gated(&["trunkline", "nats-server"], accepted);
+    plan.scenarios = vec![ScenarioFile::built_in().named(scenario).unwrap().clone()];
+    compared_with_noise(&plan, &mut SlowRequests).gate.unwrap()
+}
+
+#[test]
+fn the_gate_checks_the_median_latency_only_at_a_fixed_rate() {
+    assert!(!gate_with_slow_requests("ping-pong-1", &[]).has_failed());
+
+    let paced = gate_with_slow_requests("ping-pong-1-at-3k", &[]);
+    assert!(paced.has_failed());
+    let details = &paced.findings[0].details;
+    assert!(details[0].starts_with("p50 latency: 2.00"), "{details:?}");
+}
+
+#[test]
+fn the_gate_judges_each_load_of_a_combined_scenario() {
+    let whole = "requests-beside-feed";
+    let requests = "requests-beside-feed/ping-pong-1-at-200";
+    let feed = "requests-beside-feed/one-to-one-128-at-200k";
+
+    let gate = gate_with_slow_requests(whole, &[]);
+    let findings = gate.findings.iter();
+    let outcomes: Vec<_> = findings
+        .map(|finding| (&*finding.scenario, finding.outcome))
+        .collect();
+    let expected = [
+        (whole, Outcome::Passed),
+        (requests, Outcome::Regressed),
+        (feed, Outcome::Passed),
+    ];
+    assert_eq!(outcomes, expected);
+
+    assert!(gate_with_slow_requests(whole, &[feed]).has_failed());
+    assert!(!gate_with_slow_requests(whole, &[requests]).has_failed());
+    assert!(!gate_with_slow_requests(whole, &[whole]).has_failed());
 }

@@ -1,5 +1,5 @@
-//! Measures the server's CPU time, memory and context switches through `/proc`, and optionally its
-//! system calls (`calls`).
+//! Measures the server's CPU time, memory, context switches and disk writes through `/proc`, and
+//! optionally its system calls (`calls`).
 //!
 //! - A few small files are read three times per run, and nothing while messages are being measured.
 //! - Memory is measured from before the load's first connection; everything else from the first
@@ -96,6 +96,8 @@ impl ProcessMonitor {
             memory_peak_bytes: self.peak_bytes,
             voluntary_switches: delta.voluntary_switches,
             involuntary_switches: delta.involuntary_switches,
+            written_bytes: (end.written_bytes.zip(start.written_bytes))
+                .map(|(end, start)| end.saturating_sub(start)),
             busiest_shard: busiest_share(&threads, is_shard),
             busiest_thread,
             busiest_thread_name: busiest_thread.map(|_| threads[0].name.clone()),
@@ -132,6 +134,7 @@ impl ServerCost {
             memory_peak_bytes: self.memory_peak_bytes + other.memory_peak_bytes,
             voluntary_switches: self.voluntary_switches + other.voluntary_switches,
             involuntary_switches: self.involuntary_switches + other.involuntary_switches,
+            written_bytes: [self.written_bytes, other.written_bytes].into_iter().sum(),
             busiest_thread,
             busiest_thread_name: busiest_thread.and_then(|_| busier.busiest_thread_name.clone()),
             threads: busier.threads.clone(),
@@ -150,6 +153,8 @@ struct Usage {
     /// In clock ticks (usually 10 ms), including threads that have exited.
     user_ticks: u64,
     system_ticks: u64,
+    /// `None` if the server belongs to another user, or the kernel has no I/O accounting.
+    written_bytes: Option<u64>,
     threads: BTreeMap<u32, Thread>,
 }
 
@@ -184,9 +189,11 @@ impl Usage {
                 threads.insert(id, thread);
             }
         }
+        let io = fs::read_to_string(directory.join("io")).unwrap_or_default();
         Ok(Usage {
             user_ticks,
             system_ticks,
+            written_bytes: field(&io, "write_bytes").and_then(|bytes| bytes.parse().ok()),
             threads,
         })
     }
@@ -347,6 +354,7 @@ mod tests {
         Usage {
             user_ticks: ticks.0,
             system_ticks: ticks.1,
+            written_bytes: None,
             threads: threads.collect(),
         }
     }
@@ -437,6 +445,7 @@ mod tests {
             memory_peak_bytes: 5 * unit,
             voluntary_switches: 6 * unit,
             involuntary_switches: 7 * unit,
+            written_bytes: Some(8 * unit),
             busiest_shard: None,
             busiest_thread: Some(if unit < 100 { 0.2 } else { 0.5 }),
             busiest_thread_name: Some(format!("shard-{}", unit / 100)),

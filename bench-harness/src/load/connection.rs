@@ -125,6 +125,11 @@ impl<W: Wire> Connection<W> {
         Ok(flushed)
     }
 
+    /// The number of bytes at the start of the buffer that `receive` needs for an incomplete frame.
+    pub(super) fn reserved_bytes(&self) -> usize {
+        self.partial.filled.min(MAX_COPIED_FRAME)
+    }
+
     /// Reads once during the handshake, and appends the bytes. Returns whether there may be more.
     pub(super) fn receive_raw(&mut self, received: &mut Vec<u8>) -> Result<bool, LoadError> {
         let mut chunk = [0; 4096];

@@ -11,6 +11,7 @@ use super::jetstream::Streams;
 use super::pacing::{Clock, duration_ns, unix_ns};
 use super::preflight::{self, raise_file_limit};
 use super::recorder::Recorder;
+use super::slow::SlowSubscribers;
 use super::summary::{Summary, seconds};
 use super::threads::{LoadThreads, random_tag, tag_from_seed};
 use super::{LoadError, Measurement, Observer, Phase, Progress, Role, Settings, Target};
@@ -35,10 +36,7 @@ pub(super) fn run<W: Wire>(
     preflight::check_role(scenario, settings)?;
     let thread_count = plan::thread_count(scenario, settings)?;
     cores::check(&settings.pin)?;
-    raise_file_limit(
-        plan::connections(scenario),
-        8 * u64::from(thread_count) + 64,
-    )?;
+    raise_file_limit(plan::connections(scenario), plan::other_files(thread_count))?;
     let target = &target.with_inbox_prefix(&scenario.subjects.inbox_prefix);
     let greeting = preflight::fetch_greeting::<W>(target)?;
     preflight::check_payloads(scenario, target, &greeting)?;
@@ -75,7 +73,7 @@ pub(super) fn run<W: Wire>(
         timeout: settings.timeout,
         names,
         clock: Clock::start_at_unix_time(),
-        may_spin: settings.pin.len() >= thread_count as usize,
+        may_spin: settings.pin.len() >= (thread_count + settings.other_threads) as usize,
         stop: Arc::default(),
     };
     let plans = plan::threads(
@@ -86,6 +84,10 @@ pub(super) fn run<W: Wire>(
         thread_count,
     );
     let threads = LoadThreads::start::<W>(&context, settings, plans)?;
+    let slow_subscribers = match scenario.slow {
+        Some(slow) => Some(SlowSubscribers::start::<W>(&context, slow)?),
+        None => None,
+    };
     let coordinator = Coordinator {
         scenario,
         settings,
@@ -93,6 +95,7 @@ pub(super) fn run<W: Wire>(
         recorder: Recorder::new(threads.count()),
         streams,
         threads,
+        slow_subscribers,
         observer,
         stop,
         phase: Phase::Connecting,
@@ -132,6 +135,7 @@ struct Coordinator<'a> {
     settings: &'a Settings,
     context: &'a RunContext,
     threads: LoadThreads,
+    slow_subscribers: Option<SlowSubscribers>,
     /// Declared after `threads`, so that the threads end before the streams are deleted.
     streams: Option<Streams<'a>>,
     observer: &'a mut dyn Observer,
@@ -171,18 +175,29 @@ impl Coordinator<'_> {
         let warm_up_counts = self.recorder.counts();
         self.recorder = Recorder::new(self.threads.count());
         self.plan = None;
+
         let mut failure = None;
-        if result != WaitResult::Stopped {
+        let is_measured = result != WaitResult::Stopped;
+        if is_measured {
             self.observer.on_measurement_start();
+            if let Some(slow_subscribers) = &self.slow_subscribers {
+                slow_subscribers.slow_down();
+            }
             let phase_start_ns = self.scheduled_ns(self.measurement_offset_ns());
             match self.run_phase(Phase::Measuring, self.scenario.length, phase_start_ns) {
                 Ok(phase_result) => result = phase_result,
+                Err(error) if self.is_fatal(&error) => return Err(error),
                 Err(error) => failure = Some(error),
             }
-            self.observer.on_measurement_end();
         }
+
+        // The observer may wait for other loads, which must not count as measured time.
         let interrupted = result == WaitResult::Stopped;
         let end_ns = self.end_ns(warm_up_counts, !interrupted && failure.is_none());
+        if is_measured {
+            self.observer.on_measurement_end();
+        }
+
         let results = self
             .threads
             .stop_and_collect(!interrupted && failure.is_none());
@@ -193,14 +208,14 @@ impl Coordinator<'_> {
             }
         }
         self.recorder.finish();
-        // With reconnection enabled, losing the server only aborts the run, and its record is kept.
-        // Any other failure is an error.
         let aborted = match failure {
-            Some(error) if !error.is_disconnect() || self.settings.reconnect_timeout.is_none() => {
-                return Err(error);
-            }
+            Some(error) if self.is_fatal(&error) => return Err(error),
             failure => failure.map(|error| error.to_string()),
         };
+
+        let sent = warm_up_counts.sent + self.recorder.counts().sent;
+        let slow_subscribers = self.slow_subscribers.map(|slow| slow.finish(sent));
+
         let phase_start_ns = self.plan.map_or(end_ns, |plan| plan.start_ns);
         let summary = Summary {
             scenario: self.scenario,
@@ -213,7 +228,16 @@ impl Coordinator<'_> {
             warm_up: warm_up_counts,
             recorder: self.recorder,
         };
-        Ok(summary.into_measurement(results, self.streams))
+        Ok(Measurement {
+            slow_subscribers: slow_subscribers.unwrap_or_default(),
+            ..summary.into_measurement(results, self.streams)
+        })
+    }
+
+    /// Whether a failure during the measurement is an error. With reconnection enabled, losing the
+    /// server only aborts the run, and its record is kept.
+    fn is_fatal(&self, error: &LoadError) -> bool {
+        !error.is_disconnect() || self.settings.reconnect_timeout.is_none()
     }
 
     /// Waits for the connections and for the start time, and runs the warm-up.
@@ -224,6 +248,8 @@ impl Coordinator<'_> {
         let RunContext { target, names, .. } = self.context;
         let subject = probe_subject(names, "interest");
         propagation::wait(target, &subject, propagation::TIMEOUT, self.stop)?;
+        self.observer.on_connected();
+
         if let Some(start_ns) = self.scheduled_ns(0) {
             let late_ns = self.threads.clock.now_ns().saturating_sub(start_ns);
             if late_ns > 0 {

@@ -62,6 +62,11 @@ pub enum LoadError {
     },
     /// The scenario needs more connections than the file descriptor limit allows.
     TooManyConnections { required: u64, allowed: u64 },
+    /// One load of a combined scenario failed.
+    InLoad {
+        name: String,
+        source: Box<LoadError>,
+    },
     /// The settings are invalid. The text says why.
     Settings(String),
     /// A system call failed.
@@ -192,6 +197,7 @@ impl fmt::Display for LoadError {
                 "the scenario needs {required} connections, but this process may open only {allowed}. \
                  Raise the hard limit of open files (`ulimit -Hn`) or use fewer connections"
             ),
+            LoadError::InLoad { name, source } => write!(f, "load {name}: {source}"),
             LoadError::Settings(text) => f.write_str(text),
             LoadError::System { what, source } => {
                 write!(f, "cannot {what}: {source}")
@@ -211,6 +217,7 @@ impl Error for LoadError {
                     .as_ref()
                     .map(|source| source as &(dyn Error + 'static))
             }
+            LoadError::InLoad { source, .. } => Some(source.as_ref()),
             _ => None,
         }
     }

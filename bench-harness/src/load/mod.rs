@@ -2,11 +2,13 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | `together` | runs the loads of a combined scenario at the same time |
 //! | `coordinator` | the calling thread: starts and ends the phases, collects the results |
 //! | `threads`, `command` | the load threads, and the messages to and from them |
 //! | `worker` | a load thread: an epoll loop over its connections |
 //! | `client` | a connection together with its role |
 //! | `publisher`, `subscriber`, `churn` | the roles |
+//! | `slow` | slow subscribers, on a thread of their own |
 //! | `requests` | core requests that are waiting for a response |
 //! | `connection` | a socket, its protocol driver and its buffers |
 //! | `pipe` | a socket, with or without TLS |
@@ -56,10 +58,12 @@ mod reconnect;
 mod recorder;
 mod requests;
 mod single;
+mod slow;
 mod socket;
 mod subscriber;
 mod summary;
 mod threads;
+mod together;
 mod verdict;
 mod websocket;
 mod worker;
@@ -79,9 +83,10 @@ pub(crate) use single::SingleClient;
 pub use socket::Address;
 pub(crate) use summary::{traffic, verify_split_run};
 pub(crate) use threads::random_tag;
+pub use together::run_all;
 
 pub use crate::latency::Histograms;
-use crate::record::{GeneratorCost, Part, Stored, Traffic, Verdict};
+use crate::record::{GeneratorCost, Part, SlowSubscriber, Stored, Traffic, Verdict};
 use crate::scenario::{API_PREFIX, INBOX_PREFIX, Scenario};
 use crate::timeline::{Counts, Interval};
 use crate::wire::mqtt::Mqtt;
@@ -209,6 +214,8 @@ pub struct Settings {
     /// not pinned. A thread with a dedicated core spins for the last microseconds before a message
     /// is due.
     pub pin: Vec<usize>,
+    /// The number of threads that other loads of the same run have on the cores of `pin`.
+    pub other_threads: u32,
     /// Distribute all clients evenly over the servers, as client libraries do.
     pub is_spread: bool,
     /// How long a client tries to reconnect. With `None`, a broken connection fails the run, which
@@ -228,6 +235,7 @@ impl Default for Settings {
             threads: None,
             connections_per_thread: None,
             pin: Vec::new(),
+            other_threads: 0,
             is_spread: false,
             reconnect_timeout: None,
             // The default of the official clients for JetStream requests.
@@ -248,6 +256,8 @@ pub enum Role {
 
 /// Receives progress events of a run, on the thread that called [`run`].
 pub trait Observer {
+    /// Called when all clients have subscribed, before the warm-up.
+    fn on_connected(&mut self) {}
     /// Called after all warm-up messages are delivered, and before the first measured message is
     /// sent.
     fn on_measurement_start(&mut self);
@@ -304,12 +314,13 @@ pub struct Measurement {
     /// The data needed to merge this result with that of the other process. Present only with
     /// [`Settings::role`].
     pub part: Option<Part>,
+    pub slow_subscribers: Vec<SlowSubscriber>,
     pub generator: GeneratorCost,
     pub warnings: Vec<String>,
 }
 
-/// Runs a valid scenario against a server. Setting `stop` ends the run early, with the results so
-/// far.
+/// Runs a valid scenario with a single load against a server. Setting `stop` ends the run early,
+/// with the results so far.
 ///
 /// Lost messages are reported in the verdict, not as an error. An error means that no run took
 /// place.
@@ -320,6 +331,8 @@ pub fn run(
     observer: &mut dyn Observer,
     stop: &AtomicBool,
 ) -> Result<Measurement, LoadError> {
+    assert!(!scenario.is_combined(), "several loads need `run_all`");
+
     match target.protocol {
         Protocol::Nats => coordinator::run::<Nats>(scenario, target, settings, observer, stop),
         Protocol::Resp if scenario.jetstream.is_some() => {

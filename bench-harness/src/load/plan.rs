@@ -107,7 +107,14 @@ pub(super) fn threads(
 
 /// The number of all connections of a scenario.
 pub(super) fn connections(scenario: &Scenario) -> u64 {
-    u64::from(active_connections(scenario)) + u64::from(scenario.idle_connections)
+    // A slow subscriber counts twice, because it also has an epoll instance.
+    let slow = scenario.slow.map_or(0, |slow| 2 * slow.subscribers);
+    u64::from(active_connections(scenario) + slow) + u64::from(scenario.idle_connections)
+}
+
+/// The number of file descriptors that a load needs besides its connections.
+pub(super) fn other_files(thread_count: u32) -> u64 {
+    8 * u64::from(thread_count) + 64
 }
 
 struct Planner<'a> {

@@ -47,7 +47,7 @@ pub(super) fn check_protocol<W: Wire>(
             return unsupported("JetStream consumers or buckets");
         }
         // The stream's Redis key could be one of the user's, and would be deleted after the run.
-        (Some(_), Protocol::Resp) if scenario.subjects.name.is_some() => {
+        (Some(_), Protocol::Resp) if !scenario.subjects.names.is_empty() => {
             return unsupported("streams for a fixed subject");
         }
         (Some(_), Protocol::Resp) => {}
@@ -78,6 +78,7 @@ pub(super) fn check_role(scenario: &Scenario, settings: &Settings) -> Result<(),
         Some(_) if matches!(scenario.length, Length::Messages(_)) => {
             "--role needs --duration instead of --messages, so that the subscribers know when to stop"
         }
+        Some(_) if scenario.slow.is_some() => "--role does not work with slow subscribers",
         Some(_) => return Ok(()),
     };
     Err(LoadError::Settings(problem.to_owned()))
@@ -122,21 +123,19 @@ pub(super) fn check_existing_streams(
     if target.protocol != Protocol::Nats {
         return Ok(None);
     }
-    let subjects = match &scenario.subjects.name {
-        Some(name) => name.clone(),
-        None if scenario.subjects.prefix.is_empty() => return Ok(None),
-        None => names.generated_subjects(),
+
+    let chosen = &scenario.subjects;
+    let overlap = if !chosen.names.is_empty() {
+        find_overlap(target, &chosen.names)
+    } else if !chosen.prefix.is_empty() {
+        find_overlap(target, &[names.generated_subjects()])
+    } else {
+        None
     };
-    // The lookup fails if JetStream is off, or if the user may not use its API.
-    let response = Api::open(target).and_then(|api| {
-        api.with_timeout(STREAM_LOOKUP_TIMEOUT)
-            .request("STREAM.NAMES", &json!({ "subject": subjects }))
-    });
-    let response = response.unwrap_or_default();
-    let Some(stream) = response["streams"][0].as_str() else {
+    let Some(overlap) = overlap else {
         return Ok(None);
     };
-    let overlap = format!("the existing stream {stream:?} stores messages on {subjects}");
+
     match scenario.jetstream.as_ref().map(|it| it.work) {
         None | Some(Work::Put | Work::Get) => Ok(Some(format!(
             "{overlap}, so its consumers may get this run's messages"
@@ -145,6 +144,22 @@ pub(super) fn check_existing_streams(
             "{overlap}, so the run cannot create its own. Choose another --prefix or --subject"
         ))),
     }
+}
+
+/// Describes the first stream that stores messages on any of the subjects. Returns `None` also if
+/// the lookup fails, because JetStream is off or the user may not use its API.
+fn find_overlap(target: &Target, subjects: &[String]) -> Option<String> {
+    let mut api = Api::open(target).ok()?.with_timeout(STREAM_LOOKUP_TIMEOUT);
+    for subject in subjects {
+        let request = json!({ "subject": subject });
+        let response = api.request("STREAM.NAMES", &request).ok()?;
+        if let Some(stream) = response["streams"][0].as_str() {
+            return Some(format!(
+                "the existing stream {stream:?} stores messages on {subject}"
+            ));
+        }
+    }
+    None
 }
 
 /// Raises the soft file descriptor limit to the hard limit, if the soft limit is below

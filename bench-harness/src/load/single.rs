@@ -71,12 +71,35 @@ impl<W: Wire> SingleClient<W> {
         &mut self.connection.out.bytes
     }
 
+    /// Queues a flush, whose response [`poll_up_to`](Self::poll_up_to) counts.
+    pub(super) fn flush(&mut self) {
+        let Connection { wire, out, .. } = &mut self.connection;
+        wire.flush(&mut out.bytes);
+    }
+
+    /// Whether the last read has left bytes in the socket.
+    pub(super) fn is_readable(&self) -> bool {
+        self.connection.is_readable
+    }
+
     /// Sends pending output, and reads once. Waits at most `wait` if there is nothing to read.
     pub(crate) fn poll_messages(
         &mut self,
         wait: Duration,
         on_message: &mut dyn FnMut(&Message<'_>),
     ) -> Result<(), LoadError> {
+        self.poll_up_to(usize::MAX, wait, on_message)?;
+        Ok(())
+    }
+
+    /// Like [`poll_messages`](Self::poll_messages), but reads only about `bytes_max`. Returns the
+    /// number of completed flushes.
+    pub(super) fn poll_up_to(
+        &mut self,
+        bytes_max: usize,
+        wait: Duration,
+        on_message: &mut dyn FnMut(&Message<'_>),
+    ) -> Result<u32, LoadError> {
         self.connection.send()?;
         if !self.connection.is_readable {
             match self.poll.poll(&mut self.events, Some(wait)) {
@@ -88,14 +111,17 @@ impl<W: Wire> SingleClient<W> {
                 self.connection.is_read_closed |= event.is_read_closed();
             }
         }
-        if self.connection.is_readable {
-            let buffer = &mut self.buffer;
-            let clock = &self.clock;
-            let counters = &mut self.counters;
-            self.connection
-                .receive(buffer, clock, counters, &mut CallbackHandler(on_message))?;
+        if !self.connection.is_readable {
+            return Ok(0);
         }
-        Ok(())
+
+        let length = bytes_max.saturating_add(self.connection.reserved_bytes());
+        self.connection.receive(
+            &mut self.buffer[..length.min(BUFFER_BYTES)],
+            &self.clock,
+            &mut self.counters,
+            &mut CallbackHandler(on_message),
+        )
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) struct Summary<'a> {
 
 impl Summary<'_> {
     /// Computes the measurement, and verifies and deletes the streams. The caller fills in the
-    /// fields about the server.
+    /// fields about the server and the slow subscribers.
     pub(super) fn into_measurement(
         mut self,
         mut results: Vec<ThreadResult>,
@@ -109,6 +109,7 @@ impl Summary<'_> {
                 role,
                 evidence: serde_json::to_value(&evidence).expect("evidence is plain data"),
             }),
+            slow_subscribers: Vec::new(),
             generator,
             warnings,
         }

@@ -15,7 +15,7 @@ use core_affinity::CoreId;
 use mio::{Poll, Token, Waker};
 use std::panic::resume_unwind;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::SystemTime;
@@ -154,9 +154,13 @@ impl Drop for LoadThreads {
 /// Six random letters for the subjects of a run, so that simultaneous runs on one server have
 /// different subjects.
 pub(crate) fn random_tag() -> String {
+    // The loads of a combined scenario get their tags at the same time, in one process.
+    static CALLS: AtomicU64 = AtomicU64::new(0);
+    let call = CALLS.fetch_add(1, Relaxed);
+
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let time_bits = now.map_or(0, |now| u64::from(now.subsec_nanos()) ^ now.as_secs() << 30);
-    tag_from_seed(time_bits ^ u64::from(std::process::id()) << 40)
+    tag_from_seed(time_bits ^ u64::from(std::process::id()) << 40 ^ call << 32)
 }
 
 /// Derives a six-letter tag from the seed.

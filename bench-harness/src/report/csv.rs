@@ -1,9 +1,10 @@
-//! Formats records as CSV: a header line, then one line per run.
+//! Formats records as CSV: a header line, then one line per run. A combined scenario has a line for
+//! the whole, followed by one for each load.
 //!
 //! Units are as in `docs/records.md`. A value that was not measured is an empty field, not zero.
 
 use super::input::{Content, Input};
-use crate::record::{Distribution, Record, ServerCost};
+use crate::record::{Distribution, Fate, Record, ServerCost};
 use crate::scenario::Rate;
 use crate::timeline::{Counts, Interval};
 use std::iter::once;
@@ -15,6 +16,7 @@ pub(super) fn page(inputs: &[Input]) -> String {
 
 pub(crate) fn table<'a>(records: impl Iterator<Item = &'a Record>) -> String {
     let names = COLUMNS.iter().map(|(name, _)| (*name).to_owned());
+    let records = records.flat_map(|record| once(record).chain(&record.loads));
     let runs = records.map(|record| line(COLUMNS.iter().map(|(_, field)| field(record))));
     once(line(names)).chain(runs).collect()
 }
@@ -128,7 +130,22 @@ const COLUMNS: &[Column] = &[
     ("uncertain", |run| run.verdict.uncertain.to_string()),
     ("missed_rate", |run| run.missed_rate().is_some().to_string()),
     ("aborted", |run| run.aborted.is_some().to_string()),
+    ("written_bytes_per_message", |run| {
+        optional(run.written_bytes_per_message())
+    }),
+    ("disk_flushes_per_message", |run| {
+        optional(run.flushes_per_message())
+    }),
+    ("slow_subscribers_closed", |run| {
+        let subscribers = run.slow_subscribers.iter();
+        let closed = subscribers.filter(|slow| slow.fate == Fate::Closed).count();
+        optional(run.scenario.slow.map(|_| closed))
+    }),
 ];
+
+fn optional(value: Option<impl ToString>) -> String {
+    value.map_or_else(String::new, |value| value.to_string())
+}
 
 type IntervalColumn = (&'static str, fn(&Interval) -> String);
 

@@ -120,8 +120,25 @@ fn part(part: &Part<'_>) -> String {
     if !part.cases.is_empty() {
         page.push_str(&format!("\n{}", results_table(part).text()));
     }
+    page.push_str(&notes(part));
     page.push_str(&setup_and_warnings(part));
     page
+}
+
+/// A table of the figures that only some cases have. Empty if none has them.
+fn notes(part: &Part<'_>) -> String {
+    let mut table = Table::new(&[("Case", Alignment::Left), ("Note", Alignment::Left)]);
+    for case in &part.cases {
+        for note in case.notes() {
+            let row = vec![escape_markdown(&case.title()), escape_markdown(&note)];
+            table.rows.push(row);
+        }
+    }
+
+    if table.rows.is_empty() {
+        return String::new();
+    }
+    format!("\n{}", table.text())
 }
 
 fn results_table(part: &Part<'_>) -> Table {

@@ -8,6 +8,7 @@
 //! | `difference` | describes ratios |
 //! | `timeline`, `sweep` | the tables of timelines and sweeps |
 //! | `threads` | formats the CPU time of a server's threads |
+//! | `notes` | describes disk writes and slow subscribers |
 //! | `markdown`, `html` | the two pages |
 //! | `csv` | one line per run |
 //! | `plot` | the charts of the HTML page |
@@ -21,6 +22,7 @@ mod digest;
 mod html;
 mod input;
 mod markdown;
+pub(crate) mod notes;
 mod plot;
 pub(crate) mod quantity;
 pub(crate) mod sweep;

@@ -4,8 +4,9 @@
 
 use super::jetstream::REPLICAS_MAX;
 use super::quantity::Count;
-use super::{Exchange, JetStream, Length, Pick, Rate, Scenario, Sharing, Size, Work};
+use super::{Exchange, JetStream, Length, Pick, Rate, ReadRate, Scenario, Sharing, Size, Work};
 use crate::stamp;
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::fmt;
 
@@ -30,6 +31,11 @@ impl Scenario {
     /// Checks that all numbers are in range and fit together.
     pub fn check(&self) -> Result<(), ScenarioError> {
         self.check_name()?;
+        if self.is_combined() {
+            self.check_rate_and_length()?;
+            return self.check_loads();
+        }
+
         let is_reading = |jetstream: &JetStream| jetstream.work.reads_prefilled();
         let min_publishers = u32::from(!self.jetstream.as_ref().is_some_and(is_reading));
         check_range(
@@ -57,6 +63,7 @@ impl Scenario {
         self.check_size()?;
         self.check_envelope("header_share", self.header_share)?;
         self.check_envelope("reply_share", self.reply_share)?;
+        self.check_slow_subscribers()?;
         self.check_rate_and_length()?;
         self.check_memory_limits()
     }
@@ -174,8 +181,8 @@ impl Scenario {
             _ if jetstream.work.is_request_reply() => {
                 "this workload has no consumers; remove it".to_owned()
             }
-            _ if self.subjects.name.is_some() => {
-                "there is only one `subject`; use `subjects`".to_owned()
+            _ if !self.subjects.names.is_empty() => {
+                "filters need generated subjects; use `subjects` instead of `subject`".to_owned()
             }
             _ if self.subjects.count < classes => format!(
                 "there are only {} `subjects`; each filter of each stream needs one",
@@ -194,7 +201,7 @@ impl Scenario {
         if jetstream.id_share > 0.0 {
             return invalid("id_share", "does not apply to keys; remove it");
         }
-        if self.subjects.name.is_some() {
+        if !self.subjects.names.is_empty() {
             return invalid("subjects.name", "does not apply to keys; use `subjects`");
         }
         if jetstream.work == Work::Get || self.publishers == 1 {
@@ -287,23 +294,38 @@ impl Scenario {
             check_literal_subject("subjects.prefix", &subjects.prefix)?;
         }
         check_literal_subject("subjects.inbox_prefix", &subjects.inbox_prefix)?;
-        let Some(name) = &subjects.name else {
+        if subjects.names.is_empty() {
             return Ok(());
-        };
-        check_literal_subject("subjects.name", name)?;
-        if name.parse::<Count>().is_ok() {
+        }
+
+        let mut seen = BTreeSet::new();
+        for name in &subjects.names {
+            check_literal_subject("subjects.name", name)?;
+            if name.parse::<Count>().is_ok() {
+                return invalid(
+                    "subjects.name",
+                    format!(
+                        "is {name:?}, which looks like a number; for a number of subjects, use `subjects`"
+                    ),
+                );
+            }
+            if !seen.insert(name) {
+                return invalid("subjects.name", format!("has {name:?} twice"));
+            }
+        }
+
+        let named = subjects.names.len();
+        if named > NAMES_MAX {
             return invalid(
                 "subjects.name",
-                format!(
-                    "is {name:?}, which looks like a number; for a number of subjects, use `subjects`"
-                ),
+                format!("names {named} subjects, but {NAMES_MAX} is the maximum; use `prefix`"),
             );
         }
-        if subjects.count != 1 || subjects.wildcard_share > 0.0 {
+        if subjects.count as usize != named || subjects.wildcard_share > 0.0 {
             return invalid(
                 "subjects.name",
                 format!(
-                    "names one subject, but this scenario has {} (`subjects`), or wildcards; use `prefix`",
+                    "names {named}, but this scenario has {} `subjects`, or wildcards; use `prefix`",
                     subjects.count
                 ),
             );
@@ -354,8 +376,31 @@ impl Scenario {
     /// core NATS messages can have them.
     fn check_envelope(&self, field: &'static str, share: f64) -> Result<(), ScenarioError> {
         check_float_range(field, share, 0.0, 1.0)?;
+        if share == 0.0 {
+            return Ok(());
+        }
+        self.check_one_way(field)
+    }
+
+    fn check_slow_subscribers(&self) -> Result<(), ScenarioError> {
+        let Some(slow) = self.slow else {
+            return Ok(());
+        };
+        let (ReadRate::MessagesPerS(rate) | ReadRate::BytesPerS(rate)) = slow.rate;
+
+        check_range(
+            "slow-subscribers",
+            slow.subscribers,
+            1,
+            SLOW_SUBSCRIBERS_MAX,
+        )?;
+        check_float_range("slow-rate", rate, 1e-3, 1e12)?;
+        self.check_one_way("slow-rate")
+    }
+
+    /// Rejects the option `field` unless the load consists of one-way core NATS messages.
+    fn check_one_way(&self, field: &'static str) -> Result<(), ScenarioError> {
         let exchange_kind = match self.exchange {
-            _ if share == 0.0 => return Ok(()),
             _ if self.jetstream.is_some() => "streams",
             _ if self.mqtt.is_some() => "MQTT",
             Exchange::Request { .. } => "requests",
@@ -363,9 +408,7 @@ impl Scenario {
         };
         invalid(
             field,
-            format!(
-                "is for one-way messages of NATS, not for {exchange_kind}; leave it out, or set it to 0"
-            ),
+            format!("is for one-way messages of NATS, not for {exchange_kind}; leave it out"),
         )
     }
 
@@ -464,7 +507,7 @@ fn check_literal_subject(field: &'static str, subject: &str) -> Result<(), Scena
     Ok(())
 }
 
-fn invalid(field: &'static str, reason: impl Into<String>) -> Result<(), ScenarioError> {
+pub(super) fn invalid(field: &'static str, reason: impl Into<String>) -> Result<(), ScenarioError> {
     Err(ScenarioError {
         field,
         reason: reason.into(),
@@ -481,6 +524,10 @@ const STORED_MAX: u32 = 1_000_000_000;
 const BATCH_MAX: u32 = 100_000;
 const SUBJECTS_MAX: u32 = 10_000_000;
 const DEPTH_MAX: u32 = 16;
+/// Maximum number of named subjects. Before a run, each takes a request that looks for streams.
+const NAMES_MAX: usize = 1000;
+/// Maximum number of slow subscribers, which share one thread.
+const SLOW_SUBSCRIBERS_MAX: u32 = 100;
 /// Maximum length of a user-supplied subject. Well below the servers' control line limit.
 const SUBJECT_BYTES_MAX: usize = 256;
 /// Wildcards of NATS, MQTT and Redis.
@@ -538,12 +585,12 @@ mod tests {
             let blamed = |change: &dyn Fn(&mut Subjects)| blamed(|s| change(&mut s.subjects));
             let wrong = || wrong.to_owned();
             assert_eq!(blamed(&|s| s.prefix = wrong()), "subjects.prefix");
-            assert_eq!(blamed(&|s| s.name = Some(wrong())), "subjects.name");
+            assert_eq!(blamed(&|s| s.names = vec![wrong()]), "subjects.name");
             let field = blamed(&|s| s.inbox_prefix = wrong());
             assert_eq!(field, "subjects.inbox_prefix");
         }
         assert_eq!(
-            blamed(|s| s.subjects.name = Some("10k".to_owned())),
+            blamed(|s| s.subjects.names = vec!["10k".to_owned()]),
             "subjects.name"
         );
         assert_eq!(
@@ -617,7 +664,7 @@ mod tests {
             "subjects.pick"
         );
         let name = |s: &mut Scenario| {
-            s.subjects.name = Some("a".to_owned());
+            s.subjects.names = vec!["a".to_owned()];
             s.subjects.count = 1;
         };
         assert_eq!(putting(&name), "subjects.name");
@@ -705,7 +752,7 @@ mod tests {
         };
         assert_eq!(blamed(|s| s.subjects = flat), "subjects.wildcard_share");
         let several = Subjects {
-            name: Some("a".to_owned()),
+            names: vec!["a".to_owned()],
             count: 2,
             ..Subjects::default()
         };

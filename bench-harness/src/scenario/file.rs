@@ -62,9 +62,7 @@ impl ScenarioFile {
             parse_error(&Source { origin, text }, &error, &ScenarioOptions::NAMES)
         })?;
         let source = Source { origin, text };
-        let scenarios = in_file_order(tables.scenario)
-            .map(|(name, options)| scenario(&source, name, &options))
-            .collect::<Result<Vec<_>, _>>()?;
+        let scenarios = scenarios(&source, tables.scenario)?;
         if scenarios.is_empty() {
             return Err(FileError {
                 text: format!("{origin} names no scenario: write a table such as [scenario.mine]"),
@@ -129,6 +127,11 @@ impl ScenarioFile {
         })
     }
 
+    /// Returns the scenarios with these names, to be the loads of a combined scenario.
+    pub fn loads(&self, names: &[String]) -> Result<Vec<Scenario>, FileError> {
+        names.iter().map(|name| self.named(name).cloned()).collect()
+    }
+
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.scenarios.iter().map(|scenario| scenario.name.as_str())
     }
@@ -164,16 +167,61 @@ fn group(
     })
 }
 
+/// Builds and validates all scenarios, in the order of the file.
+fn scenarios(
+    source: &Source<'_>,
+    tables: BTreeMap<Spanned<String>, ScenarioOptions>,
+) -> Result<Vec<Scenario>, FileError> {
+    let tables: Vec<_> = in_file_order(tables).collect();
+
+    // A combined scenario may precede its loads, so the single ones are built first. Until its
+    // turn, it has a placeholder as its load, which makes it an error to use it as a load itself.
+    let mut file = ScenarioFile {
+        origin: source.origin.to_owned(),
+        scenarios: Vec::new(),
+        groups: Vec::new(),
+    };
+    for (name, options) in &tables {
+        file.scenarios.push(match options.loads {
+            None => scenario(source, name, options, Vec::new())?,
+            Some(_) => Scenario {
+                name: name.get_ref().clone(),
+                loads: vec![Scenario::default()],
+                ..Scenario::default()
+            },
+        });
+    }
+
+    for (index, (name, options)) in tables.iter().enumerate() {
+        let Some(load_names) = &options.loads else {
+            continue;
+        };
+        let span = source.find_key(name.span().end, "loads");
+        let span = span.unwrap_or_else(|| name.span());
+        if load_names.is_empty() {
+            return Err(source.error_at(span, "`loads` is empty; name at least two scenarios"));
+        }
+
+        let loads = file
+            .loads(load_names)
+            .map_err(|error| source.error_at(span, &error.text))?;
+        file.scenarios[index] = scenario(source, name, options, loads)?;
+    }
+    Ok(file.scenarios)
+}
+
 /// Builds and validates a scenario. An error points to the field's key, or to the scenario's name
 /// if the key is not in the file.
 fn scenario(
     source: &Source<'_>,
-    name: Spanned<String>,
+    name: &Spanned<String>,
     options: &ScenarioOptions,
+    loads: Vec<Scenario>,
 ) -> Result<Scenario, FileError> {
     let name_span = name.span();
     let mut scenario = Scenario {
-        name: name.into_inner(),
+        name: name.get_ref().clone(),
+        loads,
         ..Scenario::default()
     };
     options
@@ -328,6 +376,19 @@ mod tests {
             "ping-pong-64-at-5k",
             "ping-pong-64-at-28k",
             "ping-pong-1-at-3k",
+            "one-to-one-128-at-20k",
+            "one-to-one-128-at-200k",
+            "one-to-one-16-at-600k",
+            "one-to-one-1k-at-50k",
+            "mixed-traffic-at-100k",
+            "ping-pong-1-at-200",
+            "requests-beside-feed",
+            "slow-subscriber",
+            "stream-window-at-1k",
+            "stream-window-at-5k",
+            "stream-window-at-50k",
+            "stream-live-ack-at-2k",
+            "kv-put-1-at-1k",
             "no-interest-16",
             "one-to-one-16",
             "one-to-one-128",

@@ -6,7 +6,7 @@
 use super::jetstream::{Ack, JetStream, Storage, Work};
 use super::mqtt::{Session, Version};
 use super::quantity::{Bytes, Count, Number, Parsed, Seconds};
-use super::{Exchange, Length, Pick, Rate, Scenario, Sharing, Size};
+use super::{Exchange, Length, Pick, Rate, ReadRate, Scenario, Sharing, Size, Slow, one_or_many};
 use serde::Deserialize;
 
 /// In files, the names have hyphens instead of underscores.
@@ -15,6 +15,10 @@ use serde::Deserialize;
 pub struct ScenarioOptions {
     #[arg(skip)]
     pub about: Option<String>,
+    /// Run these scenarios at the same time, each as a load with its own result. The options for
+    /// the duration, the warm-up, the prefixes and the replicas apply to all of them
+    #[arg(long, value_name = "SCENARIOS", value_delimiter = ',', help_heading = LOAD)]
+    pub loads: Option<Vec<String>>,
     /// Connections that publish, or that send requests
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
     pub publishers: Option<Parsed<Count>>,
@@ -28,6 +32,13 @@ pub struct ScenarioOptions {
     /// Number of queue groups; a message goes to one subscriber of each group
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
     pub queue_groups: Option<Parsed<Count>>,
+    /// Add a slow subscriber that reads this many messages (5k) or payload bytes (20MiB) per
+    /// second. Its fate is reported, but it counts neither in the latency nor as a loss
+    #[arg(long, value_name = "RATE", help_heading = LOAD)]
+    pub slow_rate: Option<Parsed<ReadRate>>,
+    /// Number of slow subscribers [default: 1 with --slow-rate]
+    #[arg(long, value_name = "COUNT", help_heading = LOAD)]
+    pub slow_subscribers: Option<Parsed<Count>>,
     #[arg(skip)]
     pub request: Option<bool>,
     /// Maximum requests in flight per publisher (implies --request)
@@ -85,9 +96,11 @@ pub struct ScenarioOptions {
     /// Prefix of all subjects, such as orders.eu, for users who may only use orders.eu.>
     #[arg(long, value_name = "SUBJECT", help_heading = LOAD)]
     pub prefix: Option<String>,
-    /// Use only this subject. No other client may publish to it during the run
+    /// Use this subject instead of generated ones; may be repeated. No other client may publish to
+    /// it during the run
     #[arg(long, value_name = "SUBJECT", help_heading = LOAD, conflicts_with_all = ["subjects", "depth", "wildcards"])]
-    pub subject: Option<String>,
+    #[serde(deserialize_with = "one_or_many::deserialize")]
+    pub subject: Vec<String>,
     /// Prefix of the reply subjects [default: _INBOX]
     #[arg(long, value_name = "SUBJECT", help_heading = LOAD)]
     pub inbox_prefix: Option<String>,
@@ -139,12 +152,15 @@ const MQTT: &str = "MQTT";
 
 impl ScenarioOptions {
     /// All keys allowed in files, for suggesting the closest one after a typo.
-    pub(crate) const NAMES: [&str; 40] = [
+    pub(crate) const NAMES: [&str; 43] = [
         "about",
+        "loads",
         "publishers",
         "subscribers",
         "sharing",
         "queue-groups",
+        "slow-rate",
+        "slow-subscribers",
         "request",
         "in-flight",
         "jetstream",
@@ -205,10 +221,15 @@ impl ScenarioOptions {
         }
     }
 
-    /// Overwrites each field of `scenario` for which an option is set.
+    /// Overwrites each field of `scenario` for which an option is set. The caller resolves
+    /// `loads` first, because that needs the other scenarios of the file.
     pub fn apply(&self, scenario: &mut Scenario) -> Result<(), String> {
         self.check_conflicts()?;
         set(&mut scenario.about, self.about.clone());
+        if scenario.is_combined() {
+            return self.apply_to_loads(scenario);
+        }
+
         set_count(&mut scenario.publishers, "publishers", &self.publishers)?;
         set_count(&mut scenario.subscribers, "subscribers", &self.subscribers)?;
         set_count(&mut scenario.idle_connections, "idle", &self.idle)?;
@@ -218,21 +239,64 @@ impl ScenarioOptions {
         set(&mut scenario.reply_share, share(&self.reply_subjects));
         set(&mut scenario.rate, parsed_value(&self.rate));
         set(
-            &mut scenario.warm_up_s,
-            parsed_value(&self.warm_up).map(|Seconds(s)| s),
-        );
-        set(
             &mut scenario.churn_per_s,
             parsed_value(&self.churn).map(|Number(rate)| rate),
         );
         set(&mut scenario.verify, self.verify);
         set(&mut scenario.latency, self.latency);
         self.apply_sharing(scenario)?;
+        self.apply_slow(scenario)?;
         self.apply_exchange(scenario)?;
         self.apply_mqtt(scenario)?;
         self.apply_jetstream(scenario)?;
         self.apply_subjects(scenario)?;
         self.apply_length(scenario);
+        Ok(())
+    }
+
+    /// Applies the options that all loads of a combined scenario share, and rejects the others.
+    fn apply_to_loads(&self, scenario: &mut Scenario) -> Result<(), String> {
+        let shared = ScenarioOptions {
+            prefix: self.prefix.clone(),
+            inbox_prefix: self.inbox_prefix.clone(),
+            verify: self.verify,
+            latency: self.latency,
+            mqtt_version: self.mqtt_version,
+            ..ScenarioOptions::default()
+        };
+        let with_replicas = ScenarioOptions {
+            replicas: self.replicas.clone(),
+            ..shared.clone()
+        };
+        let allowed = ScenarioOptions {
+            about: self.about.clone(),
+            loads: self.loads.clone(),
+            duration: self.duration.clone(),
+            warm_up: self.warm_up.clone(),
+            ..with_replicas.clone()
+        };
+        if *self != allowed {
+            return Err(
+                "a scenario with `loads` takes only `duration`, `warm-up`, `prefix`, `inbox-prefix`, \
+                 `replicas`, `mqtt-version`, `verify` and `latency`. Set other options in the \
+                 scenario of each load"
+                    .to_owned(),
+            );
+        }
+        if self.replicas.is_some() && !scenario.has_streams() {
+            return Err("`replicas` needs a load with streams".to_owned());
+        }
+
+        for load in &mut scenario.loads {
+            if load.jetstream.is_some() {
+                with_replicas.apply(load)?;
+            } else {
+                shared.apply(load)?;
+            }
+        }
+
+        self.apply_length(scenario);
+        scenario.synchronize_loads();
         Ok(())
     }
 
@@ -247,7 +311,7 @@ impl ScenarioOptions {
             ),
             (
                 "subject",
-                self.subject.is_some(),
+                !self.subject.is_empty(),
                 "subjects",
                 self.subjects.is_some(),
             ),
@@ -290,6 +354,30 @@ impl ScenarioOptions {
             scenario.sharing = Sharing::Groups(groups);
         }
         Ok(())
+    }
+
+    fn apply_slow(&self, scenario: &mut Scenario) -> Result<(), String> {
+        if self.slow_subscribers == Some(Parsed(Count(0))) {
+            scenario.slow = None;
+            return Ok(());
+        }
+
+        if let Some(rate) = parsed_value(&self.slow_rate) {
+            let subscribers = scenario.slow.map_or(1, |slow| slow.subscribers);
+            scenario.slow = Some(Slow { subscribers, rate });
+        }
+
+        match &mut scenario.slow {
+            Some(slow) => set_count(
+                &mut slow.subscribers,
+                "slow-subscribers",
+                &self.slow_subscribers,
+            ),
+            None if self.slow_subscribers.is_some() => {
+                Err("`slow-subscribers` needs `slow-rate`, such as 5k or 20MiB".to_owned())
+            }
+            None => Ok(()),
+        }
     }
 
     fn apply_exchange(&self, scenario: &mut Scenario) -> Result<(), String> {
@@ -374,7 +462,13 @@ impl ScenarioOptions {
         set_count(&mut subjects.count, "subjects", &self.subjects)?;
         set_count(&mut subjects.depth, "depth", &self.depth)?;
         set(&mut subjects.prefix, self.prefix.clone());
-        set(&mut subjects.name, self.subject.clone().map(Some));
+        if !self.subject.is_empty() {
+            // A scenario with several generated subjects depends on their number, so it keeps that.
+            if subjects.count == 1 || !subjects.names.is_empty() {
+                subjects.count = u32::try_from(self.subject.len()).unwrap_or(u32::MAX);
+            }
+            subjects.names.clone_from(&self.subject);
+        }
         set(&mut subjects.inbox_prefix, self.inbox_prefix.clone());
         set(
             &mut subjects.wildcard_share,
@@ -388,6 +482,9 @@ impl ScenarioOptions {
     }
 
     fn apply_length(&self, scenario: &mut Scenario) {
+        if let Some(Parsed(Seconds(seconds))) = self.warm_up {
+            scenario.warm_up_s = seconds;
+        }
         if let Some(Parsed(Seconds(seconds))) = self.duration {
             scenario.length = Length::Seconds(seconds);
         }
@@ -493,6 +590,45 @@ mod tests {
         assert_eq!(scenario.subscribers, 0);
         let error = form("window = 5").apply(&mut Scenario::default());
         assert!(error.is_err_and(|text| text.starts_with("`window` needs `jetstream`")));
+    }
+
+    #[test]
+    fn named_subjects_are_one_or_a_list_in_files_and_records() {
+        for (text, recorded) in [
+            ("subject = 'a'", r#""name":"a""#),
+            ("subject = ['a', 'b.c']", r#""name":["a","b.c"]"#),
+        ] {
+            let scenario = applied(&[text]);
+            assert_eq!(scenario.check(), Ok(()));
+
+            let json = serde_json::to_string(&scenario).unwrap();
+            assert!(json.contains(recorded), "{json}");
+            assert_eq!(serde_json::from_str::<Scenario>(&json).unwrap(), scenario);
+        }
+
+        assert!(toml::from_str::<ScenarioOptions>("subject = []").is_err());
+        assert!(applied(&["subject = ['a', 'a']"]).check().is_err());
+        let too_few = applied(&["subjects = 4", "subject = ['a', 'b']"]);
+        assert!(too_few.check().is_err());
+    }
+
+    #[test]
+    fn slow_subscribers_need_a_rate_and_one_way_messages() {
+        let scenario = applied(&["slow-rate = 50\nslow-subscribers = 3", "slow-rate = '1KiB'"]);
+        let expected = Slow {
+            subscribers: 3,
+            rate: ReadRate::BytesPerS(1024.0),
+        };
+        assert_eq!(scenario.slow, Some(expected));
+        let removed = applied(&["slow-rate = 50", "slow-subscribers = 0"]);
+        assert_eq!(removed.slow, None);
+
+        let error = form("slow-subscribers = 2").apply(&mut Scenario::default());
+        assert!(error.is_err_and(|text| text.contains("needs `slow-rate`")));
+        for text in ["slow-rate = 0", "slow-rate = 5\nrequest = true"] {
+            let error = applied(&[text]).check().expect_err(text);
+            assert_eq!(error.field, "slow-rate");
+        }
     }
 
     #[test]

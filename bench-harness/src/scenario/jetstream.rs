@@ -1,5 +1,6 @@
 //! The JetStream settings of a scenario, and the names of its streams.
 
+use super::subjects::{common_prefix, dealt_names};
 use super::{API_PREFIX, Exchange, Scenario, is_zero};
 use serde::{Deserialize, Serialize};
 use std::io::Write;
@@ -117,10 +118,18 @@ impl JetStream {
 
 impl Scenario {
     /// Returns the streams' replica count, which is also the minimum cluster size. 1 without
-    /// streams.
+    /// streams, and the highest count if there are several loads.
     pub fn replicas(&self) -> u16 {
-        let replicas = self.jetstream.map_or(1, |jetstream| jetstream.replicas);
+        let streams = self.all_loads().iter().filter_map(|load| load.jetstream);
+        let replicas = streams.map(|jetstream| jetstream.replicas).max();
+        let replicas = replicas.unwrap_or(1);
         u16::try_from(replicas).unwrap_or(u16::MAX)
+    }
+
+    /// Whether any load has streams in files.
+    pub fn has_file_streams(&self) -> bool {
+        let mut streams = self.all_loads().iter().filter_map(|load| load.jetstream);
+        streams.any(|jetstream| jetstream.storage == Storage::File)
     }
 
     /// The share of messages with a `Nats-Msg-Id`.
@@ -181,8 +190,8 @@ pub struct StreamNames {
 #[derive(Debug, Clone)]
 pub struct StreamName {
     pub stream: String,
-    /// Matches all subjects of this stream.
-    pub pattern: String,
+    /// The subjects in the stream's configuration: one wildcard, or those that the user has named.
+    pub patterns: Vec<String>,
     /// The prefix of the stream's subjects. It is followed by one number, or two with filters.
     pub subject_prefix: Vec<u8>,
     /// The prefix for storing a message. It differs from `subject_prefix` only for a bucket in
@@ -198,15 +207,20 @@ impl StreamNames {
     pub(super) fn new(scenario: &Scenario, jetstream: &JetStream, tag: &str, root: &str) -> Self {
         let name = |number: u32| {
             let stream = format!("BENCH_{tag}_{number}");
-            match &scenario.subjects.name {
-                _ if jetstream.work.has_buckets() => StreamName::bucket(&stream, jetstream.work),
-                Some(subject) => StreamName::new(stream, subject.clone(), subject.clone()),
-                None => {
-                    let prefix = format!("{root}.{number}.");
-                    let wildcard = if jetstream.filters > 0 { '>' } else { '*' };
-                    StreamName::new(stream, format!("{prefix}{wildcard}"), prefix)
-                }
+            if jetstream.work.has_buckets() {
+                return StreamName::bucket(&stream, jetstream.work);
             }
+
+            let named = dealt_names(&scenario.subjects.names, number, jetstream.streams);
+            if !named.is_empty() {
+                let prefix = common_prefix(&named);
+                return StreamName::new(stream, named, prefix);
+            }
+
+            let prefix = format!("{root}.{number}.");
+            let wildcard = if jetstream.filters > 0 { '>' } else { '*' };
+            let patterns = vec![format!("{prefix}{wildcard}")];
+            StreamName::new(stream, patterns, prefix.into_bytes())
         };
         StreamNames {
             streams: (0..jetstream.streams).map(name).collect(),
@@ -281,13 +295,13 @@ impl StreamNames {
 }
 
 impl StreamName {
-    fn new(stream: String, pattern: String, prefix: String) -> StreamName {
+    fn new(stream: String, patterns: Vec<String>, prefix: Vec<u8>) -> StreamName {
         StreamName {
             stream,
-            pattern,
-            request_prefix: prefix.clone().into_bytes(),
-            publish_prefix: prefix.clone().into_bytes(),
-            subject_prefix: prefix.into_bytes(),
+            patterns,
+            request_prefix: prefix.clone(),
+            publish_prefix: prefix.clone(),
+            subject_prefix: prefix,
         }
     }
 
@@ -301,7 +315,7 @@ impl StreamName {
         };
         StreamName {
             stream,
-            pattern: format!("{prefix}>"),
+            patterns: vec![format!("{prefix}>")],
             publish_prefix: prefix.clone().into_bytes(),
             subject_prefix: prefix.into_bytes(),
             request_prefix: request_prefix.into_bytes(),

@@ -7,7 +7,9 @@ mod check;
 pub mod file;
 pub mod form;
 pub mod jetstream;
+mod loads;
 pub mod mqtt;
+mod one_or_many;
 pub mod quantity;
 pub mod size;
 pub mod subjects;
@@ -63,10 +65,33 @@ pub struct Scenario {
     pub churn_per_s: f64,
     /// Connections with one subscription each, which get no messages.
     pub idle_connections: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub slow: Option<Slow>,
     /// Verify the order and the checksum of each delivery. Without it, deliveries are only counted.
     pub verify: bool,
     /// Record the latency of each delivery.
     pub latency: bool,
+    /// The loads of a combined scenario, which run at the same time. Empty for a single load.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub loads: Vec<Scenario>,
+}
+
+/// Additional subscribers that get all messages, but read them at a limited rate. They do not count
+/// in the load's deliveries, latencies and verdict.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Slow {
+    pub subscribers: u32,
+    /// The rate of each of them.
+    pub rate: ReadRate,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ReadRate {
+    MessagesPerS(f64),
+    /// Payload bytes, without the protocol's framing.
+    BytesPerS(f64),
 }
 
 /// Which subscribers get a message.
@@ -106,9 +131,10 @@ pub struct Subjects {
     /// The prefix of all subjects, such as `orders.eu`, for users with limited permissions. May be
     /// empty.
     pub prefix: String,
-    /// Use only this subject, instead of generated names.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub name: Option<String>,
+    /// The subjects that the user has named, `count` of them. If empty, names are generated.
+    #[serde(rename = "name", with = "one_or_many")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
     /// The prefix of the reply subjects of requests.
     pub inbox_prefix: String,
     /// The share of subscriptions with wildcards, 0 to 1. The others have one subject each.
@@ -185,8 +211,10 @@ impl Default for Scenario {
             warm_up_s: 1.0,
             churn_per_s: 0.0,
             idle_connections: 0,
+            slow: None,
             verify: true,
             latency: true,
+            loads: Vec::new(),
         }
     }
 }
@@ -197,7 +225,7 @@ impl Default for Subjects {
             count: 1,
             depth: 2,
             prefix: String::new(),
-            name: None,
+            names: Vec::new(),
             inbox_prefix: INBOX_PREFIX.to_owned(),
             wildcard_share: 0.0,
             pick: Pick::InTurn,

@@ -2,7 +2,7 @@
 //! the command line and in files. [`Scenario::check`](super::Scenario::check) checks the ranges of
 //! the parsed values.
 
-use super::{Ack, Pick, Rate, Share, Sharing, Size, Storage, Work};
+use super::{Ack, Pick, Rate, ReadRate, Share, Sharing, Size, Storage, Work};
 use serde::de::{self, Deserialize, Deserializer, Visitor};
 use std::fmt;
 use std::marker::PhantomData;
@@ -135,6 +135,23 @@ impl FromStr for Rate {
         parse_with_suffix(text, &DECIMAL_SUFFIXES)
             .map(Rate::PerSecond)
             .map_err(|_| format!("`{text}` is not a rate: write messages per second (100k) or max"))
+    }
+}
+
+impl FromStr for ReadRate {
+    type Err = String;
+
+    /// Messages per second, or bytes per second if the unit ends in `B`.
+    fn from_str(text: &str) -> Result<ReadRate, String> {
+        let amount = text.strip_suffix("/s").unwrap_or(text);
+        let rate = if amount.ends_with('B') {
+            parse_with_suffix(amount, &BINARY_SUFFIXES).map(ReadRate::BytesPerS)
+        } else {
+            parse_with_suffix(amount, &DECIMAL_SUFFIXES).map(ReadRate::MessagesPerS)
+        };
+        rate.map_err(|_| {
+            format!("`{text}` is not a rate: write messages (5k) or bytes (20MiB) per second")
+        })
     }
 }
 
@@ -383,6 +400,9 @@ mod tests {
         assert_eq!(read("zipf:1.1"), Ok(Pick::Zipf { exponent: 1.1 }));
         assert_eq!(read("own"), Ok(Pick::Own));
         assert_eq!(read("groups:2"), Ok(Sharing::Groups(2)));
+        assert_eq!(read("5k"), Ok(ReadRate::MessagesPerS(5000.0)));
+        assert_eq!(read("2KiB/s"), Ok(ReadRate::BytesPerS(2048.0)));
+        assert!(read::<ReadRate>("max").is_err());
         assert!(read::<Rate>("fast").is_err());
         assert!(read::<Pick>("zipf").is_err());
         assert!(read::<Sharing>("groups").is_err());

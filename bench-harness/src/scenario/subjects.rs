@@ -8,7 +8,7 @@
 //!   wildcard matches a block. Each subject matches exactly one subscription of a subscriber, so a
 //!   server must not deliver it twice.
 //! - All names start with the scenario's prefix and the run's tag (a few random letters), so they
-//!   do not collide with other clients. The exception is a subject named by the user.
+//!   do not collide with other clients. The exceptions are subjects named by the user.
 //!
 //! For example, with a depth of three, `runtag.0x12.5` is subject 5 of block 12 in class 0. A
 //! greater depth inserts tokens before these.
@@ -26,8 +26,8 @@ pub struct SubjectNames {
     tag: String,
     inbox_root: String,
     api_prefix: String,
-    /// The only subject, if the scenario names one.
-    fixed_subject: Option<String>,
+    /// The subjects that the user has named. If there are any, no names are generated.
+    named: Vec<String>,
     streams: Option<StreamNames>,
     count: u32,
     depth: u32,
@@ -51,7 +51,7 @@ impl SubjectNames {
             tag: tag.to_owned(),
             inbox_root: format!("{}.{tag}", subjects.inbox_prefix),
             api_prefix: API_PREFIX.to_owned(),
-            fixed_subject: subjects.name.clone(),
+            named: subjects.names.clone(),
             count: subjects.count,
             depth: subjects.depth,
             classes,
@@ -120,8 +120,8 @@ impl SubjectNames {
 
     /// Appends the name of a subject.
     pub fn write(&self, subject: u32, out: &mut Vec<u8>) {
-        if let Some(fixed_subject) = &self.fixed_subject {
-            out.extend_from_slice(fixed_subject.as_bytes());
+        if let Some(name) = self.named.get(subject as usize) {
+            out.extend_from_slice(name.as_bytes());
             return;
         }
         if let Some(streams) = &self.streams {
@@ -146,16 +146,17 @@ impl SubjectNames {
 
     /// Appends the subject of a message that is stored before the run.
     pub fn write_stored(&self, subject: u32, out: &mut Vec<u8>) {
-        match (&self.streams, &self.fixed_subject) {
-            (Some(streams), None) => streams.write_stored(subject, out),
+        match &self.streams {
+            Some(streams) if self.named.is_empty() => streams.write_stored(subject, out),
             _ => self.write(subject, out),
         }
     }
 
-    /// The prefix that is common to all names of a class, and unique to it.
+    /// The prefix that is common to all names of a class. For generated names, it is also unique to
+    /// the class.
     pub fn prefix(&self, class: u32) -> Vec<u8> {
-        if let Some(fixed_subject) = &self.fixed_subject {
-            return fixed_subject.clone().into_bytes();
+        if !self.named.is_empty() {
+            return common_prefix(&dealt_names(&self.named, class, self.classes));
         }
         if let Some(streams) = &self.streams {
             return streams.prefix(class);
@@ -229,6 +230,23 @@ impl SubjectNames {
         // No separator is needed before the class number, because the tag ends with a letter.
         put(out, format_args!("{class}x"));
     }
+}
+
+/// Returns the names that the recipient at `index` gets, if they are dealt out to `count`.
+pub(super) fn dealt_names(names: &[String], index: u32, count: u32) -> Vec<String> {
+    let dealt = names.iter().skip(index as usize).step_by(count as usize);
+    dealt.cloned().collect()
+}
+
+/// Returns the bytes with which all names start.
+pub(super) fn common_prefix(names: &[String]) -> Vec<u8> {
+    let mut prefix = names.first().cloned().unwrap_or_default().into_bytes();
+    for name in names {
+        while !name.as_bytes().starts_with(&prefix) {
+            prefix.pop();
+        }
+    }
+    prefix
 }
 
 /// The class of subjects that a subscriber gets.

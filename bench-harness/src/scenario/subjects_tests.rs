@@ -35,6 +35,23 @@ fn matches(pattern: &str, subject: &str) -> bool {
     }
 }
 
+#[test]
+fn named_subjects_are_dealt_out_like_generated_ones() {
+    let named = ["orders.eu", "alarms", "orders.us"].map(str::to_owned);
+    let subjects = Subjects {
+        count: 3,
+        names: named.to_vec(),
+        ..Subjects::default()
+    };
+    let names = SubjectNames::new(&scenario(Sharing::Dealt, 2, subjects), "tag");
+
+    assert_eq!([0, 1, 2].map(|subject| name(&names, subject)), named);
+    assert_eq!(names.patterns(0), ["orders.eu", "orders.us"]);
+    assert_eq!(names.prefix(0), b"orders.");
+    assert_eq!(names.patterns(1), ["alarms"]);
+    assert_eq!(names.prefix(1), b"alarms");
+}
+
 proptest! {
     #[test]
     fn each_subject_has_one_subscription_of_its_class_and_none_of_another(

@@ -299,9 +299,10 @@ impl Server {
     /// This server with the arguments that the scenario needs.
     #[must_use]
     pub fn for_scenario(&self, scenario: &Scenario) -> Server {
-        match scenario.jetstream {
-            Some(_) => self.with_jetstream(),
-            None => self.clone(),
+        if scenario.has_streams() {
+            self.with_jetstream()
+        } else {
+            self.clone()
         }
     }
 
@@ -369,6 +370,11 @@ impl Server {
 
     /// A feature that the scenario needs and this server does not have.
     pub fn missing_capability(&self, scenario: &Scenario) -> Option<Capability> {
+        if scenario.is_combined() {
+            let mut loads = scenario.loads.iter();
+            return loads.find_map(|load| self.missing_capability(load));
+        }
+
         let jetstream_needs =
             |need: fn(&JetStream) -> bool| scenario.jetstream.as_ref().is_some_and(need);
         let required = [

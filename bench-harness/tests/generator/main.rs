@@ -35,6 +35,7 @@ mod report_html;
 mod report_markdown;
 mod running;
 mod servers_start;
+mod several_loads;
 mod shares;
 mod streaming;
 mod streams;

@@ -93,7 +93,7 @@ pub(super) fn consumer_config(jetstream: &JetStream, stream: &str, consumer: &st
 fn bucket_config(jetstream: &JetStream, name: &StreamName) -> Value {
     json!({
         "name": name.stream,
-        "subjects": [name.pattern],
+        "subjects": name.patterns,
         "storage": jetstream.storage.name(),
         "retention": "limits",
         "discard": "new",
@@ -119,7 +119,7 @@ fn stream_config(jetstream: &JetStream, name: &StreamName) -> Value {
     };
     json!({
         "name": name.stream,
-        "subjects": [name.pattern],
+        "subjects": name.patterns,
         "storage": jetstream.storage.name(),
         "retention": retention,
         "discard": "old",

@@ -2,7 +2,7 @@
 
 use super::Case;
 use crate::report::quantity::{bytes, count, pluralize, rate, seconds};
-use crate::scenario::{Exchange, JetStream, Length, Pick, Rate, Scenario, Sharing, Size};
+use crate::scenario::{Exchange, JetStream, Length, Pick, Rate, ReadRate, Scenario, Sharing, Size};
 
 impl Case<'_> {
     /// Returns a title such as `fan-out-8 at 200 k/s`. It includes the rate, because a comparison
@@ -22,6 +22,10 @@ impl Case<'_> {
     /// Returns the publishers, subscribers and payload size in short form, such as `1 → 8, 128 B`.
     pub(in crate::report) fn summary(&self) -> String {
         let scenario = self.scenario;
+        if scenario.is_combined() {
+            return "all loads together".to_owned();
+        }
+
         let mut text = format!(
             "{} → {}, {}",
             count(scenario.publishers.into()),
@@ -38,6 +42,9 @@ impl Case<'_> {
         if let Some(mqtt) = scenario.mqtt {
             text.push_str(&format!(", {mqtt}"));
         }
+        if let Some(slow) = scenario.slow {
+            text.push_str(&format!(", {} slow", slow.subscribers));
+        }
         if scenario.idle_connections > 0 {
             text.push_str(&format!(
                 ", {} idle",
@@ -50,6 +57,11 @@ impl Case<'_> {
     /// All parameters, as names and values.
     pub(in crate::report) fn parameters(&self) -> Vec<(&'static str, String)> {
         let scenario = self.scenario;
+        if scenario.is_combined() {
+            let names: Vec<&str> = scenario.loads.iter().map(|load| &*load.name).collect();
+            return vec![("Loads", names.join(", ")), ("Duration", length(scenario))];
+        }
+
         let mut list = vec![
             ("Publishers", count(scenario.publishers.into())),
             ("Subscribers", subscribers(scenario)),
@@ -76,6 +88,14 @@ impl Case<'_> {
         }
         if let Some(filters @ 1..) = scenario.jetstream.map(|jetstream| jetstream.filters) {
             list.push(("Filters per stream", count(filters.into())));
+        }
+        if let Some(slow) = scenario.slow {
+            let read_rate = match slow.rate {
+                ReadRate::MessagesPerS(per_s) => rate(per_s),
+                ReadRate::BytesPerS(per_s) => format!("{}/s", bytes(per_s)),
+            };
+            let text = format!("{}, reading {read_rate}", slow.subscribers);
+            list.push(("Slow subscribers", text));
         }
         if scenario.churn_per_s > 0.0 {
             list.push(("Subscription changes", rate(scenario.churn_per_s)));
@@ -152,11 +172,12 @@ fn subjects(scenario: &Scenario) -> String {
         Pick::Uniform => "at random".to_owned(),
         Pick::Zipf { exponent } => format!("at random (Zipf {exponent})"),
     };
-    let mut text = format!(
-        "{} with {}",
-        count(subjects.count.into()),
-        pluralize(subjects.depth as usize, "token")
-    );
+    let mut text = if subjects.names.is_empty() {
+        let tokens = pluralize(subjects.depth as usize, "token");
+        format!("{} with {tokens}", count(subjects.count.into()))
+    } else {
+        subjects.names.join(", ")
+    };
     if subjects.count > 1 {
         text.push_str(&format!(", {pick}"));
     }

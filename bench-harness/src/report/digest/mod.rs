@@ -3,7 +3,8 @@
 //! A part is one comparison, all single runs, or the sweeps of one kind and scenario. A part that
 //! is not made of sweeps has cases (a scenario at one rate), and a case has a series of runs for
 //! each server. A series' metrics are the medians over its runs, and its histograms are the sums
-//! over its runs. Ratios are read from the input file, not recomputed.
+//! over its runs. Ratios are read from the input file, not recomputed. A combined scenario has a
+//! case for the whole, followed by one for each load.
 
 mod histogram;
 mod load;
@@ -15,9 +16,9 @@ pub(super) use histogram::latency_curve;
 pub(super) use verification::Verification;
 
 use super::quantity::{cores, pluralize};
-use super::{Content, Input, ReportError, sweep, timeline};
+use super::{Content, Input, ReportError, notes, sweep, timeline};
 use crate::record::{
-    Comparison, Finding, GateResult, Machine, Ratios, Record, ServerIdentity, Spread, Sweep,
+    self, Comparison, Finding, GateResult, Machine, Ratios, Record, ServerIdentity, Spread, Sweep,
     SweepKind,
 };
 use crate::scenario::Scenario;
@@ -42,6 +43,8 @@ pub(super) struct Part<'a> {
 pub(super) struct Case<'a> {
     pub scenario: &'a Scenario,
     pub series: Vec<Series<'a>>,
+    /// Whether this is one load of the preceding combined scenario, and so has no runs of its own.
+    is_load: bool,
 }
 
 /// One server in one case.
@@ -138,9 +141,36 @@ impl<'a> Part<'a> {
                 entry.ratios = case.ratios.get(server);
                 series.push(entry);
             }
-            part.add_case(&case.scenario, series);
+            part.add_case(&case.scenario, series, false);
+            part.add_compared_loads(input, comparison, case)?;
         }
         Ok(part)
+    }
+
+    /// Adds a case for each load, if `case` is that of a combined scenario.
+    fn add_compared_loads(
+        &mut self,
+        input: &Input,
+        comparison: &Comparison,
+        case: &'a record::Case,
+    ) -> Result<(), ReportError> {
+        for (index, ratios) in case.load_ratios.iter().enumerate() {
+            let Some(scenario) = case.load_scenario(index) else {
+                break;
+            };
+
+            let mut series = Vec::new();
+            for (slot, server) in comparison.servers.iter().enumerate() {
+                let runs = (case.rounds.iter().flat_map(|round| &round.records))
+                    .filter(|record| record.server.name == *server)
+                    .filter_map(|record| record.loads.get(index));
+                let mut entry = Series::from_runs(input, server.clone(), slot, runs.collect())?;
+                entry.ratios = ratios.get(server);
+                series.push(entry);
+            }
+            self.add_case(scenario, series, true);
+        }
+        Ok(())
     }
 
     fn from_runs(runs: &[(&Input, &'a Record)]) -> Result<Part<'a>, ReportError> {
@@ -176,13 +206,27 @@ impl<'a> Part<'a> {
                 };
                 series.push(Series::from_runs(input, label, slot, vec![record])?);
             }
-            part.add_case(scenario, series);
+            let labels: Vec<String> = series.iter().map(|entry| entry.label.clone()).collect();
+            part.add_case(scenario, series, false);
+
+            for (index, load) in matching[0].1.loads.iter().enumerate() {
+                let mut series = Vec::new();
+                for (slot, (input, record)) in matching.iter().enumerate() {
+                    let runs = Vec::from_iter(record.loads.get(index));
+                    series.push(Series::from_runs(input, labels[slot].clone(), slot, runs)?);
+                }
+                part.add_case(&load.scenario, series, true);
+            }
         }
         Ok(part)
     }
 
-    fn add_case(&mut self, scenario: &'a Scenario, series: Vec<Series<'a>>) {
-        let case = Case { scenario, series };
+    fn add_case(&mut self, scenario: &'a Scenario, series: Vec<Series<'a>>, is_load: bool) {
+        let case = Case {
+            scenario,
+            series,
+            is_load,
+        };
         for entry in &case.series {
             for run in &entry.runs {
                 let is_same =
@@ -210,8 +254,7 @@ impl<'a> Part<'a> {
     }
 
     pub(super) fn runs(&self) -> impl Iterator<Item = &'a Record> + '_ {
-        let series = self.cases.iter().flat_map(|case| &case.series);
-        series.flat_map(|series| series.runs.iter().copied())
+        self.series().flat_map(|series| series.runs.iter().copied())
     }
 
     /// Returns whether the outcome is good, and a short summary of it.
@@ -285,8 +328,10 @@ impl<'a> Part<'a> {
         (interrupted + unmeasured + missed.len() == 0, sentence)
     }
 
+    /// The series of all cases, with each run in exactly one of them.
     fn series(&self) -> impl Iterator<Item = &Series<'a>> {
-        self.cases.iter().flat_map(|case| &case.series)
+        let whole_cases = self.cases.iter().filter(|case| !case.is_load);
+        whole_cases.flat_map(|case| &case.series)
     }
 
     /// The servers against which the first server has ratios.
@@ -356,11 +401,34 @@ impl<'a> Part<'a> {
              requests, divided by round trips."
                 .to_owned(),
         );
+        if self.cases.iter().any(|case| case.is_load) {
+            method.push(
+                "Loads: the cases named SCENARIO/LOAD ran at the same time. The server's CPU time \
+                 and memory belong to all of them, so only the case SCENARIO has those."
+                    .to_owned(),
+            );
+        }
+        if self.runs().any(|run| run.flushes_per_message().is_some()) {
+            method.push(
+                "Disk flushes: those of the whole device, including other programs'.".to_owned(),
+            );
+        }
         method
     }
 }
 
 impl Case<'_> {
+    /// Sentences about each server's disk writes and slow subscribers.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let mut sentences = Vec::new();
+        for series in &self.series {
+            for note in notes::all(&series.runs) {
+                sentences.push(format!("{}: {note}", series.label));
+            }
+        }
+        sentences
+    }
+
     /// Whether the values are medians over several runs.
     pub(super) fn has_rounds(&self) -> bool {
         self.series.iter().any(|series| series.runs.len() > 1)

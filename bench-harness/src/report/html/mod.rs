@@ -139,6 +139,9 @@ fn render_case(id: &str, case: &Case<'_>) -> String {
         );
     }
     text.push_str("</dl>\n");
+    for note in case.notes() {
+        let _ = writeln!(text, "<p>{}</p>", Escaped(&note));
+    }
     for (index, series) in case.series.iter().enumerate() {
         if let [run] = series.runs[..] {
             text.push_str(&charts::timeline(
