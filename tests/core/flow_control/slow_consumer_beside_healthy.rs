@@ -1,5 +1,5 @@
-//! A subscriber that keeps reading, but more slowly than a feed, is closed if it would otherwise set
-//! the pace for a healthy one.
+//! A subscriber that keeps reading, but more slowly than a feed, is closed if it would otherwise
+//! set the pace for a healthy one.
 
 use crate::links::mesh::Kind::Trunkline;
 use crate::links::mesh::{Config, Mesh, QUIET};
@@ -36,7 +36,7 @@ fn on_one_server(shards: u32, healthy_subject: &str) {
     subscribe(&mut slow, "feed 1");
     subscribe(&mut healthy, &format!("{healthy_subject} 1"));
 
-    feed_until_closed(publisher, (&server, slow), (healthy_subject, healthy));
+    feed_until_closed(&server, publisher, slow, healthy, healthy_subject);
 }
 
 #[test]
@@ -47,13 +47,16 @@ fn it_is_closed_beside_a_subscriber_on_the_publishers_server() {
     mesh.settle(QUIET);
 
     let publisher = mesh.servers[0].join(QUIET);
-    feed_until_closed(publisher, (&mesh.servers[1], slow), ("feed", healthy));
+    feed_until_closed(&mesh.servers[1], publisher, slow, healthy, "feed");
 }
 
+/// `server` is that of the slow subscriber.
 fn feed_until_closed(
+    server: &Server,
     mut publisher: RawClient,
-    (server, mut slow): (&Server, RawClient),
-    (healthy_subject, mut healthy): (&str, RawClient),
+    mut slow: RawClient,
+    mut healthy: RawClient,
+    healthy_subject: &str,
 ) {
     let mut window = Vec::new();
     for _ in 0..WINDOW {

@@ -6,9 +6,9 @@
 //! only draining earns credit.
 //!
 //! Above three quarters of the outbox's limit, which is nats-server's threshold, the outbox also
-//! *stalls* its publishers: these pauses need no credit, and are proportional to the incoming bytes.
-//! A stuck connection gets no stalls, and is soon closed. Nor does a subscriber whose stalls delay
-//! others (see `stalls`).
+//! *stalls* its publishers: these pauses need no credit, and are proportional to the incoming
+//! bytes. A stuck connection gets no stalls, and is soon closed. Nor does a subscriber whose stalls
+//! delay others (see `stalls`).
 
 use super::{Outbox, Outboxes};
 use crate::lanes::{Origin, Pause, Sender};
