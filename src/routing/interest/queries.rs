@@ -1,6 +1,6 @@
 //! Queries about a subject's recipients. None of them delivers a message.
 
-use super::{Audience, CacheHint, Hop, Interest, Recipients, Scope, SubscriptionId};
+use super::{CacheHint, Hop, Interest, Recipients, Scope, SubscriptionId};
 use trunkline_base::ids::{AccountId, ShardSet, Slot};
 
 impl Interest {
@@ -46,16 +46,6 @@ impl Interest {
     pub fn peer_shards_for(&mut self, scope: Scope, subject: &[u8]) -> ShardSet {
         let resolved = self.answer(scope, subject, &mut CacheHint::default());
         resolved.map_or(ShardSet::EMPTY, |resolved| resolved.answer.shards())
-    }
-
-    /// Whether another server has a plain subscription for a subject. It misses a link on another
-    /// shard that also has a local subscriber.
-    pub fn has_remote_subscriber(&mut self, account: AccountId, subject: &[u8]) -> bool {
-        let local_shards = self.peer_shards_for(Scope::new(account, Audience::CLIENTS), subject);
-        let resolved = self.answer(Scope::served(account), subject, &mut CacheHint::default());
-        resolved.is_some_and(|resolved| {
-            resolved.answer.has_plain_links() || resolved.answer.shards() != local_shards
-        })
     }
 
     /// Like `peer_shards_for`, but including the shards that only have members of queue groups.

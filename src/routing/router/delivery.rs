@@ -21,7 +21,7 @@ use crate::interest::{
     Answer, Audience, DeliveryCounts, Fanout, GroupFanout, Recipients, Subscribers, SubscriptionId,
     Target,
 };
-use crate::lanes::{Lanes, Origin, Routing};
+use crate::lanes::{Lanes, Routing};
 use bytes::Bytes;
 use trunkline_base::budget::cost;
 use trunkline_base::ids::{ShardId, ShardSet, Slot};
@@ -419,22 +419,10 @@ impl<W: Watch> Delivering<'_, W> {
         }
         self.counters.delivered.count(size);
         if delivered == Delivered::OverShare {
-            self.apply_backpressure(envelope, slot);
+            self.outboxes
+                .apply_backpressure(slot, envelope.routing.publisher);
         }
         true
-    }
-
-    #[cold]
-    #[inline(never)]
-    fn apply_backpressure(&mut self, envelope: &Envelope<'_>, slot: Slot) {
-        let Routing {
-            publisher, scope, ..
-        } = envelope.routing;
-        if self.outboxes.apply_backpressure(slot, publisher) && publisher.origin() == Origin::Link {
-            let subject = envelope.uniform.first.subject;
-            self.outboxes
-                .record_stalled_link(publisher, scope.account(), subject);
-        }
     }
 
     /// Delivers to a connection that needs the message in a different encoding than the
@@ -581,7 +569,8 @@ impl<W: Watch> Delivering<'_, W> {
             .delivered
             .count_many(count, uniform.first.size());
         if delivered == Delivered::OverShare {
-            self.apply_backpressure(envelope, slot);
+            self.outboxes
+                .apply_backpressure(slot, envelope.routing.publisher);
         }
         true
     }

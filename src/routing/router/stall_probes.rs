@@ -1,4 +1,4 @@
-//! The parts of `outbox::stalls` that need the lanes or the interest. *Off the hot path.*
+//! The part of `outbox::stalls` that needs the lanes. *Off the hot path.*
 
 use super::Router;
 use crate::lanes::Sender;
@@ -17,17 +17,5 @@ impl Router {
             self.lanes.send_stall_probe(id);
         }
         decision.until
-    }
-
-    /// Objects to the stalls of a link if they delay subscribers on other servers.
-    #[inline]
-    pub fn check_stalled_link(&mut self) {
-        if let Some(stalled) = self.outboxes.take_stalled_link()
-            && self
-                .interest
-                .has_remote_subscriber(stalled.account, &stalled.subject)
-        {
-            self.outboxes.object_for_remote_subscribers(stalled.link);
-        }
     }
 }

@@ -299,7 +299,6 @@ impl Sessions {
         }
         self.log_oversized();
         self.close_overflowed();
-        self.router.check_stalled_link();
         while let Some((publisher, pause)) = self.router.outboxes.next_pause() {
             self.dispatch_to_publisher(
                 publisher,

@@ -57,7 +57,6 @@ impl WaitQueues {
 impl Sessions {
     /// Pauses a publisher because its messages cannot be sent as fast as they arrive.
     pub(super) fn pause(&mut self, id: ConnectionId, pause: Pause) {
-        let publisher = Sender::new(self.router.lanes.shard(), id);
         match pause {
             Pause::Short | Pause::Stall(_) | Pause::Long | Pause::Throttled => {
                 self.pause_until(id, pause, self.now.after(pause.duration()));
@@ -68,12 +67,12 @@ impl Sessions {
                 }
             }
             Pause::Objection => {
-                self.router.outboxes.set_objection(publisher, true);
+                let publisher = Sender::new(self.router.lanes.shard(), id);
+                self.router.outboxes.record_objection(publisher);
                 if self.intake(id).is_some_and(|intake| !intake.is_throttled()) {
                     self.resume_later(id);
                 }
             }
-            Pause::Withdrawal => self.router.outboxes.set_objection(publisher, false),
             Pause::Unthrottled => {
                 if self.intake(id).is_some_and(|intake| intake.is_throttled()) {
                     self.resume_later(id);

@@ -10,9 +10,10 @@ use std::thread;
 use std::time::Duration;
 
 const PAYLOAD: usize = 64 << 10;
-const WINDOW: usize = 16;
+/// A burst that takes the healthy subscriber far beyond the size at which backpressure starts.
+const WINDOW: usize = 96;
 /// Many times the limit and the kernel's buffers.
-const WINDOWS_MAX: usize = 400;
+const WINDOWS_MAX: usize = 100;
 
 on_1_2_and_4_shards!(
     it_is_closed_beside_a_subscriber_of_the_same_subject,
@@ -29,7 +30,6 @@ fn it_is_closed_beside_a_subscriber_of_another_subject(shards: u32) {
 
 fn on_one_server(shards: u32, healthy_subject: &str) {
     let server = Launch::trunkline(shards)
-        .flags(["--max_pending", "32MB"])
         .start()
         .expect("the server starts");
     let [publisher, mut slow, mut healthy] = [(); 3].map(|()| join(server.address()));
@@ -41,7 +41,7 @@ fn on_one_server(shards: u32, healthy_subject: &str) {
 
 #[test]
 fn it_is_closed_beside_a_subscriber_on_the_publishers_server() {
-    let mesh = Mesh::new(&[Trunkline(2); 2], Config::more("max_pending: 32MB"));
+    let mesh = Mesh::new(&[Trunkline(2); 2], Config::more(""));
     let healthy = mesh.subscriber(0, QUIET, &["feed"]);
     let slow = mesh.subscriber(1, QUIET, &["feed"]);
     mesh.settle(QUIET);

@@ -164,8 +164,6 @@ pub enum Pause {
     SubscriberStall(u8),
     /// Another subscriber keeps up with the publisher, so the stalls delay it.
     Objection,
-    /// The subscriber that objected has fallen behind too.
-    Withdrawal,
     /// The shard of the publisher's consumers is behind on sending, or the queue of a socketless
     /// session is too long.
     Long,
@@ -184,7 +182,7 @@ impl Pause {
                 Duration::from_millis(millis.into())
             }
             Pause::Long | Pause::Throttled => limits::PUBLISHER_PAUSE_LONG,
-            Pause::Unthrottled | Pause::Objection | Pause::Withdrawal => Duration::ZERO,
+            Pause::Unthrottled | Pause::Objection => Duration::ZERO,
         }
     }
 }
@@ -209,8 +207,7 @@ const IN_DELIVERY_BATCH: u8 = 15;
 const CONTEXT: u8 = 17;
 const PAUSE_SUBSCRIBER_STALL: u8 = 18;
 const PAUSE_OBJECTION: u8 = 19;
-const PAUSE_WITHDRAWAL: u8 = 20;
-const STALL_PROBE: u8 = 21;
+const STALL_PROBE: u8 = 20;
 
 impl Parcel {
     /// Creates an empty parcel from a recycled buffer.

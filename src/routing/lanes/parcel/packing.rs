@@ -4,8 +4,8 @@ use super::head::{COUNT_MAX, HEAD_LEN, MessageHead, PICKS_MAX, PICKS_OFFSET};
 use super::{
     CONTEXT, HOST_MESSAGE, INTEREST_UPDATE, MIGRATION, Migration, PAUSE, PAUSE_LONG,
     PAUSE_OBJECTION, PAUSE_STALL, PAUSE_SUBSCRIBER_STALL, PAUSE_THROTTLED, PAUSE_UNTHROTTLED,
-    PAUSE_WITHDRAWAL, PUBLISH_BATCH, Parcel, Pause, RESPONDER, RESUME, Routing, SHOWN, STALL_PROBE,
-    TRACE_REPORT, TRACED, TraceReport, TraceTicket, to_u32,
+    PUBLISH_BATCH, Parcel, Pause, RESPONDER, RESUME, Routing, SHOWN, STALL_PROBE, TRACE_REPORT,
+    TRACED, TraceReport, TraceTicket, to_u32,
 };
 use crate::interest::{InterestUpdate, Layer};
 use bytes::Bytes;
@@ -143,7 +143,6 @@ impl Parcel {
             Pause::Stall(_) => PAUSE_STALL,
             Pause::SubscriberStall(_) => PAUSE_SUBSCRIBER_STALL,
             Pause::Objection => PAUSE_OBJECTION,
-            Pause::Withdrawal => PAUSE_WITHDRAWAL,
             Pause::Long => PAUSE_LONG,
             Pause::Throttled => PAUSE_THROTTLED,
             Pause::Unthrottled => PAUSE_UNTHROTTLED,

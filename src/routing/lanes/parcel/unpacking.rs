@@ -4,9 +4,9 @@ use super::head::{ECHO, MessageHead, PLAIN, SHARED};
 use super::{
     CONTEXT, ForwardedMessages, ForwardedPublishBatch, HOST_MESSAGE, IN_DELIVERY_BATCH,
     INTEREST_UPDATE, Item, MESSAGES, MIGRATION, Migration, PAUSE, PAUSE_LONG, PAUSE_OBJECTION,
-    PAUSE_STALL, PAUSE_SUBSCRIBER_STALL, PAUSE_THROTTLED, PAUSE_UNTHROTTLED, PAUSE_WITHDRAWAL,
-    PUBLISH_BATCH, Parcel, Pause, RESPONDER, RESUME, SHOWN, STALL_PROBE, Sender, TRACE_REPORT,
-    TRACED, TraceReport, TraceTicket,
+    PAUSE_STALL, PAUSE_SUBSCRIBER_STALL, PAUSE_THROTTLED, PAUSE_UNTHROTTLED, PUBLISH_BATCH, Parcel,
+    Pause, RESPONDER, RESUME, SHOWN, STALL_PROBE, Sender, TRACE_REPORT, TRACED, TraceReport,
+    TraceTicket,
 };
 use crate::interest::{Audience, InterestUpdate, Layer, Scope};
 use bytes::Bytes;
@@ -111,7 +111,6 @@ impl<'a> Iterator for Items<'a> {
                 Item::Pause(self.take_connection(), Pause::SubscriberStall(millis))
             }
             PAUSE_OBJECTION => Item::Pause(self.take_connection(), Pause::Objection),
-            PAUSE_WITHDRAWAL => Item::Pause(self.take_connection(), Pause::Withdrawal),
             STALL_PROBE => Item::StallProbe(self.take_connection()),
             PAUSE_LONG => Item::Pause(self.take_connection(), Pause::Long),
             HOST_MESSAGE => Item::HostMessage(AccountId(self.take_u32()), self.take_u32() as usize),

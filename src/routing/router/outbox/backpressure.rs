@@ -25,15 +25,16 @@ pub(super) const STUCK_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Outboxes {
     /// Slows a publisher that fills a subscriber's outbox above its share (the size at which
-    /// backpressure starts). Returns whether it has requested a stall.
+    /// backpressure starts).
     #[cold]
     #[inline(never)]
-    pub(in crate::router) fn apply_backpressure(&mut self, slot: Slot, publisher: Sender) -> bool {
+    pub(in crate::router) fn apply_backpressure(&mut self, slot: Slot, publisher: Sender) {
         // A stream sends what its consumers' clients have asked for, so it has no pace to keep.
-        if publisher.origin() == Origin::Stream {
-            return self.slow_publisher(slot, publisher, Pause::Stall);
-        }
-        self.slow_publisher(slot, publisher, Pause::SubscriberStall)
+        let stall = match publisher.origin() {
+            Origin::Client => Pause::SubscriberStall,
+            Origin::Link | Origin::Stream | Origin::Server | Origin::Response => Pause::Stall,
+        };
+        self.slow_publisher(slot, publisher, stall);
     }
 
     /// Like [`Outboxes::apply_backpressure`], for the outbox of a link. Its stalls cannot be
@@ -44,24 +45,20 @@ impl Outboxes {
         self.slow_publisher(slot, publisher, Pause::Stall);
     }
 
-    fn slow_publisher(&mut self, slot: Slot, publisher: Sender, stall: fn(u8) -> Pause) -> bool {
+    fn slow_publisher(&mut self, slot: Slot, publisher: Sender, stall: fn(u8) -> Pause) {
         let outbox = &self.slots[slot.index()];
         let waiting_bytes = outbox.pending + outbox.window_bytes;
-        if waiting_bytes <= self.share {
-            self.answer_probe(slot, publisher);
-            return false;
+        self.answer_probe(slot, publisher, waiting_bytes);
+        if waiting_bytes <= self.share || self.schedule_lossy_backlog(slot, publisher) {
+            return;
         }
 
-        self.record_falling_behind(slot, publisher);
-        if self.schedule_lossy_backlog(slot, publisher) {
-            return false;
-        }
         let may_pause = self.limits.may_stall_publishers && publisher.connection().is_some();
         if !may_pause
             || self.pause_while_behind(slot, publisher)
             || self.is_pause_requested(publisher)
         {
-            return false;
+            return;
         }
 
         let nearly_full_bytes = self.limits.pending / 4 * 3;
@@ -71,7 +68,7 @@ impl Outboxes {
         let may_stall =
             waiting_bytes > nearly_full_bytes && now.since(outbox.progress_at) < STUCK_TIMEOUT;
         if !has_credit && !may_stall {
-            return false;
+            return;
         }
 
         // The pause that the outbox has paid for remains if its stall is ignored.
@@ -85,13 +82,12 @@ impl Outboxes {
             self.pauses.push_back((publisher, pause));
         }
         outbox.record_pause(publisher, now);
-        may_stall
     }
 
     fn is_pause_requested(&self, publisher: Sender) -> bool {
-        self.pauses.iter().any(|(paused, pause)| {
-            *paused == publisher && !matches!(pause, Pause::Objection | Pause::Withdrawal)
-        })
+        self.pauses
+            .iter()
+            .any(|(paused, pause)| *paused == publisher && *pause != Pause::Objection)
     }
 }
 

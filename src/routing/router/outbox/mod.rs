@@ -151,8 +151,7 @@ struct Outbox {
     /// `resume_below`.
     paused_publishers: Vec<Sender>,
     resume_below: usize,
-    /// Whether the outbox has objected to a publisher's stalls, and until when it may not.
-    has_objected: bool,
+    /// Until when the outbox does not object to stalls, because it was far behind itself.
     outrun_until: MonoTime,
     traffic: Traffic,
     /// The message count of `traffic` when a batch was last taken for sending. `delivered_at` is

@@ -9,7 +9,6 @@
 //! the publisher's shard                       the shards that get its messages
 //! is asked for a stall       ── probe ──▶     watch for the publisher's next delivery
 //! ignores further stalls   ◀── objection ──   ... to an outbox that is keeping up
-//! stalls again             ◀── withdrawal ──  that outbox falls behind too
 //! ```
 //!
 //! Without stalls, the slow subscriber reaches its limit, and its policy applies. During a probe,
@@ -22,7 +21,7 @@ use crate::lanes::{Pause, Sender};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
-use trunkline_base::ids::{AccountId, Slot};
+use trunkline_base::ids::Slot;
 
 /// How long stalls may delay other subscribers. It gives a subscriber time to get over a pause.
 const GRACE: Duration = Duration::from_millis(100);
@@ -43,7 +42,6 @@ pub(super) struct Stalls {
     /// The stalled publishers, of any shard, for which this shard has not objected yet.
     probes: BTreeSet<Sender>,
     probes_end_at: MonoTime,
-    stalled_link: Option<StalledLink>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -52,15 +50,6 @@ struct StalledPublisher {
     last_at: MonoTime,
     probe_at: MonoTime,
     has_objection: bool,
-}
-
-/// A link whose message has reached a slow subscriber. A stall of the link also delays the
-/// subject's subscribers on other servers, which cannot object.
-#[derive(Debug)]
-pub(in crate::router) struct StalledLink {
-    pub(in crate::router) link: Sender,
-    pub(in crate::router) account: AccountId,
-    pub(in crate::router) subject: Box<[u8]>,
 }
 
 /// The decision on a subscriber's request for a stall.
@@ -119,12 +108,10 @@ impl Outboxes {
         }
     }
 
-    /// Records an objection to the stalls of a publisher of this shard, or its withdrawal.
-    pub fn set_objection(&mut self, publisher: Sender, has_objection: bool) {
+    /// Records an objection to the stalls of a publisher of this shard.
+    pub fn record_objection(&mut self, publisher: Sender) {
         if let Some(stalled) = self.stalls.publishers.get_mut(&publisher) {
-            stalled.has_objection = has_objection;
-            // After a withdrawal, this gives the slow subscriber time to drain.
-            stalled.probe_at = self.now.after(PROBE_INTERVAL);
+            stalled.has_objection = true;
         }
     }
 }
@@ -141,65 +128,23 @@ impl Outboxes {
         self.update_cold_threshold();
     }
 
-    /// Removes the probe for a publisher, and returns whether there was one.
-    fn take_probe(&mut self, publisher: Sender) -> bool {
+    /// Handles a delivery to an outbox or a sink, which now has `waiting_bytes`. A recipient that
+    /// keeps up can still hold a large message, or the burst that follows a stall.
+    #[cold]
+    pub(super) fn answer_probe(&mut self, slot: Slot, publisher: Sender, waiting_bytes: usize) {
+        let outbox = &mut self.slots[slot.index()];
+        if waiting_bytes > self.limits.pending / 4 {
+            outbox.outrun_until = self.now.after(OUTRUN_MEMORY);
+        }
+        let keeps_up = outbox.outrun_until <= self.now;
+
         if self.stalls.probes_end_at <= self.now {
             self.stalls.probes.clear();
         }
-
-        let had_probe = publisher.connection().is_some_and(|connection| {
-            let probe = Sender::new(publisher.shard, connection);
-            self.stalls.probes.remove(&probe)
-        });
-        self.update_cold_threshold();
-        had_probe
-    }
-
-    /// Handles a delivery to an outbox or a sink that is within its share.
-    #[cold]
-    pub(super) fn answer_probe(&mut self, slot: Slot, publisher: Sender) {
-        let is_outrun = self.now < self.slots[slot.index()].outrun_until;
-        if !is_outrun && self.take_probe(publisher) {
-            self.slots[slot.index()].has_objected = true;
+        if keeps_up && self.stalls.probes.remove(&publisher) {
             self.pause(publisher, Pause::Objection);
         }
-    }
-
-    /// Handles a delivery to an outbox that is above its share.
-    pub(super) fn record_falling_behind(&mut self, slot: Slot, publisher: Sender) {
-        let outbox = &mut self.slots[slot.index()];
-        if outbox.pending > self.limits.pending / 4 {
-            outbox.outrun_until = self.now.after(OUTRUN_MEMORY);
-        }
-        if std::mem::take(&mut outbox.has_objected) {
-            self.pause(publisher, Pause::Withdrawal);
-        }
-    }
-
-    /// Records the subject of a link's message that has caused a stall. The router checks one such
-    /// subject per step.
-    pub(in crate::router) fn record_stalled_link(
-        &mut self,
-        link: Sender,
-        account: AccountId,
-        subject: &[u8],
-    ) {
-        self.stalls.stalled_link = Some(StalledLink {
-            link,
-            account,
-            subject: subject.into(),
-        });
-    }
-
-    pub(in crate::router) fn take_stalled_link(&mut self) -> Option<StalledLink> {
-        self.stalls.stalled_link.take()
-    }
-
-    /// Objects on behalf of the subscribers on other servers.
-    pub(in crate::router) fn object_for_remote_subscribers(&mut self, link: Sender) {
-        if self.take_probe(link) {
-            self.pause(link, Pause::Objection);
-        }
+        self.update_cold_threshold();
     }
 }
 
@@ -262,8 +207,7 @@ mod tests {
             let mut is_stalled = false;
             while let Some((publisher, pause)) = self.0.next_pause() {
                 match pause {
-                    Pause::Objection => self.0.set_objection(publisher, true),
-                    Pause::Withdrawal => self.0.set_objection(publisher, false),
+                    Pause::Objection => self.0.record_objection(publisher),
                     Pause::SubscriberStall(_) => {
                         let decision = self.0.decide_stall(publisher, pause.duration());
                         is_stalled |= decision.until.is_some();
@@ -303,12 +247,10 @@ mod tests {
     }
 
     #[test]
-    fn stalls_return_if_the_other_subscriber_falls_behind_too() {
+    fn a_subscriber_that_holds_a_burst_still_keeps_up() {
         let mut world = World::new();
-        world.stalled_steps(20, &[SLOW, OTHER]);
         world.deliver(OTHER, LIMIT / 8);
-        world.step(&[]);
-        assert_eq!(world.stalled_steps(100, &[SLOW, OTHER]), 100);
+        assert_eq!(world.stalled_steps(100, &[SLOW, OTHER]), 10);
     }
 
     #[test]

@@ -188,8 +188,8 @@ impl Outboxes {
         if pending_before > OUTBOX_SHARE_BYTES && sink.feeders.add(sender, bytes) {
             self.pause(sender, Pause::Long);
         }
-        if self.stalls.has_probes() && pending_before <= OUTBOX_SHARE_BYTES {
-            self.answer_probe(slot, sender);
+        if self.stalls.has_probes() {
+            self.answer_probe(slot, sender, pending_before);
         }
     }
 
