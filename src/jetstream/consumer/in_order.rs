@@ -132,10 +132,13 @@ impl Consumer {
         }
     }
 
-    /// Whether the consumer uses per-key ordering and is waiting for this message's ack.
+    /// Whether a queued delivery of this message must be sent even if the message is removed. With
+    /// per-key ordering, its key stays busy until a client responds. A delivery that is held for a
+    /// commit has used up its pull request, which would get neither a message nor a status.
     #[inline]
-    pub fn has_in_flight(&self, sequence: Sequence) -> bool {
-        self.orders_keys() && self.progress.pending().get(sequence).is_some()
+    pub fn has_in_flight(&self, sequence: Sequence, has_held_deliveries: bool) -> bool {
+        (has_held_deliveries || self.orders_keys())
+            && self.progress.pending().get(sequence).is_some()
     }
 
     /// Returns the next undelivered message whose key is free.

@@ -88,10 +88,12 @@ impl Consumer {
     ///
     /// In a replicated stream, a delivery that needs an ack is held until its own record has
     /// committed, which follows the message in the log. So it need not wait for the message first,
-    /// and both share one Raft entry.
+    /// and both share one Raft entry. If the leader dies meanwhile, the record may commit although
+    /// the delivery was never sent. A consumer with `max_deliver` cannot spare that attempt.
     #[inline]
     pub(super) fn deliverable_end(&self, log: &Log) -> Position {
-        if log.is_replicated() && self.awaits_acks() && self.logs_deliveries(true) {
+        let is_held = log.is_replicated() && self.awaits_acks() && self.logs_deliveries(true);
+        if is_held && self.config.max_deliver <= 0 {
             log.end()
         } else {
             log.durable()

@@ -3,7 +3,7 @@
 //! A delivery holds only the sequences of its messages, which are read when they are sent.
 
 use super::sending::{Buffers, SendError, send_other};
-use crate::consumer::{Action, MessageCopy, Output, ReplySubject, SequenceSet};
+use crate::consumer::{Action, Delivery, MessageCopy, Output, ReplySubject, SequenceSet};
 use crate::stream::Outlet;
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -147,12 +147,19 @@ impl Outputs {
         log: &Log,
     ) -> impl Iterator<Item = Sequence> {
         log.meter.count(self.held.len());
-        let outputs = (self.held.iter()).filter(|held| Arc::ptr_eq(&held.consumer, consumer));
-        let deliveries = outputs.filter_map(|held| match &held.output.action {
-            Action::Deliver(delivery) => Some(delivery),
-            _ => None,
-        });
-        deliveries.flat_map(|delivery| delivery.sequences.ranges().flatten())
+        self.held_deliveries()
+            .filter(|(name, _)| Arc::ptr_eq(name, consumer))
+            .flat_map(|(_, delivery)| delivery.sequences.ranges().flatten())
+    }
+
+    /// Iterates over the deliveries that wait for the log, each with its consumer's name.
+    pub(super) fn held_deliveries(&self) -> impl Iterator<Item = (&Arc<str>, &Delivery)> {
+        self.held
+            .iter()
+            .filter_map(|held| match &held.output.action {
+                Action::Deliver(delivery) => Some((&held.consumer, delivery)),
+                _ => None,
+            })
     }
 
     pub(super) fn is_behind(&self) -> bool {

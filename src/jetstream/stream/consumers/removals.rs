@@ -64,7 +64,8 @@ impl Consumers {
             if may_copy && entry.consumer.keeps_up_with(sequence) {
                 keeping_up.push(key);
             }
-            is_in_flight |= entry.consumer.has_in_flight(sequence);
+            let has_held_deliveries = self.outputs.has_held_deliveries(entry.held_until);
+            is_in_flight |= entry.consumer.has_in_flight(sequence, has_held_deliveries);
             entry.consumer.before_removal(sequence, removal, log, time);
             entry
                 .consumer
@@ -76,8 +77,6 @@ impl Consumers {
             self.copy_for(&keeping_up, log, sequence);
         }
         if is_in_flight {
-            // With per-key ordering, the message's key stays busy until a client responds, so the
-            // delivery must still be sent.
             self.outputs.keep_copy_for_deliveries(sequence, log);
         }
         if self.refiltered.is_empty() {

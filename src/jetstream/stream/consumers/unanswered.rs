@@ -4,14 +4,30 @@
 use super::Consumers;
 use crate::answers::{ResponseKind, ResponseQueue};
 use crate::consumer::{Action, ReplySubject, Status};
+use std::collections::BTreeSet;
 use trunkline_log::Log;
 
 impl Consumers {
-    /// Calls `visit` with the reply subject of each waiting pull request.
+    /// Calls `visit` once with the reply subject of each pull request whose client is waiting. That
+    /// includes the requests whose messages are held for a commit.
     pub fn visit_pulls(&self, mut visit: impl FnMut(&[u8])) {
-        for consumer in self.iter() {
-            consumer.visit_pulls(&mut visit);
+        let mut held: BTreeSet<&[u8]> = BTreeSet::new();
+        for (consumer, delivery) in self.outputs.held_deliveries() {
+            if self
+                .get(consumer)
+                .is_some_and(|consumer| !consumer.config().is_push())
+            {
+                held.extend(delivery.recipients.iter().map(|reply| &**reply));
+            }
         }
+
+        for consumer in self.iter() {
+            consumer.visit_pulls(|reply| {
+                held.remove(reply);
+                visit(reply);
+            });
+        }
+        held.into_iter().for_each(visit);
     }
 
     /// Takes all unsent outputs. Returns the ack confirmations, and the reply subjects of the pull
