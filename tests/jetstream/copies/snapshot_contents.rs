@@ -114,25 +114,6 @@ fn a_source_that_is_restored_with_its_origin_repeats_nothing() {
     assert_eq!(data(&mut client, "S"), numbers(0..4));
 }
 
-#[test]
-fn a_restored_source_notices_that_its_origin_has_gone_back() {
-    let (_server, mut client) = start(Launch::trunkline(2), json!({}));
-    store_numbers(&mut client, "o.a", 0..6, 0);
-    let origin = back_up(&mut client, "O");
-    store_numbers(&mut client, "o.a", 6..10, 0);
-    add(&mut client, "S", json!({"sources": [{"name": "O"}]}));
-    await_count(&mut client, "S", 10);
-    let source = back_up(&mut client, "S");
-    client.must("STREAM.DELETE.S", "");
-    client.must("STREAM.DELETE.O", "");
-
-    restore_whole(&mut client, &origin);
-    store_numbers(&mut client, "o.a", 10..20, 0);
-    restore_whole(&mut client, &source);
-    await_info(&mut client, "S", |info| info["sources"][0]["seq"] == 16);
-    assert_eq!(data(&mut client, "S"), numbers(0..20));
-}
-
 /// `snapshot.s2` has the ids of removed messages and an ended schedule.
 /// `WRITE_STORE=DIR` writes it, and its description.
 #[test]

@@ -16,7 +16,7 @@ fn stopped(signal: &str) -> StoringServer {
     for _ in 0..6 {
         client.store("s", &vec![b'x'; 400_000]);
     }
-    client.must("STREAM.UPDATE.S", r#"{"name":"S","subjects":["s"]}"#);
+    client.must("STREAM.UPDATE.S", r#"{"name":"S","subjects":["s","t"]}"#);
     server.stop(signal);
     assert_eq!(segments(server.store(), "S").len(), 3);
     server
