@@ -61,7 +61,7 @@ fn with_stream() -> (Cluster, usize) {
 }
 
 /// Publishes on the leader's server while no commit is possible.
-fn publish_without_majority(cluster: &Cluster, leader: usize, payloads: &[&str]) {
+fn publish_without_majority(cluster: &mut Cluster, leader: usize, payloads: &[&str]) {
     let mut publisher = cluster[leader].client();
     for follower in cluster.others(leader) {
         cluster[follower].signal("STOP");
@@ -75,11 +75,12 @@ fn publish_without_majority(cluster: &Cluster, leader: usize, payloads: &[&str])
 
 #[test]
 fn a_held_delivery_survives_the_removal_of_its_message() {
-    let (cluster, leader) = with_stream();
+    let (mut cluster, leader) = with_stream();
+    let followers = cluster.others(leader);
     let (mut worker, _) = start_pull(&cluster, leader, json!({"max_msgs_per_subject": 1}));
 
-    publish_without_majority(&cluster, leader, &["first", "second"]);
-    for follower in cluster.others(leader) {
+    publish_without_majority(&mut cluster, leader, &["first", "second"]);
+    for follower in followers {
         cluster[follower].signal("CONT");
     }
     let delivery = worker.any_answer(TEST_TIMEOUT).expect("an answer");
@@ -92,7 +93,7 @@ fn a_pull_with_a_held_delivery_learns_of_the_next_leader() {
     let followers = cluster.others(leader);
     let (mut worker, reply) = start_pull(&cluster, followers[0], json!({}));
 
-    publish_without_majority(&cluster, leader, &["job"]);
+    publish_without_majority(&mut cluster, leader, &["job"]);
     let _repeats = Repeats::allow();
     cluster[leader].stop("KILL");
     for follower in followers {
