@@ -211,10 +211,12 @@ fn the_uncommitted_messages_of_a_survivor_are_listed_as_doubtful() {
     let _repeats = Repeats::allow();
     let (mut cluster, mut client) = start("on_lost_majority: continue");
     client.store("S.a", &[], "the first one");
-    (1..3).for_each(|place| cluster[place].signal("STOP"));
+    // A leader writes only two uncommitted entries, so it must receive the messages together.
+    (0..3).for_each(|place| cluster[place].signal("STOP"));
     for number in 2..=6 {
         client.send("S.a", "unheard", &[], &format!("<uncommitted {number}>"));
     }
+    cluster[0].signal("CONT");
     eventually("the leader has written them", || {
         require(files::contains(&wal(&cluster[0]), "<uncommitted 6>"), "")
     });
