@@ -34,8 +34,8 @@ const LINGER_SHARE: u32 = 8;
 const SHORT_LINGER: Duration = Duration::from_micros(14);
 /// Between these rates, in messages per second in and out, the default linger grows to
 /// `LONG_LINGER`. With short turns, the shard would fall behind there.
-const BUSY_RATE: f64 = 2_000_000.0;
-const SATURATED_RATE: f64 = 4_000_000.0;
+const BUSY_RATE: f64 = 1_800_000.0;
+const SATURATED_RATE: f64 = 2_800_000.0;
 const LONG_LINGER: Duration = Duration::from_micros(400);
 /// The rate at which a shard lingers for the whole of an explicit `linger_us`. Below it, the shard
 /// has time to spare, and lingers proportionally less.
