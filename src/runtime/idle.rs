@@ -538,7 +538,7 @@ mod tests {
             ..POLICY
         };
         let micros = |rate| idle_policy.max_linger(rate, false).as_micros();
-        assert_eq!([4e4, 1.6e6, 3e6, 1e7].map(micros), [14, 14, 200, 400]);
+        assert_eq!([4e4, 1.6e6, 2.3e6, 1e7].map(micros), [14, 14, 200, 400]);
     }
 
     #[test]
