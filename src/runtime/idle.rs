@@ -37,6 +37,9 @@ const SHORT_LINGER: Duration = Duration::from_micros(14);
 const BUSY_RATE: f64 = 1_800_000.0;
 const SATURATED_RATE: f64 = 2_800_000.0;
 const LONG_LINGER: Duration = Duration::from_micros(400);
+/// How long a high rate counts. Saturating clients pause for milliseconds to read, and a short
+/// linger in each pause would gather nothing, and so start the cooldown.
+const RATE_MEMORY: Duration = Duration::from_millis(20);
 /// The rate at which a shard lingers for the whole of an explicit `linger_us`. Below it, the shard
 /// has time to spare, and lingers proportionally less.
 const FULL_LINGER_RATE: f64 = 750_000.0;
@@ -124,6 +127,8 @@ pub(super) struct IdleState {
     /// Whether the shard's clients have recently sent messages, and hardly any waited for one.
     is_one_way: bool,
     expects_exchange_until: MonoTime,
+    /// The highest recent rate, which decays within about `RATE_MEMORY`.
+    peak_rate: f64,
     decided_at: MonoTime,
     /// This thread's CPU time at the last decision.
     last_cpu_time: Duration,
@@ -183,6 +188,7 @@ impl IdleState {
             is_single_exchange: true,
             is_one_way: false,
             expects_exchange_until: MonoTime::ZERO,
+            peak_rate: 0.0,
             decided_at: MonoTime::ZERO,
             last_cpu_time: Duration::ZERO,
             last_activity: Activity::default(),
@@ -255,7 +261,11 @@ impl IdleState {
         }
 
         let bytes = activity.bytes - last_activity.bytes;
-        let rate = (messages + bytes / MESSAGE_BYTES) as f64 / elapsed.as_secs_f64();
+        let mut rate = (messages + bytes / MESSAGE_BYTES) as f64 / elapsed.as_secs_f64();
+        if self.idle_policy.linger.is_none() {
+            rate = rate.max(self.peak_rate * (1.0 - elapsed.div_duration_f64(RATE_MEMORY)));
+            self.peak_rate = rate;
+        }
         let expects_exchange = now < self.expects_exchange_until;
         let max_linger = self.idle_policy.max_linger(rate, expects_exchange);
         let expected_batch = messages as f64 * max_linger.div_duration_f64(elapsed);
@@ -529,6 +539,21 @@ mod tests {
         };
         assert!(spins_after(2 * BUDGET));
         assert!(!spins_after(20 * BUDGET));
+    }
+
+    #[test]
+    fn a_pause_of_saturating_clients_does_not_shorten_the_linger() {
+        let mut idle = IdleState::new(IdlePolicy {
+            linger: None,
+            ..POLICY
+        });
+        let millis = Duration::from_millis;
+        linger(&mut idle, Duration::ZERO, Activity::default());
+        linger(&mut idle, millis(1), activity(4000, 100, 0));
+
+        // At this rate, a short linger would gather too little.
+        assert!(linger(&mut idle, millis(2), activity(4100, 110, 0)).is_some());
+        assert_eq!(linger(&mut idle, millis(30), activity(6900, 390, 0)), None);
     }
 
     #[test]
