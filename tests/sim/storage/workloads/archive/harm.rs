@@ -23,6 +23,8 @@ pub(super) struct Outcome {
     messages: BTreeMap<u64, BTreeMap<u64, (u64, Vec<u8>)>>,
     /// By stream, the time of its deletion.
     deleted: BTreeMap<u64, u64>,
+    /// By stream without a restore point, the time of its creation.
+    created: BTreeMap<u64, u64>,
     gaps: Vec<String>,
     /// The gaps that clocks measure.
     late: Vec<String>,
@@ -42,6 +44,16 @@ pub(super) fn check_verdicts(app: &App, whole: &Objects, has_skew: bool) -> Chec
             continue;
         };
         for (stream, messages) in &truth.messages {
+            // It was empty until then. Messages that are restored or mirrored into it later keep
+            // their older timestamps.
+            if outcome
+                .created
+                .get(stream)
+                .is_some_and(|time| *time >= until)
+            {
+                continue;
+            }
+
             for (sequence, message) in messages.iter().filter(|it| it.1.0 <= until) {
                 let own = outcome.messages.get(stream).and_then(|it| it.get(sequence));
                 Rule::Archived.check(own == Some(message), || {
@@ -118,6 +130,7 @@ fn restore(objects: &Objects) -> Result<Outcome, Error> {
     for one in &findings {
         match one.status {
             ArchiveStatus::Deleted(time) => drop(outcome.deleted.insert(one.number, time)),
+            ArchiveStatus::New(time) => drop(outcome.created.insert(one.number, time)),
             // A server that is killed just after a deletion may never tell of it.
             ArchiveStatus::Gone(_) => {}
             ArchiveStatus::Behind(_) | ArchiveStatus::Unknown(_) => {
