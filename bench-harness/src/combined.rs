@@ -57,7 +57,7 @@ impl Record {
 }
 
 impl Round {
-    /// The same rounds with the records of the load at `index`, instead of those of the whole.
+    /// Extracts each round's records of the load at `index`.
     pub(crate) fn of_load(rounds: &[Round], index: usize) -> Vec<Round> {
         let mut load_rounds = Vec::new();
         for round in rounds {

@@ -72,7 +72,7 @@ pub struct Record {
     pub loads: Vec<Record>,
 }
 
-/// What happened to a slow subscriber. None of it counts in the verdict.
+/// A slow subscriber's result, which does not count in the run's verdict.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SlowSubscriber {
     /// The messages that it read during the measurement.

@@ -89,7 +89,7 @@ impl Run<'_> {
 
         let mut loads = Vec::new();
         for (load, measurement) in self.scenario.loads.iter().zip(measurements) {
-            // The same load may also run alone or in other combinations, so reports name both.
+            // A load can be part of several scenarios, so its name includes the scenario.
             let scenario = Scenario {
                 name: format!("{}/{}", self.scenario.name, load.name),
                 ..load.clone()

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Without stalls, the slow subscriber reaches its limit, and its policy applies. During a probe,
-//! all deliveries take the cold path for backpressure, so the hot path has no check for probes.
+//! all deliveries take the cold path for backpressure, so only sinks check for probes themselves.
 //!
 //! Invariant: after an objection, no stall lasts beyond [`GRACE`] from the first one.
 
