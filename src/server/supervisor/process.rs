@@ -3,6 +3,7 @@
 use rustix::io::fcntl_dupfd_cloexec;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::rand::{GetRandomFlags, getrandom};
+use rustix::thread::{MembarrierCommand, membarrier};
 use std::os::fd::RawFd;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::secrets::Secrets;
@@ -13,15 +14,32 @@ use trunkline_routing::auth::NonceKey;
 /// MiB of kernel memory.
 const INITIAL_DESCRIPTOR_TABLE_SIZE: RawFd = 1 << 16;
 
+/// Changes the settings that are slow to change in a process with several threads, where the
+/// kernel waits 10 ms or more for an RCU grace period. Call it before the first thread starts.
+pub(super) fn prepare_for_threads() {
+    raise_descriptor_limit();
+    enlarge_descriptor_table();
+
+    // glommio registers for this barrier when its first executor starts, and handles a failure.
+    let _ = membarrier(MembarrierCommand::RegisterPrivateExpedited);
+}
+
 /// Raises the open file limit to the hard limit, because every connection needs a descriptor. Go
 /// programs do the same at startup.
-pub(super) fn raise_descriptor_limit(logger: &Logger) {
+fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,
         maximum: limit.maximum,
     };
-    if setrlimit(Resource::Nofile, raised).is_err() {
+    // There is no log yet, so `check_descriptor_limit` reports a failure.
+    let _ = setrlimit(Resource::Nofile, raised);
+}
+
+/// Warns if the open file limit is below the hard limit.
+pub(super) fn check_descriptor_limit(logger: &Logger) {
+    let limit = getrlimit(Resource::Nofile);
+    if limit.current != limit.maximum {
         let text = "The limit of open files could not be raised; see `ulimit -n`";
         logger.log(Record::new(Level::Warn, text));
     }
@@ -29,7 +47,7 @@ pub(super) fn raise_descriptor_limit(logger: &Logger) {
 
 /// Grows the kernel's descriptor table up front. Otherwise the kernel doubles it on demand, which
 /// stalls the accepting shard for 10 to 30 ms each time.
-pub(super) fn enlarge_descriptor_table() {
+fn enlarge_descriptor_table() {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let count = RawFd::try_from(limit).map_or(INITIAL_DESCRIPTOR_TABLE_SIZE, |limit| {
         limit.min(INITIAL_DESCRIPTOR_TABLE_SIZE)

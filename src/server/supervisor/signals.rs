@@ -63,11 +63,13 @@ struct StartupState {
 }
 
 impl Inbox {
-    /// Starts catching signals.
+    /// Starts catching signals, on the server's first further thread.
     ///
     /// # Errors
     /// If the process is out of descriptors or threads.
     pub fn open() -> io::Result<Inbox> {
+        super::process::prepare_for_threads();
+
         // The kernel delivers to PID 1 only the signals that it has handlers for. Exit with code 2,
         // as nats-server does.
         if std::process::id() == 1 {

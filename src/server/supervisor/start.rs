@@ -92,8 +92,7 @@ impl<'a> Broker<'a> {
         let warn = |text| logger.log(Record::new(Level::Warn, text));
         let tls = TlsBlocks::load(options, warn)?;
         let bucket = archive::open_bucket(options)?;
-        process::raise_descriptor_limit(logger);
-        process::enlarge_descriptor_table();
+        process::check_descriptor_limit(logger);
         let (monitor, monitor_address) =
             open_monitor(options, tls.clients.as_deref(), logger)?.unzip();
         let server_ports = ServerPorts::open(options)?;
