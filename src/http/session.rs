@@ -72,7 +72,7 @@ impl Session {
             )
             .await;
         let inbox_token = client.server.secrets.borrow_mut().next_name();
-        let connection = LocalClient::from_stream(local_end);
+        let connection = LocalClient::new(local_end)?;
         let mut session = Session {
             connection,
             info: Info::default(),

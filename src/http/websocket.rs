@@ -74,6 +74,7 @@ async fn open(
     })?;
     let accepted = accepted.ok_or_else(|| Failure::bad_request("malformed request"))?;
     let (local_end, shard_end) = socket_pair()?;
+    let local_end = UnixStream::from_std(local_end.into())?;
     let relayed = RelayedHandshake {
         info: HandshakeInfo {
             tls: client.tls_info.clone(),

@@ -5,11 +5,14 @@
 //! - [`LocalClient::next_event`] and [`LocalClient::flush`] are cancel safe: cancelling them loses
 //!   no data.
 
-use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, socketpair};
+use std::future::poll_fn;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::task::{Context, Poll, ready};
 use tokio::io::Interest;
-use tokio::net::UnixStream;
+use tokio::io::unix::AsyncFd;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_protocols::protocol::dialect::client::read_line;
 use trunkline_protocols::protocol::message::write_tail;
@@ -20,7 +23,11 @@ use trunkline_runtime::doorbell::Doorbells;
 /// The client's end of the connection.
 #[derive(Debug)]
 pub struct LocalClient {
-    stream: UnixStream,
+    /// Registered only for reading. With write interest, each read of the shard would wake this
+    /// thread.
+    socket: AsyncFd<OwnedFd>,
+    /// A duplicate of `socket` that is registered for writing, while the socket is full.
+    full_socket: Option<AsyncFd<OwnedFd>>,
     incoming: Vec<u8>,
     /// The number of bytes of `incoming` that were parsed.
     parsed: usize,
@@ -60,15 +67,19 @@ pub struct ReceivedMessage {
 
 impl LocalClient {
     /// Wraps the client's end of a [`socket_pair`].
-    pub fn from_stream(stream: UnixStream) -> LocalClient {
-        LocalClient {
-            stream,
+    ///
+    /// # Errors
+    /// If the socket cannot be registered with the runtime.
+    pub fn new(socket: OwnedFd) -> io::Result<LocalClient> {
+        Ok(LocalClient {
+            socket: AsyncFd::with_interest(socket, Interest::READABLE)?,
+            full_socket: None,
             incoming: Vec::new(),
             parsed: 0,
             outgoing: Vec::new(),
             written: 0,
             next_sid: 0,
-        }
+        })
     }
 
     /// Opens an in-process connection to shard 0, as a client of `account`.
@@ -80,7 +91,7 @@ impl LocalClient {
         doorbells
             .send_async(ShardId(0), Directive::AdoptInternal(shard_end, account))
             .await;
-        Ok(LocalClient::from_stream(client_end))
+        LocalClient::new(client_end)
     }
 
     /// Subscribes to all `subjects`. Each subscription gets the next free index, which its messages
@@ -144,21 +155,47 @@ impl LocalClient {
     /// # Errors
     /// If the connection is lost.
     pub async fn flush(&mut self) -> io::Result<()> {
+        self.try_write()?;
         while self.unwritten_len() > 0 {
-            self.stream.writable().await?;
+            self.watch_writable()?;
+            poll_fn(|context| self.poll_writable(context)).await?;
             self.try_write()?;
         }
         Ok(())
     }
 
+    /// Registers for the end of a full socket.
+    fn watch_writable(&mut self) -> io::Result<()> {
+        if self.full_socket.is_none() {
+            let duplicate = self.socket.get_ref().try_clone()?;
+            self.full_socket = Some(AsyncFd::with_interest(duplicate, Interest::WRITABLE)?);
+        }
+        Ok(())
+    }
+
+    /// Completes when a full socket has space again. The caller must then try to write.
+    fn poll_writable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &self.full_socket {
+            Some(socket) => socket
+                .poll_write_ready(context)
+                .map_ok(|mut guard| guard.clear_ready()),
+            None => Poll::Pending,
+        }
+    }
+
     /// Writes as much as the socket accepts without blocking.
     pub fn try_write(&mut self) -> io::Result<()> {
-        match self.stream.try_write(&self.outgoing[self.written..]) {
-            Ok(written) => self.written += written,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(error) => return Err(error),
+        while self.unwritten_len() > 0 {
+            let unwritten = &self.outgoing[self.written..];
+            match rustix::net::send(&self.socket, unwritten, SendFlags::NOSIGNAL) {
+                Ok(written) => self.written += written,
+                Err(Errno::AGAIN) => break,
+                Err(error) => return Err(error.into()),
+            }
         }
+
         if self.unwritten_len() == 0 {
+            self.full_socket = None;
             self.outgoing.clear();
             // Release the capacity that a large message may have left behind.
             self.outgoing.shrink_to(READ_BUFFER_SIZE);
@@ -182,14 +219,14 @@ impl LocalClient {
             if let Some(event) = self.parse_buffered()? {
                 return Ok(event);
             }
-            let mut interest = Interest::READABLE;
             if self.unwritten_len() > 0 {
-                interest |= Interest::WRITABLE;
+                self.watch_writable()?;
             }
-            let ready = self.stream.ready(interest).await?;
-            if ready.is_readable() || ready.is_read_closed() {
-                self.try_read()?;
-            }
+            poll_fn(|context| match self.poll_read(context) {
+                Poll::Pending => self.poll_writable(context),
+                ready => ready,
+            })
+            .await?;
         }
     }
 
@@ -218,17 +255,23 @@ impl LocalClient {
         Ok(found)
     }
 
-    fn try_read(&mut self) -> io::Result<()> {
+    /// Appends some input, once the socket is readable.
+    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut guard = ready!(self.socket.poll_read_ready(context))?;
         let mut chunk = [0; READ_BUFFER_SIZE];
-        match self.stream.try_read(&mut chunk) {
-            Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(len) => {
-                self.incoming.extend_from_slice(&chunk[..len]);
-                Ok(())
-            }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
-            Err(error) => Err(error),
+        let len = match rustix::io::read(&self.socket, &mut chunk) {
+            Ok(0) => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
+            Ok(len) => len,
+            Err(Errno::AGAIN) => 0,
+            Err(error) => return Poll::Ready(Err(error.into())),
+        };
+
+        // A short read has emptied the socket, so another would only fail.
+        if len < chunk.len() {
+            guard.clear_ready();
         }
+        self.incoming.extend_from_slice(&chunk[..len]);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -236,10 +279,14 @@ impl LocalClient {
 ///
 /// # Errors
 /// If the process is out of file descriptors.
-pub fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
+pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let (client_end, shard_end) = socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-    Ok((UnixStream::from_std(client_end.into())?, shard_end))
+    Ok(socketpair(
+        AddressFamily::UNIX,
+        SocketType::STREAM,
+        flags,
+        None,
+    )?)
 }
 
 /// Maximum number of bytes per read from the socket.
