@@ -10,7 +10,8 @@ use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 use std::fmt::Write;
 use std::fs;
-use std::io::Read;
+use std::os::unix::fs::FileExt;
+use std::sync::OnceLock;
 use std::time::Duration;
 use trunkline_base::cold::SortCold;
 
@@ -21,9 +22,14 @@ pub fn resident_bytes() -> u64 {
 
 /// Reads `statm`, which has the same figure as `VmRSS` in `status`, and is much cheaper to produce.
 fn resident_pages() -> Option<u64> {
+    // Opening the file costs more than reading it. A failure is not kept, because it may pass.
+    static STATM: OnceLock<fs::File> = OnceLock::new();
+    if STATM.get().is_none() {
+        let _ = STATM.set(fs::File::open("/proc/self/statm").ok()?);
+    }
+
     let mut buffer = [0; 256];
-    let mut file = fs::File::open("/proc/self/statm").ok()?;
-    let len = file.read(&mut buffer).ok()?;
+    let len = STATM.get()?.read_at(&mut buffer, 0).ok()?;
 
     let text = str::from_utf8(&buffer[..len]).ok()?;
     text.split(' ').nth(1)?.parse().ok()
