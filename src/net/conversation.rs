@@ -5,14 +5,14 @@
 //! - [`LocalClient::next_event`] and [`LocalClient::flush`] are cancel safe: cancelling them loses
 //!   no data.
 
-use rustix::io::Errno;
-use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, socketpair};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use std::future::poll_fn;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::net::unix::pipe;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_protocols::protocol::dialect::client::read_line;
 use trunkline_protocols::protocol::message::write_tail;
@@ -23,11 +23,11 @@ use trunkline_runtime::doorbell::Doorbells;
 /// The client's end of the connection.
 #[derive(Debug)]
 pub struct LocalClient {
-    /// Registered only for reading. With write interest, each read of the shard would wake this
-    /// thread.
-    socket: AsyncFd<OwnedFd>,
+    /// Tokio registers the end of a pipe for one direction only. As a `UnixStream`, the socket
+    /// would also wake this thread whenever the shard reads from it.
+    socket: pipe::Receiver,
     /// A duplicate of `socket` that is registered for writing, while the socket is full.
-    full_socket: Option<AsyncFd<OwnedFd>>,
+    full_socket: Option<pipe::Sender>,
     incoming: Vec<u8>,
     /// The number of bytes of `incoming` that were parsed.
     parsed: usize,
@@ -72,7 +72,7 @@ impl LocalClient {
     /// If the socket cannot be registered with the runtime.
     pub fn new(socket: OwnedFd) -> io::Result<LocalClient> {
         Ok(LocalClient {
-            socket: AsyncFd::with_interest(socket, Interest::READABLE)?,
+            socket: pipe::Receiver::from_owned_fd_unchecked(socket)?,
             full_socket: None,
             incoming: Vec::new(),
             parsed: 0,
@@ -167,8 +167,8 @@ impl LocalClient {
     /// Registers for the end of a full socket.
     fn watch_writable(&mut self) -> io::Result<()> {
         if self.full_socket.is_none() {
-            let duplicate = self.socket.get_ref().try_clone()?;
-            self.full_socket = Some(AsyncFd::with_interest(duplicate, Interest::WRITABLE)?);
+            let duplicate = self.socket.as_fd().try_clone_to_owned()?;
+            self.full_socket = Some(pipe::Sender::from_owned_fd_unchecked(duplicate)?);
         }
         Ok(())
     }
@@ -176,9 +176,7 @@ impl LocalClient {
     /// Completes when a full socket has space again. The caller must then try to write.
     fn poll_writable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &self.full_socket {
-            Some(socket) => socket
-                .poll_write_ready(context)
-                .map_ok(|mut guard| guard.clear_ready()),
+            Some(socket) => socket.poll_write_ready(context),
             None => Poll::Pending,
         }
     }
@@ -187,10 +185,14 @@ impl LocalClient {
     pub fn try_write(&mut self) -> io::Result<()> {
         while self.unwritten_len() > 0 {
             let unwritten = &self.outgoing[self.written..];
-            match rustix::net::send(&self.socket, unwritten, SendFlags::NOSIGNAL) {
+            let result = match &self.full_socket {
+                Some(socket) => socket.try_write(unwritten),
+                None => rustix::io::write(&self.socket, unwritten).map_err(io::Error::from),
+            };
+            match result {
                 Ok(written) => self.written += written,
-                Err(Errno::AGAIN) => break,
-                Err(error) => return Err(error.into()),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => return Err(error),
             }
         }
 
@@ -257,20 +259,14 @@ impl LocalClient {
 
     /// Appends some input, once the socket is readable.
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut guard = ready!(self.socket.poll_read_ready(context))?;
         let mut chunk = [0; READ_BUFFER_SIZE];
-        let len = match rustix::io::read(&self.socket, &mut chunk) {
-            Ok(0) => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
-            Ok(len) => len,
-            Err(Errno::AGAIN) => 0,
-            Err(error) => return Poll::Ready(Err(error.into())),
-        };
-
-        // A short read has emptied the socket, so another would only fail.
-        if len < chunk.len() {
-            guard.clear_ready();
+        let mut chunk = ReadBuf::new(&mut chunk);
+        ready!(Pin::new(&mut self.socket).poll_read(context, &mut chunk))?;
+        if chunk.filled().is_empty() {
+            return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
         }
-        self.incoming.extend_from_slice(&chunk[..len]);
+
+        self.incoming.extend_from_slice(chunk.filled());
         Poll::Ready(Ok(()))
     }
 }
