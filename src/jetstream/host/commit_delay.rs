@@ -120,6 +120,12 @@ impl CommitDelay {
         self.deadline = now;
     }
 
+    /// Starts the next round now, because a request waits for it. Later rounds wait as before.
+    pub(super) fn interrupt_pipelines(&mut self, now: MonoTime) {
+        self.pipelines.interrupt(now);
+        self.deadline = now;
+    }
+
     /// Whether a stream's changes are held for the next round.
     #[inline]
     pub(super) fn is_holding(&self, stream: StreamId) -> bool {

@@ -16,7 +16,8 @@
 //!
 //! Invariants
 //! - No message is held for more than [`HOLD`].
-//! - A message of an infrequent publisher is not held, and ends the hold of the others.
+//! - A message of an infrequent publisher is not held, and ends the hold of the others. So does a
+//!   request whose reply waits for the commit.
 
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
@@ -73,7 +74,7 @@ pub(super) struct Pipelines {
     backoff: u32,
     /// When the current hold ends. `None` if no message is held.
     held_until: Option<MonoTime>,
-    /// No hold starts before this time, so that an infrequent publisher's commit can start first.
+    /// No hold starts before this time, so that the commit for another client can start first.
     next_hold_at: MonoTime,
 }
 
@@ -97,8 +98,7 @@ impl Pipelines {
                 self.held_until.get_or_insert_with(|| now.after(HOLD));
             }
         } else if self.phase == Phase::Sharing {
-            self.held_until = None;
-            self.next_hold_at = now.after(HOLD / 2);
+            self.interrupt(now);
         } else if let Some(inbox) = inbox
             && self.publishers.len() < PUBLISHERS_MAX
         {
@@ -132,6 +132,12 @@ impl Pipelines {
         if self.publishers.iter().any(has_slowed) {
             self.rest(now);
         }
+    }
+
+    /// Ends a hold, because another client waits for the commit.
+    pub(super) fn interrupt(&mut self, now: MonoTime) {
+        self.held_until = None;
+        self.next_hold_at = now.after(HOLD / 2);
     }
 
     /// Ends a hold and starts no other for a while, because it delays a client or gains nothing.
@@ -271,6 +277,31 @@ mod tests {
         ]);
         assert!(outcomes[0].held > outcomes[0].messages / 2);
         assert_eq!(outcomes[1].held, 0);
+    }
+
+    #[test]
+    fn a_request_ends_a_hold_and_the_next_one_starts_later() {
+        let at = |micros| MonoTime::from_duration(Duration::from_micros(micros));
+        let mut pipelines = Pipelines::default();
+        let mut times = (0..SECONDS * 1_000_000).step_by(200);
+        let mut holds = |pipelines: &mut Pipelines| {
+            let now = at(times.next().expect("a hold starts in time"));
+            pipelines.record(b"_INBOX.a.1", 1, now);
+            if pipelines.held_until().is_none_or(|end| end <= now) {
+                pipelines.release(now);
+            }
+            let is_held = pipelines.held_until().is_some();
+            (is_held && pipelines.phase == Phase::Sharing).then_some(now)
+        };
+        let held_at = std::iter::repeat_with(|| holds(&mut pipelines))
+            .flatten()
+            .next();
+        let held_at = held_at.expect("the iterator is endless");
+
+        pipelines.interrupt(held_at);
+        assert_eq!(pipelines.held_until(), None);
+        assert_eq!(holds(&mut pipelines), None);
+        assert!((0..10).any(|_| holds(&mut pipelines).is_some()));
     }
 
     #[test]

@@ -109,11 +109,12 @@ impl StreamView<'_> {
             self.context.scheduler.busy.push(self.key);
         }
         let commit_delay = &mut self.context.commit_delay;
-        if commit_delay.awaits_pipelines()
-            && commit_delay.is_holding(id)
-            && open.stream.has_waiting_readers()
-        {
-            commit_delay.stop_awaiting_pipelines(time.now);
+        if commit_delay.awaits_pipelines() && commit_delay.is_holding(id) {
+            if open.stream.has_waiting_readers() {
+                commit_delay.stop_awaiting_pipelines(time.now);
+            } else if open.stream.has_waiting_request() {
+                commit_delay.interrupt_pipelines(time.now);
+            }
         }
         self.context.usage.cache.update(self.key, open);
         self.context.responder.alerts.extend(open.poll_alert());

@@ -73,6 +73,11 @@ impl Stream {
         self.core.consumers.awaits_log(&self.core.log) || self.core.config.republish.is_some()
     }
 
+    /// Whether the reply to a get or an API request waits for the log to become durable.
+    pub(crate) fn has_waiting_request(&self) -> bool {
+        self.core.replies.requests_wait_for > self.core.log.durable()
+    }
+
     /// Returns the disk error that may hold back the waiting replies for a long time, if any.
     #[inline]
     pub fn reply_blocking_error(&self) -> Option<FileError> {

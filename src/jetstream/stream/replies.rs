@@ -23,6 +23,8 @@ pub(super) struct Replies {
     copied_bytes: usize,
     /// The log position that the first of those copies waits for.
     copies_wait_for: Position,
+    /// The log position that the newest reply to a get or an API request waits for.
+    pub(super) requests_wait_for: Position,
     /// The number of rejected requests.
     pub(super) rejected_requests: u64,
     pub(super) failures: Failures,
@@ -81,6 +83,7 @@ impl Replies {
             self.ordered.push(log.end(), response);
             if response.payload.starts_with(API_RESPONSE_PREFIX) {
                 self.ordered.limit_wait(MAX_STALL_CHECKS, is_report);
+                self.requests_wait_for = log.end();
             }
         }
     }
@@ -153,8 +156,9 @@ impl Replies {
             None => &mut self.unordered,
         };
         queue.write_headers(waits_for.unwrap_or_default(), to, write, payload);
-        if waits_for.is_some() {
+        if let Some(position) = waits_for {
             queue.set_kind(ResponseKind::Copy);
+            self.requests_wait_for = position;
         }
     }
 
