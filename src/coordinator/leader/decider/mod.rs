@@ -337,10 +337,19 @@ impl Decider<'_> {
             .round
             .placer()
             .reconfigure(&old, &config, client_request.origin)?;
+        self.pending_responses.clear_rejection(new.number);
+        // Programs repeat an update each time they start. One that changes nothing is not written.
+        if new == *old && config == old.config {
+            return Ok(Outcome::AwaitRevision(
+                old.number,
+                old.revision,
+                Some(event),
+            ));
+        }
+
         new.previous = Some(std::mem::replace(&mut new.config, config));
         new.revision = old.revision + 1;
         let outcome = Outcome::AwaitRevision(new.number, new.revision, Some(event));
-        self.pending_responses.clear_rejection(new.number);
         changes.put(new);
         Ok(outcome)
     }
