@@ -315,6 +315,13 @@ impl Socket {
         stages.is_some_and(|stages| stages.has_pending_output())
     }
 
+    /// Whether no new send may start. A socket leaves its shard once its receive has ended, and a
+    /// send in flight would then keep it here.
+    #[inline]
+    pub(super) fn holds_sends(&self) -> bool {
+        self.is_leaving && self.is_receiving
+    }
+
     /// Whether received bytes still have a session to go to.
     #[inline]
     pub(super) fn has_reader(&self) -> bool {

@@ -82,8 +82,7 @@ pub(super) trait Connections {
     /// The connection that was the only recipient of this one's last message.
     fn recipient_of(&self, id: ConnectionId) -> Option<ConnectionId>;
 
-    /// The number of subscriptions that would move with a connection. `None` if it cannot move now.
-    fn subscriptions_to_move(&self, id: ConnectionId, to: ShardId) -> Option<usize>;
+    fn can_move(&self, id: ConnectionId, to: ShardId) -> bool;
 
     fn message_counts(&self) -> MessageCounts;
 }
@@ -100,8 +99,8 @@ impl Connections for Shard {
         self.last_recipient(id)
     }
 
-    fn subscriptions_to_move(&self, id: ConnectionId, to: ShardId) -> Option<usize> {
-        self.move_cost(id, to).ok()
+    fn can_move(&self, id: ConnectionId, to: ShardId) -> bool {
+        self.move_cost(id, to).is_ok()
     }
 
     fn message_counts(&self) -> MessageCounts {
@@ -190,7 +189,7 @@ impl Balancer {
             .since(self.loads.load_time(from));
     }
 
-    /// Postpones decisions after connections have arrived.
+    /// Postpones decisions, because connections are arriving or leaving.
     pub(super) fn postpone_decisions(&mut self, now: MonoTime) {
         self.next_decision_at = self.loads.load_time(now).after(SETTLE_TIME);
     }

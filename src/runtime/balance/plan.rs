@@ -6,13 +6,12 @@
 use super::{Connections, FULL_LOAD, MERGE_LOAD, MIN_GAIN};
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{ConnectionId, ShardId};
-use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 
-/// Maximum number of connections that a shard moves at once, not counting the subscribers that move
-/// along with their publishers.
-const MAX_MOVES: usize = 128;
+/// Maximum number of connections in one plan, not counting the subscribers that move along with
+/// their publishers. Planning this many takes about a millisecond.
+const MAX_MOVES: usize = 4096;
 /// A shard stops trying after this many connections that cannot move.
-const MAX_REJECTIONS: usize = 32;
+const MAX_REJECTIONS: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct MovePlan {
@@ -88,7 +87,6 @@ impl MovePlan {
     ) -> MovePlan {
         let mut moves = Vec::new();
         let mut moved_load = 0;
-        let mut subscriptions = 0;
         let mut rejections = 0;
         for (id, share) in shares {
             let is_at_limit = moves.len() == MAX_MOVES || rejections == MAX_REJECTIONS;
@@ -101,14 +99,12 @@ impl MovePlan {
             if !is_worthwhile(target.load + target.assigned_load + share, moved_load) {
                 continue;
             }
-            match connections.subscriptions_to_move(id, target.shard) {
-                Some(count) if subscriptions + count <= MOVED_SUBSCRIPTIONS_MAX => {
-                    moves.push((id, target.shard));
-                    target.assigned_load += share;
-                    moved_load += share;
-                    subscriptions += count;
-                }
-                _ => rejections += 1,
+            if connections.can_move(id, target.shard) {
+                moves.push((id, target.shard));
+                target.assigned_load += share;
+                moved_load += share;
+            } else {
+                rejections += 1;
             }
         }
         MovePlan { moves, targets }

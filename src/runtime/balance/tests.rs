@@ -88,8 +88,8 @@ impl Connections for Model {
         client.recipient.filter(is_here).map(id)
     }
 
-    fn subscriptions_to_move(&self, id: ConnectionId, _: ShardId) -> Option<usize> {
-        (!self.clients[id.slot.index()].is_immovable).then_some(1)
+    fn can_move(&self, id: ConnectionId, _: ShardId) -> bool {
+        !self.clients[id.slot.index()].is_immovable
     }
 
     fn message_counts(&self) -> MessageCounts {
@@ -254,6 +254,18 @@ fn many_light_connections_spread() {
     model.period = 5;
     model.assert_settles(FULL_LOAD);
     assert!(model.moves <= 12_000, "{}", model.moves);
+}
+
+#[test]
+fn thousands_of_subscribers_spread_within_two_seconds() {
+    let light = Client {
+        load: 450,
+        only_receives: true,
+        ..Client::default()
+    };
+    let mut model = Model::new(8, vec![light; 8000]);
+    model.assert_settles(FULL_LOAD);
+    assert!(WINDOW * model.moved_last <= Duration::from_secs(2));
 }
 
 #[test]

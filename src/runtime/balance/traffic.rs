@@ -13,7 +13,7 @@ use trunkline_base::ids::{ConnectionId, ShardId};
 /// The number of bytes that cost about as much as a system call.
 pub(super) const WEIGHT_BYTES: usize = 2048;
 /// The number of busiest connections from which a shard chooses those to move.
-const MAX_CANDIDATES: usize = 256;
+const MAX_CANDIDATES: usize = 8192;
 
 #[derive(Debug, Default)]
 pub(super) struct Traffic {

@@ -281,7 +281,7 @@ impl Pump {
                     self.io.shard.move_stream(stream, to);
                 }
             }
-            self.migrations.start_rebalance(&mut self.io, moves);
+            self.migrations.rebalance(&mut self.io, moves);
         }
     }
 
@@ -454,7 +454,7 @@ impl Pump {
         self.io.driver.has_queued()
             || self.mailbox.has_more()
             || !self.new_connections.is_empty()
-            || self.migrations.has_unsent()
+            || self.migrations.has_more()
             || self.io.has_more_work()
     }
 

@@ -90,6 +90,9 @@ impl ShardIo {
         let Some(socket) = self.sockets.get(id) else {
             return;
         };
+        if socket.holds_sends() {
+            return;
+        }
         if socket.transport.stages.is_some() {
             return self.send_staged(id, may_defer);
         }

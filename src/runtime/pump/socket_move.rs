@@ -21,12 +21,18 @@ use trunkline_shards::shard::connection_move::MovedSession;
 /// A migration is abandoned if the connection stays busy for this long. Its client is stalled in
 /// the meantime.
 const MOVE_TIMEOUT: Duration = Duration::from_millis(250);
-/// The same limit for a migration that only balances load.
+/// The same limit for a migration that only balances load. It counts from the end of the socket's
+/// receive, because a saturated shard takes many turns to reap that.
 const REBALANCE_MOVE_TIMEOUT: Duration = Duration::from_millis(5);
+/// Maximum number of connections that leave at once to balance load. It bounds the length of a
+/// turn, and the number of stalled clients.
+const LEAVING_MAX: usize = 256;
 
 /// The connections migrating to or from this shard.
 #[derive(Debug, Default)]
 pub(super) struct Migrations {
+    /// The moves that the balancer has planned, and that have not started yet.
+    planned: VecDeque<(ConnectionId, ShardId)>,
     leaving: Vec<PendingMove>,
     /// Arrived connections that wait until this shard has their sessions' newer settings.
     awaiting_settings: Vec<MovedConnection>,
@@ -42,6 +48,8 @@ struct PendingMove {
     to: ShardId,
     /// When the migration is abandoned.
     abandon_at: MonoTime,
+    /// The subscriptions of a connection that moves to balance load. `None` for a requested move.
+    rebalance_cost: Option<usize>,
     reply: MoveReply,
 }
 
@@ -60,9 +68,9 @@ impl Migrations {
         !self.leaving.is_empty()
     }
 
-    /// Whether there are unsent directives for the next turn to retry.
-    pub(super) fn has_unsent(&self) -> bool {
-        !self.unsent.is_empty()
+    /// Whether the next turn can retry unsent directives, or start planned moves.
+    pub(super) fn has_more(&self) -> bool {
+        !self.unsent.is_empty() || !self.planned.is_empty() && self.leaving.is_empty()
     }
 
     /// The earliest time at which a pending migration is abandoned.
@@ -74,26 +82,40 @@ impl Migrations {
     pub(super) fn start(&mut self, io: &mut ShardIo, request: MoveRequest) {
         let MoveRequest { target, to, reply } = request;
         match io.shard.find_movable(target, to) {
-            Ok(id) => self.start_move(io, id, to, MOVE_TIMEOUT, reply),
+            Ok(id) => self.start_move(io, id, to, None, reply),
             Err(error) => reply.send(Err(error)),
         }
     }
 
-    /// Migrates connections to balance load. Skips any that cannot move now, or that would make the
-    /// turn too long.
-    pub(super) fn start_rebalance(
-        &mut self,
-        io: &mut ShardIo,
-        moves: Vec<(ConnectionId, ShardId)>,
-    ) {
-        let mut budget = MOVED_SUBSCRIPTIONS_MAX;
-        for (id, to) in moves {
-            if let Ok(cost) = io.shard.move_cost(id, to)
-                && cost <= budget
-            {
-                budget -= cost;
-                self.start_move(io, id, to, REBALANCE_MOVE_TIMEOUT, MoveReply::new(|_| {}));
+    /// Queues moves that balance load, and starts as many as one turn can complete. Skips the
+    /// connections that cannot move.
+    #[inline]
+    pub(super) fn rebalance(&mut self, io: &mut ShardIo, moves: Vec<(ConnectionId, ShardId)>) {
+        if moves.is_empty() && self.planned.is_empty() {
+            return;
+        }
+
+        self.planned.extend(moves);
+        if let Some(balancer) = &mut io.balancer {
+            balancer.postpone_decisions(io.now);
+        }
+
+        let costs = self
+            .leaving
+            .iter()
+            .filter_map(|leaving| leaving.rebalance_cost);
+        let mut total_cost: usize = costs.sum();
+        while self.leaving.len() < LEAVING_MAX
+            && let Some(&(id, to)) = self.planned.front()
+        {
+            if let Ok(cost) = io.shard.move_cost(id, to) {
+                total_cost += cost;
+                if total_cost > MOVED_SUBSCRIPTIONS_MAX {
+                    return;
+                }
+                self.start_move(io, id, to, Some(cost), MoveReply::new(|_| {}));
             }
+            self.planned.pop_front();
         }
     }
 
@@ -102,7 +124,7 @@ impl Migrations {
         io: &mut ShardIo,
         id: ConnectionId,
         to: ShardId,
-        timeout: Duration,
+        rebalance_cost: Option<usize>,
         reply: MoveReply,
     ) {
         match io.sockets.get(id) {
@@ -111,11 +133,11 @@ impl Migrations {
             None => return reply.send(Err(MoveError::NoSuchClient)),
         }
         io.stop_receiving(id);
-        let deadline_at = io.now.after(timeout);
         self.leaving.push(PendingMove {
             id,
             to,
-            abandon_at: deadline_at,
+            abandon_at: io.now.after(MOVE_TIMEOUT),
+            rebalance_cost,
             reply,
         });
     }
@@ -124,26 +146,38 @@ impl Migrations {
     /// have been pushed to the other shards, and before sends.
     #[cold]
     pub(super) fn hand_over(&mut self, io: &mut ShardIo) {
-        for leaving in std::mem::take(&mut self.leaving) {
-            let PendingMove {
-                id,
-                to,
-                abandon_at: deadline_at,
-                ..
-            } = leaving;
-            match depart(io, id, to) {
+        for mut leaving in std::mem::take(&mut self.leaving) {
+            let PendingMove { id, to, .. } = leaving;
+            let error = match depart(io, id, to) {
                 Ok(connection) => {
                     self.post(io, to, Directive::AdoptMoved(Box::new(connection)));
                     leaving.reply.send(Ok(()));
+                    continue;
                 }
-                Err(MoveError::Busy) if io.now < deadline_at => self.leaving.push(leaving),
-                Err(error) => {
-                    if let Some(socket) = io.sockets.get(id) {
-                        socket.is_leaving = false;
-                        io.schedule_receive(id);
-                    }
-                    leaving.reply.send(Err(error));
+                Err(error) => error,
+            };
+            let Some(socket) = io.sockets.get(id) else {
+                leaving.reply.send(Err(error));
+                continue;
+            };
+
+            if leaving.rebalance_cost.is_some() && !socket.is_receiving {
+                let grace_end = io.now.after(REBALANCE_MOVE_TIMEOUT);
+                leaving.abandon_at = leaving.abandon_at.min(grace_end);
+            }
+            socket.is_leaving = error == MoveError::Busy && io.now < leaving.abandon_at;
+
+            if !socket.holds_sends() {
+                io.shard.retry_send(id);
+                if socket.has_staged_output() {
+                    io.stages_to_send.push(id);
                 }
+            }
+            if socket.is_leaving {
+                self.leaving.push(leaving);
+            } else {
+                io.schedule_receive(id);
+                leaving.reply.send(Err(error));
             }
         }
     }

@@ -105,6 +105,13 @@ impl Shard {
         self.sessions.must_defer_send(id)
     }
 
+    /// Has [`Shard::next_dirty`] return a connection again, whose send the driver has skipped.
+    pub fn retry_send(&mut self, id: ConnectionId) {
+        if self.sessions.slots.is_current(id) {
+            self.sessions.router.outboxes.mark_dirty_if_pending(id.slot);
+        }
+    }
+
     /// Takes a connection's next batch, unless one is in flight.
     pub fn take_batch(&mut self, id: ConnectionId) -> Option<SendBatch> {
         if !self.sessions.slots.is_current(id) {
