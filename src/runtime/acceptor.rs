@@ -57,9 +57,9 @@ pub struct ListeningSocket {
     pub role: ListenerRole,
 }
 
-/// Once the server has this many connections, a new MQTT client goes to the shard with the fewest
-/// connections.
-const MAX_PACKED_MQTT_CLIENTS: u64 = 256;
+/// An MQTT client never migrates, so it goes to the first shard with fewer connections than this,
+/// or else to the shard with the fewest.
+const PACKED_MQTT_CLIENTS_MAX: u64 = 16;
 
 /// The kind of peer that connects to a listener. Leaf nodes do not count against `max_connections`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +68,6 @@ pub enum ListenerRole {
     /// Clients or leaf nodes: only a WebSocket's request reveals which.
     ClientsAndLeafs,
     Leafs,
-    /// MQTT clients. They never migrate, so they are spread as soon as there are many.
     Mqtt,
 }
 
@@ -333,7 +332,7 @@ impl Acceptor {
     ) -> Option<NewConnection> {
         let total: u64 = self.active_counts().map(|(active, _)| active).sum();
         let role = self.listeners[usize::from(accepted.listener.0)].role;
-        let shard = self.choose_shard(role, total, has_tls, now);
+        let shard = self.choose_shard(role, has_tls, now);
         self.next_number += 1;
         let number = ClientNumber(self.next_number);
         let is_within_limit = total < self.connections_max || role == ListenerRole::Leafs;
@@ -362,18 +361,22 @@ impl Acceptor {
         None
     }
 
-    /// Chooses the shard for a new connection, given `total` existing ones.
-    fn choose_shard(
-        &mut self,
-        role: ListenerRole,
-        total: u64,
-        has_tls: bool,
-        now: MonoTime,
-    ) -> ShardId {
+    /// Chooses the shard for a new connection.
+    fn choose_shard(&mut self, role: ListenerRole, has_tls: bool, now: MonoTime) -> ShardId {
+        // Only its request shows whether a WebSocket client speaks MQTT.
+        let has_mqtt = (self.listeners.iter()).any(|listener| listener.role == ListenerRole::Mqtt);
+        let may_be_mqtt =
+            has_mqtt && matches!(role, ListenerRole::Mqtt | ListenerRole::ClientsAndLeafs);
+
         match &mut self.placer {
-            Some(placer) if role != ListenerRole::Mqtt || total < MAX_PACKED_MQTT_CLIENTS => {
-                placer.choose_shard(has_tls, now)
+            Some(_) if may_be_mqtt => {
+                let counts = self.active_counts();
+                let rank = |(count, shard): &(u64, ShardId)| {
+                    ((*count).max(PACKED_MQTT_CLIENTS_MAX - 1), *shard)
+                };
+                counts.min_by_key(rank).expect("a server has a shard").1
             }
+            Some(placer) => placer.choose_shard(has_tls, now),
             // Use round robin: a leaf node no longer counts as a connection once it has logged in,
             // so its shard would always seem to have the fewest.
             None if matches!(role, ListenerRole::ClientsAndLeafs | ListenerRole::Leafs) => {
@@ -510,7 +513,7 @@ mod tests {
         let mut acceptor = Acceptor::new(sockets, doorbells, None, None);
         let shards = [(); 4].map(|()| {
             acceptor
-                .choose_shard(ListenerRole::Leafs, 0, false, MonoTime::ZERO)
+                .choose_shard(ListenerRole::Leafs, false, MonoTime::ZERO)
                 .0
         });
         assert_eq!(shards, [0, 1, 2, 0]);

@@ -1,8 +1,10 @@
 //! With `placement: pack`, connections share one shard while it has room. If it has too much to do,
 //! some move to others, and no message is lost, doubled or out of order.
 
+use crate::mqtt::device::Hello;
 use crate::support::actors::{StopAtEnd, TEST_TIMEOUT, join, subscribe, write_publish};
 use crate::support::http::get;
+use crate::support::jetstream::StoringServer;
 use crate::support::{Launch, RawClient, Server, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -45,6 +47,23 @@ fn packed(server: &Server, count: usize) -> Vec<RawClient> {
 #[test]
 fn quiet_clients_share_a_shard() {
     packed(&launch(4), 12);
+}
+
+#[test]
+fn mqtt_clients_are_spread_when_they_connect() {
+    let launch = Launch::trunkline(4)
+        .flags(["--placement", "pack"])
+        .config_line("server_name: one, mqtt { listen: \"127.0.0.1:-1\" }");
+    let storing = StoringServer::start(launch);
+    let server = storing.server();
+
+    let connect = |number: usize| {
+        let raw = RawClient::connect(server.listener("mqtt")).expect("the server listens");
+        let device = Hello::clean(&format!("d{number}")).say(raw);
+        device.admitted().expect("it is admitted")
+    };
+    let _devices: Vec<_> = (0..40).map(connect).collect();
+    assert_eq!(by_shard(server, "connections"), [16, 16, 8, 0]);
 }
 
 #[test]
