@@ -31,6 +31,8 @@ mod geography;
 mod host;
 #[path = "sim/knobs.rs"]
 mod knobs;
+#[path = "sim/lossy_moves.rs"]
+mod lossy_moves;
 #[path = "sim/moves.rs"]
 mod moves;
 #[path = "sim/mutants.rs"]

@@ -59,3 +59,36 @@ fn the_pull_of_a_client_that_has_left_takes_no_job() {
         assert_eq!(sequences(&guest_of(index).fetch("S", "C", 1)), [sequence]);
     }
 }
+
+#[test]
+fn a_pull_is_served_or_withdrawn_after_its_client_has_moved() {
+    let cluster = Cluster::start_with(Launch::trunkline(2), 3, |_, member| {
+        member.accounts = ACCOUNTS.into()
+    });
+    let mut owner = cluster.client();
+    owner.add_stream("S", json!({}));
+    owner.add_consumer("S", "C", json!({"max_deliver": 1}));
+
+    for member in &cluster.members {
+        let mut guest = member.login(json!({"user": "guest", "pass": "p"}));
+        guest.begin("$JS.API.CONSUMER.MSG.NEXT.S.C", &[], r#"{"batch":10}"#);
+        owner.until("CONSUMER.INFO.S.C", EMPTY, |it| it["num_waiting"] == 1);
+
+        let page = member.page("/connz?acc=GUEST");
+        let server = page["server_id"].as_str().expect("an id");
+        let cid = &page["connections"][0]["cid"];
+        let mut admin = member.admin();
+        let moved = [0, 1].map(|shard| {
+            let body = json!({"cid": cid, "shard": shard}).to_string();
+            let answer = admin.request(&format!("$SYS.REQ.SERVER.{server}.MOVE"), &[], &body);
+            answer.json()["error"].is_null()
+        });
+        assert!(moved.contains(&true));
+
+        owner.store("S.a", &[], "job");
+        let delivery = guest.any_answer(guest.patience()).expect("a delivery");
+        assert_eq!(payload(&delivery), "job");
+        drop(guest);
+        owner.until("CONSUMER.INFO.S.C", EMPTY, |it| it["num_waiting"] == 0);
+    }
+}

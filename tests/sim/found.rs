@@ -6,6 +6,7 @@ use super::settings::settings_with_streams;
 use std::time::Duration;
 use trunkline::base::clock::MonoTime;
 use trunkline::base::histogram::Histogram;
+use trunkline::base::ids::ShardId;
 use trunkline::session::close::CloseReason;
 
 #[test]
@@ -51,6 +52,31 @@ fn a_message_that_is_handed_on_does_not_reach_its_publisher_without_echo() {
         room.drain(0);
     }
     assert_eq!((room.delivered(0), room.delivered(1)), (0, 0));
+}
+
+#[test]
+fn a_message_that_is_handed_on_does_not_follow_its_publisher_without_echo() {
+    let mut room = Room::new(3);
+    let publisher = room.join(0, false);
+    let member = room.join(1, true);
+    room.say(0, publisher, "SUB a q 1\r\n");
+    room.say(1, member, "SUB a q 1\r\n");
+    room.drain_all();
+    room.heard(0, publisher);
+    room.say(0, publisher, "PUB a 1\r\nx\r\n");
+    room.say(1, member, "UNSUB 1\r\n");
+
+    // The publisher is a member on shard 2 before shard 1 looks for another member.
+    let session = room.shards[0].depart(publisher, ShardId(2));
+    let arrived = room.shards[2].arrive(session.expect("it can move"));
+    assert!(arrived.is_ok());
+    room.push(2);
+    for _ in 0..8 {
+        room.drain(1);
+        room.drain(2);
+        room.drain(0);
+    }
+    assert_eq!([0, 1, 2].map(|shard| room.delivered(shard)), [0; 3]);
 }
 
 #[test]

@@ -17,12 +17,12 @@ impl Router {
     /// See [`Outboxes::prepend_moved_outbox`]. For a link to another server, the link's own size
     /// limit applies.
     pub fn prepend_moved_outbox(&mut self, slot: Slot, moved_outbox: MovedOutbox) {
-        match self.links.get(slot) {
+        self.counters.dropped_slow += match self.links.get(slot) {
             Some(link) => link.with_limit(&mut self.outboxes, |outboxes| {
                 outboxes.prepend_moved_outbox(slot, moved_outbox)
             }),
             None => self.outboxes.prepend_moved_outbox(slot, moved_outbox),
-        }
+        };
     }
 
     /// Adds deliveries that a connection's subscription received on another shard.

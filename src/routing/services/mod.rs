@@ -44,6 +44,7 @@
 mod expired_replies;
 mod import_path;
 mod latency;
+mod moved_pulls;
 mod named_accounts;
 mod recent;
 mod refusals;
@@ -67,6 +68,7 @@ use bytes::Bytes;
 use hashbrown::HashSet;
 use import_path::ImportPath;
 use latency::{Failure, Measurement, Outcome};
+use moved_pulls::MovedPulls;
 pub use named_accounts::NamedAccount;
 use recent::Recent;
 use refusals::Rejections;
@@ -102,6 +104,7 @@ pub struct Services {
     /// The clients whose JetStream requests may be reported.
     requesters: Recent<ClientInfo>,
     remote: RemoteLatency,
+    moved_pulls: MovedPulls,
     server_quota: ServerQuota,
     /// The accounts in which this shard has announced its response subjects.
     announced: HashSet<AccountId, KeyedHasher>,
@@ -146,6 +149,7 @@ impl Services {
             rejections: Recent::new(),
             requesters: Recent::new(),
             remote: RemoteLatency::new(),
+            moved_pulls: MovedPulls::default(),
             server_quota: ServerQuota::new(),
             announced: HashSet::with_hasher(KeyedHasher::with_seed(secrets.next_u64())),
             wall: WallClock::default(),
@@ -407,14 +411,6 @@ impl Services {
             self.cancel_if_no_interest(router, key);
         }
         self.end_pulls(router);
-    }
-
-    /// Whether a subscription waits for a pull that only this shard can withdraw.
-    pub fn awaits_remote_pull(&self, router: &Router, id: SubscriptionId) -> bool {
-        self.pending_keys_for(router, id)
-            .into_iter()
-            .filter_map(|key| self.replies.get(key))
-            .any(|pending| pending.remote_pull.is_some())
     }
 
     /// Expires timed-out pending responses, as far as the budget allows.

@@ -29,9 +29,6 @@ pub enum MoveError {
     NotLoggedIn,
     TooManySubscriptions,
     LinkTooLarge,
-    /// The client has turned echo off. Its messages identify it by shard and slot, which a move
-    /// changes. A message that is rerouted within a queue group could then be echoed to the client.
-    WithoutEcho,
     /// An MQTT client's in-flight window and its session store requests are bound to its shard.
     Mqtt,
     /// The server is about to stop.
@@ -55,7 +52,6 @@ impl fmt::Display for MoveError {
                 f,
                 "the other server has more than {MOVED_LINK_SUBSCRIPTIONS_MAX} subscriptions on this connection"
             ),
-            MoveError::WithoutEcho => f.write_str("client has turned echo off"),
             MoveError::Mqtt => f.write_str("client speaks MQTT"),
             MoveError::Stopping => f.write_str("server is stopping"),
             MoveError::Busy => f.write_str(

@@ -14,7 +14,7 @@
 //! | lame duck mode | notifying all clients (`lame_duck`) |
 //! | servers that join or leave the cluster | notifying all clients |
 //! | a step of the system clock | notifying all sessions |
-//! | subscriptions that ended on other shards | notifying other servers |
+//! | subscriptions that ended on other shards | notifying other servers, and withdrawing pulls |
 //! | the end of a shard's standby | learning the subscriptions of all other shards |
 //! | a shard's first link | announcing all subscriptions again (`link_mail`) |
 //!
@@ -52,6 +52,7 @@ impl Jobs {
             || sessions.router.interest.watches.has_changed()
             || sessions.router.has_exhausted()
             || sessions.router.links.has_deferred_withdrawals()
+            || sessions.services.must_check_moved_pulls()
             || sessions.has_link_work()
             || standby::is_replaying(&sessions.router)
             || self.info_cursor.is_some()
@@ -78,6 +79,7 @@ impl Jobs {
         sessions.run_uplink();
         sessions.end_subscriptions();
         announcer::send_deferred_withdrawal(&mut sessions.router);
+        sessions.services.check_moved_pulls(&mut sessions.router);
         sessions.run_link_work();
         standby::replay_batch(&mut sessions.router);
         self.info_cursor = self

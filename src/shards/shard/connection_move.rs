@@ -40,6 +40,7 @@
 //!
 //! A link moves in the same steps. `router::link_move` has its specifics.
 
+use super::former_senders::FormerSenders;
 use super::sessions::Sessions;
 use super::{Effect, Shard};
 use crate::session::record::SubscriptionRecord;
@@ -47,13 +48,15 @@ use crate::session::route::DepartedLink;
 use crate::session::session_move::{MoveError, MoveTarget};
 use crate::session::settings::Settings;
 use crate::session::{MovableSession, Session};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{ConnectionId, ShardId, ShardSet, Slot};
 use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_base::subject::Pattern;
 use trunkline_routing::interest::{NewSubscription, SubscriptionId};
-use trunkline_routing::lanes::Migration;
+use trunkline_routing::lanes::{Migration, Sender};
 use trunkline_routing::router::standby;
 use trunkline_routing::router::{
     DeliveredRequest, Delivery, LinkMoveRemainder, MovedLink, MovedOutbox, link_preparation,
@@ -62,8 +65,10 @@ use trunkline_routing::router::{
 /// Connections that are in transit between this shard and another.
 #[derive(Debug, Default)]
 pub(super) struct Transit {
-    departed: Vec<Departed>,
-    arrived: Vec<Arrived>,
+    departed: BTreeMap<Slot, Departed>,
+    /// By slot and generation, because a slot can be reused before its last move is complete.
+    arrived: BTreeMap<(Slot, u32), Arrived>,
+    pub(super) former_senders: FormerSenders,
     /// Outbox remainders, which are sent once all outgoing messages are on the lanes.
     remainders: Vec<(ShardId, Box<MoveRemainder>)>,
 }
@@ -80,7 +85,6 @@ struct Departed {
 /// A connection whose session has arrived on this shard.
 #[derive(Debug)]
 struct Arrived {
-    id: ConnectionId,
     subscriptions: Vec<SubscriptionId>,
     /// `None` until it arrives from the old shard.
     remainder: Option<Box<MoveRemainder>>,
@@ -104,6 +108,8 @@ pub struct MovedSession {
     from: (ShardId, ConnectionId),
     session: MovableSession,
     subscriptions: Vec<SubscriptionRecord>,
+    /// Empty unless the client has turned echo off.
+    former_senders: Vec<Sender>,
     link: Option<MovedLink>,
     outbox: MovedOutbox,
     /// The settings that the session follows, and their version number.
@@ -150,15 +156,20 @@ impl Shard {
         }
     }
 
-    /// The cost of moving a connection, as a number of subscriptions.
+    /// The cost of moving a connection, as a number of subscriptions. A client that is merely busy
+    /// has one too, because it usually comes to rest once the driver stops reading from it.
     ///
     /// # Errors
-    /// If it cannot move now.
+    /// If it cannot move.
     pub fn move_cost(&self, id: ConnectionId, to: ShardId) -> Result<usize, MoveError> {
-        let subscriptions = self.sessions.check_move(id, to)?;
-        match self.sessions.route(id) {
-            Some(route) => route.move_cost(to, &self.sessions.router),
-            None => Ok(subscriptions.len()),
+        let session = self.sessions.session_to_move(id, to)?;
+        if let Some(route) = session.as_route() {
+            return route.move_cost(to, &self.sessions.router);
+        }
+
+        match session.check_movable() {
+            Ok(()) | Err(MoveError::Busy) => movable_subscription_count(session),
+            Err(error) => Err(error),
         }
     }
 
@@ -200,8 +211,7 @@ impl Shard {
     /// Handles the rest of a moved session's outbox ([`Effect::SendRemainder`]).
     pub fn complete_move(&mut self, remainder: Box<MoveRemainder>) {
         let id = remainder.to;
-        let mut arrived = self.sessions.waiting.transit.arrived.iter_mut();
-        if let Some(arrived) = arrived.find(|arrived| arrived.id == id) {
+        if let Some(arrived) = self.sessions.waiting.transit.arrived_mut(id) {
             arrived.remainder = Some(remainder);
         }
         self.sessions.serve_arrived(id);
@@ -211,8 +221,8 @@ impl Shard {
 
 /// The old shard's part.
 impl Sessions {
-    /// Checks that a connection can move to shard `to` now, and returns its subscriptions.
-    fn check_move(&self, id: ConnectionId, to: ShardId) -> Result<Vec<SubscriptionId>, MoveError> {
+    /// Returns a connection's session, if this shard can move sessions to shard `to`.
+    fn session_to_move(&self, id: ConnectionId, to: ShardId) -> Result<&Session, MoveError> {
         let session = self.slots.get(id).ok_or(MoveError::NoSuchClient)?;
         if to == self.router.lanes.shard() {
             return Err(MoveError::AlreadyThere);
@@ -223,6 +233,12 @@ impl Sessions {
         if self.status.is_lame_duck {
             return Err(MoveError::Stopping);
         }
+        Ok(session)
+    }
+
+    /// Checks that a connection can move to shard `to` now, and returns its subscriptions.
+    fn check_move(&self, id: ConnectionId, to: ShardId) -> Result<Vec<SubscriptionId>, MoveError> {
+        let session = self.session_to_move(id, to)?;
         let subscriptions = match session.as_route() {
             Some(route) => route.move_cost(to, &self.router).map(|_| Vec::new())?,
             None => movable_subscriptions(session)?,
@@ -236,12 +252,7 @@ impl Sessions {
         let may_be_slow = self.router.outboxes.has_overflowed();
         // The driver has yet to switch the connection's compression.
         let switches_compression = self.requests.compressions.iter().any(|(it, _)| *it == id);
-        // Pending responses stay on this shard, which would not notice that the client has left.
-        let awaits_remote_pull = subscriptions
-            .iter()
-            .any(|id| self.services.awaits_remote_pull(&self.router, *id));
         if has_delivery_limit
-            || awaits_remote_pull
             || is_moving
             || may_be_slow
             || switches_compression
@@ -271,8 +282,13 @@ impl Sessions {
         // The slot stays occupied until the subscriptions end.
         self.slots.socket_closed(id);
         self.members.leave(id.slot);
+        let mut former_senders = Vec::new();
         let (link, departed_link) = match &mut session {
-            MovableSession::Client(_) => {
+            MovableSession::Client(client) => {
+                if !client.has_echo() {
+                    let known = &self.waiting.transit.former_senders;
+                    former_senders = known.after_departure(Sender::new(from.0, id));
+                }
                 self.history.counters.moved_out += 1;
                 (None, None)
             }
@@ -282,17 +298,20 @@ impl Sessions {
                 (Some(link), Some(departed))
             }
         };
-        self.waiting.transit.departed.push(Departed {
+        let departed = Departed {
             id,
             subscriptions,
             link: departed_link,
             notifications: PendingNotifications::default(),
-        });
+        };
+        self.waiting.transit.departed.insert(id.slot, departed);
+
         let shards = self.all_shards();
         Ok(Box::new(MovedSession {
             from,
             session,
             subscriptions: records,
+            former_senders,
             link,
             outbox: self.router.outboxes.start_move_out(id, to, shards),
             settings: Arc::clone(&self.settings),
@@ -315,8 +334,7 @@ impl Sessions {
         &mut self,
         slot: Slot,
     ) -> Option<&mut PendingNotifications> {
-        let mut departed = self.waiting.transit.departed.iter_mut();
-        let departed = departed.find(|departed| departed.id.slot == slot)?;
+        let departed = self.waiting.transit.departed.get_mut(&slot)?;
         Some(&mut departed.notifications)
     }
 
@@ -325,21 +343,27 @@ impl Sessions {
         // Pending delivery reports belong to this connection, and its slot may soon be reused.
         self.report_deliveries();
         let id = migration.old_id;
-        let departed = &mut self.waiting.transit.departed;
-        let Some(index) = departed.iter().position(|departed| departed.id == id) else {
+        let transit = &mut self.waiting.transit;
+        let Entry::Occupied(entry) = transit.departed.entry(id.slot) else {
             return;
         };
+        if entry.get().id != id {
+            return;
+        }
         let Departed {
             subscriptions,
             link,
             notifications,
             ..
-        } = departed.swap_remove(index);
+        } = entry.remove();
+        transit.former_senders.remove(id);
+
         let interest = &self.router.interest;
         let deliveries = subscriptions.iter().map(|id| interest.delivered(*id));
         let deliveries = deliveries.collect();
         for subscription in subscriptions {
-            self.services.unsubscribe(&mut self.router, subscription);
+            self.services
+                .unsubscribe_moved(&mut self.router, subscription);
         }
         self.router.interest.set_denied_subjects(id.slot, None);
         self.router.interest.set_delivery_permissions(id.slot, None);
@@ -415,6 +439,7 @@ impl Sessions {
             from,
             session,
             subscriptions,
+            former_senders,
             link,
             outbox,
             settings,
@@ -456,12 +481,15 @@ impl Sessions {
         }
         self.members.join(id.slot, session.account());
         self.slots.insert(session, self.settings_version);
-        self.waiting.transit.arrived.push(Arrived {
-            id,
+        let arrived = Arrived {
             subscriptions,
             remainder: None,
             closed_session: None,
-        });
+        };
+        let transit = &mut self.waiting.transit;
+        transit.arrived.insert((id.slot, id.generation), arrived);
+        transit.former_senders.insert(id, former_senders);
+
         if version_lead != 0 {
             // The session has older settings than this shard, whose reload has already passed this
             // slot.
@@ -488,13 +516,12 @@ impl Sessions {
             // connections.
             self.apply_settings(id);
         }
-        let is_complete = |arrived: &mut Arrived| arrived.id == id && arrived.remainder.is_some();
-        let complete = self
-            .waiting
-            .transit
-            .arrived
-            .extract_if(.., is_complete)
-            .next();
+        let key = (id.slot, id.generation);
+        let arrived = &mut self.waiting.transit.arrived;
+        let complete = arrived
+            .extract_if(key..=key, |_, arrived| arrived.remainder.is_some())
+            .next()
+            .map(|(_, arrived)| arrived);
         let Some(Arrived {
             subscriptions,
             remainder: Some(remainder),
@@ -539,13 +566,19 @@ impl Sessions {
 /// The subscriptions of a client, if both they and its session can move.
 fn movable_subscriptions(session: &Session) -> Result<Vec<SubscriptionId>, MoveError> {
     session.check_movable()?;
-    if session.subscription_count() > MOVED_SUBSCRIPTIONS_MAX {
-        return Err(MoveError::TooManySubscriptions);
-    }
+    movable_subscription_count(session)?;
     let client = session.describe().ok_or(MoveError::NoSuchClient)?;
     let mut subscriptions: Vec<_> = client.subscriptions().collect();
     subscriptions.sort_cold();
     Ok(subscriptions)
+}
+
+fn movable_subscription_count(session: &Session) -> Result<usize, MoveError> {
+    let count = session.subscription_count();
+    if count > MOVED_SUBSCRIPTIONS_MAX {
+        return Err(MoveError::TooManySubscriptions);
+    }
+    Ok(count)
 }
 
 impl Transit {
@@ -555,16 +588,18 @@ impl Transit {
     /// Keeps the session of a link that was closed before its move completed. Returns any other
     /// session.
     pub(super) fn keep_closed_link(&mut self, session: Session) -> Option<Session> {
-        let is_match =
-            |entry: &&mut Arrived| session.as_route().is_some() && entry.id == session.id();
-        match self.arrived.iter_mut().find(is_match) {
-            Some(arrived) => arrived.closed_session = Some(session),
-            None => return Some(session),
+        match self.arrived_mut(session.id()) {
+            Some(arrived) if session.as_route().is_some() => arrived.closed_session = Some(session),
+            _ => return Some(session),
         }
         None
     }
 
+    fn arrived_mut(&mut self, id: ConnectionId) -> Option<&mut Arrived> {
+        self.arrived.get_mut(&(id.slot, id.generation))
+    }
+
     fn has_arrived(&self, id: ConnectionId) -> bool {
-        self.arrived.iter().any(|arrived| arrived.id == id)
+        self.arrived.contains_key(&(id.slot, id.generation))
     }
 }

@@ -149,7 +149,7 @@ impl Shard {
                     if delivered > 0 {
                         forwarded = forwarded.skip(delivered);
                     }
-                    allow_echo_if_publisher_left(&self.sessions, &mut forwarded);
+                    identify_publisher(&self.sessions, &mut forwarded);
                     lookahead.next_hint(&mut match_cache);
                     let Sessions {
                         router, services, ..
@@ -179,14 +179,17 @@ impl Shard {
                     delivered = 0;
                 }
                 Item::InterestUpdate(update) => {
-                    self.sessions.router.apply_peer_update(peer, &update)
+                    self.sessions.router.apply_peer_update(peer, &update);
+                    if update.weight == 0 {
+                        self.sessions.services.handle_peer_withdrawal();
+                    }
                 }
                 Item::Traced(ticket, mut forwarded) => {
-                    allow_echo_if_publisher_left(&self.sessions, &mut forwarded);
+                    identify_publisher(&self.sessions, &mut forwarded);
                     self.sessions.receive_traced(ticket, &forwarded);
                 }
                 Item::Shown(stored_subject, mut forwarded) => {
-                    allow_echo_if_publisher_left(&self.sessions, &mut forwarded);
+                    identify_publisher(&self.sessions, &mut forwarded);
                     let Sessions {
                         router, services, ..
                     } = &mut self.sessions;
@@ -328,14 +331,25 @@ impl Sessions {
     }
 }
 
-/// A message may return to its publisher's shard. A publisher without echo must not receive it, but
-/// another client that has since taken over the publisher's slot must.
+/// Makes sure that a publisher without echo does not receive its message, even if it has moved to
+/// this shard since. Another client that has taken over the publisher's slot must receive it.
 #[inline]
-fn allow_echo_if_publisher_left(sessions: &Sessions, forwarded: &mut ForwardedMessages<'_>) {
+fn identify_publisher(sessions: &Sessions, forwarded: &mut ForwardedMessages<'_>) {
+    if forwarded.echo {
+        return;
+    }
+
     let publisher = forwarded.publisher;
-    if publisher.shard == sessions.router.lanes.shard() {
-        let slots = &sessions.slots;
+    let this_shard = sessions.router.lanes.shard();
+    if let Some(id) = sessions
+        .waiting
+        .transit
+        .former_senders
+        .current_id(publisher)
+    {
+        forwarded.publisher = Sender::new(this_shard, id);
+    } else if publisher.shard == this_shard {
         let connection = publisher.connection();
-        forwarded.echo |= connection.is_none_or(|connection| !slots.is_current(connection));
+        forwarded.echo = connection.is_none_or(|id| !sessions.slots.is_current(id));
     }
 }

@@ -50,6 +50,7 @@ pub mod command;
 pub mod connection_move;
 mod delivery_batch;
 pub mod ended;
+mod former_senders;
 mod history;
 mod internal_client;
 mod jetstream;

@@ -215,6 +215,7 @@ impl Sessions {
             return;
         };
         self.members.leave(id.slot);
+        self.waiting.transit.former_senders.remove(id);
         let all_removed = session.end(close_info, &mut self.context());
         if reason.prevents_sending() {
             self.router.outboxes.discard(id.slot);

@@ -91,26 +91,81 @@ impl Outboxes {
     /// enough for backpressure. Returns `false` if its policy is not lossy. The publisher waits
     /// only for that work, and never for the client.
     pub(super) fn schedule_lossy_backlog(&mut self, slot: Slot, publisher: Sender) -> bool {
-        let backlog = self.lossy_backlogs.get_mut(&slot);
-        let Some(backlog) = backlog.filter(|backlog| backlog.policy != SlowPolicy::Close) else {
+        let backlog = self.lossy_backlogs.get(&slot);
+        if !backlog.is_some_and(LossyBacklog::is_lossy) {
             return false;
-        };
+        }
+
         let outbox = &self.slots[slot.index()];
         if outbox.full.back().is_some_and(|batch| !batch.is_fixed) {
-            if !std::mem::replace(&mut backlog.is_scheduled, true) {
-                self.work_lists.overflowed.push(slot);
-            }
             if outbox.counted_bytes() > 2 * self.share && publisher.connection().is_some() {
                 self.pause(publisher, Pause::Short);
             }
+            self.schedule_split(slot);
         }
         true
+    }
+
+    /// Has [`Outboxes::move_to_lossy_backlog`] called for a slot that has a lossy backlog.
+    pub(super) fn schedule_split(&mut self, slot: Slot) {
+        let backlog = self.lossy_backlogs.get_mut(&slot);
+        let backlog = backlog.expect("the slot has a lossy policy");
+        if !backlog.is_scheduled {
+            backlog.is_scheduled = true;
+            self.work_lists.overflowed.push(slot);
+        }
+    }
+
+    /// Joins the backlog from a connection's old shard with the one here. `batches` are the old
+    /// shard's too, and the outbox already counts both as pending. Returns the number of messages
+    /// that this drops.
+    pub(super) fn prepend_lossy_backlog(
+        &mut self,
+        slot: Slot,
+        older: Option<Box<LossyBacklog>>,
+        batches: &mut VecDeque<SendBatch>,
+    ) -> u64 {
+        let Some(backlog) = self.lossy_backlogs.get_mut(&slot) else {
+            assert!(older.is_none(), "a policy moves ahead of its backlog");
+            return 0;
+        };
+        let mut newer = std::mem::replace(backlog, older.map(|older| *older).unwrap_or_default());
+        backlog.policy = newer.policy;
+        backlog.is_scheduled = newer.is_scheduled;
+        backlog.dropped += newer.dropped;
+        if newer.len() == 0 {
+            return 0;
+        }
+
+        // The old shard's unsplit batches lie between the two backlogs.
+        let outbox = &mut self.slots[slot.index()];
+        let dropped_before = backlog.dropped;
+        let mut bytes_before = backlog.len() + newer.len();
+        let first_unsplit = batches.partition_point(|batch| batch.is_fixed);
+        for batch in batches.drain(first_unsplit..) {
+            bytes_before += batch.len();
+            backlog.add(&batch, outbox.dialect);
+        }
+
+        if !newer.lines.is_empty() {
+            backlog.push(BacklogEntry {
+                bytes: std::mem::take(&mut newer.lines).into(),
+                is_message: false,
+                key: None,
+            });
+        }
+        for entry in newer.entries {
+            backlog.push(entry);
+        }
+
+        backlog.trim_to(self.limits.pending);
+        outbox.pending -= bytes_before - backlog.len();
+        backlog.dropped - dropped_before
     }
 
     /// Moves one batch into the lossy backlog of a slot returned by [`Outboxes::next_overflowed`].
     /// Returns `None` if the slot was instead listed because its outbox exceeds its limit.
     pub fn move_to_lossy_backlog(&mut self, slot: Slot) -> Option<BacklogProgress> {
-        let is_migrating = self.has_gate(slot);
         let backlog = self
             .lossy_backlogs
             .get_mut(&slot)
@@ -118,10 +173,7 @@ impl Outboxes {
         let outbox = &mut self.slots[slot.index()];
         let position = outbox.full.partition_point(|batch| batch.is_fixed);
         backlog.is_scheduled = false;
-        let Some(batch) = (!is_migrating)
-            .then(|| outbox.full.remove(position))
-            .flatten()
-        else {
+        let Some(batch) = outbox.full.remove(position) else {
             return Some(BacklogProgress::default());
         };
         let bytes_before = backlog.len() + batch.len();
@@ -164,6 +216,20 @@ impl Outboxes {
 }
 
 impl LossyBacklog {
+    pub(super) fn is_lossy(&self) -> bool {
+        self.policy != SlowPolicy::Close
+    }
+
+    /// Returns an empty backlog for the connection's new shard, which takes over the count of
+    /// drops.
+    pub(super) fn split_off_successor(&mut self) -> LossyBacklog {
+        LossyBacklog {
+            policy: self.policy,
+            dropped: std::mem::take(&mut self.dropped),
+            ..LossyBacklog::default()
+        }
+    }
+
     fn len(&self) -> usize {
         self.lines.len() + self.entry_bytes
     }

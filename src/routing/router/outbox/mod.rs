@@ -39,7 +39,7 @@ use move_gate::Gate;
 use mqtt_windows::Windows;
 use sink::Sinks;
 use stalls::Stalls;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::limits::{
@@ -82,7 +82,7 @@ pub struct Outboxes {
     spare_buffers: Vec<Vec<u8>>,
     /// The gates of connections migrating to or from this shard. A gate decides which shards'
     /// messages the outbox accepts. Usually empty.
-    gates: Vec<Gate>,
+    gates: BTreeMap<Slot, Gate>,
     /// The shard on which the messages being delivered were published.
     source_shard: ShardId,
     zero_copy: ZeroCopy,
@@ -173,7 +173,7 @@ impl Outboxes {
             pauses: VecDeque::new(),
             resumes: Vec::new(),
             spare_buffers: Vec::new(),
-            gates: Vec::new(),
+            gates: BTreeMap::new(),
             source_shard: ShardId(0),
             zero_copy: ZeroCopy::default(),
             memory: MemoryAccounting::default(),

@@ -11,6 +11,7 @@
 //!   flight. On the new shard this is almost literally true: whatever the old shard still holds
 //!   must be sent first.
 
+use super::lossy_backlog::LossyBacklog;
 use super::{Outbox, Outboxes};
 use trunkline_base::ids::{ConnectionId, ShardId, ShardSet, Slot};
 
@@ -25,7 +26,10 @@ pub(super) struct Gate {
 
 /// An outbox, or a part of it, in transit to another shard.
 #[derive(Debug)]
-pub struct MovedOutbox(Outbox);
+pub struct MovedOutbox {
+    outbox: Outbox,
+    backlog: Option<Box<LossyBacklog>>,
+}
 
 /// A gate's verdict on a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,19 +67,24 @@ impl Outboxes {
         outbox.is_dirty = false;
         outbox.is_heavy = false;
         outbox.in_flight = true;
-        self.gates.push(Gate {
+        let gate = Gate {
             id,
             admitted: all_shards,
             fallback: GateVerdict::NewShard(new_shard),
-        });
-        MovedOutbox(Outbox {
+        };
+        self.gates.insert(id.slot, gate);
+
+        let outbox = Outbox {
             dialect: outbox.dialect,
             credit: outbox.credit,
             traffic: std::mem::take(&mut outbox.traffic),
             messages_taken: std::mem::take(&mut outbox.messages_taken),
             delivered_at: outbox.delivered_at,
             ..Outbox::default()
-        })
+        };
+        let backlog = self.lossy_backlogs.get_mut(&id.slot);
+        let backlog = backlog.map(|backlog| Box::new(backlog.split_off_successor()));
+        MovedOutbox { outbox, backlog }
     }
 
     /// Opens the outbox of a connection arriving from another shard. At first it accepts only this
@@ -85,73 +94,96 @@ impl Outboxes {
         self.slots[id.slot.index()] = Outbox {
             in_flight: true,
             progress_at: self.now,
-            ..moved.0
+            ..moved.outbox
         };
+        if let Some(backlog) = moved.backlog {
+            self.lossy_backlogs.insert(id.slot, *backlog);
+        }
+
         let mut admitted = ShardSet::EMPTY;
         admitted.insert(this_shard);
-        self.gates.push(Gate {
+        let gate = Gate {
             id,
             admitted,
             fallback: GateVerdict::OldShard,
-        });
+        };
+        self.gates.insert(id.slot, gate);
     }
 
     /// Makes the outbox also accept messages from `shard`. The gate is removed once it admits
     /// `all_shards`.
     pub fn admit_shard(&mut self, id: ConnectionId, shard: ShardId, all_shards: ShardSet) {
-        let Some(index) = self.gates.iter().position(|gate| gate.id == id) else {
+        let Some(gate) = self.gate_of(id) else {
             return;
         };
-        self.gates[index].admitted.insert(shard);
-        if self.gates[index].admitted == all_shards {
-            self.gates.swap_remove(index);
+
+        gate.admitted.insert(shard);
+        if gate.admitted == all_shards {
+            self.gates.remove(&id.slot);
             self.slots[id.slot.index()].is_accepting = true;
         }
     }
 
     /// Makes the outbox reject messages from `shard`. Returns whether it now rejects all shards.
     pub fn block_shard(&mut self, id: ConnectionId, shard: ShardId) -> bool {
-        let gate = self.gates.iter_mut().find(|gate| gate.id == id);
-        gate.is_none_or(|gate| {
+        self.gate_of(id).is_none_or(|gate| {
             gate.admitted.remove(shard);
             gate.admitted.is_empty()
         })
     }
 
+    fn gate_of(&mut self, id: ConnectionId) -> Option<&mut Gate> {
+        self.gates.get_mut(&id.slot).filter(|gate| gate.id == id)
+    }
+
     /// Takes the bytes that accumulated on this shard for a connection that has left.
     pub fn take_moved_outbox(&mut self, slot: Slot) -> MovedOutbox {
-        MovedOutbox(self.remove_outbox(slot))
+        let backlog = self.lossy_backlogs.remove(&slot).map(Box::new);
+        let outbox = self.remove_outbox(slot);
+        MovedOutbox { outbox, backlog }
     }
 
     /// Prepends the bytes from the old shard to those queued here, and allows the outbox to be
-    /// sent.
-    pub fn prepend_moved_outbox(&mut self, slot: Slot, moved: MovedOutbox) {
+    /// sent. Returns the number of messages that the client's policy dropped to make them fit.
+    pub fn prepend_moved_outbox(&mut self, slot: Slot, moved: MovedOutbox) -> u64 {
+        let MovedOutbox {
+            outbox: mut older,
+            backlog,
+        } = moved;
+        if !older.open.is_empty() {
+            older.full.push_back(std::mem::take(&mut older.open));
+        }
+        self.slots[slot.index()].pending += older.pending;
+        let dropped = self.prepend_lossy_backlog(slot, backlog, &mut older.full);
+
         let outbox = &mut self.slots[slot.index()];
-        let MovedOutbox(mut moved) = moved;
-        if !moved.open.is_empty() {
-            moved.full.push_back(moved.open);
-        }
-        // Mark the old shard's batches as fixed (sent as they are), because they are older than
-        // anything in a slow client's lossy backlog.
-        for batch in &mut moved.full {
-            batch.is_fixed = true;
-        }
-        moved.full.append(&mut outbox.full);
-        outbox.full = moved.full;
-        outbox.pending += moved.pending;
-        outbox.traffic.add(moved.traffic);
+        older.full.append(&mut outbox.full);
+        outbox.full = older.full;
+        outbox.traffic.add(older.traffic);
         outbox.in_flight = false;
         outbox.progress_at = self.now;
-        if outbox.pending > self.limits.pending && outbox.is_accepting {
-            outbox.is_accepting = false;
-            self.work_lists.overflowed.push(slot);
+        self.refill(slot);
+
+        let outbox = &mut self.slots[slot.index()];
+        let is_lossy = self
+            .lossy_backlogs
+            .get(&slot)
+            .is_some_and(LossyBacklog::is_lossy);
+        if outbox.counted_bytes() > self.limits.pending && outbox.is_accepting {
+            if is_lossy {
+                self.schedule_split(slot);
+            } else {
+                outbox.is_accepting = false;
+                self.work_lists.overflowed.push(slot);
+            }
         }
         self.mark_dirty_if_pending(slot);
+        dropped
     }
 
     /// Whether a connection is migrating.
     pub fn has_gate(&self, slot: Slot) -> bool {
-        self.gates.iter().any(|gate| gate.id.slot == slot)
+        self.gates.contains_key(&slot)
     }
 
     /// Runs `action` with the outbox's gate open if it admits the current source. The caller has
@@ -176,7 +208,7 @@ impl Outboxes {
     /// The gate's verdict on a message that the outbox did not accept.
     #[cold]
     pub(in crate::router) fn gate_verdict(&self, slot: Slot) -> GateVerdict {
-        match self.gates.iter().find(|gate| gate.id.slot == slot) {
+        match self.gates.get(&slot) {
             None => GateVerdict::Closing,
             Some(gate) if !gate.admitted.contains(self.source_shard) => gate.fallback,
             Some(_) if self.has_gated_capacity(slot) => GateVerdict::Admit,
@@ -186,7 +218,7 @@ impl Outboxes {
 
     /// Whether the outbox is still within its limit.
     pub(super) fn has_gated_capacity(&self, slot: Slot) -> bool {
-        self.slots[slot.index()].pending <= self.limits.pending
+        self.slots[slot.index()].counted_bytes() <= self.limits.pending
     }
 
     /// Opens the gate for one admitted delivery or response.
@@ -200,7 +232,7 @@ impl Outboxes {
 
     /// Removes the gate of a connection that is about to be closed.
     pub(super) fn remove_gate(&mut self, slot: Slot) {
-        self.gates.retain(|gate| gate.id.slot != slot);
+        self.gates.remove(&slot);
     }
 }
 
@@ -208,6 +240,7 @@ impl Outboxes {
 mod tests {
     use super::super::{Delivered, OutboxLimits};
     use super::*;
+    use trunkline_configuration::config::flow::SlowPolicy;
 
     const ID: ConnectionId = ConnectionId {
         slot: Slot(0),
@@ -260,6 +293,52 @@ mod tests {
         }
         assert_eq!(sent, b"before meanwhile here");
         assert_eq!(old.pending(ID.slot) + new.pending(ID.slot), 0);
+    }
+
+    /// Delivers a message through an open gate, and moves it into the lossy backlog.
+    fn deliver_to_backlog(outboxes: &mut Outboxes, subject: &str, payload: &str) {
+        let message = format!("MSG {subject} 1 {}\r\n{payload}\r\n", payload.len());
+        write(outboxes, message.as_bytes());
+        let outbox = &mut outboxes.slots[0];
+        outbox.full.push_back(std::mem::take(&mut outbox.open));
+        outboxes.schedule_split(ID.slot);
+        while let Some(slot) = outboxes.next_overflowed() {
+            assert!(outboxes.move_to_lossy_backlog(slot).is_some());
+        }
+    }
+
+    #[test]
+    fn the_lossy_backlogs_of_both_shards_become_one() {
+        let mut old = outboxes();
+        let mut new = outboxes();
+        old.open(ID.slot);
+        old.set_policy(ID.slot, SlowPolicy::KeepLast);
+        let moved = old.start_move_out(ID, ShardId(1), shards(&[0, 1]));
+        new.start_move_in(ID, moved, ShardId(1));
+
+        for (subject, payload) in [("a", "1"), ("b", "2"), ("b", "3")] {
+            deliver_to_backlog(&mut old, subject, payload);
+        }
+        write(&mut old, b"PONG\r\nMSG c 1 1\r\n4\r\n");
+        deliver_to_backlog(&mut new, "a", "5");
+        deliver_to_backlog(&mut new, "d", "6");
+        write(&mut new, b"MSG e 1 1\r\n7\r\n");
+
+        new.admit_shard(ID, ShardId(0), shards(&[0, 1]));
+        let dropped = new.prepend_moved_outbox(ID.slot, old.take_moved_outbox(ID.slot));
+        assert_eq!((dropped, new.dropped(ID.slot)), (1, 2));
+
+        let mut sent: Vec<u8> = Vec::new();
+        while let Some(batch) = new.take_batch(ID.slot) {
+            sent.extend(batch.slices(0).flatten());
+            new.record_sent(ID.slot, batch.len());
+            new.finish_batch(ID.slot, batch);
+        }
+        assert_eq!(
+            String::from_utf8(sent).unwrap().replace("\r\n", "|"),
+            "MSG a 1 1|5|MSG b 1 1|3|PONG|MSG c 1 1|4|MSG d 1 1|6|MSG e 1 1|7|"
+        );
+        assert_eq!(new.pending(ID.slot), 0);
     }
 
     #[test]

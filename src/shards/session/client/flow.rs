@@ -13,7 +13,6 @@ use super::login::LoginStage;
 use crate::session::role::Context;
 use std::time::Duration;
 use trunkline_base::budget::cost;
-use trunkline_configuration::config::flow::SlowPolicy;
 use trunkline_protocols::protocol::op::Op;
 use trunkline_protocols::protocol::parser::{self, LineCache, Step};
 use trunkline_routing::lanes::{Pause, Sender};
@@ -52,12 +51,16 @@ impl Client {
                 .options
                 .slow_consumers
                 .policy_for(user, account_name);
-            self.may_drop_messages |= policy != SlowPolicy::Close;
             context
                 .router
                 .outboxes
                 .set_policy(self.user.endpoint.id.slot, policy);
         }
+    }
+
+    /// Whether the client receives its own messages.
+    pub fn has_echo(&self) -> bool {
+        self.user.profile.options.echo
     }
 
     pub fn is_rate_limited(&self) -> bool {

@@ -74,8 +74,6 @@ pub struct Client {
     device: Option<Box<mqtt::Device>>,
     /// Set if the client has a rate limit.
     throttle: Option<Box<Throttle>>,
-    /// Whether the client has ever had a policy that drops messages, which pins it to its shard.
-    may_drop_messages: bool,
     unacked: unacked::Unacked,
     /// Since when the next message has been waiting for a stream's new leader.
     awaits_leader_since: Option<MonoTime>,
@@ -109,7 +107,6 @@ impl Client {
             leaf: None,
             device: kind.is_mqtt().then(|| mqtt::Device::new(now)),
             throttle: None,
-            may_drop_messages: false,
             unacked: unacked::Unacked::default(),
             awaits_leader_since: None,
         };

@@ -214,12 +214,7 @@ impl Role for Client {
             Err(MoveError::NotLoggedIn)
         } else if self.device.is_some() {
             Err(MoveError::Mqtt)
-        } else if !self.user.profile.options.echo {
-            Err(MoveError::WithoutEcho)
-        } else if !self.intake.is_open()
-            || self.pending_permissions.is_some()
-            || self.may_drop_messages
-        {
+        } else if !self.intake.is_open() || self.pending_permissions.is_some() {
             Err(MoveError::Busy)
         } else {
             Ok(())

@@ -292,7 +292,6 @@ impl Client {
             tls_offer: _,
             leaf: _,
             throttle: _,
-            may_drop_messages: _,
             unacked: _,
             awaits_leader_since: _,
         } = self;
