@@ -70,7 +70,8 @@ impl Hosts {
     ) -> HostId {
         // Start the search at a different shard on each server, in case several servers share a
         // machine.
-        let shard_count = context.setup.shards;
+        let all_streams = self.streams_per_shard.values().sum();
+        let shard_count = context.setup.shards.candidates(&stream.config, all_streams);
         let rank = context
             .known_peers
             .servers
@@ -88,11 +89,17 @@ impl Hosts {
             )
         };
         // The group number is 0 only if the stream has always had a single replica.
-        let fixed_shard =
-            (stream.group > 0).then(|| stream.ordinal.map_or(stream.number, u64::from));
-        let fixed_shard =
-            fixed_shard.and_then(|it| u8::try_from(it % shard_count.max(1) as u64).ok());
-        let shard = fixed_shard.map(ShardId).or_else(|| shards.min_by_key(load));
+        let shard = if stream.group > 0 {
+            let ordinal = stream.ordinal.map_or(stream.number, u64::from);
+            Some(
+                context
+                    .setup
+                    .shards
+                    .shard_of_ordinal(&stream.config, ordinal),
+            )
+        } else {
+            shards.min_by_key(load)
+        };
         let host = (account, shard.unwrap_or(ShardId(0)));
         self.count_stream(host);
         host

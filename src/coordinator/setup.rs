@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::ids::AccountId;
 use trunkline_jetstream::api::Server;
+use trunkline_jetstream::host::StreamShards;
 use trunkline_protocols::protocol::info::RoutedPeers;
 
 /// The coordinator's settings, from the server's configuration.
@@ -35,7 +36,7 @@ pub struct Setup {
     pub rebalance_rate: u64,
     /// The bytes that streams may reserve, in memory and in files.
     pub capacity: [u64; 2],
-    pub shards: usize,
+    pub shards: StreamShards,
     /// The server is in lame duck mode, or about to stop.
     pub is_leaving: bool,
 }

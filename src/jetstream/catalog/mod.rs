@@ -29,6 +29,7 @@ use std::sync::Arc;
 use trunkline_base::budget::{Meter, cost};
 use trunkline_log::SavedState;
 
+pub use placement::StreamShards;
 pub(crate) use placement::{Placement, StreamLocation};
 
 /// Maximum number of names in one response.

@@ -5,16 +5,72 @@
 //! uses one shard, and a shard without streams needs no host (the part that runs the account's
 //! streams there). The placement is not persisted: every start chooses again, and a stream may move
 //! later because of its load.
+//!
+//! With `placement: pack`, only the first few shards are candidates besides the frontend's. Streams
+//! on one shard share their fsyncs, and a shard without streams can stay on standby.
 
+use crate::config::StreamConfig;
 use crate::ids::StreamId;
 use std::collections::BTreeMap;
 use trunkline_base::ids::ShardId;
+
+/// With `placement: pack`, streams start on at least this many shards. A fourth would end the
+/// standby of the fifth.
+const PACKED_SHARDS_MIN: usize = 3;
+/// The streams per shard beyond which they start on more shards, because moving hundreds of busy
+/// streams would take many seconds.
+const PACKED_STREAMS_MAX: usize = 32;
+
+/// The shards on which streams can start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StreamShards {
+    pub count: usize,
+    /// Whether the server has `placement: pack`.
+    pub is_packed: bool,
+}
+
+impl StreamShards {
+    pub const ONE: StreamShards = StreamShards {
+        count: 1,
+        is_packed: false,
+    };
+
+    /// How many shards, from the first, are candidates for a stream that joins `streams` others.
+    pub fn candidates(self, config: &StreamConfig, streams: usize) -> usize {
+        if !self.packs(config) {
+            return self.count;
+        }
+        let needed = streams / PACKED_STREAMS_MAX + 1;
+        needed.max(PACKED_SHARDS_MIN).min(self.count)
+    }
+
+    /// The shard of the replicated stream with this ordinal. It is the same on all servers with as
+    /// many shards.
+    pub fn shard_of_ordinal(self, config: &StreamConfig, ordinal: u64) -> ShardId {
+        let block = ordinal / PACKED_STREAMS_MAX as u64;
+        let index = if !self.packs(config) || self.count <= PACKED_SHARDS_MIN {
+            ordinal
+        } else if block < PACKED_SHARDS_MIN as u64 {
+            ordinal % PACKED_SHARDS_MIN as u64
+        } else {
+            block
+        };
+        ShardId(u8::try_from(index % self.count as u64).expect("a shard's index fits a byte"))
+    }
+
+    /// Mirrors, streams with sources, and the streams of services, whose names start with `$`,
+    /// cannot move when they get busy. So they are spread from the start.
+    fn packs(self, config: &StreamConfig) -> bool {
+        self.is_packed && !config.has_origins() && !config.name.starts_with('$')
+    }
+}
 
 /// The hosts of an account's streams.
 #[derive(Debug)]
 pub(crate) struct Placement {
     streams: BTreeMap<String, StreamLocation>,
     frontend: ShardId,
+    shards: StreamShards,
     /// The number of streams per shard. `None` if the shard has never had one.
     stream_counts: Vec<Option<usize>>,
 }
@@ -31,24 +87,33 @@ pub(crate) struct StreamLocation {
 }
 
 impl Placement {
-    pub(crate) fn new(frontend: ShardId, shard_count: usize) -> Placement {
-        assert!(frontend.index() < shard_count, "the front is on a shard");
+    pub(crate) fn new(frontend: ShardId, shards: StreamShards) -> Placement {
+        assert!(
+            frontend.index() < shards.count,
+            "the frontend is on a shard"
+        );
         Placement {
             streams: BTreeMap::new(),
             frontend,
-            stream_counts: vec![None; shard_count],
+            shards,
+            stream_counts: vec![None; shards.count],
         }
     }
 
     /// Chooses the shard for a new stream.
-    pub(crate) fn choose(&self) -> ShardId {
-        let shards = || (0..=u8::MAX).take(self.stream_counts.len()).map(ShardId);
+    pub(crate) fn choose(&self, config: &StreamConfig) -> ShardId {
+        let candidates = self.shards.candidates(config, self.streams.len());
+        let shards = (0..=u8::MAX).take(self.shards.count).map(ShardId);
+
         // `min_by_key` returns the first minimum, so starting at the frontend's shard makes it win
         // ties.
-        let from_frontend = shards().skip(self.frontend.index()).chain(shards());
-        let emptiest =
-            from_frontend.min_by_key(|shard| self.stream_counts[shard.index()].unwrap_or(0));
-        emptiest.unwrap_or(self.frontend)
+        shards
+            .clone()
+            .skip(self.frontend.index())
+            .chain(shards)
+            .filter(|shard| *shard == self.frontend || shard.index() < candidates)
+            .min_by_key(|shard| self.stream_counts[shard.index()].unwrap_or(0))
+            .unwrap_or(self.frontend)
     }
 
     pub(crate) fn insert(&mut self, name: &str, id: StreamId, host: ShardId, is_open: bool) {
@@ -101,11 +166,46 @@ impl Placement {
 mod tests {
     use super::*;
 
+    const PACKED: StreamShards = StreamShards {
+        count: 64,
+        is_packed: true,
+    };
+
+    /// The number of shards on which `count` streams start, by the catalog and by their ordinals.
+    fn shards_used(count: u64, name: &str) -> [usize; 2] {
+        let config = StreamConfig {
+            name: name.to_owned(),
+            ..StreamConfig::default()
+        };
+        let mut placement = Placement::new(ShardId(0), PACKED);
+        let mut replicated = std::collections::BTreeSet::new();
+        for number in 0..count {
+            let host = placement.choose(&config);
+            placement.insert(&number.to_string(), StreamId(number), host, true);
+            replicated.insert(PACKED.shard_of_ordinal(&config, number));
+        }
+        [placement.hosts().count(), replicated.len()]
+    }
+
+    #[test]
+    fn packed_streams_start_on_few_shards_unless_they_cannot_move() {
+        assert_eq!(shards_used(64, "S"), [3, 3]);
+        assert_eq!(shards_used(320, "S"), [10, 10]);
+        assert_eq!(shards_used(5000, "S"), [64, 64]);
+        assert_eq!(shards_used(8, "$MQTT"), [8, 8]);
+    }
+
     #[test]
     fn streams_spread_from_the_front_and_fill_gaps() {
-        let mut placement = Placement::new(ShardId(2), 3);
+        let mut placement = Placement::new(
+            ShardId(2),
+            StreamShards {
+                count: 3,
+                is_packed: false,
+            },
+        );
         let add = |placement: &mut Placement, name: &str| {
-            let host = placement.choose();
+            let host = placement.choose(&StreamConfig::default());
             placement.insert(name, StreamId(0), host, true);
             host.0
         };

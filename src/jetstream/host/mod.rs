@@ -160,6 +160,7 @@ use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::rng::Rng;
 use trunkline_log::{FileOp, FileResult, Ticket};
 
+pub use crate::catalog::StreamShards;
 pub use diagnosis::{InFlight, StoredSubject};
 pub use messages::HostMessage;
 pub use outputs::{Output, PendingMessages};
@@ -189,8 +190,7 @@ pub struct Location {
     pub shard: ShardId,
     /// The shard of the account's frontend.
     pub frontend: ShardId,
-    /// The number of shards.
-    pub shards: usize,
+    pub shards: StreamShards,
 }
 
 impl Location {
@@ -198,7 +198,7 @@ impl Location {
     pub const SINGLE_SHARD: Location = Location {
         shard: ShardId(0),
         frontend: ShardId(0),
-        shards: 1,
+        shards: StreamShards::ONE,
     };
 }
 

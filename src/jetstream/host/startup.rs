@@ -1,6 +1,7 @@
 //! Decides which of the streams found after a restart are used, and which shards get them. *At
 //! startup.*
 
+use super::StreamShards;
 use super::context::HostContext;
 use super::open_failure::OpenFailure;
 use super::open_stream::OpenStream;
@@ -103,11 +104,11 @@ impl RecoveredPart {
 }
 
 /// Distributes a store's streams over the shards, and returns the parts for each shard.
-/// `frontend_of` returns the shard of an account's frontend. An account's largest streams each get
-/// their own shard.
+/// `frontend_of` returns the shard of an account's frontend. An account's largest streams go to
+/// different shards.
 pub fn distribute(
     mut found: Vec<(Arc<StreamDirectory>, Restored)>,
-    shard_count: usize,
+    shards: StreamShards,
     frontend_of: impl Fn(&str) -> ShardId,
 ) -> Vec<Vec<RecoveredPart>> {
     found.sort_cold_by_key(|(directory, restored)| {
@@ -118,12 +119,12 @@ pub fn distribute(
         };
         (Reverse(bytes), directory.stream.clone())
     });
-    let mut parts: Vec<Vec<RecoveredPart>> = (0..shard_count).map(|_| Vec::new()).collect();
+    let mut parts: Vec<Vec<RecoveredPart>> = (0..shards.count).map(|_| Vec::new()).collect();
     let mut accounts: BTreeMap<String, (Placement, Arc<AccountCapacity>)> = BTreeMap::new();
     for (directory, restored) in found {
         let frontend = frontend_of(&directory.account);
         let (placement, capacity) = (accounts.entry(directory.account.clone()))
-            .or_insert_with(|| (Placement::new(frontend, shard_count), Arc::default()));
+            .or_insert_with(|| (Placement::new(frontend, shards), Arc::default()));
         let (entry, outage) = match &restored {
             Restored::Read(opened) => (Entry::read(&opened.states), None),
             Restored::Unread(_, unloaded_stream) => {
@@ -155,7 +156,7 @@ pub fn distribute(
             assign(existing.host, Part::Host(restored));
             continue;
         }
-        let host = placement.choose();
+        let host = placement.choose(&entry.config);
         placement.insert(&entry.config.name, StreamId(directory.number), host, false);
         let catalog_part = CatalogPart {
             entry,

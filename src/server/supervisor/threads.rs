@@ -42,7 +42,7 @@ use trunkline_runtime::idle::IdlePolicy;
 use trunkline_runtime::password_worker::PasswordWorkers;
 use trunkline_runtime::thread;
 use trunkline_shards::session::settings::Settings;
-use trunkline_shards::shard::{Shard, distribute_streams};
+use trunkline_shards::shard::{Shard, distribute_streams, stream_shards};
 use trunkline_wal::Replay;
 
 /// The running shards, and the channels to and from them.
@@ -131,7 +131,7 @@ pub(super) fn spawn(
     } else {
         (None, streams.collect())
     };
-    let mut streams = distribute_streams(streams, usize::from(shard_count));
+    let mut streams = distribute_streams(streams, stream_shards(options, shard_count.into()));
     let (lookup_tx, lookup_jobs) = tokio::sync::mpsc::channel(MAX_QUEUED_JOBS);
     let (link_events_tx, link_events) = unbounded_channel();
     let store_stats = store.as_ref().map(StoreWorkers::stats).cloned();

@@ -15,6 +15,7 @@ use trunkline_base::rng::Rng;
 use trunkline_disk::directory::StoreDirectory;
 use trunkline_disk::recovery::recover_listed;
 use trunkline_jetstream::host::RecoveredPart;
+use trunkline_jetstream::host::StreamShards;
 use trunkline_os::logger::Logger;
 use trunkline_runtime::directive::Directive;
 use trunkline_runtime::doorbell::Doorbells;
@@ -71,7 +72,12 @@ fn try_adopt_account(
         .map(|stream| (stream.directory, stream.restored))
         .collect();
     let frontend = frontend_shard(account, doorbells.shards());
-    let by_shard = distribute_streams(found, doorbells.shards());
+    // Spreading suits every placement, and this case is rare.
+    let shards = StreamShards {
+        count: doorbells.shards(),
+        is_packed: false,
+    };
+    let by_shard = distribute_streams(found, shards);
     let mut parts: Vec<_> = (0..).map(ShardId).zip(by_shard).collect();
     // Start with the shard of the account's JetStream frontend, which takes its API requests, so
     // that the frontend knows a stream before the shard that runs it does. The end of the listing

@@ -83,7 +83,9 @@ use command::{Command, CommandResponse};
 use connection_move::MoveRemainder;
 pub use history::ShardCounters;
 use jetstream::JetStreamAccounts;
-pub use jetstream::{HostedStream, TapCursor, TapPage, distribute_streams, frontend_shard};
+pub use jetstream::{
+    HostedStream, TapCursor, TapPage, distribute_streams, frontend_shard, stream_shards,
+};
 use lame_duck::LameDuck;
 use lanes::Unpacking;
 use reload::ReloadJob;

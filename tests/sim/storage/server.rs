@@ -14,6 +14,7 @@ use trunkline::base::rng::Rng;
 use trunkline::config::language::ConfigEnv;
 use trunkline::config::{FileRequest, Options};
 use trunkline::jetstream::capacity::{Capacity, Tuning};
+use trunkline::jetstream::host::StreamShards;
 use trunkline::log::Log;
 use trunkline::protocol::info::{RoutedPeers, ServerInfo, Topology};
 use trunkline::session::settings::Settings;
@@ -179,12 +180,13 @@ impl Server {
         }
         self.disks.set_aside(&mut found);
         self.left_out.clear();
-        for (shard, streams) in self
-            .host
-            .shards
-            .iter_mut()
-            .zip(distribute_streams(found, shards.into()))
-        {
+        for (shard, streams) in self.host.shards.iter_mut().zip(distribute_streams(
+            found,
+            StreamShards {
+                count: shards.into(),
+                is_packed: true,
+            },
+        )) {
             for inherited in streams {
                 let name = inherited.directory.stream.clone();
                 let why = shard.inherit(inherited).err();

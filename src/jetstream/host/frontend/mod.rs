@@ -397,7 +397,7 @@ impl Frontend {
             Decision::AccountInfo => self.gather_account_info(forwarded),
             Decision::HostOperation(HostOperation::Create(entry)) => {
                 let id = StreamId(self.rng.next_u64());
-                let host = self.placement.choose();
+                let host = self.placement.choose(&entry.config);
                 self.placement.insert(call.stream, id, host, true);
                 let change = StreamChange::Create(entry, Arc::clone(&self.capacity), forwarded);
                 let pending_change = PendingChange::Create(call.stream.to_owned());

@@ -139,7 +139,11 @@ impl JetStreamAccount {
         restored: Restored,
         time: Moment,
     ) -> Result<ClaimStatus, &'static str> {
-        let mut parts = distribute(vec![(Arc::clone(directory), restored)], 1, |_| ShardId(0));
+        let mut parts = distribute(
+            vec![(Arc::clone(directory), restored)],
+            super::StreamShards::ONE,
+            |_| ShardId(0),
+        );
         let mut claimed = ClaimStatus::Exclusive;
         for mut part in parts.remove(0) {
             // Startup distributes all streams at once, so they share one capacity.

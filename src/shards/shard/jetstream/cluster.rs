@@ -78,7 +78,7 @@ impl Sessions {
             rebalance_rate: jetstream.rebalance_rate,
             unreachable_timeout: jetstream.unreachable_timeout,
             capacity: [jetstream.memory_store_limit(), jetstream.file_store_limit()],
-            shards: self.router.lanes.peers().count() + 1,
+            shards: self.stream_shards(),
             is_leaving: self.status.is_lame_duck || self.members.jetstream_accounts.is_leaving,
         })
     }

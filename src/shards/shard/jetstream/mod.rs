@@ -28,12 +28,13 @@ use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_base::log::Level;
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::jetstream::SyncInterval;
+use trunkline_configuration::config::{Options, Placement};
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::catalog::ClaimStatus;
 use trunkline_jetstream::config::ServerLimits;
 use trunkline_jetstream::consumer::AckFormat;
 use trunkline_jetstream::host::{
-    HostMessage, JetStreamAccount, Location, PurgeProgress, RecoveredPart, distribute,
+    HostMessage, JetStreamAccount, Location, PurgeProgress, RecoveredPart, StreamShards, distribute,
 };
 use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_jetstream::json::{Nanos, UnknownFields};
@@ -497,12 +498,19 @@ impl Sessions {
     }
 
     fn location_of(&self, account: &str) -> Location {
-        let shards = self.router.lanes.peers().count() + 1;
+        let shards = self.stream_shards();
         Location {
             shard: self.router.lanes.shard(),
-            frontend: frontend_shard(account, shards),
+            frontend: frontend_shard(account, shards.count),
             shards,
         }
+    }
+
+    fn stream_shards(&self) -> StreamShards {
+        stream_shards(
+            &self.settings.options,
+            self.router.lanes.peers().count() + 1,
+        )
     }
 
     /// Notifies JetStream sessions that clients of their accounts have subscribed or unsubscribed.
@@ -577,7 +585,17 @@ fn server_settings(settings: &Settings) -> Option<Server> {
 /// Distributes a store's streams over the shards, for [`Shard::inherit`].
 pub fn distribute_streams(
     recovered: Vec<(Arc<StreamDirectory>, Restored)>,
-    shards: usize,
+    shards: StreamShards,
 ) -> Vec<Vec<RecoveredPart>> {
-    distribute(recovered, shards, |account| frontend_shard(account, shards))
+    distribute(recovered, shards, |account| {
+        frontend_shard(account, shards.count)
+    })
+}
+
+/// The shards on which streams start, on a server with `count` shards.
+pub fn stream_shards(options: &Options, count: usize) -> StreamShards {
+    StreamShards {
+        count,
+        is_packed: options.placement == Placement::Pack,
+    }
 }
