@@ -14,6 +14,11 @@ pub(crate) struct InterestWaiters {
 }
 
 impl InterestWaiters {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_key.is_empty()
+    }
+
     pub(crate) fn set(&mut self, key: u32, subject_hash: u64, is_waiting: bool) {
         if is_waiting {
             self.by_subject.insert((subject_hash, key));

@@ -172,7 +172,7 @@ impl Doorbells {
     }
 
     /// Wakes those of `shards` that are asleep, after messages were pushed to them. A shard in
-    /// `lazy_shards` is left asleep if it has no sessions.
+    /// `lazy_shards` is left asleep if it is a lazy reader.
     #[inline]
     pub(super) fn wake(&self, shards: ShardSet, lazy_shards: ShardSet) {
         if shards.is_empty() {
@@ -232,8 +232,10 @@ impl Doorbells {
 
     /// Announces that the shard is about to sleep. It must check for work once more after this
     /// call.
-    pub(super) fn prepare_to_sleep(&self, shard: ShardId, is_unused: bool) {
-        self.shards[shard.index()].state.prepare_to_sleep(is_unused);
+    pub(super) fn prepare_to_sleep(&self, shard: ShardId, is_lazy_reader: bool) {
+        self.shards[shard.index()]
+            .state
+            .prepare_to_sleep(is_lazy_reader);
     }
 
     pub(super) fn wake_up(&self, shard: ShardId) {
@@ -296,16 +298,16 @@ mod tests {
     }
 
     #[test]
-    fn only_an_unused_shard_sleeps_through_an_unhurried_push() {
+    fn only_a_lazy_reader_sleeps_through_an_unhurried_push() {
         let (bells, _mailboxes) = Doorbells::new(1).expect("an eventfd");
         let shard = ShardId(0);
         let it = ShardSet::from_bits(1);
-        for (is_unused, lazy_shards, sleeps_on) in [
+        for (is_lazy_reader, lazy_shards, sleeps_on) in [
             (true, it, true),
             (true, ShardSet::EMPTY, false),
             (false, it, false),
         ] {
-            bells.prepare_to_sleep(shard, is_unused);
+            bells.prepare_to_sleep(shard, is_lazy_reader);
             bells.wake(it, lazy_shards);
             assert_eq!(
                 bells.shards[0].state.claim_wakeup(Fenced::issue(), false),

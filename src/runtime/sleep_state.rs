@@ -7,17 +7,17 @@
 //! full fence in between, so at least one of them sees the other's write. `tests/atomics` checks
 //! this with loom.
 //!
-//! The exception is a shard without sessions, which sleeps through a few subscription
-//! announcements, because otherwise every subscription would wake all cores. It sets `is_unused`
-//! before the same fence.
+//! The exception is a *lazy reader*: a shard on which nothing acts on subscription announcements.
+//! It sleeps through a few of them, because otherwise every subscription would wake all cores. It
+//! sets `is_lazy_reader` before the same fence.
 
 use super::atomic::{AtomicBool, Ordering, fence};
 
 #[derive(Debug, Default)]
 pub(super) struct SleepState {
     is_asleep: AtomicBool,
-    /// Whether the shard had no session when it last went to sleep.
-    is_unused: AtomicBool,
+    /// Valid while the shard is asleep.
+    is_lazy_reader: AtomicBool,
     has_mail: AtomicBool,
 }
 
@@ -36,8 +36,8 @@ impl Fenced {
 
 impl SleepState {
     /// Marks the shard as asleep. It must check for work once more after this call.
-    pub(super) fn prepare_to_sleep(&self, is_unused: bool) {
-        self.is_unused.store(is_unused, Ordering::Relaxed);
+    pub(super) fn prepare_to_sleep(&self, is_lazy_reader: bool) {
+        self.is_lazy_reader.store(is_lazy_reader, Ordering::Relaxed);
         self.is_asleep.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
@@ -52,10 +52,10 @@ impl SleepState {
     }
 
     /// Whether the caller must wake the shard. Among concurrent callers, only one gets `true`. With
-    /// `is_lazy`, a shard without sessions is left asleep.
+    /// `is_lazy`, a lazy reader is left asleep.
     #[inline]
     pub(super) fn claim_wakeup(&self, _: Fenced, is_lazy: bool) -> bool {
-        !(is_lazy && self.is_unused.load(Ordering::Relaxed))
+        !(is_lazy && self.is_lazy_reader.load(Ordering::Relaxed))
             && self.is_asleep.load(Ordering::Relaxed)
             && self.is_asleep.swap(false, Ordering::AcqRel)
     }

@@ -170,8 +170,12 @@ fn the_time_of_a_parcel_on_its_lane_is_from_the_push_to_the_drain() {
     room.drain(1);
     let mut expected = Histogram::default();
     let micros = |micros| MonoTime::ZERO.after(Duration::from_micros(micros));
-    expected.record(micros(0), micros(30));
-    assert_eq!(room.lane_times(1), expected, "an announcement is a parcel");
+    expected.record(micros(0), micros(0));
+    assert_eq!(
+        room.lane_times(1),
+        expected,
+        "an announcement delays nobody"
+    );
     // The lane holds eight parcels. The time in which the other four wait for room counts too.
     let mut expected = Histogram::default();
     for message in 0..12 {

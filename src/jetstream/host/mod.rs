@@ -581,6 +581,12 @@ impl JetStreamAccount {
         self.host.recheck_push_interest(patterns);
     }
 
+    /// Whether [`JetStreamAccount::recheck_push_interest`] can have an effect.
+    #[inline]
+    pub fn awaits_subscriber(&self) -> bool {
+        !self.host.context.scheduler.awaiting_subscriber.is_empty()
+    }
+
     /// Returns the next file operation of any stream.
     pub fn poll_file_op(&mut self) -> Option<(LogId, FileOp)> {
         self.host.poll_file_op(self.location.shard)

@@ -5,7 +5,7 @@ use super::prefixed::PrefixPattern;
 use super::{Interest, Layer, NONE};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::fnv::fnv_1a_64;
-use trunkline_base::ids::AccountId;
+use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::Pattern;
 
 #[derive(Debug, Default)]
@@ -14,6 +14,8 @@ pub struct Watches {
     /// Watched accounts with unreported changes, each with the [`fnv_1a_64`] hashes of the changed
     /// patterns. Drained by the shard's next housekeeping pass.
     changed: BTreeMap<AccountId, Vec<u64>>,
+    /// The sessions that are waiting for a change now.
+    urgent: BTreeSet<Slot>,
 }
 
 impl Watches {
@@ -25,6 +27,19 @@ impl Watches {
             self.watched.remove(&account);
             self.changed.remove(&account);
         }
+    }
+
+    /// Sets whether a session is waiting for a change, so that its shard must wake for one.
+    pub fn set_urgent(&mut self, slot: Slot, is_urgent: bool) {
+        if is_urgent {
+            self.urgent.insert(slot);
+        } else {
+            self.urgent.remove(&slot);
+        }
+    }
+
+    pub fn is_any_urgent(&self) -> bool {
+        !self.urgent.is_empty()
     }
 
     #[inline]

@@ -199,6 +199,11 @@ impl Lanes {
         !self.drain.ready_lanes.is_empty() || !self.drain.announcements.is_empty()
     }
 
+    #[inline]
+    pub fn has_snapshot_announcements(&self) -> bool {
+        !self.drain.announcements.is_empty()
+    }
+
     /// Takes the next parcel of the snapshot, with its sender.
     #[inline]
     pub fn next_arrival(&mut self) -> Option<(ShardId, Parcel)> {

@@ -102,9 +102,9 @@ pub use parcel::{
 };
 pub use sender::{Origin, Sender};
 
-/// Capacity of a server's announcement lane, in pushes, as long as they are small. A shard without
-/// sessions may sleep through half of them.
-const ANNOUNCEMENT_LANE_CAPACITY: usize = 128;
+/// Capacity of a server's announcement lane, in pushes, as long as they are small. A shard that
+/// does not act on them may sleep through half of them.
+const ANNOUNCEMENT_LANE_CAPACITY: usize = 512;
 
 /// One shard's lane ends. The `ShardSet` fields keep the cost of a turn independent of the number
 /// of shards.

@@ -52,8 +52,8 @@ impl Lanes {
     }
 
     /// The shards to which the last [`Lanes::push`] sent only a few announcements, and whose lanes
-    /// have capacity for many more. Such a shard need not be woken if it has no sessions, because
-    /// it drains before it does anything else.
+    /// have capacity for many more. Such a shard need not be woken unless it acts on
+    /// announcements, because it drains before it does anything else.
     #[inline]
     pub fn lazy_wake_shards(&self) -> ShardSet {
         self.lazy_wake

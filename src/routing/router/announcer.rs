@@ -86,6 +86,11 @@ impl Announcer {
 }
 
 impl Links {
+    /// Whether this shard has a link, to which it must pass on the announcements of other shards.
+    pub fn has_any(&self) -> bool {
+        !self.routes.is_empty()
+    }
+
     /// Whether `send_deferred_withdrawal` has something to do.
     pub fn has_deferred_withdrawals(&self) -> bool {
         !self.announcer.deferred_withdrawals.is_empty()

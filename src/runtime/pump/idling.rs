@@ -96,7 +96,7 @@ impl Pump {
         let has_published = self.publishing != Publishing::NotDue && self.publish_stats();
         self.io
             .doorbells
-            .prepare_to_sleep(id, self.io.shard.is_unused());
+            .prepare_to_sleep(id, !self.io.shard.acts_on_announcements());
         if !self.io.has_arrivals() {
             let max_wait = self.wake_at().map(|at| at.since(slept_at));
             let max_wait = max_wait.into_iter().chain(self.trimming.max_sleep()).min();

@@ -177,7 +177,9 @@ impl ShardIo {
     /// Runs the timers and background jobs that are due.
     pub(super) fn run_timers(&mut self) {
         let deadline = self.shard.deadline();
-        if deadline.is_some_and(|deadline| deadline <= self.now) {
+        if deadline.is_some_and(|deadline| deadline <= self.now)
+            && !self.shard.has_unread_announcements()
+        {
             self.shard.run_timers();
             self.shard.run_jobs();
         }

@@ -43,9 +43,9 @@ impl Unpacking {
         standby::start_parcel(&mut sessions.router, from, &parcel);
         sessions.history.counters.parcels += 1;
         let started_at = sessions.router.lanes.drain_started_at();
-        // An unused shard may sleep through announcements. That delays no client, so it is recorded
-        // as zero latency.
-        let counts_latency = !(sessions.slots.is_empty() && parcel.is_announcement());
+        // A shard may sleep through announcements. That delays no client, so they are recorded as
+        // zero latency.
+        let counts_latency = !parcel.is_announcement();
         lane_times.record(
             if counts_latency {
                 parcel.sealed_at()
@@ -269,12 +269,29 @@ impl Shard {
     }
 
     /// Among the shards that the last [`Shard::push_parcels`] returned, those that need not be
-    /// woken if they are [unused](Shard::is_unused).
+    /// woken unless they [act on announcements](Shard::acts_on_announcements).
     pub fn lazy_wake_shards(&self) -> ShardSet {
         self.sessions.router.lanes.lazy_wake_shards()
     }
 
-    /// Whether the shard has no session, so that nothing here acts on an announcement.
+    /// Whether another shard's announcement can cause work here. If not, it may wait until the
+    /// shard wakes for another reason, because a turn drains the lanes before it routes a message.
+    pub fn acts_on_announcements(&self) -> bool {
+        let sessions = &self.sessions;
+        sessions.router.links.has_any()
+            || sessions.router.interest.watches.is_any_urgent()
+            || sessions.services.has_moved_pulls()
+    }
+
+    /// Whether the drain has announcements left. Timers wait for them, because they may be older
+    /// than the sleep that has just ended.
+    pub fn has_unread_announcements(&self) -> bool {
+        let is_unpacking = |unpacking: &Unpacking| unpacking.parcel.is_announcement();
+        self.unpacking.as_ref().is_some_and(is_unpacking)
+            || self.sessions.router.lanes.has_snapshot_announcements()
+    }
+
+    /// Whether the shard has no session.
     pub fn is_unused(&self) -> bool {
         self.sessions.slots.is_empty()
     }

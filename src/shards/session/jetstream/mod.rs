@@ -399,6 +399,8 @@ impl JetStreamSession {
             }
         }
         self.submit_wal_requests(context);
+        let watches = &mut context.router.interest.watches;
+        watches.set_urgent(self.endpoint.id.slot, self.jetstream.awaits_subscriber());
         let streams = StreamReceiver {
             jetstream: &mut self.jetstream,
             account: self.account,

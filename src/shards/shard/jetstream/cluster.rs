@@ -43,7 +43,9 @@ impl crate::shard::Shard {
             Session::coordinator(id, system, coordinator, context)
         });
         sessions.members.jetstream_accounts.coordinator = Some(id);
-        sessions.router.interest.watches.set_watched(system, true);
+        let watches = &mut sessions.router.interest.watches;
+        watches.set_watched(system, true);
+        watches.set_urgent(id.slot, true);
         sessions.enqueue(id);
     }
 }
