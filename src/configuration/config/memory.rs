@@ -130,6 +130,12 @@ impl Options {
         }
     }
 
+    /// The memory for the subscriptions of clients, on all shards together. A server with so many
+    /// has little use for the other budgets, so this one overlaps them.
+    pub fn subscription_bytes_max(&self) -> u64 {
+        self.memory.bytes / 3 * 2
+    }
+
     /// Maximum size of one shard's lookup cache, given the number of `shards`.
     pub fn lookup_cache_bytes_max(&self, shards: usize) -> usize {
         let share = self.memory.share_of(MemoryUse::Lookups) / shards as u64;

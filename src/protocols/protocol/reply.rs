@@ -27,6 +27,8 @@ pub enum ErrorReply<'a> {
     WildcardsExceeded,
     /// The client's long patterns have too many tokens.
     WildcardTokensExceeded,
+    /// The subscriptions of all clients have used up their share of `memory_limit`.
+    SubscriptionMemoryExceeded,
     PayloadViolation,
     UnknownOperation,
     InvalidClientProtocol,
@@ -70,6 +72,8 @@ impl ErrorReply<'_> {
             E::DuplicatesExceeded => "maximum equal subscriptions exceeded".into(),
             E::WildcardsExceeded => "maximum overlapping wildcards exceeded".into(),
             E::WildcardTokensExceeded => "maximum wildcard tokens exceeded".into(),
+            // Clients recognise this prefix, and stay connected.
+            E::SubscriptionMemoryExceeded => "maximum subscriptions exceeded: memory_limit".into(),
             E::PayloadViolation => "Maximum Payload Violation".into(),
             E::UnknownOperation => "Unknown Protocol Operation".into(),
             E::InvalidClientProtocol => "invalid client protocol".into(),

@@ -93,7 +93,7 @@ impl HashedDepths {
         HashedDepths(vec![[0; 2]; CELL_COUNT].into())
     }
 
-    /// Records the depth of a new pattern, wherever the pattern is stored.
+    /// Records the depth of a new pattern that may be stored by hash.
     #[inline]
     pub(super) fn record(&mut self, key: Key<'_>, hasher: &KeyedHasher) {
         let text = key.bytes();
@@ -105,7 +105,6 @@ impl HashedDepths {
         // skipped.
         let depths = match key.text {
             PatternText::Literal { .. } => [token_count, 0],
-            PatternText::Wildcard(_) if !key.layer.is_links() => return,
             PatternText::Wildcard(pattern) if PrefixPattern::new(pattern).is_none() => return,
             PatternText::Wildcard(pattern) if pattern.is_open_ended() => [token_count - 1, 0],
             PatternText::Wildcard(_) => [token_count - 1, token_count + 1],

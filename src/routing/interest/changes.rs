@@ -283,6 +283,7 @@ impl Interest {
             position: position.pack(),
         });
         debug_assert_eq!(inserted_id, id, "the slab has foretold it");
+        self.sid_bytes += request.sid.len();
         self.delivery_counts.reset(id);
         if user_inbox::is_qualified(request.pattern.as_bytes()) {
             self.delivery_counts.mark_user_inbox(id);
@@ -310,6 +311,7 @@ impl Interest {
         let Some(removed) = self.local.subscriptions.remove(id) else {
             return;
         };
+        self.sid_bytes -= removed.sid.as_slice().len();
         self.delivery_counts.clear_limit(id);
         let subscriptions = &mut self.local.subscriptions;
         match removed.position.unpack() {
@@ -476,7 +478,10 @@ impl Interest {
             self.local.imported.pattern_added(key.layer.account());
         }
         self.remote.count_added(key.layer);
-        self.hashed_depths.record(key, &self.hasher);
+        // The wildcard patterns of clients go into the trie, whose walk finds their depth.
+        if key.layer.is_links() || matches!(key.text, PatternText::Literal { .. }) {
+            self.hashed_depths.record(key, &self.hasher);
+        }
         self.patterns.add(key)
     }
 

@@ -119,12 +119,20 @@ impl Digest {
         if self.entries.is_empty() {
             return ShardSet::EMPTY;
         }
-        let candidates = self.depths.wildcards_for(subject);
-        let found = candidates.map(|pattern| self.find(layer, pattern));
-        found.fold(
-            self.find(layer, PrefixPattern::literal(subject)),
-            ShardSet::union,
-        )
+        let literal = self.find(layer, PrefixPattern::literal(subject));
+        literal.union(self.shards_for_wildcards(layer, subject))
+    }
+
+    /// The shards with a wildcard pattern that matches a subject.
+    #[inline]
+    pub(super) fn shards_for_wildcards(&self, layer: Layer, subject: &[u8]) -> ShardSet {
+        if self.entries.is_empty() {
+            return ShardSet::EMPTY;
+        }
+        self.depths
+            .wildcards_for(subject)
+            .map(|pattern| self.find(layer, pattern))
+            .fold(ShardSet::EMPTY, ShardSet::union)
     }
 
     /// Whether a literal pattern is equal to a subject.

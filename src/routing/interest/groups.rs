@@ -23,6 +23,7 @@ pub(super) struct Groups {
     by_pattern: KeyMap<PatternId, Vec<GroupId>>,
     /// An index by pattern and group name.
     by_name: KeyTable,
+    name_bytes: usize,
     hasher: KeyedHasher,
 }
 
@@ -48,6 +49,7 @@ impl Groups {
             groups: Slab::new(),
             by_pattern: KeyMap::new(),
             by_name: KeyTable::new(),
+            name_bytes: 0,
             hasher: KeyedHasher::with_seed(seed),
         }
     }
@@ -55,6 +57,13 @@ impl Groups {
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
         self.groups.is_empty() && self.by_pattern.is_empty() && self.by_name.is_empty()
+    }
+
+    /// An estimate of the memory for all groups, with their entries in the indexes.
+    #[inline]
+    pub(super) fn memory_bytes(&self) -> usize {
+        const INDEX_BYTES: usize = 100;
+        self.groups.len() * (size_of::<Group>() + INDEX_BYTES) + self.name_bytes
     }
 
     /// The groups of a pattern.
@@ -148,6 +157,7 @@ impl Groups {
         let pattern = group.pattern;
         let index = group.index;
         self.by_name.remove(self.hash(pattern, &group.name), id);
+        self.name_bytes -= group.name.len();
         self.groups.remove(id);
         let Some(ids) = self.by_pattern.get_mut(pattern) else {
             unreachable!("the groups of a pattern are listed");
@@ -178,6 +188,7 @@ impl Groups {
             index: ids.len(),
         });
         ids.push(id);
+        self.name_bytes += name.len();
         self.by_name.insert(self.hash(pattern, name), id);
         id
     }
@@ -203,6 +214,10 @@ impl Group {
 fn set_weight<K: Copy + Eq>(weights: &mut Vec<(K, u32)>, key: K, weight: u32) {
     weights.retain(|(other, _)| *other != key);
     if weight > 0 {
+        // Most groups have one entry, and every shard has a copy of it.
+        if weights.capacity() == 0 {
+            weights.reserve_exact(1);
+        }
         weights.push((key, weight));
     }
 }

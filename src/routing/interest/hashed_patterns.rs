@@ -4,7 +4,7 @@
 //! A shard without a link (a connection to another server) never announces patterns to other
 //! servers. It only needs to know where to forward a message, and a hash suffices for that
 //! (docs/decisions/0030). This covers the kinds of pattern that occur in millions: literals, and
-//! inboxes such as `_INBOX.abc.*`.
+//! literal prefixes with a final wildcard, such as `_INBOX.abc.*` or `dev.7.cmd.>`.
 //!
 //! Before it gets its first link, a shard switches to full pattern texts: it stops storing hashes,
 //! and the other shards announce their patterns again. The repeated announcement has no effect on
@@ -20,22 +20,21 @@
 //!   whether it is the shard's first for that pattern. Hash collisions therefore lose no messages.
 //!   They only cause false positives, as in `digest`.
 
-use super::digest::Hashes;
+use super::digest::{Digest, Hashes};
 use super::patterns::{Key, PatternText};
+use super::prefixed::PrefixPattern;
 use super::space::Layer;
 use super::subscription_counts::SCAN_THRESHOLD;
 use super::{Interest, InterestUpdate, NONE, PatternId};
 use trunkline_base::budget::cost;
 use trunkline_base::ids::{ShardId, ShardSet};
 use trunkline_base::keyed::KeyedHasher;
-use trunkline_base::subject::INBOX_PREFIX;
+use trunkline_base::subject::{IMPORTED_REPLY_PREFIX, Pattern};
 
 #[derive(Debug)]
 pub(super) struct HashedPatterns {
     literals: Hashes,
-    /// Hashed by the tokens before the `*`.
-    inboxes: Hashes,
-    hasher: KeyedHasher,
+    wildcards: Digest,
     /// Whether the shard is switching from hashes to full pattern texts.
     pub(super) is_draining: bool,
 }
@@ -84,32 +83,57 @@ impl HashedPatterns {
     pub(super) fn new(hasher: KeyedHasher) -> HashedPatterns {
         HashedPatterns {
             literals: Hashes::default(),
-            inboxes: Hashes::default(),
-            hasher,
+            wildcards: Digest::new(hasher),
             is_draining: false,
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.literals.len() + self.inboxes.len()
+        self.literals.len() + self.wildcards.len()
     }
 
     /// Records a shard's first plain subscription to a pattern. Returns `false` if it cannot be
     /// stored as a hash.
     pub(super) fn add(&mut self, key: Key<'_>, shard: ShardId) -> bool {
-        match self.table_for(key) {
-            Some((table, hash)) if table.find(hash).is_empty() => {
-                table.add(hash, shard);
+        let layer = key.layer;
+        if layer != Layer::clients(layer.account()) {
+            return false;
+        }
+
+        match key.text {
+            PatternText::Literal { hash, .. }
+                if self.shards_for_literal(layer, hash).is_empty() =>
+            {
+                self.literals.add(hash ^ layer.salt(), shard);
                 true
             }
-            Some(_) | None => false,
+            PatternText::Wildcard(pattern)
+                if let Some(pattern) = as_hashable(pattern)
+                    && self.wildcards.find(layer, pattern).is_empty() =>
+            {
+                self.wildcards.add(layer, pattern, shard);
+                true
+            }
+            PatternText::Literal { .. } | PatternText::Wildcard(_) => false,
         }
     }
 
     /// Removes a shard's interest in a pattern, which the caller did not find in `patterns`.
     pub(super) fn remove(&mut self, key: Key<'_>, shard: ShardId) {
-        if let Some((table, hash)) = self.table_for(key) {
-            table.remove(hash, shard);
+        let layer = key.layer;
+        if layer != Layer::clients(layer.account()) {
+            return;
+        }
+
+        match key.text {
+            PatternText::Literal { hash, .. } => {
+                self.literals.remove(hash ^ layer.salt(), shard);
+            }
+            PatternText::Wildcard(pattern) => {
+                if let Some(pattern) = as_hashable(pattern) {
+                    self.wildcards.remove(layer, pattern, shard);
+                }
+            }
         }
     }
 
@@ -117,14 +141,10 @@ impl HashedPatterns {
     #[inline]
     pub(super) fn shards_for(&self, layer: Layer, subject: &[u8], hash: u64) -> ShardSet {
         let shards = self.shards_for_literal(layer, hash);
-        if self.inboxes.is_empty() || !subject.starts_with(INBOX_PREFIX) {
+        if subject.starts_with(b"$") {
             return shards;
         }
-        let prefix = &subject[..memchr::memrchr(b'.', subject).unwrap_or(0)];
-        shards.union(
-            self.inboxes
-                .find(self.hasher.hash_bytes(prefix) ^ layer.salt()),
-        )
+        shards.union(self.wildcards.shards_for_wildcards(layer, subject))
     }
 
     /// The shards with interest in the literal pattern that has this hash.
@@ -136,22 +156,17 @@ impl HashedPatterns {
             self.literals.find(hash ^ layer.salt())
         }
     }
+}
 
-    /// The table that would hold a pattern, and its hash in that table.
-    fn table_for(&mut self, key: Key<'_>) -> Option<(&mut Hashes, u64)> {
-        if key.layer != Layer::clients(key.layer.account()) {
-            return None;
-        }
-        let (table, hash) = match key.text {
-            PatternText::Literal { hash, .. } => (&mut self.literals, hash),
-            PatternText::Wildcard(pattern) => {
-                let prefix = pattern.as_bytes().strip_suffix(b".*")?;
-                if !prefix.starts_with(INBOX_PREFIX) || prefix.contains(&b'*') {
-                    return None;
-                }
-                (&mut self.inboxes, self.hasher.hash_bytes(prefix))
-            }
-        };
-        Some((table, hash ^ key.layer.salt()))
+/// Returns a wildcard pattern if it may be stored as a hash.
+///
+/// Acks and the keys of buckets start with `$`, and share answers that rely on a walk of the trie
+/// (`one_off_subjects`). The pattern for imported responses is no subscription, so its shard would
+/// not announce it again.
+fn as_hashable(pattern: Pattern<'_>) -> Option<PrefixPattern<'_>> {
+    let text = pattern.as_bytes();
+    if text.starts_with(b"$") || text.starts_with(IMPORTED_REPLY_PREFIX) {
+        return None;
     }
+    PrefixPattern::new(pattern)
 }

@@ -136,6 +136,8 @@ pub struct Interest {
     pub budget: Budget,
     /// The number of client subscriptions in each account.
     subscriptions_by_account: KeyMap<AccountId, usize>,
+    /// The total length of the local subscriptions' SIDs.
+    sid_bytes: usize,
     /// The subject prefix of responses for this shard. Empty until one is expected.
     response_prefix: Box<[u8]>,
     /// The accounts in which `response_prefix` has been announced to other shards.
@@ -166,6 +168,7 @@ impl Interest {
             stats: InterestStats::default(),
             budget: Budget::default(),
             subscriptions_by_account: KeyMap::new(),
+            sid_bytes: 0,
             response_prefix: Box::default(),
             response_accounts: Vec::new(),
             scratch: Scratch::default(),
@@ -374,6 +377,21 @@ impl Interest {
     pub fn pattern_count(&self) -> usize {
         let hashed = self.hashed.as_ref().map_or(0, HashedPatterns::len);
         self.patterns.len() + hashed + self.remote.digest.len()
+    }
+
+    /// An estimate of the memory for the subscriptions of this server's clients, on all shards
+    /// that this one has entries for. The interest of links has a limit of its own.
+    #[inline]
+    pub fn client_memory_bytes(&self) -> usize {
+        const SUBSCRIPTION_BYTES: usize = 64;
+        const HASH_BYTES: usize = 16;
+
+        let hashes = self.hashed.as_ref().map_or(0, HashedPatterns::len);
+        self.local.subscriptions.len() * SUBSCRIPTION_BYTES
+            + self.sid_bytes
+            + hashes * HASH_BYTES
+            + self.patterns.client_memory_bytes()
+            + self.local.groups.memory_bytes()
     }
 
     /// The number of cached answers.

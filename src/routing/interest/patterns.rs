@@ -27,6 +27,8 @@ pub(super) struct Patterns {
     /// Wildcard patterns of links that can be found by hash, at a third of the trie's memory.
     prefixed: KeyTable,
     depths: Depths,
+    /// The sum of [`entry_bytes`] over all patterns.
+    entry_bytes: usize,
     hasher: KeyedHasher,
 }
 
@@ -105,12 +107,20 @@ impl Patterns {
             wildcards: Trie::new(seed),
             prefixed: KeyTable::new(),
             depths: Depths::default(),
+            entry_bytes: 0,
             hasher,
         }
     }
 
     pub(super) fn len(&self) -> usize {
         self.entries.len()
+    }
+
+    /// An estimate of the memory for the patterns of clients.
+    #[inline]
+    pub(super) fn client_memory_bytes(&self) -> usize {
+        const NODE_BYTES: usize = 100;
+        self.entry_bytes + self.wildcards.node_count() * NODE_BYTES
     }
 
     /// An exclusive upper bound on pattern IDs.
@@ -186,6 +196,7 @@ impl Patterns {
             first_plain: NONE,
             layer_and_flag: key.layer.number() | flag,
         });
+        self.entry_bytes += entry_bytes(&self.entries[id]);
         match key.text {
             PatternText::Literal { hash, .. } => self.literals.insert(hash ^ key.layer.salt(), id),
             PatternText::Wildcard(pattern) => match as_prefixed(key.layer, pattern) {
@@ -205,6 +216,7 @@ impl Patterns {
         let Some(removed) = self.entries.remove(id) else {
             return;
         };
+        self.entry_bytes -= entry_bytes(&removed);
         let layer = removed.layer();
         if !removed.is_wildcard() {
             self.literals.remove(hash ^ layer.salt(), id);
@@ -273,6 +285,18 @@ impl Patterns {
             && tables.iter().all(|table| table.is_empty())
             && self.wildcards.is_empty()
     }
+}
+
+/// The memory of a client's pattern with its share of a hash table. The trie has a second copy of
+/// the tokens.
+fn entry_bytes(entry: &PatternEntry) -> usize {
+    const INDEX_BYTES: usize = 16;
+
+    if entry.layer().is_links() {
+        return 0;
+    }
+    let copies = if entry.is_wildcard() { 2 } else { 1 };
+    size_of::<PatternEntry>() + INDEX_BYTES + copies * entry.text().len()
 }
 
 /// Returns the pattern if it is stored by hash. Client patterns never are: they are looked up

@@ -69,6 +69,7 @@ pub(super) fn from_error_reply(error: &ErrorReply<'_>) -> Option<Failure> {
         E::InvalidPublishSubject => failure_named(RejectedPublish, "invalid_subject"),
         E::InvalidSubject => failure_named(RejectedSubscription, "invalid_subject"),
         E::SubscriptionsExceeded => failure_named(RejectedSubscription, "max_subscriptions"),
+        E::SubscriptionMemoryExceeded => failure_named(RejectedSubscription, "memory_limit"),
         E::QueueGroupsExceeded => failure_named(RejectedSubscription, "max_queue_groups"),
         E::DuplicatesExceeded => failure_named(RejectedSubscription, "max_equal_subscriptions"),
         E::WildcardsExceeded | E::WildcardTokensExceeded => {

@@ -55,13 +55,19 @@ pub struct Settings {
     leafs: [RouteSettings; 2],
     /// The storage capacity shared by the streams of all accounts. Preserved across reloads.
     pub capacity: Arc<Capacity>,
-    /// Total bytes pending in the outboxes of all shards. Preserved across reloads.
-    pub total_outbox_bytes: Arc<AtomicU64>,
+    pub totals: Arc<MemoryTotals>,
     /// The rate limits. Preserved across reloads that do not change them.
     pub limiters: Arc<Limiters>,
     /// Maximum number of closed connections that a shard remembers for monitoring.
     pub closed_connections_max: usize,
     revocations: ListenerRevocations,
+}
+
+/// The memory that all shards together use, as far as they have reported it. It outlasts reloads.
+#[derive(Debug, Default)]
+pub struct MemoryTotals {
+    pub outbox_bytes: AtomicU64,
+    pub subscription_bytes: AtomicU64,
 }
 
 /// The revocation lists of each listener that has a `crl_file`.
@@ -254,7 +260,7 @@ impl Settings {
             accounts,
             affected,
             Arc::clone(&self.capacity),
-            Arc::clone(&self.total_outbox_bytes),
+            Arc::clone(&self.totals),
         );
         if options.rate_limits == self.options.rate_limits {
             next.limiters = Arc::clone(&self.limiters);
@@ -409,7 +415,7 @@ impl Settings {
         accounts: Accounts,
         affected: AffectedSessions,
         capacity: Arc<Capacity>,
-        total_outbox_bytes: Arc<AtomicU64>,
+        totals: Arc<MemoryTotals>,
     ) -> Settings {
         let Directories {
             directory,
@@ -456,7 +462,7 @@ impl Settings {
             gateways: RouteSettings::for_gateways(options),
             leafs: [false, true].map(|is_dialled| RouteSettings::for_leafs(options, is_dialled)),
             capacity,
-            total_outbox_bytes,
+            totals,
             limiters: Arc::new(Limiters::new(&options.rate_limits)),
             closed_connections_max: if options.is_monitored() {
                 options.max_closed_clients

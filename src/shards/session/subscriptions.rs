@@ -6,6 +6,8 @@
 
 use super::endpoint::Endpoint;
 use super::role::Context;
+use super::settings::Settings;
+use std::sync::atomic::Ordering::Relaxed;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::limits::{DEEP_TOKENS_MAX, SHALLOW_TOKENS};
@@ -13,6 +15,9 @@ use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::reply::ErrorReply;
 use trunkline_routing::interest::{Interest, LimitExceeded, NewSubscription, SubscriptionId};
 use trunkline_routing::router::Router;
+
+/// A client with fewer subscriptions than this may use the reserve of the memory budget.
+const FEW_SUBSCRIPTIONS: usize = 100;
 
 #[derive(Debug)]
 pub(super) struct Subscriptions {
@@ -55,6 +60,21 @@ impl Subscriptions {
         let interest = &router.interest;
         let has_sid = |id: u32| interest.subscription(id).sid.as_slice() == sid;
         self.by_sid.find(interest.hash(sid), has_sid)
+    }
+
+    /// Checks that the server has memory for another subscription of this client. The last quarter
+    /// of the budget is for clients with few subscriptions, so that one client cannot keep the
+    /// others from subscribing.
+    pub(super) fn check_memory(&self, settings: &Settings) -> Result<(), ErrorReply<'static>> {
+        let mut bytes_max = settings.options.subscription_bytes_max();
+        if self.len() >= FEW_SUBSCRIPTIONS {
+            bytes_max -= bytes_max / 4;
+        }
+
+        if settings.totals.subscription_bytes.load(Relaxed) > bytes_max {
+            return Err(ErrorReply::SubscriptionMemoryExceeded);
+        }
+        Ok(())
     }
 
     /// Adds a subscription, unless its sid is in use.

@@ -261,6 +261,7 @@ impl Shard {
     /// Pushes the packed parcels onto the lanes, and returns the shards to wake. The clock must be
     /// read now, not earlier in the turn.
     pub fn push_parcels(&mut self, clock: impl FnOnce() -> MonoTime) -> ShardSet {
+        self.count_subscription_memory();
         let pushed = self.sessions.router.lanes.push(clock);
         if !self.sessions.router.lanes.is_congested() {
             self.sessions.handle_all_pushed();

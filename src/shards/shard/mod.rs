@@ -65,6 +65,7 @@ mod sends;
 mod sessions;
 mod slots;
 mod slow;
+mod subscription_memory;
 mod surplus;
 pub mod survey;
 mod timers;
@@ -179,6 +180,8 @@ pub struct Shard {
     unpacking: Option<Unpacking>,
     /// When to check for stuck sends next. `None` while nothing is in flight.
     stuck_check_at: Option<MonoTime>,
+    /// This shard's part of the server's total memory for subscriptions.
+    counted_subscription_bytes: u64,
     jobs: Jobs,
     rng: Rng,
 }
@@ -235,6 +238,7 @@ impl Shard {
             lane_match_caches: vec![CacheHint::default(); shards],
             unpacking: None,
             stuck_check_at: None,
+            counted_subscription_bytes: 0,
             jobs: Jobs::default(),
             rng,
         }

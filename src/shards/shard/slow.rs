@@ -79,7 +79,7 @@ impl Sessions {
         };
         let is_client = |slot| slots.client_in(slot).is_some();
         let outboxes = &mut self.router.outboxes;
-        outboxes.count_backlogs(limits, &settings.total_outbox_bytes, is_client);
+        outboxes.count_backlogs(limits, &settings.totals.outbox_bytes, is_client);
     }
 
     /// Closes connections whose pending bytes exceed the limit, handling at least one. One message

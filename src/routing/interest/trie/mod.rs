@@ -188,6 +188,11 @@ impl Trie {
         }
     }
 
+    #[inline]
+    pub(super) fn node_count(&self) -> usize {
+        self.nodes.len()
+    }
+
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
         let mut roots = self.roots.iter().flatten();

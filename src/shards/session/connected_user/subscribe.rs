@@ -68,6 +68,7 @@ impl ConnectedUser {
         if rules.subscriptions_max.is_some_and(is_full) {
             return Err(ErrorReply::SubscriptionsExceeded);
         }
+        subscriptions.check_memory(context.settings)?;
         let slot = self.endpoint.id.slot;
         let subject = inbox.as_deref().unwrap_or(subject);
         subscriptions.add(

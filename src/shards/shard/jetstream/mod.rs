@@ -279,6 +279,7 @@ impl Shard {
             lane_match_caches: _,
             unpacking: _,
             stuck_check_at: _,
+            counted_subscription_bytes: _,
             jobs: _,
             rng: _,
         } = self;
