@@ -7,6 +7,9 @@
 //! before those that need another one. So a flooding client waits for the others, and they do not
 //! wait for it.
 //!
+//! A connection whose messages flood another shard is *held*: it gets no further share until that
+//! shard has caught up (`routing::lanes::flood`).
+//!
 //! Invariants
 //! - A connection's bytes are processed in the order in which they arrived.
 //! - A connection with pending bytes is queued exactly once.
@@ -32,6 +35,7 @@ pub(super) struct Inbox {
     /// `repeat_shares` have had one, and need another.
     first_shares: VecDeque<ConnectionId>,
     repeat_shares: VecDeque<ConnectionId>,
+    held: VecDeque<ConnectionId>,
     /// Whether this turn must start with a repeat share, because the previous turn gave none.
     owes_repeat_share: bool,
     /// Whether this turn has given a repeat share.
@@ -251,11 +255,32 @@ impl Inbox {
         repeat
     }
 
-    /// Ends a connection's share. Returns whether it is queued for another.
+    /// Schedules the connection that has been held longest.
     #[inline]
-    pub(super) fn finish_share(&mut self, id: ConnectionId, input: &mut InputQueue) -> bool {
+    pub(super) fn release_held(&mut self) {
+        if let Some(id) = self.held.pop_front() {
+            self.repeat_shares.push_back(id);
+        }
+    }
+
+    #[inline]
+    pub(super) fn has_held(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Ends a connection's share. Returns whether it has more input, for which it is queued or,
+    /// with `must_hold`, held.
+    #[inline]
+    pub(super) fn finish_share(
+        &mut self,
+        id: ConnectionId,
+        input: &mut InputQueue,
+        must_hold: bool,
+    ) -> bool {
         input.is_scheduled = !input.is_empty();
-        if input.is_scheduled {
+        if input.is_scheduled && must_hold {
+            self.held.push_back(id);
+        } else if input.is_scheduled {
             self.repeat_shares.push_back(id);
         } else {
             let parts = std::mem::take(&mut input.parts);
@@ -268,10 +293,14 @@ impl Inbox {
 
     /// The scheduled connections, in reverse order.
     pub(super) fn iter_rev(&self) -> impl Iterator<Item = ConnectionId> {
-        let last = self.repeat_shares.iter().rev();
-        last.chain(self.first_shares.iter().rev()).copied()
+        let queues = [&self.held, &self.repeat_shares, &self.first_shares];
+        queues
+            .into_iter()
+            .flat_map(|queue| queue.iter().rev())
+            .copied()
     }
 
+    /// Whether no connection can have a share now.
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.first_shares.is_empty() && self.repeat_shares.is_empty()
@@ -349,7 +378,7 @@ mod tests {
                 queue.push_front(InputPart::Decoded(owned), inbox);
             }
         }
-        inbox.finish_share(id, queue);
+        inbox.finish_share(id, queue, false);
         Some((id.slot.0, heard))
     }
 

@@ -11,10 +11,15 @@
 use super::atomic::{AtomicU64, Ordering};
 use trunkline_base::ids::{ShardId, ShardSet};
 
-/// One bit for each sender.
 #[derive(Debug, Default)]
 #[repr(align(128))]
-pub(super) struct Board(AtomicU64);
+pub(super) struct Board {
+    /// One bit for each sender.
+    senders: AtomicU64,
+    /// The weight of the unread parcels on all lanes (see `flood`). It shares the cache line that a
+    /// sender has to write anyway.
+    queued: AtomicU64,
+}
 
 impl Board {
     /// Whether a server with this many shards uses boards. With a single peer, always polling its
@@ -22,22 +27,35 @@ impl Board {
     pub(super) fn is_needed(shards: usize) -> bool {
         shards != 2
     }
+
+    /// Counts a parcel that is about to be pushed. Returns the new total.
+    #[inline]
+    pub(super) fn add_queued(&self, weight: u64) -> u64 {
+        self.queued.fetch_add(weight, Ordering::Relaxed) + weight
+    }
+
+    /// Uncounts a parcel that the reader has taken.
+    #[inline]
+    pub(super) fn remove_queued(&self, weight: u64) {
+        self.queued.fetch_sub(weight, Ordering::Relaxed);
+    }
+
     /// Sets the sender's bit. A reader that sees the bit also sees the sender's earlier writes.
     #[inline]
     pub(super) fn post(&self, sender: ShardId) {
-        self.0.fetch_or(1 << sender.0, Ordering::Release);
+        self.senders.fetch_or(1 << sender.0, Ordering::Release);
     }
 
     #[inline]
     pub(super) fn posted(&self) -> ShardSet {
-        ShardSet::from_bits(self.0.load(Ordering::Acquire))
+        ShardSet::from_bits(self.senders.load(Ordering::Acquire))
     }
 
     /// Moves the posted senders to `watched`. Only the reader calls this.
     #[inline]
     pub(super) fn move_posted_to(&self, watched: &mut ShardSet) {
         if !self.posted().is_empty() {
-            let posted = ShardSet::from_bits(self.0.swap(0, Ordering::Acquire));
+            let posted = ShardSet::from_bits(self.senders.swap(0, Ordering::Acquire));
             *watched = watched.union(posted);
         }
     }

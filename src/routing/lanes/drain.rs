@@ -13,6 +13,7 @@
 //!   drain is repeated with its old clock reading. Newer debts are later than that reading, so they
 //!   cannot hold it back again.
 
+use super::flood::counted_weight;
 use super::{Board, Incoming, Lanes, Parcel};
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ShardId, ShardSet};
@@ -231,6 +232,12 @@ impl Lanes {
         let from = lane.from;
         let messages = &mut self.peers[from].incoming.messages;
         let parcel = messages.pop().expect(STILL_QUEUED);
+        if drain.always_watched.is_empty()
+            && let Some(weight) = counted_weight(&parcel)
+        {
+            self.board.remove_queued(weight);
+        }
+
         lane.parcels -= 1;
         if lane.parcels > 0 {
             lane.stamp = messages.peek().expect(STILL_QUEUED).sealed_at();

@@ -53,8 +53,8 @@
 //! A drain may span several turns. Its snapshot and order stay fixed, and the next drain starts
 //! only once the snapshot is consumed ([`Lanes::has_snapshot_parcels`]), so the argument above
 //! holds as if it had taken one turn. Input that is reaped after the drain began is later than its
-//! clock, and waits for the next drain. That wait is short: the capacity of the lanes bounds the
-//! snapshot, and each drain is followed by a turn that ingests.
+//! clock, and waits for the next drain. That wait is short: `flood` bounds the snapshot, and each
+//! drain is followed by a turn that ingests.
 //!
 //! A drain that a debt held back is not finished either. It rereads the debts and the lanes but
 //! keeps its clock, and input reaped in the meantime waits for the next drain. Only a bounded
@@ -75,6 +75,7 @@ mod announcements;
 mod board;
 mod debt;
 mod drain;
+mod flood;
 mod parcel;
 mod peers;
 mod push;
@@ -122,6 +123,8 @@ pub struct Lanes {
     pending_announcements: Option<Arc<SharedAnnouncements>>,
     /// The peers that [`Lanes::is_overloading_peer`] must check.
     heavily_loaded: ShardSet,
+    /// The peers that this shard floods (see `flood`).
+    flooded: ShardSet,
     /// The peers that were sent messages since the last [`Lanes::reclaim_memory`].
     with_buffers: ShardSet,
     /// See `Lanes::lazy_wake_shards`.
@@ -158,6 +161,7 @@ fn build_with(shards: u8, parcels: usize, announcements: usize) -> Vec<Lanes> {
         announce_blocked: ShardSet::EMPTY,
         pending_announcements: None,
         heavily_loaded: ShardSet::EMPTY,
+        flooded: ShardSet::EMPTY,
         with_buffers: ShardSet::EMPTY,
         lazy_wake: ShardSet::EMPTY,
         board: mesh.board_of(ShardId(shard)),
@@ -356,6 +360,7 @@ impl Lanes {
         self.heavily_loaded
             .iter()
             .any(|shard| self.peers[shard].is_busy())
+            || self.is_flood_at_limit()
     }
 
     /// The number of parcels that are blocked on full lanes.

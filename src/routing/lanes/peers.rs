@@ -15,6 +15,7 @@ use super::Parcel;
 use super::announcements::SharedAnnouncements;
 use super::board::Board;
 use super::debt::Debt;
+use super::flood::Flood;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Index, IndexMut};
@@ -70,6 +71,7 @@ pub(super) struct Outgoing {
     /// The peer's board (the bitmap in which senders mark the lanes that they have used), and this
     /// shard's ID. `None` if the peer always polls these lanes.
     pub(super) board: Option<(Arc<Board>, ShardId)>,
+    pub(super) flood: Flood,
 }
 
 /// The reading ends of the lanes from a peer.
@@ -126,6 +128,7 @@ impl Mesh {
             recycled: recycle_rx,
             debt: Arc::clone(&debt),
             board: uses_board.then(|| (self.board_of(reader), sender)),
+            flood: Flood::default(),
         };
         let incoming = Incoming {
             messages: message_rx,

@@ -71,6 +71,7 @@ impl Lanes {
                 pushed.insert(shard);
             }
             self.backlogged.set(shard, !peer.backlog.is_empty());
+            self.record_flood(shard);
         }
         pushed
     }
@@ -134,6 +135,7 @@ impl Lanes {
         if !is_pushed {
             self.backlogged.insert(shard);
         }
+        self.record_flood(shard);
         is_pushed
     }
 }
@@ -142,8 +144,14 @@ impl Outgoing {
     /// Puts a parcel on its lane, or returns it if the lane is full.
     #[inline]
     fn push_messages(&mut self, parcel: Parcel) -> Result<(), Parcel> {
-        let pushed = self.messages.push(parcel);
-        pushed.map_err(|rtrb::PushError::Full(parcel)| parcel)?;
+        if self.messages.is_full() {
+            return Err(parcel);
+        }
+
+        self.count_queued(&parcel);
+        self.messages
+            .push(parcel)
+            .expect("only this shard fills the lane");
         self.post_to_board();
         Ok(())
     }

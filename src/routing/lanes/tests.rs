@@ -367,6 +367,41 @@ fn a_reader_may_sleep_through_announcements_until_their_lane_is_half_full() {
 }
 
 #[test]
+fn senders_share_one_allowance_for_a_reader() {
+    let mut ends = build_for_server(16);
+    let (reader, senders) = ends.split_first_mut().unwrap();
+    let payload = vec![b'x'; 32 << 10];
+    let mut parcels = 0;
+    for sender in &mut *senders {
+        while sender.flood_weight() == 0 {
+            send(sender, reader.shard(), &payload);
+            sender.push(|| at(1));
+            parcels += 1;
+        }
+        assert!(!sender.is_congested() && !sender.is_overloading_peer());
+        assert!(!sender.end_floods());
+    }
+    assert!(parcels <= 8 + senders.len(), "{parcels}");
+
+    // A sender that goes on regardless reaches a limit before its lane is full.
+    let persistent = &mut senders[1];
+    while !persistent.is_overloading_peer() {
+        send(persistent, reader.shard(), &payload);
+        persistent.push(|| at(2));
+        assert!(!persistent.is_congested());
+    }
+
+    drain(reader, 1000);
+    for sender in senders {
+        // A small parcel that is still unread does not prolong the flood.
+        send(sender, reader.shard(), b"small");
+        sender.push(|| at(2000));
+        assert!(!sender.is_overloading_peer() && sender.end_floods());
+        assert_eq!(sender.flood_weight(), 0);
+    }
+}
+
+#[test]
 fn large_announcements_wake_their_reader_and_fill_their_lane_as_messages_do() {
     let mut left = build_for_server(2).remove(0);
     let pattern = vec![b'a'; PARCEL_BYTES];

@@ -142,7 +142,8 @@ impl Pump {
         let after = |wait| io.clock.now().after(wait);
         // Poll, because nothing wakes this shard when a lane has free space again. It may have
         // drained since the turn found it full.
-        let needs_lane_space = io.shard.is_congested() || io.needs_lane_space();
+        let needs_lane_space =
+            io.shard.is_congested() || io.needs_lane_space() || io.inbox.has_held();
         [
             io.shard.deadline(),
             io.handshakes.deadline(),

@@ -35,6 +35,12 @@ const MAX_SEARCHED_CONNECTIONS: usize = 128;
 /// The read size for clients while streams are pausing publishers. A paused client holds on to
 /// everything read from it, and there may be thousands of them.
 const SHORT_READ_BYTES: u16 = 16 * 1024;
+/// A connection's time slice while the shard floods another, which is enough for a few hundred
+/// small messages.
+const FLOOD_SLICE_STEPS: u32 = TIME_SLICE_STEPS / 8;
+/// What a connection may add to a flood in one time slice without being held. A client that waits
+/// for its responses adds less.
+const FLOOD_ALLOWANCE: usize = 4 * 1024;
 
 impl ShardIo {
     /// Queues bytes that the kernel received. They are processed after the lanes are drained.
@@ -89,7 +95,16 @@ impl ShardIo {
         let mut has_input = false;
         let mut steps_used = 0;
         self.inbox.start_turn();
+        if self.shard.end_floods() {
+            // Another flood may last, and must not keep these connections held.
+            self.inbox.release_held();
+        }
+
         while steps_used < u64::from(INGEST_STEPS) && !self.shard.is_congested() {
+            let flood_weight = self.shard.flood_weight();
+            if flood_weight == 0 {
+                self.inbox.release_held();
+            }
             let Some(id) = self.inbox.next() else {
                 break;
             };
@@ -100,9 +115,16 @@ impl ShardIo {
             {
                 continue;
             }
-            self.shard.set_budget(TIME_SLICE_STEPS);
-            self.ingest_from(id);
-            let share_steps = self.shard.budget().used_out_of(TIME_SLICE_STEPS);
+
+            let slice_steps = if flood_weight == 0 {
+                TIME_SLICE_STEPS
+            } else {
+                FLOOD_SLICE_STEPS
+            };
+            self.shard.set_budget(slice_steps);
+            self.ingest_from(id, flood_weight + FLOOD_ALLOWANCE);
+
+            let share_steps = self.shard.budget().used_out_of(slice_steps);
             if share_steps >= u64::from(LONG_TIME_SLICE_STEPS) {
                 self.inbox.record_long_share();
             }
@@ -116,8 +138,10 @@ impl ShardIo {
         has_input
     }
 
-    /// Passes a connection's pending input to its session, until its share is used up.
-    fn ingest_from(&mut self, id: ConnectionId) {
+    /// Passes a connection's pending input to its session, until its share is used up. Holds the
+    /// connection if it raises the shard's flood weight above `flood_weight_max`.
+    fn ingest_from(&mut self, id: ConnectionId, flood_weight_max: usize) {
+        let mut must_hold = false;
         loop {
             let Some(socket) = self.sockets.get(id) else {
                 return;
@@ -160,13 +184,14 @@ impl ShardIo {
                 InputPart::StreamEnded(reason) => self.shard.hang_up(id, reason),
             }
             self.flush_heavy();
-            if self.shard.budget().is_spent() || self.shard.is_congested() {
+            must_hold = self.shard.flood_weight() > flood_weight_max;
+            if must_hold || self.shard.budget().is_spent() || self.shard.is_congested() {
                 break;
             }
         }
         let socket = socket_of(&mut self.sockets, id);
         // Rearm the receive if all input is consumed. Otherwise stop receiving until it is.
-        if !self.inbox.finish_share(id, &mut socket.input) {
+        if !self.inbox.finish_share(id, &mut socket.input, must_hold) {
             if !socket.is_receiving {
                 self.schedule_receive(id);
             }

@@ -187,7 +187,8 @@ impl ShardIo {
 
     /// Whether the next turn has work that it can start immediately.
     pub(super) fn has_more_work(&self) -> bool {
-        let can_continue = self.needs_lane_space() && !self.shard.is_congested();
+        let can_release = self.inbox.has_held() && self.shard.flood_weight() == 0;
+        let can_continue = (self.needs_lane_space() || can_release) && !self.shard.is_congested();
         // A connection that closed after the last flush may have resumed a paused publisher, and so
         // produced new output.
         let has_staged = !self.stages_to_send.is_empty() || !self.staging.next_turn.is_empty();

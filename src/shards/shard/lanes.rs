@@ -311,6 +311,18 @@ impl Shard {
         lanes.is_congested() || lanes.is_overloading_peer() || self.defers_input()
     }
 
+    /// See [`Lanes::end_floods`](trunkline_routing::lanes::Lanes::end_floods).
+    #[inline]
+    pub fn end_floods(&mut self) -> bool {
+        self.sessions.router.lanes.end_floods()
+    }
+
+    /// See [`Lanes::flood_weight`](trunkline_routing::lanes::Lanes::flood_weight).
+    #[inline]
+    pub fn flood_weight(&self) -> usize {
+        self.sessions.router.lanes.flood_weight()
+    }
+
     /// Whether an open parcel is large enough to be pushed before the turn ends.
     pub fn has_heavy_parcel(&self) -> bool {
         self.sessions.router.lanes.should_push_early()
