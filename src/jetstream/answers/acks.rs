@@ -73,6 +73,7 @@ impl ResponseQueue {
             self.entries.pop_front();
         }
         Some(HeldResponse {
+            shared_payload: None,
             response: Response {
                 subject,
                 headers: b"",

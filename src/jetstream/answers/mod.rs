@@ -7,6 +7,7 @@
 
 mod acks;
 
+use bytes::Bytes;
 use std::collections::VecDeque;
 use trunkline_base::budget::cost;
 use trunkline_log::Position;
@@ -24,6 +25,11 @@ pub struct ResponseQueue {
     /// The buffer's length before the last [`ResponseQueue::shrink`]. The next responses often need
     /// as much, so reserving it avoids growing the buffer step by step.
     reserve_hint: usize,
+    /// The payloads of the entries in [`EntryForm::Shared`], in order, and their total length.
+    shared: VecDeque<Bytes>,
+    shared_len: usize,
+    /// The payload of the last such entry that was popped, until the next call.
+    popped_shared: Option<Bytes>,
 }
 
 /// Maximum number of bytes reserved in advance.
@@ -71,7 +77,10 @@ pub enum ResponseKind {
 #[derive(Clone, Copy, Debug)]
 pub struct HeldResponse<'a> {
     pub response: Response<'a>,
-    reply: &'a [u8],
+    /// Empty except for a service's message.
+    pub reply: &'a [u8],
+    /// A reference to the payload, if the queue has one.
+    pub shared_payload: Option<&'a Bytes>,
     entry: QueueEntry,
 }
 
@@ -113,6 +122,8 @@ enum EntryForm {
     Batch,
     /// A partly sent batch. The payload is that of the last acknowledgement sent.
     PartialBatch,
+    /// A response whose payload is in `shared` instead of `bytes`. It never waits for the log.
+    Shared,
 }
 
 impl QueueEntry {
@@ -170,6 +181,10 @@ impl ResponseQueue {
         durable: Position,
         mut should_remove: impl FnMut(&HeldResponse<'_>) -> bool,
     ) {
+        assert!(
+            self.shared.is_empty(),
+            "shared payloads are not in a queue that waits"
+        );
         let mut old_queue = std::mem::take(self);
         while let Some(held) = old_queue.pop_held() {
             if held.entry.durable_at <= durable || !should_remove(&held) {
@@ -285,6 +300,20 @@ impl ResponseQueue {
         self.bytes.extend_from_slice(payload);
     }
 
+    /// Gives the last response, which has no payload yet and waits for nothing, a payload that is
+    /// not copied.
+    pub(crate) fn share_payload(&mut self, payload: Bytes) {
+        let last = self
+            .entries
+            .back_mut()
+            .expect("the caller has just queued a response");
+        assert!(last.payload_len == 0 && last.durable_at == Position::default());
+
+        last.form = EntryForm::Shared;
+        self.shared_len += payload.len();
+        self.shared.push_back(payload);
+    }
+
     /// Prepares the buffer for another response.
     #[inline]
     fn prepare_buffer(&mut self) {
@@ -305,30 +334,33 @@ impl ResponseQueue {
     /// Pops the next response that can be sent, given that the log is durable up to `durable`.
     #[inline]
     pub fn pop(&mut self, durable: Position) -> Option<Response<'_>> {
-        self.pop_with_reply(durable).map(|(response, ..)| response)
+        self.pop_ready(durable).map(|held| held.response)
     }
 
-    /// Pops the next durable response, with its reply subject (usually empty) and whether it comes
-    /// from the service.
+    /// Like [`ResponseQueue::pop`], with everything that is known about the response.
     #[inline]
-    pub fn pop_with_reply(&mut self, durable: Position) -> Option<(Response<'_>, &[u8], bool)> {
+    pub fn pop_ready(&mut self, durable: Position) -> Option<HeldResponse<'_>> {
         if !self.is_ready(durable) {
+            self.popped_shared = None;
             return None;
         }
-        let held = self.pop_held()?;
-        Some((
-            held.response,
-            held.reply,
-            held.kind() == ResponseKind::Service,
-        ))
+        self.pop_held()
     }
 
     /// Pops the next response, whether or not it is durable.
     #[inline]
     pub fn pop_held(&mut self) -> Option<HeldResponse<'_>> {
-        if self.entries.front()?.form != EntryForm::Single {
-            return self.pop_from_batch();
+        let mut shared_payload = None;
+        match self.entries.front()?.form {
+            EntryForm::Single => {}
+            EntryForm::Batch | EntryForm::PartialBatch => return self.pop_from_batch(),
+            EntryForm::Shared => {
+                let payload = self.shared.pop_front().expect("the entry has a payload");
+                self.shared_len -= payload.len();
+                shared_payload = Some(&*self.popped_shared.insert(payload));
+            }
         }
+
         let next = self.entries.pop_front()?;
         let start = self.sent_len;
         self.sent_len +=
@@ -339,18 +371,19 @@ impl ResponseQueue {
         let response = Response {
             subject,
             headers,
-            payload,
+            payload: shared_payload.map_or(payload, |shared| shared),
         };
         Some(HeldResponse {
             response,
             reply,
+            shared_payload,
             entry: next,
         })
     }
 
     /// Number of queued bytes.
     pub fn queued_bytes(&self) -> usize {
-        self.bytes.len() - self.sent_len
+        self.bytes.len() - self.sent_len + self.shared_len
     }
 
     /// Releases memory if the queue is empty.
@@ -365,6 +398,8 @@ impl ResponseQueue {
                 self.bytes = Vec::new();
             }
             shrink(&mut self.entries);
+            shrink(&mut self.shared);
+            self.popped_shared = None;
         }
     }
 

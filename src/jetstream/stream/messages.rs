@@ -1,6 +1,7 @@
 //! The incoming and outgoing messages of a stream. *Hot path.*
 
 use crate::answers::Response;
+use bytes::Bytes;
 use std::fmt::Debug;
 use trunkline_base::subject::Subject;
 
@@ -59,6 +60,9 @@ pub struct Outgoing<'a> {
     /// Empty if there are no headers.
     pub headers: &'a [u8],
     pub payload: &'a [u8],
+    /// A reference to `payload` if it is large and in the stream's cache. The recipient's shard can
+    /// then copy it.
+    pub shared_payload: Option<&'a Bytes>,
     /// Whether the message comes from the stream's service (such as the MQTT session store). Such a
     /// message may be sent to the private subjects of services.
     pub is_from_service: bool,
@@ -72,6 +76,7 @@ impl<'a> From<Response<'a>> for Outgoing<'a> {
             reply: b"",
             headers: response.headers,
             payload: response.payload,
+            shared_payload: None,
             is_from_service: false,
         }
     }

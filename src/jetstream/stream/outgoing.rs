@@ -6,6 +6,7 @@
 
 use super::messages::Outgoing;
 use super::{Outlet, Stream, StreamEffect};
+use crate::answers::ResponseKind;
 use crate::consumer::Event;
 use std::sync::Arc;
 use trunkline_log::Filter;
@@ -37,15 +38,12 @@ impl Stream {
                 outlet.count_failure(failure);
             }
         }
-        // `reply` is the reply subject of the outgoing message. Only messages from a service have
-        // one.
-        while let Some((response, reply, is_from_service)) =
-            replies.next_queue(durable).pop_with_reply(durable)
-        {
+        while let Some(held) = replies.next_queue(durable).pop_ready(durable) {
             outlet.send(&Outgoing {
-                reply,
-                is_from_service,
-                ..response.into()
+                reply: held.reply,
+                shared_payload: held.shared_payload,
+                is_from_service: held.kind() == ResponseKind::Service,
+                ..held.response.into()
             });
         }
     }

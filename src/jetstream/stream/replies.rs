@@ -162,6 +162,11 @@ impl Replies {
         }
     }
 
+    /// Sets the payload of the copy that was just queued without `waits_for`.
+    pub(super) fn share_payload(&mut self, payload: bytes::Bytes) {
+        self.unordered.share_payload(payload);
+    }
+
     /// See [`ResponseQueue::remove_pending_if`].
     pub(super) fn remove_if(
         &mut self,

@@ -205,6 +205,23 @@ impl Log {
         lookup(&self.messages, self.files.as_deref_mut(), sequence, false)
     }
 
+    /// Returns a counted reference to the payload of a message that was just looked up, so that
+    /// another thread can copy it. `None` for the newest messages, whose buffer still grows.
+    ///
+    /// The reference keeps its whole chunk in memory, so it must be short-lived.
+    pub fn share_payload(&self, sequence: Sequence) -> Option<bytes::Bytes> {
+        let segments = &self.messages.segments;
+        let segment = &segments[segments.index_of(sequence)?];
+        let entry = segment.entry(sequence)?;
+        if !entry.is_alive() || entry.is_lost() {
+            return None;
+        }
+
+        let record = segment.content.share(entry.offset, entry.record_bytes())?;
+        let message = crate::format::record::parse_message(&record)?;
+        Some(record.slice_ref(message.payload()))
+    }
+
     /// Removes a message from the in-memory index.
     pub(crate) fn unindex(&mut self, sequence: Sequence) -> Option<Removed> {
         let index = self.messages.segments.index_of(sequence)?;

@@ -181,6 +181,12 @@ impl SegmentContent {
         chunk.window().get(offset, size)
     }
 
+    /// Returns a counted reference to a record, unless it is in the tail or not in memory.
+    pub(crate) fn share(&self, offset: u32, size: usize) -> Option<Bytes> {
+        let chunk = &self.chunks[self.chunk_at(offset)?];
+        Some(chunk.bytes.slice_ref(chunk.window().get(offset, size)?))
+    }
+
     #[inline]
     pub(super) fn tail(&self) -> Window<'_> {
         Window {

@@ -98,8 +98,8 @@ use trunkline_protocols::protocol::tail::Tail;
 
 pub use drain::InflowStats;
 pub use parcel::{
-    ForwardedMessages, ForwardedPublishBatch, Item, Items, Migration, Parcel, Pause, Remainder,
-    Routing, TraceReport, TraceTicket,
+    ForwardedMessages, ForwardedPublishBatch, Item, Items, Migration, Parcel, Pause,
+    ReferencedMessage, Remainder, Routing, TraceReport, TraceTicket,
 };
 pub use sender::{Origin, Sender};
 
@@ -282,6 +282,10 @@ impl Lanes {
     ) {
         self.open_parcel(to)
             .put_in_delivery_batch(subjects, tail, routing);
+    }
+
+    pub fn send_by_reference(&mut self, to: ShardId, message: &ReferencedMessage<'_>) {
+        self.open_parcel(to).put_by_reference(message);
     }
 
     /// Reports a traced message's local outcome to the publisher's shard.

@@ -180,6 +180,7 @@ impl Routers {
                 | Item::Migration(_)
                 | Item::PublishBatch(_)
                 | Item::Shown(..)
+                | Item::ByReference(_)
                 | Item::Context(_)
                 | Item::InDeliveryBatch(..) => {}
             }

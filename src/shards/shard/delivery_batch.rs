@@ -7,8 +7,9 @@
 use super::sessions::Sessions;
 use trunkline_base::budget::cost;
 use trunkline_routing::interest::CacheHint;
-use trunkline_routing::lanes::{ForwardedMessages, Items};
-use trunkline_routing::router::DeliveryBatch;
+use trunkline_routing::lanes::{ForwardedMessages, Items, ReferencedMessage};
+use trunkline_routing::router::{DeliveryBatch, Router};
+use trunkline_routing::services::Services;
 
 impl Sessions {
     /// Delivers `first` (a message with its stored subject, if any), and the rest of its delivery
@@ -33,13 +34,7 @@ impl Sessions {
                 &item.uniform.first,
                 match_cache,
             ) {
-                match stored_subject {
-                    Some(stored_subject) => {
-                        services.receive_shown(router, stored_subject, &item, match_cache)
-                    }
-                    None if router.receive(&item, match_cache).is_some() => {}
-                    None => _ = services.receive(router, &item, match_cache),
-                }
+                receive_unbatched(router, services, stored_subject, &item, match_cache);
             }
             if router.is_spent() {
                 return items;
@@ -53,5 +48,45 @@ impl Sessions {
                 batch = DeliveryBatch::new(item.scope, item.publisher);
             }
         }
+    }
+
+    /// Formats and delivers a message whose payload is still in its stream's cache.
+    #[inline(never)]
+    pub(super) fn receive_by_reference(
+        &mut self,
+        message: &ReferencedMessage<'_>,
+        match_cache: &mut CacheHint,
+    ) {
+        let router = &mut self.router;
+        router.charge(message.payload.len() / cost::COPIED_BYTES_PER_STEP);
+        if router.receive_by_reference(message, match_cache) {
+            return;
+        }
+
+        let tail = message.encode_tail();
+        let forwarded = message.to_forwarded(&tail);
+        let services = &mut self.services;
+        receive_unbatched(
+            router,
+            services,
+            message.shown_subject,
+            &forwarded,
+            match_cache,
+        );
+    }
+}
+
+/// Routes one message of a stream on the general path.
+fn receive_unbatched(
+    router: &mut Router,
+    services: &mut Services,
+    stored_subject: Option<&[u8]>,
+    message: &ForwardedMessages<'_>,
+    match_cache: &mut CacheHint,
+) {
+    if let Some(stored_subject) = stored_subject {
+        services.receive_shown(router, stored_subject, message, match_cache);
+    } else if router.receive(message, match_cache).is_none() {
+        services.receive(router, message, match_cache);
     }
 }

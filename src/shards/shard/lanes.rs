@@ -201,6 +201,10 @@ impl Shard {
                         .sessions
                         .receive_delivery_batch(first, items, &mut match_cache);
                 }
+                Item::ByReference(message) => {
+                    self.sessions
+                        .receive_by_reference(&message, &mut match_cache);
+                }
                 Item::TraceReport(report) => self.sessions.handle_trace_report(report),
                 Item::Responder {
                     account,

@@ -6,6 +6,7 @@ mod deletions;
 mod full_store;
 mod gateway;
 mod large_answers;
+mod large_payloads;
 mod lowered_limits;
 mod origins;
 mod publishes;

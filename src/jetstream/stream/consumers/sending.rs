@@ -3,7 +3,9 @@
 
 use crate::consumer::{AckTemplate, Action, Delivery, ReplySubject};
 use crate::stream::{Outgoing, Outlet};
+use bytes::Bytes;
 use trunkline_base::bytes::write_decimal;
+use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_log::buffers::IDLE_CAPACITY_BYTES;
 use trunkline_log::{Log, Lookup, Sequence, Stored};
 use trunkline_protocols::protocol::headers;
@@ -77,7 +79,7 @@ impl DeliverySender<'_> {
             let sequence = delivery.numbers.stream_sequence;
             let time = delivery.numbers.time;
             return match self.sent_count {
-                0 => self.send(sequence, time, copy.parts(), outlet),
+                0 => self.send(sequence, time, copy.parts(), None, outlet),
                 _ => Ok(()),
             };
         }
@@ -96,7 +98,9 @@ impl DeliverySender<'_> {
                 }
                 match cursor.next() {
                     Some(message) if message.sequence == sequence => {
-                        self.send_stored(&message, outlet)?;
+                        let is_large = message.body().len() >= SHARED_TAIL_BYTES;
+                        let shared = is_large.then(|| log.share_payload(sequence)).flatten();
+                        self.send_stored(&message, shared.as_ref(), outlet)?;
                     }
                     _ => break,
                 }
@@ -124,10 +128,10 @@ impl DeliverySender<'_> {
             .iter()
             .find(|(copy_seq, _)| *copy_seq == sequence)
         {
-            return self.send(sequence, copy.time(), copy.parts(), outlet);
+            return self.send(sequence, copy.time(), copy.parts(), None, outlet);
         }
         match log.get_uncounted(sequence) {
-            Lookup::Ready(message) => return self.send_stored(&message, outlet),
+            Lookup::Ready(message) => return self.send_stored(&message, None, outlet),
             Lookup::Reading => return Err(SendError::Reading),
             // The message no longer exists, so skip it. The consumer was already notified of the
             // removal.
@@ -140,10 +144,17 @@ impl DeliverySender<'_> {
     fn send_stored(
         &mut self,
         message: &Stored<'_>,
+        shared_payload: Option<&Bytes>,
         outlet: &mut impl Outlet,
     ) -> Result<(), SendError> {
         let parts = [message.subject, message.headers(), message.payload()];
-        self.send(message.sequence, message.time, parts, outlet)
+        self.send(
+            message.sequence,
+            message.time,
+            parts,
+            shared_payload,
+            outlet,
+        )
     }
 
     #[inline]
@@ -152,6 +163,7 @@ impl DeliverySender<'_> {
         sequence: Sequence,
         time: u64,
         parts: [&[u8]; 3],
+        mut shared_payload: Option<&Bytes>,
         outlet: &mut impl Outlet,
     ) -> Result<(), SendError> {
         let [subject, mut headers, mut payload] = parts;
@@ -166,6 +178,7 @@ impl DeliverySender<'_> {
                 .with_delivery_headers(delivery, headers, payload.len());
             if delivery.headers_only {
                 payload = b"";
+                shared_payload = None;
             }
         }
         let message = Outgoing {
@@ -174,6 +187,7 @@ impl DeliverySender<'_> {
             reply: self.ack_template.subject(&numbers),
             headers,
             payload,
+            shared_payload,
             is_from_service: false,
         };
         if outlet.send(&message) {
@@ -254,6 +268,7 @@ pub(super) fn send_other(action: &Action, outlet: &mut impl Outlet) {
         reply,
         headers,
         payload,
+        shared_payload: None,
         is_from_service: false,
     });
 }

@@ -46,7 +46,7 @@ fn stream_in(log: Log, storage: &str, fields: &str) -> Stream {
 /// Returns the headers and payload of the next response.
 fn next_answer(stream: &mut Stream) -> Option<[String; 2]> {
     let durable = stream.core.log.durable();
-    let (answer, ..) = (stream.core.replies.next_queue(durable)).pop_with_reply(durable)?;
+    let answer = stream.core.replies.next_queue(durable).pop(durable)?;
     Some([answer.headers, answer.payload].map(|part| String::from_utf8_lossy(part).into_owned()))
 }
 

@@ -16,6 +16,7 @@
 //! | `HostMessage` | a value for an account's streams | see below |
 //! | `Shown` | a message that is delivered with another subject | see below |
 //! | `InDeliveryBatch` | a message that probably has the previous recipient | see below |
+//! | `ByReference` | a stream's message with a reference to its payload | see below |
 //! | `Context` | context from a link's protocol lines for the next messages | see below |
 //!
 //! A parcel can only be lost together with its shard, and a dead shard ends the process.
@@ -25,6 +26,7 @@
 //! - Only `packing` writes the buffer and only `unpacking` reads it. A buffer that does not parse
 //!   is a bug in this module, and panics.
 
+mod by_reference;
 mod delivery_batch;
 mod head;
 mod packing;
@@ -41,6 +43,7 @@ use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::limits;
 use trunkline_protocols::protocol::message::UniformBatch;
 
+pub use by_reference::ReferencedMessage;
 pub use publish_batch::ForwardedPublishBatch;
 pub use unpacking::{Items, Remainder};
 
@@ -83,6 +86,7 @@ pub enum Item<'a> {
     Shown(&'a [u8], ForwardedMessages<'a>),
     /// One message for plain subscriptions, and the subject that they see if it differs.
     InDeliveryBatch(Option<&'a [u8]>, ForwardedMessages<'a>),
+    ByReference(ReferencedMessage<'a>),
     /// Context that applies to the later items on the lane ([`super::Lanes::set_context`]).
     Context(&'a [u8]),
 }
@@ -208,6 +212,7 @@ const CONTEXT: u8 = 17;
 const PAUSE_SUBSCRIBER_STALL: u8 = 18;
 const PAUSE_OBJECTION: u8 = 19;
 const STALL_PROBE: u8 = 20;
+const BY_REFERENCE: u8 = 21;
 
 impl Parcel {
     /// Creates an empty parcel from a recycled buffer.
@@ -261,6 +266,12 @@ impl Parcel {
     /// The parcel's size in bytes, including shared tails.
     pub fn size_bytes(&self) -> usize {
         self.packed.len() + self.shared_bytes
+    }
+
+    /// The reader's work, in bytes of small messages. Large ones cost less per byte.
+    #[inline]
+    pub(super) fn weight(&self) -> usize {
+        self.packed.len() + self.shared_bytes / 4
     }
 
     /// Whether the parcel came from an announcement lane, in which case it holds only

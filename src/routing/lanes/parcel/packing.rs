@@ -234,17 +234,17 @@ impl Parcel {
     }
 
     #[inline]
-    fn put_u32(&mut self, number: u32) {
+    pub(super) fn put_u32(&mut self, number: u32) {
         self.packed.extend_from_slice(&number.to_le_bytes());
     }
 
     #[inline]
-    fn put_bytes(&mut self, bytes: &[u8]) {
+    pub(super) fn put_bytes(&mut self, bytes: &[u8]) {
         self.put_u32(to_u32(bytes.len()));
         self.packed.extend_from_slice(bytes);
     }
 
-    fn put_connection(&mut self, connection: ConnectionId) {
+    pub(super) fn put_connection(&mut self, connection: ConnectionId) {
         self.put_u32(connection.slot.0);
         self.put_u32(connection.generation);
     }

@@ -2,11 +2,11 @@
 
 use super::head::{ECHO, MessageHead, PLAIN, SHARED};
 use super::{
-    CONTEXT, ForwardedMessages, ForwardedPublishBatch, HOST_MESSAGE, IN_DELIVERY_BATCH,
-    INTEREST_UPDATE, Item, MESSAGES, MIGRATION, Migration, PAUSE, PAUSE_LONG, PAUSE_OBJECTION,
-    PAUSE_STALL, PAUSE_SUBSCRIBER_STALL, PAUSE_THROTTLED, PAUSE_UNTHROTTLED, PUBLISH_BATCH, Parcel,
-    Pause, RESPONDER, RESUME, SHOWN, STALL_PROBE, Sender, TRACE_REPORT, TRACED, TraceReport,
-    TraceTicket,
+    BY_REFERENCE, CONTEXT, ForwardedMessages, ForwardedPublishBatch, HOST_MESSAGE,
+    IN_DELIVERY_BATCH, INTEREST_UPDATE, Item, MESSAGES, MIGRATION, Migration, PAUSE, PAUSE_LONG,
+    PAUSE_OBJECTION, PAUSE_STALL, PAUSE_SUBSCRIBER_STALL, PAUSE_THROTTLED, PAUSE_UNTHROTTLED,
+    PUBLISH_BATCH, Parcel, Pause, RESPONDER, RESUME, ReferencedMessage, SHOWN, STALL_PROBE, Sender,
+    TRACE_REPORT, TRACED, TraceReport, TraceTicket,
 };
 use crate::interest::{Audience, InterestUpdate, Layer, Scope};
 use bytes::Bytes;
@@ -148,6 +148,7 @@ impl<'a> Iterator for Items<'a> {
                     new_id: self.take_connection(),
                 })
             }
+            BY_REFERENCE => Item::ByReference(self.take_referenced_message()),
             CONTEXT => Item::Context(self.take_bytes()),
             other => unreachable!("no item of kind {other} is ever packed"),
         })
@@ -178,6 +179,7 @@ impl<'a> Items<'a> {
             | Item::Migration(_)
             | Item::HostMessage(..)
             | Item::Shown(..)
+            | Item::ByReference(_)
             | Item::Context(_)
             | Item::InDeliveryBatch(..) => None,
         })
@@ -214,6 +216,21 @@ impl<'a> Items<'a> {
             scope: Scope::new(account, Audience::from_bits(audience)),
             publisher: Sender::new(ShardId(shard), connection),
             echo: echo != 0,
+        }
+    }
+
+    #[inline(never)]
+    fn take_referenced_message(&mut self) -> ReferencedMessage<'a> {
+        let [audience, shard] = *self.take_array();
+        let account = AccountId(self.take_u32());
+        ReferencedMessage {
+            scope: Scope::new(account, Audience::from_bits(audience)),
+            publisher: Sender::new(ShardId(shard), self.take_connection()),
+            subject: self.take_bytes(),
+            shown_subject: Some(self.take_bytes()).filter(|shown| !shown.is_empty()),
+            reply: self.take_bytes(),
+            headers: self.take_bytes(),
+            payload: self.shared.next().expect("a payload goes with its message"),
         }
     }
 

@@ -178,6 +178,19 @@ impl DeliveryBatch {
         self.destination
     }
 
+    /// Like `next_destination`, but also looks up a subject on its first message.
+    fn resolve(
+        &mut self,
+        router: &mut Router,
+        subject: &[u8],
+        hint: &mut CacheHint,
+    ) -> Destination {
+        if self.next_destination(router, subject, hint) == Destination::Unknown {
+            self.destination = router.destination_of(self.scope, subject, hint);
+        }
+        self.destination
+    }
+
     /// The destination of a subject that differs from the last one. A lookup here is wasted if the
     /// fast path does not apply, because the general path repeats it. So only inboxes are looked up
     /// on their first message.

@@ -5,7 +5,7 @@
 
 use super::{DeliveryBatch, Destination};
 use crate::interest::{CacheHint, SubscriptionId};
-use crate::lanes::Routing;
+use crate::lanes::{ReferencedMessage, Routing};
 use crate::router::Router;
 use crate::router::outbox::{Delivered, DeliveryLengths};
 use bytes::Bytes;
@@ -61,6 +61,39 @@ impl Router {
         }
     }
 
+    /// Sends a message with a reference to its payload, if its recipients are on one other shard.
+    /// Returns whether it did.
+    #[inline(never)]
+    pub fn send_by_reference(
+        &mut self,
+        batch: &mut DeliveryBatch,
+        message: &ReferencedMessage<'_>,
+        hint: &mut CacheHint,
+    ) -> bool {
+        let Destination::Shard(shard) = batch.resolve(self, message.subject, hint) else {
+            return false;
+        };
+        self.lanes.send_by_reference(shard, message);
+        true
+    }
+
+    /// Copies a message from [`Router::send_by_reference`] to its recipient. If this returns
+    /// `false`, the caller must take the general path.
+    pub fn receive_by_reference(
+        &mut self,
+        message: &ReferencedMessage<'_>,
+        hint: &mut CacheHint,
+    ) -> bool {
+        let mut batch = DeliveryBatch::new(message.scope, message.publisher);
+        let item = BatchMessage {
+            subject: message.subject,
+            shown_subject: message.shown_subject,
+            tail: &message.tail(),
+        };
+        let destination = batch.resolve(self, message.subject, hint);
+        self.write_locally(&batch, destination, &item)
+    }
+
     /// Delivers a message that another shard packed in a delivery batch. If this returns `false`,
     /// the caller must pass it to [`Router::receive`].
     #[inline]
@@ -72,9 +105,21 @@ impl Router {
         hint: &mut CacheHint,
     ) -> bool {
         let item = BatchMessage::new(message, shown_subject);
-        match batch.next_destination(self, message.subject, hint) {
-            Destination::Client(slot, id) => self.write_to_client(batch, slot, id, &item),
-            Destination::Route(slot) => self.write_to_route(batch, slot, &item),
+        let destination = batch.next_destination(self, message.subject, hint);
+        self.write_locally(batch, destination, &item)
+    }
+
+    /// Writes a message from another shard, if its destination is a connection of this one.
+    #[inline(always)]
+    fn write_locally(
+        &mut self,
+        batch: &DeliveryBatch,
+        destination: Destination,
+        item: &BatchMessage<'_, impl Tail>,
+    ) -> bool {
+        match destination {
+            Destination::Client(slot, id) => self.write_to_client(batch, slot, id, item),
+            Destination::Route(slot) => self.write_to_route(batch, slot, item),
             Destination::Unknown
             | Destination::SlowPath
             | Destination::NoRecipient

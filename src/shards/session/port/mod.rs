@@ -225,6 +225,7 @@ impl Port {
                 reply,
                 headers,
                 payload: &outbound.payload,
+                shared_payload: None,
                 is_from_service: false,
             });
             return;

@@ -12,6 +12,7 @@ use trunkline_jetstream::stream::{Outgoing, Outlet};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::tail::TailParts;
 use trunkline_routing::interest::Scope;
+use trunkline_routing::lanes::ReferencedMessage;
 use trunkline_routing::router::{DeliveryBatch, Published, Publisher, Sender};
 
 /// Sends consecutive messages from a port. It borrows the context, so no subscription can change in
@@ -62,6 +63,23 @@ impl Outlet for PortOutlet<'_, '_> {
         {
             return false;
         }
+
+        if let Some(payload) = message.shared_payload {
+            let referenced = ReferencedMessage {
+                scope: Scope::published(port.account),
+                publisher: Sender::stream(router.lanes.shard(), port.id),
+                subject,
+                shown_subject: message.display_subject,
+                reply: message.reply,
+                headers: message.headers,
+                payload,
+            };
+            if router.send_by_reference(&mut self.batch, &referenced, &mut port.match_cache) {
+                router.charge(cost::LOOKUP);
+                return true;
+            }
+        }
+
         let tail = TailParts {
             reply: message.reply,
             headers: message.headers,

@@ -8,9 +8,11 @@ use super::get::{Search, filter, to_timestamp};
 use crate::api::MessageRequest;
 use crate::json::write_time;
 use crate::stream::SliceStatus;
+use bytes::Bytes;
 use lasts::MultiLast;
 use trunkline_base::budget::cost;
 use trunkline_base::bytes::write_decimal;
+use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_log::{CountCursor, Filter, Log, Lookup, SearchResult, Sequence, Stored, ViewId};
 
 #[derive(Debug)]
@@ -262,9 +264,14 @@ impl Reader<'_> {
                 write_headers(self.name, &stored, batch_progress, bytes);
             }
         };
-        let waits_for = (!can_send_now).then_some(end);
-        self.replies
-            .push_copy(waits_for, reply, append_headers, stored.payload());
+        if can_send_now && view.is_none() && stored.payload().len() >= SHARED_TAIL_BYTES {
+            self.replies.push_copy(None, reply, append_headers, b"");
+            self.attach_payload(sequence);
+        } else {
+            let waits_for = (!can_send_now).then_some(end);
+            self.replies
+                .push_copy(waits_for, reply, append_headers, stored.payload());
+        }
         if !can_send_now && batch_progress.is_none() {
             self.replies.record_copy(size);
         }
@@ -272,6 +279,18 @@ impl Reader<'_> {
             .meter
             .count(cost::LOOKUP + size / cost::COPIED_BYTES_PER_STEP);
         SendOutcome::Sent(size as u64)
+    }
+
+    /// Completes the last response with a large payload, which is copied only if it is among the
+    /// newest.
+    fn attach_payload(&mut self, sequence: Sequence) {
+        let payload = self.log.share_payload(sequence).unwrap_or_else(|| {
+            let Lookup::Ready(stored) = self.log.get_uncounted(sequence) else {
+                unreachable!("the message was just read");
+            };
+            Bytes::copy_from_slice(stored.payload())
+        });
+        self.replies.share_payload(payload);
     }
 }
 
