@@ -8,6 +8,7 @@
 //! | `combined` | the results of several loads that ran at the same time |
 //! | `compare` | alternating runs of several servers, and their ratios | [`compare::compare`] |
 //! | `sweep` | one scenario at several rates or shard counts | [`sweep::rates`] |
+//! | `scaling` | costs per operation of many loads, by shard count | [`scaling::run`] |
 //! | `merge` | merges the records of several processes | [`merge::merge`] |
 //! | `timeline` | per-second statistics of a run | [`timeline::Interval`] |
 //! | `thresholds` | whether a run meets its rate and its limits | [`thresholds::Thresholds`] |
@@ -49,6 +50,7 @@ pub mod record;
 pub mod report;
 pub mod rng;
 pub mod run;
+pub mod scaling;
 pub mod scenario;
 pub mod sequence_set;
 pub mod server;

@@ -436,6 +436,50 @@ pub struct ShareSample {
     pub server_cost: ServerCost,
 }
 
+/// The result of `sweep --shards` with its built-in loads.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Scaling {
+    pub schema: u32,
+    pub started: String,
+    pub machine: Machine,
+    pub interrupted: bool,
+    /// Whether a shard count exceeded the cores, so that saturating loads ran as backlogs.
+    pub modelled: bool,
+    pub scaling: Vec<ScalingCase>,
+    /// The exceeded limits, as sentences. Present only with `--check-growth`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub growth: Option<Vec<String>>,
+}
+
+/// One load on one server.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct ScalingCase {
+    pub load: String,
+    pub server: String,
+    /// Absent for the server of `--against`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shards: Option<u8>,
+    /// Empty if the case failed.
+    pub samples: Vec<ScalingSample>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ScalingSample {
+    pub operations: u64,
+    /// Absent for backlogs and for subscriptions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub per_s: Option<f64>,
+    /// Whether the clients sent as fast as they could, so that the costs imply a ceiling.
+    pub saturating: bool,
+    /// The number of servers in `server_cost`.
+    pub servers: usize,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fsyncs: Option<u64>,
+    pub server_cost: ServerCost,
+}
+
 /// The median and the range over the rounds of a case.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Spread {

@@ -1,6 +1,7 @@
 //! Options that select which servers a command starts, and their binaries.
 
 use super::{Failure, failure};
+use crate::record::Machine;
 use crate::scenario::Scenario;
 use crate::scenario::jetstream::REPLICAS_MAX;
 use crate::server::table::TRUNKLINE_SERVERS;
@@ -51,6 +52,14 @@ impl ServerOptions {
             table.named_mut(name)?.flags.extend(arguments);
         }
         Ok(table)
+    }
+
+    /// The number of CPUs that a started server may use.
+    pub(super) fn server_cpus(&self) -> usize {
+        match self.pin_server.len() {
+            0 => Machine::detect().processors as usize,
+            count => count,
+        }
     }
 
     /// Returns the servers to compare. Fails before the first run if any of them cannot be started.

@@ -5,6 +5,7 @@
 //! | `run` | `run` and `merge`: one scenario against one server, and its thresholds |
 //! | `compare` | `compare`: several servers in alternating runs |
 //! | `sweep` | `sweep`: one scenario at several rates or shard counts |
+//! | `scaling` | `sweep --shards` with its built-in loads |
 //! | `crash` | `crash`: repeatedly kills a server under load |
 //! | `trial` | `storm`, `failover`, `idle`, `leaves`, `outage`, `mqtt`, `streaming` and `order` |
 //! | `shares` | `shares`: the busiest thread's share under each kind of load |
@@ -34,6 +35,7 @@ mod outcome;
 mod output;
 mod progress;
 mod run;
+mod scaling;
 mod security;
 mod setup;
 mod shares;
@@ -79,7 +81,7 @@ enum Command {
     Compare(Box<compare::Arguments>),
     /// Write results as Markdown, HTML or comma-separated values
     Report(ReportArguments),
-    /// Run a scenario at rising rates, or on several shard counts
+    /// Run a scenario at rising rates, or many loads on several shard counts
     Sweep(Box<sweep::Arguments>),
     /// Combine the records of runs on several machines
     Merge(run::MergeArguments),

@@ -120,6 +120,29 @@ impl Setup {
         }
     }
 
+    /// Whether the options name or describe a scenario, or need the scenario's way of starting
+    /// servers. `--loads`, `--duration` and `--warm-up` alone do not.
+    pub(super) fn has_scenario(&self) -> Result<bool, Failure> {
+        let overrides = ScenarioOptions {
+            loads: None,
+            duration: None,
+            warm_up: None,
+            ..self.load.scenario_options()?
+        };
+        // A server without `linked` arguments takes no configuration file.
+        let has_fixed_config = match &self.start {
+            Some(name) => self.choice.table()?.named(name)?.linked.is_empty(),
+            None => false,
+        };
+
+        Ok(self.scenario.is_some()
+            || self.file.is_some()
+            || overrides != ScenarioOptions::default()
+            || has_fixed_config
+            || self.count_calls
+            || !self.links.topology().is_routes())
+    }
+
     /// The options that change the scenario.
     pub(super) fn scenario_options(&self) -> &ScenarioOptions {
         &self.load.form

@@ -1,8 +1,10 @@
-//! `sweep`: one scenario at rising rates, or on several shard counts.
+//! `sweep`: one scenario at rising rates, or on several shard counts. `--shards` without a scenario
+//! continues in `scaling`.
 
 use super::output::{Destination, check_distinct, html_page, print_summary};
 use super::progress::ProgressLine;
 use super::run::{positive_ns, positive_rate};
+use super::scaling::{self, ScalingOptions};
 use super::setup::Setup;
 use super::site::Site;
 use super::{EXIT_FAILED, EXIT_INTERRUPTED, Failure, failure, signals};
@@ -21,8 +23,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The default scenario of `--shards`. It has enough connections to keep 32 shards busy.
+/// The scenario that the options of `--shards` change if none is named. It has enough connections
+/// to keep 32 shards busy.
 const SHARDS_SCENARIO: &str = "pairs-64";
+/// Default number of runs of a scenario for each shard count.
+const SCENARIO_ROUNDS: u16 = 5;
+/// The most shards that Trunkline supports.
+const SHARDS_MAX: usize = 64;
 /// Maximum duration of a step, unless `--duration` is given.
 const STEP_S: f64 = 3.0;
 
@@ -36,8 +43,9 @@ pub(super) struct Arguments {
     /// search]
     #[arg(long, value_name = "RATES", value_delimiter = ',', value_parser = positive_rate)]
     rates: Vec<f64>,
-    /// Start Trunkline with each of these shard counts instead [default: 1, 2, 4 and so on, up to
-    /// the number of CPUs]
+    /// Start Trunkline with each of these shard counts instead, and run the scenario, or without
+    /// one, the built-in loads that --loads selects [default: 1, 2, 4 and so on, up to the number
+    /// of CPUs]
     #[arg(
         long,
         value_name = "COUNTS",
@@ -47,15 +55,16 @@ pub(super) struct Arguments {
         conflicts_with_all = ["rates", "max_p99", "server", "context", "pid", "cluster"]
     )]
     shards: Option<Vec<u16>>,
-    /// Runs for each shard count
+    /// Runs for each shard count [default: 1, or 5 with a scenario]
     #[arg(
         long,
         value_name = "COUNT",
-        default_value_t = 5,
         value_parser = clap::value_parser!(u16).range(1..),
         requires = "shards"
     )]
-    rounds: u16,
+    rounds: Option<u16>,
+    #[command(flatten)]
+    scaling: ScalingOptions,
     #[command(flatten)]
     setup: Setup,
     /// Write the result as JSON; - for standard output
@@ -70,13 +79,29 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(mut arguments: Arguments) -> Result<ExitCode, Failure> {
+    check_distinct(&[("json", &arguments.json), ("html", &arguments.html)])?;
     let setup = &mut arguments.setup;
-    if arguments.shards.is_some() {
+    if let Some(counts) = &mut arguments.shards {
         let name = setup.start.get_or_insert_with(|| TRUNKLINE.to_owned());
         if !name.contains(TRUNKLINE) {
             return Err(failure(format!(
                 "--shards needs Trunkline, and {name} has no shards"
             )));
+        }
+        *counts = shard_counts(counts, setup.choice.server_cpus());
+
+        if !setup.has_scenario()? {
+            let rounds = arguments.rounds.unwrap_or(1);
+            let plan = arguments.scaling.plan(setup, counts, rounds)?;
+            let json = Destination::open(arguments.json.as_deref())?;
+            let html = Destination::open(arguments.html.as_deref())?;
+            return scaling::run(&plan, json, html);
+        }
+        if arguments.scaling.is_any_set() {
+            return Err(failure(
+                "--against and --check-growth need the built-in loads of --shards; leave out the \
+                 scenario and its options",
+            ));
         }
         if setup.file.is_none() {
             setup
@@ -84,8 +109,8 @@ pub(super) fn run(mut arguments: Arguments) -> Result<ExitCode, Failure> {
                 .get_or_insert_with(|| SHARDS_SCENARIO.to_owned());
         }
     }
+
     let scenario = arguments.scenario()?;
-    check_distinct(&[("json", &arguments.json), ("html", &arguments.html)])?;
     let json = Destination::open(arguments.json.as_deref())?;
     let html = Destination::open(arguments.html.as_deref())?;
     let stop = signals::stop_flag()?;
@@ -99,7 +124,11 @@ pub(super) fn run(mut arguments: Arguments) -> Result<ExitCode, Failure> {
     let (kind, points) = match &arguments.shards {
         Some(counts) => (
             SweepKind::Shards,
-            runner.shards(&scenario, counts, arguments.rounds)?,
+            runner.shards(
+                &scenario,
+                counts,
+                arguments.rounds.unwrap_or(SCENARIO_ROUNDS),
+            )?,
         ),
         None => (
             SweepKind::Rate,
@@ -127,6 +156,18 @@ pub(super) fn run(mut arguments: Arguments) -> Result<ExitCode, Failure> {
         )
     })?;
     Ok(exit_code(&sweep))
+}
+
+/// Returns the requested shard counts in ascending order, or by default the powers of two.
+fn shard_counts(requested: &[u16], cpus: usize) -> Vec<u16> {
+    let mut counts = requested.to_vec();
+    if requested.is_empty() {
+        let powers = successors(Some(1_u16), |count| count.checked_mul(2));
+        counts.extend(powers.take_while(|count| usize::from(*count) <= cpus.min(SHARDS_MAX)));
+    }
+    counts.sort_unstable();
+    counts.dedup();
+    counts
 }
 
 fn text(sweep: &Sweep) -> String {
@@ -213,17 +254,10 @@ impl SweepRunner<'_> {
     fn shards(
         &mut self,
         scenario: &Scenario,
-        requested: &[u16],
+        counts: &[u16],
         rounds: u16,
     ) -> Result<Vec<Point>, Failure> {
         let cpus = self.cpus(scenario)?;
-        let mut counts = requested.to_vec();
-        if requested.is_empty() {
-            let powers = successors(Some(1_u16), |count| count.checked_mul(2));
-            counts.extend(powers.take_while(|count| usize::from(*count) <= cpus.server_cpus));
-        }
-        counts.sort_unstable();
-        counts.dedup();
         let mut step = |shards: u16| {
             self.progress
                 .set_prefix(format!("{}: ", pluralize(shards.into(), "shard")));
@@ -238,7 +272,7 @@ impl SweepRunner<'_> {
             }
             self.run_step(site, scenario)
         };
-        sweep::shards(&counts, rounds.into(), cpus, &mut step).map_err(failure)
+        sweep::shards(counts, rounds.into(), cpus, &mut step).map_err(failure)
     }
 
     /// Runs one step of the sweep. Returns `Ok(None)` if the user interrupted it.
@@ -261,10 +295,7 @@ impl SweepRunner<'_> {
         let load_threads = load::thread_count(scenario, &self.settings)? as usize;
         let smt = fs::read_to_string("/sys/devices/system/cpu/smt/active").unwrap_or_default();
         Ok(Cpus {
-            server_cpus: match server_cores.len() {
-                0 => Machine::detect().processors as usize,
-                count => count,
-            },
+            server_cpus: self.setup.choice.server_cpus(),
             // Count only the load threads that may compete for the server's cores.
             load_threads: if is_separate { 0 } else { load_threads },
             threads_per_core: if smt.trim() == "1" { 2 } else { 1 },

@@ -19,6 +19,18 @@ use std::time::{Duration, Instant};
 /// A callback that receives each message, with the index of its device.
 type MessageCallback<'a> = &'a mut dyn FnMut(usize, &Message<'_>);
 
+/// Like [`MessageCallback`], with the device's driver and the buffer for its response.
+type RespondingCallback<'a, W> = &'a mut dyn FnMut(usize, &Message<'_>, &W, &mut Vec<u8>);
+
+/// A NATS client to connect.
+#[derive(Debug, Default)]
+pub(crate) struct FleetMember {
+    pub(crate) patterns: Vec<String>,
+    pub(crate) group: Option<String>,
+    /// The index of its server in [`Target::servers`].
+    pub(crate) server: usize,
+}
+
 pub(crate) struct Fleet<'a, W = Mqtt> {
     poll: Poll,
     events: Events,
@@ -101,6 +113,22 @@ impl<'a> Fleet<'a, Nats> {
             ..ConnectionSpec::auxiliary("client", Arc::new(vec![subject]))
         };
         let specs: Vec<ConnectionSpec> = subjects.into_iter().zip(0..).map(spec).collect();
+        Fleet::connect(target, &specs, stop)
+    }
+
+    /// Connects a NATS client for each member. Returns once their servers have all subscriptions.
+    pub(crate) fn open_members<'m>(
+        target: &Target,
+        members: impl Iterator<Item = &'m FleetMember>,
+        stop: &'a AtomicBool,
+    ) -> Result<Self, Box<dyn Error>> {
+        let specs: Vec<ConnectionSpec> = members
+            .map(|member| ConnectionSpec {
+                group: member.group.clone(),
+                server: member.server,
+                ..ConnectionSpec::auxiliary("client", Arc::new(member.patterns.clone()))
+            })
+            .collect();
         Fleet::connect(target, &specs, stop)
     }
 
@@ -191,6 +219,17 @@ impl<'a, W: Wire> Fleet<'a, W> {
         wait: Duration,
         on_message: MessageCallback<'_>,
     ) -> Result<(), Box<dyn Error>> {
+        self.poll_and_respond(wait, &mut |device, message, _, _| {
+            on_message(device, message);
+        })
+    }
+
+    /// Like [`poll_messages`](Self::poll_messages), and sends what the callback appends.
+    pub(crate) fn poll_and_respond(
+        &mut self,
+        wait: Duration,
+        on_message: RespondingCallback<'_, W>,
+    ) -> Result<(), Box<dyn Error>> {
         if self.stop.load(Relaxed) {
             return Err(INTERRUPTED.into());
         }
@@ -230,22 +269,22 @@ fn subject_of<'a, W: Wire>(message: &Message<'a>) -> Option<&'a str> {
     (has_full_length && W::native_subject(subject.into()) == message.subject).then_some(subject)
 }
 
-struct DeviceHandler<'a> {
+struct DeviceHandler<'a, W> {
     device: usize,
-    on_message: MessageCallback<'a>,
+    on_message: RespondingCallback<'a, W>,
     acknowledged: &'a mut u64,
 }
 
-impl<W> MessageHandler<W> for DeviceHandler<'_> {
+impl<W> MessageHandler<W> for DeviceHandler<'_, W> {
     fn on_message(
         &mut self,
         message: &Message<'_>,
         _now_ns: u64,
         _counters: &mut Counters,
-        _wire: &W,
-        _out: &mut Vec<u8>,
+        wire: &W,
+        out: &mut Vec<u8>,
     ) {
-        (self.on_message)(self.device, message);
+        (self.on_message)(self.device, message, wire, out);
     }
 
     fn on_acknowledged(&mut self, count: u64, _counters: &mut Counters) {

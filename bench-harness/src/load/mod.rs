@@ -74,7 +74,7 @@ use std::time::{Duration, SystemTime};
 
 pub use cores::{server_cores, spare_cores};
 pub use error::LoadError;
-pub(crate) use fleet::Fleet;
+pub(crate) use fleet::{Fleet, FleetMember};
 pub(crate) use pacing::{Clock, Timer};
 pub use pipe::Tls;
 pub(crate) use plan::thread_count;

@@ -38,6 +38,8 @@ fn records(input: &Input) -> Vec<&Record> {
             rounds.flat_map(|round| &round.records).collect()
         }
         Content::Sweep(sweep) => sweep.records().collect(),
+        // Its samples are not runs of a scenario.
+        Content::Scaling(_) => Vec::new(),
     }
 }
 

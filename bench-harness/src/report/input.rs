@@ -5,7 +5,7 @@
 
 use super::ReportError;
 use crate::compare::ratios::ratios;
-use crate::record::{Comparison, Record, SCHEMA, Sweep};
+use crate::record::{Comparison, Record, SCHEMA, Scaling, Sweep};
 use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,6 +22,7 @@ pub enum Content {
     Run(Box<Record>),
     Comparison(Box<Comparison>),
     Sweep(Box<Sweep>),
+    Scaling(Box<Scaling>),
 }
 
 impl Input {
@@ -54,6 +55,9 @@ impl Input {
         } else if value.get("sweep").is_some() {
             check_schema(path, &value)?;
             Content::Sweep(serde_json::from_str(text).map_err(parse_error)?)
+        } else if value.get("scaling").is_some() {
+            check_schema(path, &value)?;
+            Content::Scaling(serde_json::from_str(text).map_err(parse_error)?)
         } else if value.get("scenario").is_some() {
             check_schema(path, &value)?;
             Content::Run(serde_json::from_str(text).map_err(parse_error)?)

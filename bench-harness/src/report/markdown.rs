@@ -5,7 +5,7 @@
 use super::difference::{CPU_PER_MESSAGE, Metric, P99_LATENCY, TABLE_METRICS};
 use super::digest::{Case, Part, Series};
 use super::quantity::{ABSENT, bytes, pluralize, rate, time};
-use super::sweep;
+use super::{scaling, sweep};
 use crate::columns::Row;
 use crate::record::{Ratios, Spread};
 use std::fmt::Write as _;
@@ -107,6 +107,10 @@ fn part(part: &Part<'_>) -> String {
     for (label, sweep) in &part.sweeps {
         let table = Table::from_rows(&sweep::rows(sweep));
         let _ = write!(page, "\n{}:\n\n{}", escape_markdown(label), table.text());
+    }
+    if let Some(result) = part.scaling {
+        let table = Table::from_rows(&scaling::rows(result));
+        let _ = write!(page, "\n{}", table.text());
     }
     let ratios = ratios(part);
     if !ratios.rows.is_empty() {

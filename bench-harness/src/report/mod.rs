@@ -6,7 +6,7 @@
 //! | `digest` | the content of both pages: parts, cases, series and their medians |
 //! | `quantity` | formats numbers with units |
 //! | `difference` | describes ratios |
-//! | `timeline`, `sweep` | the tables of timelines and sweeps |
+//! | `timeline`, `sweep`, `scaling` | the tables of timelines and sweeps |
 //! | `threads` | formats the CPU time of a server's threads |
 //! | `notes` | describes disk writes and slow subscribers |
 //! | `markdown`, `html` | the two pages |
@@ -25,6 +25,7 @@ mod markdown;
 pub(crate) mod notes;
 mod plot;
 pub(crate) mod quantity;
+pub(crate) mod scaling;
 pub(crate) mod sweep;
 pub(crate) mod threads;
 pub(crate) mod timeline;

@@ -42,6 +42,11 @@ pub(crate) fn plain(value: f64) -> String {
     }
 }
 
+/// Formats a fraction as whole per cent.
+pub(crate) fn percent(fraction: f64) -> String {
+    format!("{:.0} %", fraction * 100.0)
+}
+
 /// Formats a range such as `6.52–6.97 M/s`, writing a common unit once.
 pub(crate) fn range(min: &str, max: &str) -> String {
     match (min.split_once(' '), max.split_once(' ')) {

@@ -1,7 +1,7 @@
 //! A sweep as a table and a conclusion, for the terminal and for the Markdown and HTML pages.
 
 use super::difference::{CPU_PER_MESSAGE, Metric, P50_LATENCY, P99_LATENCY, THROUGHPUT};
-use super::quantity::{ABSENT, plain, pluralize, rate, time};
+use super::quantity::{ABSENT, percent, plain, pluralize, rate, time};
 use crate::columns::{Row, row};
 use crate::record::{Point, Record, Sweep, SweepKind};
 
@@ -61,9 +61,7 @@ pub(crate) fn rows(sweep: &Sweep) -> Vec<Row> {
                     text(speed_up.map(|(throughput, base)| throughput / base), |it| {
                         format!("{it:.2}")
                     }),
-                    text(point.median(busiest_thread), |it| {
-                        format!("{:.0} %", it * 100.0)
-                    }),
+                    text(point.median(busiest_thread), percent),
                 ]
             }
         };

@@ -4,7 +4,7 @@
 
 pub mod certificate;
 pub mod cluster;
-mod monitor;
+pub(crate) mod monitor;
 pub mod port;
 pub mod process;
 pub mod table;

@@ -31,6 +31,8 @@ use std::time::Duration;
 
 pub use config::ExtraConfig;
 pub use loads::Load;
+pub(crate) use sample::LINK_TIMEOUT;
+pub(crate) use site::{Site, SiteOptions};
 pub use table::text;
 
 /// The name of the server of `--baseline`, which may be an earlier release.

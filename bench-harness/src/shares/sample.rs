@@ -2,7 +2,7 @@
 
 use super::Plan;
 use super::loads::Load;
-use super::site::Site;
+use super::site::{Site, SiteOptions};
 use crate::cost::ProcessMonitor;
 use crate::load::{Fleet, Settings, propagation, random_tag};
 use crate::record::{ServerIdentity, ShareSample};
@@ -17,7 +17,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 /// Timeout for the links to come up. A dial may need retries, and the machine may be busy.
-const LINK_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const LINK_TIMEOUT: Duration = Duration::from_secs(30);
 
 type SampleResult = Result<ShareSample, Box<dyn Error>>;
 
@@ -29,7 +29,13 @@ pub(super) fn measure(
     shards: u8,
     stop: &AtomicBool,
 ) -> Result<ShareSample, String> {
-    let site = Site::start(plan, load, server, shards).map_err(|error| error.to_string())?;
+    let options = SiteOptions {
+        shards: Some(shards),
+        placement: Some(&plan.placement),
+        extra_configs: &plan.extra_configs,
+        cores: &plan.cores,
+    };
+    let site = Site::start(&options, load, server).map_err(|error| error.to_string())?;
     let result = match load.scenario() {
         Some(scenario) => measure_messages(plan, scenario, server, &site, stop),
         None => measure_connections(plan.tls_clients as usize, &site, stop),

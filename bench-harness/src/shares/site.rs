@@ -3,56 +3,75 @@
 //! The peers of the server under test are real servers with one shard each. Leaf nodes are
 //! simulated by connections of the load generator.
 
-use super::config::{ConfigFiles, user};
+use super::BASELINE;
+use super::config::{ConfigFiles, ExtraConfig, user};
 use super::loads::{ACCOUNTS, Load};
-use super::{BASELINE, Plan};
 use crate::load::{Address, Credentials, Protocol, Target};
 use crate::server::table::TRUNKLINE;
 use crate::server::{RunningServer, Server, free_port};
 use std::error::Error;
+use std::io;
 use std::net::Ipv4Addr;
 use std::path::Path;
+
+/// How to start the servers of a [`Site`].
+#[derive(Debug)]
+pub(crate) struct SiteOptions<'a> {
+    /// Trunkline's number of shards, and its placement. `None` keeps the default.
+    pub(crate) shards: Option<u8>,
+    pub(crate) placement: Option<&'a str>,
+    pub(crate) extra_configs: &'a [ExtraConfig],
+    /// The cores to pin all servers to. If empty, they are not pinned.
+    pub(crate) cores: &'a [usize],
+}
 
 /// The servers of one load. Dropping a `Site` kills them, because a clean shutdown can take longer
 /// than the load.
 #[derive(Debug)]
-pub(super) struct Site {
+pub(crate) struct Site {
     servers: Vec<RunningServer>,
-    pub(super) target: Target,
+    pub(crate) target: Target,
     /// The processes under test.
-    pub(super) pids: Vec<u32>,
+    pub(crate) pids: Vec<u32>,
 }
 
 impl Site {
     /// Returns once each server accepts clients. Their links may not be up yet.
-    pub(super) fn start(
-        plan: &Plan,
+    pub(crate) fn start(
+        options: &SiteOptions<'_>,
         load: Load,
         server: &Server,
-        shards: u8,
     ) -> Result<Site, Box<dyn Error>> {
         let ports = (0..load.server_count()).map(|_| free_port());
         let ports = ports.collect::<Result<Vec<_>, _>>()?;
         let files = ConfigFiles {
             load,
             server: &server.name,
-            shards,
+            shards: options.shards.unwrap_or(1),
             has_session_stores: is_trunkline(server) && server.name != BASELINE,
             ports: &ports,
-            extra_configs: &plan.extra_configs,
+            extra_configs: options.extra_configs,
         };
         let start = |position| {
             let mut member = server.clone();
             member.command.extend(server.linked.iter().cloned());
             member.config += &files.text(position);
             member.tls = load == Load::TlsReconnect;
-            if is_trunkline(server) {
+            if is_trunkline(server)
+                && let Some(shards) = options.shards
+            {
                 let is_measured = position < load.measured_servers();
                 let shard_count = if is_measured { shards } else { 1 }.to_string();
-                let arguments = ["--shards", &shard_count, "--placement", &plan.placement];
-                member.command.extend(arguments.map(str::to_owned));
+                member.command.extend(["--shards".to_owned(), shard_count]);
             }
-            RunningServer::start(&member, &plan.cores)
+            if is_trunkline(server)
+                && let Some(placement) = options.placement
+            {
+                member
+                    .command
+                    .extend(["--placement", placement].map(str::to_owned));
+            }
+            RunningServer::start(&member, options.cores)
         };
         let servers = (0..load.server_count())
             .map(start)
@@ -71,8 +90,17 @@ impl Site {
         })
     }
 
+    /// Stops all servers with SIGSTOP.
+    pub(crate) fn pause(&self) -> io::Result<()> {
+        self.servers.iter().try_for_each(RunningServer::pause)
+    }
+
+    pub(crate) fn resume(&self) {
+        self.servers.iter().for_each(RunningServer::resume);
+    }
+
     /// The first and the last lines of the output of the servers under test.
-    pub(super) fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         let logs = self.servers[..self.pids.len()]
             .iter()
             .map(RunningServer::log);

@@ -34,7 +34,7 @@ mod leaves;
 mod order;
 mod outage;
 mod probes;
-mod requests;
+pub(crate) mod requests;
 mod retained;
 mod storm;
 mod streaming;

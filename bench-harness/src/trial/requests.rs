@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 /// Returns once `count` requests have succeeded. `request` returns the subject and the body for a
 /// request number.
-pub(super) fn send_with_retries(
+pub(crate) fn send_with_retries(
     server: &Target,
     count: u64,
     request: &dyn Fn(u64) -> (String, String),

@@ -50,6 +50,8 @@ pub struct Credentials {
     /// NATS only: connect as a fake leaf node, without a user. Such a connection supports only
     /// one-way messages without headers, and no queue groups.
     pub is_leaf: bool,
+    /// NATS only: connect with `echo: false`, so that the client does not get its own messages.
+    pub no_echo: bool,
 }
 
 /// Redacts the secrets, because this may be logged.
@@ -61,6 +63,7 @@ impl fmt::Debug for Credentials {
             .field("token", &self.token.as_ref().map(|_| "…"))
             .field("signer", &self.signer)
             .field("is_leaf", &self.is_leaf)
+            .field("no_echo", &self.no_echo)
             .finish()
     }
 }

@@ -95,6 +95,7 @@ impl Wire for Mqtt {
             token,
             signer: _,
             is_leaf: _,
+            no_echo: _,
         } = &self.credentials;
         let secret = password.as_ref().or(token.as_ref());
         // MQTT forbids a password without a user.

@@ -59,6 +59,7 @@ fn connect_has_the_credentials() {
             token: token.map(ToOwned::to_owned),
             signer: None,
             is_leaf: false,
+            no_echo: false,
         };
         let mut out = Vec::new();
         Mqtt::new(&credentials, "test").open(&mut out);

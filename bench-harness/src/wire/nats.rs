@@ -245,6 +245,9 @@ impl Nats {
             "headers": true,
             "no_responders": true,
         });
+        if self.credentials.no_echo {
+            options["echo"] = Value::from(false);
+        }
         let secrets = [
             ("user", &self.credentials.user),
             ("pass", &self.credentials.password),

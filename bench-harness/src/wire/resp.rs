@@ -55,6 +55,7 @@ impl Wire for Resp {
             token,
             signer: _,
             is_leaf: _,
+            no_echo: _,
         } = &self.credentials;
         let secret = password.as_ref().or(token.as_ref());
         let args: Vec<&[u8]> = [user.as_ref(), secret]

@@ -14,6 +14,7 @@ fn credentials(user: &str, password: &str, token: &str) -> Credentials {
         token: given(token),
         signer: None,
         is_leaf: false,
+        no_echo: false,
     }
 }
 

@@ -1,7 +1,7 @@
 //! `trunkline-bench sweep` with a real server and short runs.
 
 use crate::command::{ran_line, rejection, result};
-use bench_harness::record::{Machine, Sweep};
+use bench_harness::record::{Machine, Scaling, Sweep};
 use std::fs;
 
 #[test]
@@ -42,4 +42,21 @@ fn a_shard_sweep_says_when_shards_share_cores() {
         "{text}"
     );
     assert!(text.contains("busiest thread"), "{text}");
+}
+
+#[test]
+fn a_shard_sweep_without_a_scenario_models_the_ceilings_of_its_loads() {
+    let page = tempfile::NamedTempFile::new().unwrap();
+    let line = "sweep --shards 1,2 --pin-server 0 --duration 20ms --warm-up 0";
+    let (scaling, text) = result::<Scaling>(&format!(
+        "{line} --loads gets,waiting-publishers --html {}",
+        page.path().display()
+    ));
+    assert_eq!(scaling.scaling.len(), 4, "{text}");
+    assert!(scaling.scaling[3].samples[0].fsyncs > Some(0), "{text}");
+    assert!(text.contains("ceiling (model)"), "{text}");
+    assert!(fs::read_to_string(&page).unwrap().contains("<svg"));
+
+    assert!(rejection(&format!("{line} --loads pears")).contains("pairs"));
+    assert!(rejection(&format!("{line} --rate 5k --check-growth")).contains("built-in loads"));
 }

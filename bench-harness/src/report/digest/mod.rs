@@ -16,10 +16,10 @@ pub(super) use histogram::latency_curve;
 pub(super) use verification::Verification;
 
 use super::quantity::{cores, pluralize};
-use super::{Content, Input, ReportError, notes, sweep, timeline};
+use super::{Content, Input, ReportError, notes, scaling, sweep, timeline};
 use crate::record::{
-    self, Comparison, Finding, GateResult, Machine, Ratios, Record, ServerIdentity, Spread, Sweep,
-    SweepKind,
+    self, Comparison, Finding, GateResult, Machine, Ratios, Record, Scaling, ServerIdentity,
+    Spread, Sweep, SweepKind,
 };
 use crate::scenario::Scenario;
 use crate::temporary::DIRECTORY_PREFIX;
@@ -36,6 +36,7 @@ pub(super) struct Part<'a> {
     pub gate: Option<&'a GateResult>,
     /// The sweeps, each with its label.
     pub sweeps: Vec<(String, &'a Sweep)>,
+    pub scaling: Option<&'a Scaling>,
     pub warnings: Vec<String>,
 }
 
@@ -72,6 +73,7 @@ pub(super) fn parts(inputs: &[Input]) -> Result<Vec<Part<'_>>, ReportError> {
             }
             Content::Run(record) => runs.push((input, &**record)),
             Content::Sweep(sweep) => add_sweep(&mut sweep_parts, input, sweep),
+            Content::Scaling(scaling) => sweep_parts.push(Part::from_scaling(scaling)),
         }
     }
     if !runs.is_empty() {
@@ -111,6 +113,17 @@ fn add_sweep<'a>(parts: &mut Vec<Part<'a>>, input: &Input, sweep: &'a Sweep) {
 }
 
 impl<'a> Part<'a> {
+    fn from_scaling(result: &'a Scaling) -> Part<'a> {
+        Part {
+            heading: "Costs by number of shards".to_owned(),
+            started: vec![&result.started],
+            machines: vec![&result.machine],
+            scaling: Some(result),
+            warnings: scaling::problems(result),
+            ..Part::default()
+        }
+    }
+
     fn from_comparison(input: &Input, comparison: &'a Comparison) -> Result<Part<'a>, ReportError> {
         let (reference, others) = match comparison.servers.split_first() {
             Some((first, others)) => (Some(first.as_str()), others),
@@ -259,6 +272,10 @@ impl<'a> Part<'a> {
 
     /// Returns whether the outcome is good, and a short summary of it.
     pub(super) fn outcome(&self) -> (bool, String) {
+        if let Some(result) = self.scaling {
+            return scaling::conclusion(result);
+        }
+
         let mut outcomes = Vec::new();
         outcomes.extend(self.gate.map(|gate| (!gate.has_failed(), gate.sentence())));
         for (label, sweep) in &self.sweeps {
@@ -366,6 +383,9 @@ impl<'a> Part<'a> {
 
     /// Explains the methodology, in a sentence or two per topic.
     pub(super) fn methodology(&self) -> Vec<String> {
+        if let Some(result) = self.scaling {
+            return scaling::notes(result);
+        }
         if self.runs().next().is_none() {
             return Vec::new();
         }

@@ -2,11 +2,11 @@
 
 use super::Escaped;
 use super::tables;
-use crate::record::{Distribution, Point, Record, Sweep, SweepKind};
+use crate::record::{Distribution, Point, Record, Scaling, ScalingCase, Sweep, SweepKind};
 use crate::report::difference::{P50_LATENCY, P99_LATENCY, THROUGHPUT};
 use crate::report::plot::{Chart, Line, swatch};
 use crate::report::quantity::{plain, rate, time};
-use crate::report::{sweep, timeline};
+use crate::report::{self, sweep, timeline};
 use crate::scenario::Rate;
 use crate::timeline::{Counts, Interval};
 use std::fmt::Write as _;
@@ -207,6 +207,43 @@ fn shard_charts(id: usize, sweeps: &[(String, &Sweep)]) -> String {
             shares,
         ),
     )
+}
+
+/// The table of all loads, and for each load a chart of its CPU time by shard count.
+pub(super) fn scaling(id: usize, result: &Scaling) -> String {
+    let mut text = tables::plain_table("Costs per operation", &report::scaling::rows(result));
+    let loads = result
+        .scaling
+        .chunk_by(|left, right| left.load == right.load);
+    for (index, cases) in loads.enumerate() {
+        let line = |label: &str, slot, figure: fn(&ScalingCase) -> Option<f64>| Line {
+            label: label.to_owned(),
+            slot,
+            is_dashed: false,
+            points: cases
+                .iter()
+                .filter_map(|case| Some((f64::from(case.shards?), figure(case))))
+                .collect(),
+        };
+        let chart = Chart {
+            id: format!("scaling-{id}-{index}"),
+            title: "CPU time per operation by shards",
+            x_name: "shards",
+            format_x: plain,
+            format_y: time,
+            is_logarithmic: false,
+            lines: vec![
+                line("all threads", 0, ScalingCase::cpu_ns),
+                line("the busiest thread", 1, ScalingCase::busiest_ns),
+            ],
+        };
+        let caption = format!(
+            "{}: CPU time per operation. Lower is better.",
+            cases[0].load
+        );
+        text += &figure(&caption, &chart);
+    }
+    text
 }
 
 /// A chart with its caption and legend. Empty if there is nothing to draw.

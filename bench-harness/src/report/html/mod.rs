@@ -65,6 +65,9 @@ fn sections(number: usize, part: &Part<'_>) -> Vec<Section> {
         "Sweep".to_owned(),
         charts::sweeps(number, &part.sweeps),
     );
+    if let Some(result) = part.scaling {
+        add("costs", "Costs".to_owned(), charts::scaling(number, result));
+    }
     add("comparison", "Comparison".to_owned(), tables::ratios(part));
     add("results", "Results".to_owned(), tables::results(part));
     for metric in &drawings::BAR_METRICS {
