@@ -59,7 +59,7 @@ pub struct ListeningSocket {
 
 /// An MQTT client never migrates, so it goes to the first shard with fewer connections than this,
 /// or else to the shard with the fewest.
-const PACKED_MQTT_CLIENTS_MAX: u64 = 16;
+const PACKED_MQTT_CLIENTS_MAX: u64 = 4;
 
 /// The kind of peer that connects to a listener. Leaf nodes do not count against `max_connections`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

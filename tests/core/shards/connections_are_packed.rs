@@ -62,8 +62,8 @@ fn mqtt_clients_are_spread_when_they_connect() {
         let device = Hello::clean(&format!("d{number}")).say(raw);
         device.admitted().expect("it is admitted")
     };
-    let _devices: Vec<_> = (0..40).map(connect).collect();
-    assert_eq!(by_shard(server, "connections"), [16, 16, 8, 0]);
+    let _devices: Vec<_> = (0..10).map(connect).collect();
+    assert_eq!(by_shard(server, "connections"), [4, 4, 2, 0]);
 }
 
 #[test]
