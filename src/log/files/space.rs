@@ -24,9 +24,16 @@ pub struct DiskSpace {
     pending_bytes: AtomicU64,
     /// The memory limit for `pending_bytes`.
     pending_bytes_max: AtomicU64,
-    /// Number of batches submitted to the disk. `batches_completed` counts the completed ones.
-    batches_started: AtomicU64,
-    batches_completed: AtomicU64,
+    batches: BatchCounts,
+}
+
+/// The batches that were submitted to the disk. Each commit writes these, so they do not share a
+/// cache line with the fields that all shards read for every message.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct BatchCounts {
+    started: AtomicU64,
+    completed: AtomicU64,
 }
 
 impl Default for DiskSpace {
@@ -36,8 +43,7 @@ impl Default for DiskSpace {
             wal_surplus: AtomicU64::new(0),
             pending_bytes: AtomicU64::new(0),
             pending_bytes_max: AtomicU64::new(u64::MAX),
-            batches_started: AtomicU64::new(0),
-            batches_completed: AtomicU64::new(0),
+            batches: BatchCounts::default(),
         }
     }
 }
@@ -85,17 +91,17 @@ impl DiskSpace {
     }
 
     pub fn begin_commit_batch(&self) {
-        self.batches_started.fetch_add(1, Relaxed);
+        self.batches.started.fetch_add(1, Relaxed);
     }
 
     pub fn end_commit_batch(&self) {
-        self.batches_completed.fetch_add(1, Relaxed);
+        self.batches.completed.fetch_add(1, Relaxed);
     }
 
     /// A counter that advances with each completed batch, or `None` if no batch is in flight.
     pub fn progress(&self) -> Option<u64> {
-        let completed = self.batches_completed.load(Relaxed);
-        (self.batches_started.load(Relaxed) > completed).then_some(completed)
+        let completed = self.batches.completed.load(Relaxed);
+        (self.batches.started.load(Relaxed) > completed).then_some(completed)
     }
 
     pub fn set_pending_bytes_max(&self, bytes: u64) {
