@@ -222,6 +222,24 @@ impl Log {
         Some(record.slice_ref(message.payload()))
     }
 
+    /// Closes the buffer of the newest messages if the last one has at least `bytes_min`, so that
+    /// [`Log::share_payload`] can refer to them. That may copy them once.
+    #[inline]
+    pub fn share_newest(&mut self, bytes_min: usize) {
+        let newest = self.messages.next.saturating_sub(1);
+        let Some(segment) = self.messages.segments.back_mut() else {
+            return;
+        };
+        let is_large = segment.content.tail_len() >= bytes_min
+            && (segment.entry(newest)).is_some_and(|entry| entry.record_bytes() >= bytes_min);
+
+        if is_large {
+            let number = segment.number();
+            let closed = segment.content.close_tail();
+            self.cache_closed_chunk(number, closed);
+        }
+    }
+
     /// Removes a message from the in-memory index.
     pub(crate) fn unindex(&mut self, sequence: Sequence) -> Option<Removed> {
         let index = self.messages.segments.index_of(sequence)?;

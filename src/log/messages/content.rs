@@ -383,6 +383,11 @@ impl SegmentContent {
         Some(range)
     }
 
+    #[inline]
+    pub(crate) fn tail_len(&self) -> usize {
+        self.tail.len()
+    }
+
     pub(crate) fn tail_capacity(&self) -> usize {
         self.tail.capacity()
     }

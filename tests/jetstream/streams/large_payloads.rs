@@ -54,3 +54,30 @@ fn readers_on_all_shards_get_whole_payloads() {
         }
     }
 }
+
+#[test]
+fn live_readers_get_whole_payloads_which_outlast_a_kill() {
+    let mut storing = StoringServer::start(Launch::trunkline(4));
+    let mut writer = storing.client();
+    writer.add_stream("S", r#""subjects":["s.*"],"allow_direct":true"#);
+    let mut readers: Vec<_> = (0..4).map(|_| storing.client()).collect();
+    for (index, reader) in readers.iter_mut().enumerate() {
+        reader.listen(&format!("push.{index}"));
+        let fields = format!(r#""deliver_subject":"push.{index}","ack_policy":"none""#);
+        reader.add_consumer("S", &format!("C{index}"), &fields);
+    }
+
+    for number in 0..MESSAGES {
+        writer.store(&format!("s.{number}"), &payload(number));
+        for reader in &mut readers {
+            assert!(reader.next().payload() == payload(number), "{number}");
+        }
+    }
+
+    storing.restart("KILL");
+    let mut reader = storing.client();
+    for number in 0..MESSAGES {
+        let copy = reader.request(&format!("$JS.API.DIRECT.GET.S.s.{number}"), &[], b"");
+        assert!(copy.payload() == payload(number), "get {number}");
+    }
+}

@@ -9,9 +9,14 @@ use super::{Request, SliceStatus};
 use crate::api::requires_higher_level;
 use crate::consumer::{ClientAck, Consumer, Interest, Moment, Output, PlainAck, Status};
 use std::fmt::Debug;
+use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_log::Log;
 
 pub(super) use dead_letters::DeadLetterInbox;
+
+/// With this many consumers, copying a large new message once to share it costs less than copying it
+/// for each consumer's shard.
+const SHARING_CONSUMERS_MIN: usize = 4;
 
 /// The interface through which the host (which runs the account's streams on a shard) drives a
 /// stream's consumers.
@@ -44,6 +49,10 @@ impl<'a> Dispatcher<'a> {
         self.core.time = time;
         let context = self.core.consumer_context();
         let core = &mut *self.core;
+        if core.consumers.len() >= SHARING_CONSUMERS_MIN {
+            core.log.share_newest(SHARED_TAIL_BYTES);
+        }
+
         let check_owner = |config: &_| {
             let checked = core.server.owners.check(&core.config, config);
             checked.map_err(|error| error.description.into())
