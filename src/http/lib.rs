@@ -1,17 +1,18 @@
 //! Serves HTTP clients: the HTTP gateway, the console's port, and WebSocket over HTTP/2 (RFC 8441).
 //!
-//! hyper runs on a dedicated thread, which exists only if one of these is configured. It talks to
+//! hyper runs on dedicated threads, which exist only if one of these is configured. They talk to
 //! the shards through socket pairs. At the other end of each pair is an ordinary session, which has
 //! the client's address and certificate (docs/decisions/0015).
 //!
 //! Invariants
 //! - This crate makes no decisions about users. The session enforces logins, permissions, limits
 //!   and accounts, and each session counts towards `max_connections`.
-//! - Shards know nothing about HTTP, and other clients' messages never wait for this thread.
+//! - Shards know nothing about HTTP, and other clients' messages never wait for these threads.
 //! - No text from a request reaches a protocol line unless it is a validated subject.
 //!
 //! | file | contents |
 //! |---|---|
+//! | `accepting` | listeners, and the gateway's further threads |
 //! | `connection` | TLS, HTTP/1.1 and HTTP/2 on one connection, and their limits |
 //! | `unread` | drains the body of a request whose response was sent early |
 //! | `websocket` | WebSocket over an HTTP/2 stream, or on the console's port |
@@ -26,7 +27,9 @@
 //!
 //! This crate is internal to the Trunkline broker. Any release may change its API.
 #![forbid(unsafe_code)]
+#![expect(clippy::disallowed_types, reason = "no shard takes these locks")]
 
+mod accepting;
 mod api;
 mod buckets;
 mod connection;
@@ -44,17 +47,15 @@ mod session;
 mod unread;
 mod websocket;
 
+use accepting::Listener;
 use failures::FailureCounter;
-use futures_lite::future::or;
 use logins::{Challenges, RecentLogins, SessionPool};
 use std::cell::RefCell;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::net::TcpListener;
+use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 use tokio::task::spawn_local;
 use trunkline_base::ids::ShardId;
@@ -63,7 +64,6 @@ use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::Console;
 use trunkline_monitor::RelayedPages;
 use trunkline_monitor::reply::ResponsesInFlight;
-use trunkline_net::connection_permits::ConnectionPermits;
 use trunkline_net::tasks;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
@@ -73,19 +73,14 @@ use trunkline_protocols::wire::tls::{TlsInfo, revocation};
 use trunkline_runtime::directive::{Accepted, Directive};
 use trunkline_runtime::doorbell::Doorbells;
 
-/// Maximum number of connections per listener. Idle connections are evicted to admit new ones.
-const CONNECTIONS_MAX: usize = 8192;
-/// How long to wait before accepting again when the process is out of descriptors.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(250);
-
-/// The parts of the server that the thread uses.
+/// The parts of the server that the threads use.
 #[derive(Debug)]
 pub struct Dependencies {
     pub doorbells: Doorbells,
     pub clock: Clock,
     pub logger: Logger,
     /// Generates unguessable reply subjects.
-    pub secrets: RefCell<Secrets>,
+    pub secrets: Mutex<Secrets>,
     /// In operator mode, a bearer token is a user JWT rather than the server's `token`.
     pub has_operators: bool,
     /// Present if the console has its own port.
@@ -98,25 +93,37 @@ pub struct Dependencies {
 pub struct HttpServer(watch::Sender<ListenerPolicies>);
 
 impl HttpServer {
-    /// Starts the thread.
+    /// Starts the threads.
     ///
     /// # Errors
-    /// When the thread cannot be started.
+    /// When a thread cannot be started.
     pub fn start(
         sockets: Vec<(ListenerId, OwnedFd)>,
         policies: ListenerPolicies,
         dependencies: Dependencies,
     ) -> io::Result<HttpServer> {
         let (sender, mut policies) = watch::channel(policies);
-        tasks::spawn_thread("gateway", async move || {
-            let server = Rc::new(dependencies);
-            let listen = |(id, socket)| {
-                spawn_local(accept(id, socket, policies.clone(), Rc::clone(&server)))
+        let server = Arc::new(dependencies);
+        let mut listeners = Vec::new();
+        for (id, socket) in sockets {
+            let listener = Listener {
+                id,
+                policies: policies.clone(),
+                server: Arc::clone(&server),
+                challenges: Arc::default(),
             };
-            let listeners: Vec<_> = sockets.into_iter().map(listen).collect();
+            let helpers = listener.start_helpers()?;
+            listeners.push((listener, socket, helpers));
+        }
+
+        tasks::spawn_thread("gateway", async move || {
+            let mut accepting = Vec::new();
+            for (listener, socket, helpers) in listeners {
+                accepting.push(spawn_local(listener.accept(socket, helpers)));
+            }
             // Wait until the `HttpServer` is dropped.
             while policies.changed().await.is_ok() {}
-            listeners.iter().for_each(|listener| listener.abort());
+            accepting.iter().for_each(|task| task.abort());
             // Keep the thread running for the existing connections.
             std::future::pending().await
         })?;
@@ -129,64 +136,10 @@ impl HttpServer {
     }
 }
 
-async fn accept(
-    id: ListenerId,
-    socket: OwnedFd,
-    policies: watch::Receiver<ListenerPolicies>,
-    server: Rc<Dependencies>,
-) {
-    let log_error = |error| {
-        server.logger.log(Record::new(
-            Level::Error,
-            format!("HTTP Accept Error ({error})"),
-        ))
-    };
-    let listener = match TcpListener::from_std(socket.into()) {
-        Ok(listener) => listener,
-        Err(error) => return log_error(error),
-    };
-    let permits = ConnectionPermits::new(CONNECTIONS_MAX);
-    let challenges = Rc::default();
-    let recent_logins = Rc::new(RefCell::new(RecentLogins::new(policies.clone())));
-    let in_flight = ResponsesInFlight::default();
-    loop {
-        let Ok((stream, address)) = listener.accept().await.map_err(log_error) else {
-            tokio::time::sleep(ACCEPT_BACKOFF).await;
-            continue;
-        };
-        let permit = permits.acquire().await;
-        let failures = FailureCounter {
-            doorbells: server.doorbells.clone(),
-            client_ip: address.ip(),
-        };
-        let client = HttpClient {
-            failures: failures.clone(),
-            server: Rc::clone(&server),
-            listener: id,
-            policy: Arc::clone(&policies.borrow()[usize::from(id.0)]),
-            policies: policies.clone(),
-            address,
-            tls_info: None,
-            pool: SessionPool::default(),
-            recent_logins: Rc::clone(&recent_logins),
-            in_flight: in_flight.clone(),
-            challenges: Rc::clone(&challenges),
-        };
-        spawn_local(async move {
-            let evicted = async {
-                permit.evicted().await;
-                let text = "an idle HTTP connection was closed to admit a new one";
-                failures.count_close("http_idle", text, true);
-            };
-            or(connection::serve(stream, client, &permit), evicted).await;
-        });
-    }
-}
-
 /// The client of one HTTP connection.
 struct HttpClient {
     failures: FailureCounter,
-    server: Rc<Dependencies>,
+    server: Arc<Dependencies>,
     listener: ListenerId,
     policy: Arc<ListenerPolicy>,
     /// The latest policies, for their revocation lists and the console's allowed origins.
@@ -199,7 +152,7 @@ struct HttpClient {
     /// The console responses in flight, shared by all clients of the listener.
     in_flight: ResponsesInFlight,
     /// Pending nkey challenges, shared by all clients of the listener.
-    challenges: Rc<Challenges>,
+    challenges: Arc<Challenges>,
 }
 
 impl HttpClient {
@@ -228,7 +181,7 @@ impl HttpClient {
         let certificate = self.tls_info.as_ref().and_then(|tls| tls.peer.first());
         let certificate = certificate.cloned();
         let mut policies = self.policies.clone();
-        let server = Rc::clone(&self.server);
+        let server = Arc::clone(&self.server);
         let address = self.address;
         let index = usize::from(self.listener.0);
         let failures = self.failures.clone();

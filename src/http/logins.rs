@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
 use trunkline_base::clock::MonoTime;
@@ -41,9 +41,10 @@ const RECENT_LOGINS_MAX: usize = 1024;
 #[derive(Default)]
 pub(super) struct SessionPool(RefCell<Vec<([u8; 32], Session)>>);
 
-/// Sessions that are waiting for a signature, keyed by client and nonce.
+/// Sessions that are waiting for a signature, keyed by client and nonce. The signature may come on
+/// another connection, and so on another thread.
 #[derive(Default)]
-pub(super) struct Challenges(RefCell<BTreeMap<(Signer, String), Session>>);
+pub(super) struct Challenges(Mutex<BTreeMap<(Signer, String), Session>>);
 
 /// Identifies a client by its address and certificate, as the session knows them.
 type Signer = (IpAddr, Option<[u8; 32]>);
@@ -121,8 +122,7 @@ impl HttpClient {
         let signer = self.signer();
         let pending = self
             .challenges
-            .0
-            .borrow_mut()
+            .lock()
             .remove(&(signer, parameter("nonce").to_owned()));
         let Some(session) = pending else {
             return Err(self.challenges.add(signer, Session::open(self).await?));
@@ -175,9 +175,13 @@ impl RecentLogins {
 }
 
 impl Challenges {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(Signer, String), Session>> {
+        self.0.lock().expect("a panic aborts")
+    }
+
     /// Parks a session until the client returns its nonce, or the nonce expires. Returns the 401
     /// response with the challenge.
-    fn add(self: &Rc<Self>, signer: Signer, session: Session) -> Failure {
+    fn add(self: &Arc<Self>, signer: Signer, session: Session) -> Failure {
         let nonce = session.info.nonce.clone();
         if nonce.is_empty() {
             return Failure::new(
@@ -185,7 +189,7 @@ impl Challenges {
                 "this server has no users with nkeys",
             );
         }
-        let mut sessions = self.0.borrow_mut();
+        let mut sessions = self.lock();
         let outstanding = sessions
             .range((signer, String::new())..)
             .take_while(|((owner, _), _)| *owner == signer);
@@ -196,12 +200,12 @@ impl Challenges {
             );
         }
         let challenge = format!("Nkey nonce=\"{nonce}\"");
-        let challenges = Rc::clone(self);
+        let challenges = Arc::clone(self);
         let key = (signer, nonce);
         sessions.insert(key.clone(), session);
         tokio::task::spawn_local(async move {
             tokio::time::sleep(CHALLENGE_TTL).await;
-            challenges.0.borrow_mut().remove(&key);
+            challenges.lock().remove(&key);
         });
         Failure::new(
             StatusCode::UNAUTHORIZED,

@@ -71,7 +71,7 @@ impl Session {
                 }),
             )
             .await;
-        let inbox_token = client.server.secrets.borrow_mut().next_name();
+        let inbox_token = (client.server.secrets.lock().expect("a panic aborts")).next_name();
         let connection = LocalClient::new(local_end)?;
         let mut session = Session {
             connection,

@@ -497,6 +497,23 @@ fn signed(server: &Server, user: &KeyPair, who: &str) -> String {
 }
 
 #[test]
+fn many_shards_have_several_threads_which_share_their_nonces() {
+    let user = KeyPair::new_user();
+    let who = format!("nkey=\"{}\"", user.public_key());
+    let server = start(12, &format!("authorization {{ users: [ {{ {who} }} ] }}"));
+    for _ in 0..6 {
+        let header = signed(&server, &user, &who);
+        assert_eq!(Http::to(&server, &header).publish("a"), 204);
+    }
+
+    let tasks = std::fs::read_dir(format!("/proc/{}/task", server.pid())).expect("it runs");
+    let names = tasks
+        .flatten()
+        .flat_map(|task| std::fs::read(task.path().join("comm")));
+    assert_eq!(names.filter(|name| name == b"gateway\n").count(), 3);
+}
+
+#[test]
 fn a_signature_counts_on_one_connection() {
     let user = KeyPair::new_user();
     let who = format!("nkey=\"{}\"", user.public_key());
