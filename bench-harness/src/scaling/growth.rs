@@ -14,8 +14,8 @@ const FETCH_NOISE_NS: f64 = 100_000.0;
 const FETCH_NOISE_WAKE_UPS: f64 = 3.0;
 /// About what nats-server needs for a subscription.
 const SUBSCRIPTION_BYTES_MAX: f64 = 1536.0;
-/// The factor by which the acks per fsync may fall. Streams start on four shards, each with fsyncs
-/// of its own, and the rest is a margin for noise.
+/// The factor by which the acks per fsync may fall from the fewest shards above one. The load
+/// saturates the server, so it spreads over about eight shards, each with fsyncs of its own.
 const FSYNC_GROWTH_MAX: f64 = 6.0;
 /// The busiest thread may have this many even shares of a load that divides well, because the
 /// default placement uses only as many shards as the generator keeps busy.
@@ -60,10 +60,10 @@ struct Limit {
 
 /// Returns the limits for one shard count. A limit whose baseline was not measured is left out.
 fn limits(load: &Load, shards: u8, cases: &[ScalingCase], core_count: usize) -> Vec<Limit> {
+    let baseline = cases.iter().find(|case| case.shards > Some(1));
     let mut limits = Vec::new();
     match load.kind {
         Kind::Fetch => {
-            let baseline = cases.iter().find(|case| case.shards > Some(1));
             if let Some(cpu_ns) = baseline.and_then(ScalingCase::cpu_ns) {
                 limits.push(Limit {
                     name: "the CPU time per fetch",
@@ -88,7 +88,7 @@ fn limits(load: &Load, shards: u8, cases: &[ScalingCase], core_count: usize) -> 
             max: SUBSCRIPTION_BYTES_MAX,
         }),
         Kind::WaitingPublishers => {
-            if let Some(fsyncs) = cases.first().and_then(fsyncs_per_ack) {
+            if let Some(fsyncs) = baseline.and_then(fsyncs_per_ack) {
                 limits.push(Limit {
                     name: "the number of fsyncs per ack",
                     figure: fsyncs_per_ack,
