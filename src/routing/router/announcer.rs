@@ -86,9 +86,10 @@ impl Announcer {
 }
 
 impl Links {
-    /// Whether this shard has a link, to which it must pass on the announcements of other shards.
-    pub fn has_any(&self) -> bool {
-        !self.routes.is_empty()
+    /// Whether this shard has a link of any kind, to which it must pass on the announcements of
+    /// other shards, or needs them for a link that is on its way.
+    pub fn needs_announcements(&self) -> bool {
+        !self.by_key.is_empty() || !self.moving.is_empty() || self.preparation.is_collecting()
     }
 
     /// Whether `send_deferred_withdrawal` has something to do.

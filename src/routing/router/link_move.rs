@@ -113,6 +113,10 @@ impl MovingLink {
 }
 
 impl MovingLinks {
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     #[inline]
     pub(super) fn contains(&self, slot: Slot) -> bool {
         self.entries.iter().any(|entry| entry.slot == slot)

@@ -45,6 +45,10 @@ enum Stage {
 }
 
 impl Preparation {
+    pub(super) fn is_collecting(&self) -> bool {
+        matches!(self.stage, Stage::Collecting(_))
+    }
+
     pub(super) fn full_pattern_shards(&self) -> ShardSet {
         self.full_pattern_shards
     }

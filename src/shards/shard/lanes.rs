@@ -283,7 +283,7 @@ impl Shard {
     /// shard wakes for another reason, because a turn drains the lanes before it routes a message.
     pub fn acts_on_announcements(&self) -> bool {
         let sessions = &self.sessions;
-        sessions.router.links.has_any()
+        sessions.router.links.needs_announcements()
             || sessions.router.interest.watches.is_any_urgent()
             || sessions.services.has_moved_pulls()
     }
