@@ -63,15 +63,24 @@ impl Subscriptions {
     }
 
     /// Checks that the server has memory for another subscription of this client. The last quarter
-    /// of the budget is for clients with few subscriptions, so that one client cannot keep the
-    /// others from subscribing.
-    pub(super) fn check_memory(&self, settings: &Settings) -> Result<(), ErrorReply<'static>> {
-        let mut bytes_max = settings.options.subscription_bytes_max();
-        if self.len() >= FEW_SUBSCRIPTIONS {
-            bytes_max -= bytes_max / 4;
+    /// of the budget is for clients with few subscriptions, and the last eighth is not for the
+    /// account that has most of this shard's. So neither can keep the others from subscribing.
+    pub(super) fn check_memory(
+        &self,
+        account: AccountId,
+        interest: &Interest,
+        settings: &Settings,
+    ) -> Result<(), ErrorReply<'static>> {
+        let eighth = settings.options.subscription_bytes_max() / 8;
+        let used = settings.totals.subscription_bytes.load(Relaxed);
+        if used <= 6 * eighth {
+            return Ok(());
         }
 
-        if settings.totals.subscription_bytes.load(Relaxed) > bytes_max {
+        let of_account = interest.subscription_count_of(account);
+        let is_dominant = of_account > FEW_SUBSCRIPTIONS.max(interest.subscription_count() / 2);
+        let bytes_max = if is_dominant { 7 * eighth } else { 8 * eighth };
+        if self.len() >= FEW_SUBSCRIPTIONS || used > bytes_max {
             return Err(ErrorReply::SubscriptionMemoryExceeded);
         }
         Ok(())

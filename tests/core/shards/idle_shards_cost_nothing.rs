@@ -1,7 +1,8 @@
 //! With default settings, a subscription does not wake the shards that only hold idle streams, and
 //! the subscriptions of all shards share one memory budget.
 
-use crate::support::actors::{TEST_TIMEOUT, join, subscribe};
+use crate::links::nodes::{Brand, Node, regions, settle};
+use crate::support::actors::{TEST_TIMEOUT, join, join_as, subscribe};
 use crate::support::jetstream::StoringServer;
 use crate::support::{Launch, Server};
 use std::fmt::Write;
@@ -96,4 +97,57 @@ fn subscriptions_stay_within_the_memory_limit() {
     for client in &mut others {
         subscribe(client, "mine 1");
     }
+}
+
+#[test]
+fn a_subscription_wakes_the_shard_of_a_leaf_node_or_a_gateway() {
+    const ROUNDS: u64 = 100;
+    let ours = Brand::Trunkline(4);
+    let hub = Node::hub(ours, "");
+    let leaf = Node::leaf(ours, "leaf", &hub);
+    let [east, west] = regions([ours; 2], "");
+
+    for (near, far) in [(&hub, &leaf), (&leaf, &hub), (&east, &west)] {
+        settle(far, near);
+        let mut clients: Vec<_> = (0..4).map(|_| join(near.server().address())).collect();
+        for client in &mut clients {
+            // The far server wakes only for what the link's shard passes on.
+            let sleeps = || shard_sleeps(far.server()).iter().sum::<u64>();
+            let before = sleeps();
+            for round in 0..ROUNDS {
+                subscribe(client, &format!("a.{before}.{round} group {round}"));
+                thread::sleep(Duration::from_millis(2));
+            }
+            let wakeups = sleeps() - before;
+            assert!(wakeups > ROUNDS / 5, "{}: {wakeups}", near.name);
+        }
+    }
+}
+
+#[test]
+fn one_account_leaves_memory_for_the_subscriptions_of_others() {
+    let server = Launch::trunkline(1)
+        .config_line("memory_limit: 64MB")
+        .config_line("accounts { A { users: [{user: a, password: p}] }, B { users: [{user: b, password: p}] } }")
+        .start()
+        .expect("the server starts");
+    let padding = "x".repeat(2_000);
+
+    let mut greedy = Vec::new();
+    let is_rejected = (0..500).any(|number| {
+        let mut words = String::new();
+        for sid in 0..99 {
+            write!(words, "SUB {padding}.{number}.{sid}.* {sid}\r\n").expect("a string");
+        }
+        let mut client = join_as(server.address(), "a", "p");
+        client
+            .send((words + "PING\r\n").as_bytes())
+            .expect("the server reads");
+        let line = client.line().expect("the server answers");
+        greedy.push(client);
+        line.starts_with(b"-ERR")
+    });
+    assert!(is_rejected);
+
+    subscribe(&mut join_as(server.address(), "b", "p"), "mine 1");
 }

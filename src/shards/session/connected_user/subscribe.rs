@@ -68,7 +68,7 @@ impl ConnectedUser {
         if rules.subscriptions_max.is_some_and(is_full) {
             return Err(ErrorReply::SubscriptionsExceeded);
         }
-        subscriptions.check_memory(context.settings)?;
+        subscriptions.check_memory(rules.account, &context.router.interest, context.settings)?;
         let slot = self.endpoint.id.slot;
         let subject = inbox.as_deref().unwrap_or(subject);
         subscriptions.add(
