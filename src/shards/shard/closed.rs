@@ -25,6 +25,8 @@ use trunkline_routing::router::Traffic;
 #[derive(Debug)]
 pub(super) struct ClosedConnections {
     capacity: usize,
+    /// The shard's share of `memory_limit`, for the entries and again for their subscriptions.
+    bytes_max: usize,
     // Shared with monitoring responses, which only copy the pointers.
     connections: VecDeque<Arc<ClosedConnection>>,
     /// The sequence number of the first entry, counted since the shard started.
@@ -38,9 +40,10 @@ pub(super) struct ClosedConnections {
 }
 
 impl ClosedConnections {
-    pub(super) fn new(capacity: usize) -> ClosedConnections {
+    pub(super) fn new(capacity: usize, bytes_max: usize) -> ClosedConnections {
         ClosedConnections {
             capacity,
+            bytes_max,
             connections: VecDeque::new(),
             first_seq: 0,
             stripped_until: 0,
@@ -67,7 +70,7 @@ impl ClosedConnections {
 
     fn is_over_limit(&self) -> bool {
         self.connections.len() > self.capacity
-            || self.bytes > self.capacity * CLOSED_CONNECTION_BYTES
+            || self.bytes > self.bytes_max.min(self.capacity * CLOSED_CONNECTION_BYTES)
     }
 
     fn evict_oldest(&mut self) {
@@ -111,7 +114,7 @@ impl ClosedConnections {
     /// Drops the subscriptions of the oldest entries until the rest fit in their memory limit.
     fn strip_subscriptions(&mut self) {
         self.stripped_until = self.stripped_until.max(self.first_seq);
-        while self.subscription_bytes > CLOSED_SUBSCRIPTIONS_TOTAL_BYTES_MAX {
+        while self.subscription_bytes > self.bytes_max.min(CLOSED_SUBSCRIPTIONS_TOTAL_BYTES_MAX) {
             let index = usize::try_from(self.stripped_until - self.first_seq).unwrap_or(usize::MAX);
             let Some(connection) = self.connections.get_mut(index) else {
                 break;
@@ -279,7 +282,7 @@ mod tests {
 
     #[test]
     fn at_the_limit_the_oldest_connections_are_dropped() {
-        let mut closed = ClosedConnections::new(5);
+        let mut closed = ClosedConnections::new(5, usize::MAX);
         for number in 1..=5 {
             closed.add(ended(number, 0));
         }
@@ -296,7 +299,7 @@ mod tests {
 
     #[test]
     fn pages_skip_dropped_connections_and_repeat_none() {
-        let mut closed = ClosedConnections::new(4);
+        let mut closed = ClosedConnections::new(4, usize::MAX);
         for number in 1..=4 {
             closed.add(ended(number, 0));
         }
@@ -313,7 +316,7 @@ mod tests {
     #[test]
     fn the_oldest_lose_their_subscriptions_at_the_memory_limit() {
         const EACH: usize = CLOSED_SUBSCRIPTIONS_TOTAL_BYTES_MAX / 16;
-        let mut closed = ClosedConnections::new(100);
+        let mut closed = ClosedConnections::new(100, usize::MAX);
         for number in 0..16 {
             let mut connection = ended(number, 1);
             let stripped =
@@ -336,8 +339,19 @@ mod tests {
     }
 
     #[test]
+    fn entries_and_subscriptions_stay_within_the_shards_share() {
+        const SHARE: usize = 16 << 10;
+        let mut closed = ClosedConnections::new(10_000, SHARE);
+        for number in 0..1_000 {
+            closed.add(ended(number, 20));
+            assert!(closed.bytes <= SHARE && closed.subscription_bytes <= SHARE);
+        }
+        assert_eq!(numbers(&closed, 100).last(), Some(&999));
+    }
+
+    #[test]
     fn long_names_count_towards_the_memory_limit() {
-        let mut closed = ClosedConnections::new(100);
+        let mut closed = ClosedConnections::new(100, usize::MAX);
         let long: Box<str> = "n".repeat(4_000).into();
         for number in 1..=300 {
             let mut connection = ended(number, 0);
@@ -351,7 +365,7 @@ mod tests {
             assert_eq!(closed.bytes, bytes);
         }
         assert_eq!(numbers(&closed, 7), Vec::from_iter(201..=300));
-        let mut closed = ClosedConnections::new(1);
+        let mut closed = ClosedConnections::new(1, usize::MAX);
         let mut connection = ended(7, 0);
         connection.record.name = long;
         closed.add(connection);

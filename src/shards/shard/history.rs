@@ -3,7 +3,11 @@
 use super::closed::ClosedConnections;
 use super::ended::ClosedTrafficByAccount;
 use super::slow::SlowConsumers;
+use crate::session::settings::Settings;
 use trunkline_routing::router::Traffic;
+
+/// The closed connections of all shards may use this fraction of `memory_limit`.
+const CLOSED_MEMORY_DIVISOR: u64 = 32;
 
 #[derive(Debug)]
 pub(super) struct History {
@@ -45,11 +49,13 @@ pub struct ShardCounters {
 }
 
 impl History {
-    /// Remembers at most `max_closed` closed connections.
-    pub(super) fn new(max_closed: usize) -> History {
+    /// The history of one of this many shards.
+    pub(super) fn new(settings: &Settings, shards: usize) -> History {
+        let share = settings.options.memory.bytes / CLOSED_MEMORY_DIVISOR / shards as u64;
+        let bytes_max = usize::try_from(share).unwrap_or(usize::MAX);
         History {
             counters: ShardCounters::default(),
-            closed: ClosedConnections::new(max_closed),
+            closed: ClosedConnections::new(settings.closed_connections_max, bytes_max),
             closed_traffic: ClosedTrafficByAccount::default(),
             slow_consumers: SlowConsumers::default(),
             delivered_to_others: Traffic::default(),

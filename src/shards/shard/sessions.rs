@@ -84,6 +84,7 @@ impl Sessions {
         if (options.cluster.is_some() || options.gateway.is_some()) && settings.system.is_some() {
             services.join_cluster(&settings.info.server_name);
         }
+        let shards = router.lanes.peers().count() + 1;
         Sessions {
             old_settings: None,
             affected: AffectedSessions::All,
@@ -96,7 +97,7 @@ impl Sessions {
             members: Members::new(jetstream_accounts),
             timers: Timers::default(),
             waiting: WaitQueues::default(),
-            history: History::new(settings.closed_connections_max),
+            history: History::new(&settings, shards),
             internal_clients: BTreeMap::new(),
             log: Log::new(options.debug, options.trace),
             now: MonoTime::ZERO,
