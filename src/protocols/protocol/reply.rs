@@ -72,7 +72,7 @@ impl ErrorReply<'_> {
             E::DuplicatesExceeded => "maximum equal subscriptions exceeded".into(),
             E::WildcardsExceeded => "maximum overlapping wildcards exceeded".into(),
             E::WildcardTokensExceeded => "maximum wildcard tokens exceeded".into(),
-            // Clients recognise this prefix, and stay connected.
+            // nats.go recognises this prefix, and stays connected.
             E::SubscriptionMemoryExceeded => "maximum subscriptions exceeded: memory_limit".into(),
             E::PayloadViolation => "Maximum Payload Violation".into(),
             E::UnknownOperation => "Unknown Protocol Operation".into(),
