@@ -87,7 +87,7 @@ use context::Context;
 use detector::FailureDetector;
 use found::FoundStreams;
 use hosts::Hosts;
-use leader::{ClusterView, MetaLeader};
+use leader::{ClusterView, MetaLeader, PendingResponses};
 use membership::{Founding, Membership};
 use operator_request::OperatorRequest;
 use outbox::HostId;
@@ -136,6 +136,8 @@ pub struct Coordinator {
     forks: BTreeMap<(String, String), MonoTime>,
     /// Set while this server is the meta leader.
     leader: Option<Box<MetaLeader>>,
+    /// The deletions that this server decided as an earlier meta leader, and has yet to confirm.
+    former_deletions: PendingResponses,
     is_stopping: bool,
 }
 
@@ -218,6 +220,7 @@ impl Coordinator {
             requests: PendingRequests::default(),
             forks: BTreeMap::new(),
             leader: None,
+            former_deletions: PendingResponses::default(),
             is_stopping: false,
         }
     }
@@ -721,8 +724,15 @@ impl Coordinator {
     fn run_leader(&mut self, network: &mut dyn Network) {
         let Some(catalog_replica) = self.membership.replica_mut() else {
             assert!(self.leader.is_none(), "a leader ends with its replica");
-            return;
+            let deletions = std::mem::take(&mut self.former_deletions);
+            return deletions.complete_all(&mut self.requests, &mut self.context);
         };
+        self.former_deletions.complete_ready(
+            &catalog_replica.catalog,
+            &mut self.requests,
+            &mut self.context,
+        );
+
         let leader = match &mut self.leader {
             Some(leader) if leader.is_still_leader(catalog_replica.group()) => leader,
             Some(_) => return self.step_down(),
@@ -755,7 +765,11 @@ impl Coordinator {
 
     fn step_down(&mut self) {
         if let Some(leader) = self.leader.take() {
-            leader.step_down(&mut self.requests, &mut self.context);
+            leader.step_down(
+                &mut self.former_deletions,
+                &mut self.requests,
+                &mut self.context,
+            );
         }
     }
 
@@ -800,6 +814,7 @@ impl Coordinator {
             requests: _,
             forks: _,
             leader: _,
+            former_deletions: _,
             is_stopping: _,
         } = self;
         if let Some(catalog_replica) = &membership.replica {

@@ -16,7 +16,7 @@ use trunkline_jetstream::cluster::messages::ClientRequest;
 use trunkline_jetstream::cluster::{Assignment, Phase};
 
 #[derive(Debug, Default)]
-pub(super) struct PendingResponses {
+pub(crate) struct PendingResponses {
     pending: Vec<PendingResponse>,
     /// The errors with which stream leaders have rejected a revision, by stream number.
     rejections: BTreeMap<u64, ApiError>,
@@ -71,7 +71,7 @@ impl PendingResponses {
     }
 
     /// Completes the requests whose streams are ready, and those that have timed out.
-    pub(super) fn complete_ready(
+    pub(crate) fn complete_ready(
         &mut self,
         catalog: &Catalog,
         requests: &mut PendingRequests,
@@ -141,8 +141,17 @@ impl PendingResponses {
         }
     }
 
-    /// Completes all requests, because this server is no longer the meta leader.
-    pub(super) fn complete_all(self, requests: &mut PendingRequests, context: &mut Context) {
+    /// Takes over the removals of a term that has ended. Until a stream's servers have applied its
+    /// removal, they still answer for it.
+    pub(super) fn take_removals(&mut self, ended: &mut PendingResponses) {
+        let is_removal =
+            |entry: &mut PendingResponse| matches!(entry.outcome, Outcome::AwaitRemoval(..));
+        self.pending
+            .extend(ended.pending.extract_if(.., is_removal));
+    }
+
+    /// Completes all requests, because this server cannot follow their streams any longer.
+    pub(crate) fn complete_all(self, requests: &mut PendingRequests, context: &mut Context) {
         for PendingResponse {
             request, outcome, ..
         } in self.pending

@@ -62,6 +62,7 @@ mod upkeep;
 #[cfg(test)]
 mod tests;
 
+pub(super) use awaited::PendingResponses;
 pub(super) use round::ClusterView;
 
 use super::catalog::CatalogChangeSet;
@@ -70,7 +71,6 @@ use super::context::Context;
 use super::decision_queue::DecisionQueue;
 use super::requests::PendingRequests;
 use super::setup::Network;
-use awaited::PendingResponses;
 use decider::Decider;
 use gathering::StatsQueries;
 use outcome::Outcome;
@@ -145,8 +145,14 @@ impl MetaLeader {
         group.is_leader() && self.term == group.term()
     }
 
-    /// Ends the term. Undecided requests are passed to the next leader.
-    pub(super) fn step_down(mut self, requests: &mut PendingRequests, context: &mut Context) {
+    /// Ends the term. Undecided requests are passed to the next leader, and decided deletions
+    /// continue to wait in `deletions`.
+    pub(super) fn step_down(
+        mut self,
+        deletions: &mut PendingResponses,
+        requests: &mut PendingRequests,
+        context: &mut Context,
+    ) {
         let is_read = self.round.as_ref().is_some_and(|round| round.read_id > 0);
         for (request, _) in self.round.into_iter().flat_map(|round| round.outcomes) {
             // The entry may or may not be committed. So retry a request only if its round changed
@@ -161,6 +167,7 @@ impl MetaLeader {
         while let Some((request, _)) = self.queue.pop() {
             requests.enqueue(request, context);
         }
+        deletions.take_removals(&mut self.pending_responses);
         self.pending_responses.complete_all(requests, context);
         context.heartbeat_timer.send_soon();
     }
