@@ -6,8 +6,9 @@
 
 use super::bucket::Objects;
 use super::{open, reader_of};
-use crate::storage::app::App;
+use crate::storage::app::{App, nanos};
 use crate::storage::rules::{Checked, Rule};
+use crate::storage::server::EPOCH;
 use std::collections::BTreeMap;
 use trunkline::archive::Error;
 use trunkline::archive::survey::{ArchiveStatus, CheckpointScan, complete_until};
@@ -54,8 +55,15 @@ pub(super) fn check_verdicts(app: &App, whole: &Objects, has_skew: bool) -> Chec
                 continue;
             }
 
+            let restored = outcome.messages.get(stream);
+            let last_restored = restored.and_then(|it| it.keys().next_back());
             for (sequence, message) in messages.iter().filter(|it| it.1.0 <= until) {
-                let own = outcome.messages.get(stream).and_then(|it| it.get(sequence));
+                // A fill's messages are older than the run, so they may have come after `until`.
+                if message.0 < nanos(EPOCH) && last_restored < Some(sequence) {
+                    continue;
+                }
+
+                let own = restored.and_then(|it| it.get(sequence));
                 Rule::Archived.check(own == Some(message), || {
                     format!(
                         "without {names:?}, {stream:x} is whole up to {until} and lacks {sequence}"
