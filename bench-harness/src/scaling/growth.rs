@@ -6,8 +6,9 @@ use crate::record::ScalingCase;
 use crate::report::quantity::{bytes, percent, plain, pluralize, time};
 
 /// The factor by which a fetch may cost more than with the fewest shards above one. A single shard
-/// is no baseline, because it never wakes another thread.
-const FETCH_GROWTH_MAX: f64 = 1.5;
+/// is no baseline, because it never wakes another thread. With more shards than cores, the stream
+/// does not reach its client's shard during the warm-up, and crossing a lane can double the cost.
+const FETCH_GROWTH_MAX: f64 = 2.0;
 /// Added to that limit, because the CPU time of a thread that mostly sleeps varies this much.
 const FETCH_NOISE_NS: f64 = 100_000.0;
 /// Added to the limit for wake-ups: the client and its stream may or may not share a shard.
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fetch_may_grow_by_half_and_by_the_noise() {
+    fn a_fetch_may_double_and_grow_by_the_noise() {
         let noisy = violations("fetch", |sample| {
             sample.server_cost.user_ns = 100_000_000;
             sample.server_cost.voluntary_switches = 6000;
@@ -157,11 +158,11 @@ mod tests {
 
         let grown = violations("fetch", |sample| {
             sample.server_cost.user_ns = 199_500_000;
-            sample.server_cost.voluntary_switches = 7000;
+            sample.server_cost.voluntary_switches = 8000;
         });
         let expected = [
-            "fetch, 32 shards: the CPU time per fetch is 200 µs, and the limit is 103 µs.",
-            "fetch, 32 shards: the number of wake-ups per fetch is 7, and the limit is 6.",
+            "fetch, 32 shards: the CPU time per fetch is 200 µs, and the limit is 104 µs.",
+            "fetch, 32 shards: the number of wake-ups per fetch is 8, and the limit is 7.",
         ];
         assert_eq!(grown, expected);
     }
