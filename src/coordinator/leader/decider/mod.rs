@@ -339,7 +339,7 @@ impl Decider<'_> {
             .reconfigure(&old, &config, client_request.origin)?;
         self.pending_responses.clear_rejection(new.number);
         // Programs repeat an update each time they start. One that changes nothing is not written.
-        if new == *old && config == old.config {
+        if new == *old && config.eq_with_time_zones(&old.config) {
             return Ok(Outcome::AwaitRevision(
                 old.number,
                 old.revision,
