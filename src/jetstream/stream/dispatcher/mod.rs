@@ -14,8 +14,8 @@ use trunkline_log::Log;
 
 pub(super) use dead_letters::DeadLetterInbox;
 
-/// With this many consumers, copying a large new message once to share it costs less than copying it
-/// for each consumer's shard.
+/// With this many consumers, copying a large new message once to share it costs less than copying
+/// it for each consumer's shard.
 const SHARING_CONSUMERS_MIN: usize = 4;
 
 /// The interface through which the host (which runs the account's streams on a shard) drives a
