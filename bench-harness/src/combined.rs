@@ -34,6 +34,7 @@ impl Record {
             timeline: Vec::new(),
             warm_up: loads.iter().map(|load| load.warm_up).sum(),
             verdict,
+            judgement: None,
             stored: None,
             part: None,
             slow_subscribers: Vec::new(),

@@ -84,6 +84,7 @@ pub fn merge(records: &[Record]) -> Result<Record, String> {
         timeline,
         warm_up: records.iter().map(|record| record.warm_up).sum(),
         verdict,
+        judgement: None,
         stored: stored
             .reduce(|sum, next| Some(add_stored(sum?, next?)))
             .flatten(),

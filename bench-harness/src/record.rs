@@ -8,6 +8,7 @@
 use crate::load::Role;
 use crate::scenario::Scenario;
 use crate::server::Topology;
+use crate::thresholds::Judgement;
 use crate::timeline::{self, Counts};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -45,6 +46,9 @@ pub struct Record {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warm_up: Option<Counts>,
     pub verdict: Verdict,
+    /// Only in the records of `run` and `merge`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub judgement: Option<Judgement>,
     /// Message counts from reading the streams back after the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<Stored>,

@@ -124,6 +124,7 @@ impl Run<'_> {
             timeline: measurement.timeline,
             warm_up: Some(measurement.warm_up),
             verdict: measurement.verdict,
+            judgement: None,
             stored: measurement.stored,
             part: measurement.part,
             slow_subscribers: measurement.slow_subscribers,

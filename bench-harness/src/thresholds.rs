@@ -1,6 +1,7 @@
 //! Checks whether a run reached its rate, and whether it meets the user's limits.
 //!
-//! A metric that was not measured never meets a limit.
+//! A metric that was not measured never meets a limit. The exit code and all reports follow from
+//! the [`Judgement`] in the record.
 
 use crate::load::Role;
 use crate::record::{Record, Verdict};
@@ -8,6 +9,7 @@ use crate::report::quantity::{count, rate, time};
 use crate::scenario::quantity::Count;
 use crate::scenario::{Length, Rate};
 use crate::timeline::{self, Counts};
+use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 
 /// A run has reached its rate if it achieves this share of it.
@@ -16,18 +18,32 @@ const RATE_SHARE_MIN: f64 = 0.95;
 const RATE_SLACK_S: f64 = 0.1;
 
 /// Limits for one run. Without any, a run passes if verification found no errors.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Thresholds {
     /// Applies to the [throughput](Record::throughput_per_s).
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub min_per_s: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub max_p99_ns: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub max_server_ns_per_message: Option<f64>,
     /// Number of unanswered and uncertain messages to tolerate, such as those caused by a failover.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub max_errors: Option<ErrorBudget>,
 }
 
+/// The limits of a run, and those that it has violated.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Judgement {
+    pub thresholds: Thresholds,
+    /// Empty if the run has passed.
+    pub violations: Vec<String>,
+}
+
 /// A number of messages: `100` or `0.5%`.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum ErrorBudget {
     Messages(u64),
     /// A share of the messages sent.
@@ -60,18 +76,41 @@ pub(crate) fn percentage(text: &str) -> Result<f64, String> {
 }
 
 impl Thresholds {
+    /// Takes each limit that is not set from `defaults`.
+    #[must_use]
+    pub fn or(self, defaults: Thresholds) -> Thresholds {
+        Thresholds {
+            min_per_s: self.min_per_s.or(defaults.min_per_s),
+            max_p99_ns: self.max_p99_ns.or(defaults.max_p99_ns),
+            max_server_ns_per_message: (self.max_server_ns_per_message)
+                .or(defaults.max_server_ns_per_message),
+            max_errors: self.max_errors.or(defaults.max_errors),
+        }
+    }
+
+    /// The limits that apply to each load of a combined scenario. Only the loads have latencies,
+    /// and only the whole has a cost.
+    fn for_loads(&self) -> Thresholds {
+        Thresholds {
+            max_p99_ns: self.max_p99_ns,
+            ..self.for_verification()
+        }
+    }
+
+    fn for_verification(&self) -> Thresholds {
+        Thresholds {
+            max_errors: self.max_errors,
+            ..Thresholds::default()
+        }
+    }
+
     /// Describes each violated threshold. Empty if the run passes.
     pub fn violations(&self, record: &Record) -> Vec<String> {
         if record.loads.is_empty() {
             return self.own_violations(record);
         }
 
-        // Only the loads of a combined scenario have latencies, and only the whole has a cost.
-        let for_loads = Thresholds {
-            max_p99_ns: self.max_p99_ns,
-            max_errors: self.max_errors,
-            ..Thresholds::default()
-        };
+        let for_loads = self.for_loads();
         let mut violations = Vec::new();
         for load in &record.loads {
             for violation in for_loads.own_violations(load) {
@@ -168,6 +207,47 @@ impl Verdict {
 }
 
 impl Record {
+    /// Checks the run against `thresholds`, and stores both in the record. An interrupted run is
+    /// only verified, because its figures are incomplete.
+    pub fn judge(&mut self, thresholds: Thresholds) {
+        for load in &mut self.loads {
+            load.judge(thresholds.for_loads());
+        }
+
+        let applied = if self.interrupted {
+            thresholds.for_verification()
+        } else {
+            thresholds
+        };
+        self.judgement = Some(Judgement {
+            thresholds,
+            violations: applied.violations(self),
+        });
+    }
+
+    pub fn thresholds(&self) -> Thresholds {
+        let judgement = self.judgement.as_ref();
+        judgement.map(|it| it.thresholds).unwrap_or_default()
+    }
+
+    /// Why the run has failed. One that was not judged has no limits.
+    pub fn violations(&self) -> Vec<String> {
+        match &self.judgement {
+            Some(judgement) => judgement.violations.clone(),
+            None => Thresholds::default().violations(self),
+        }
+    }
+
+    /// Whether verification found no errors, or no more than the run tolerates.
+    pub fn is_verified(&self) -> bool {
+        let thresholds = self.thresholds().for_verification();
+        thresholds.violations(self).is_empty()
+    }
+
+    pub fn has_passed(&self) -> bool {
+        self.aborted.is_none() && self.violations().is_empty()
+    }
+
     /// Deliveries or successful replies per second. If the run has neither, publishes per second.
     pub fn throughput_per_s(&self) -> f64 {
         if !self.loads.is_empty() {

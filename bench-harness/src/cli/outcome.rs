@@ -8,21 +8,15 @@ use crate::report::quantity::{bytes, cores, count, plain, rate, seconds, time};
 use crate::report::{notes, threads, timeline};
 use crate::scenario::{Exchange, Work};
 
-/// Formats the full result. `pids` are the server processes. `is_tolerated` returns whether a
-/// load's verification failures are within the user's error limit.
-pub(super) fn text(
-    record: &Record,
-    histograms: Option<&Histograms>,
-    pids: &[u32],
-    is_tolerated: &dyn Fn(&Record) -> bool,
-) -> String {
+/// Formats the full result. `pids` are the server processes.
+pub(super) fn text(record: &Record, histograms: Option<&Histograms>, pids: &[u32]) -> String {
     let mut text = heading(record, pids);
     if record.loads.is_empty() {
-        text += &load_text(record, histograms, is_tolerated(record));
+        text += &load_text(record, histograms);
     } else {
         for load in &record.loads {
             text += &format!("{}\n", title(load));
-            text += &load_text(load, None, is_tolerated(load));
+            text += &load_text(load, None);
             text += &warnings_text(load);
             text.push('\n');
         }
@@ -43,7 +37,7 @@ pub(super) fn text(
 }
 
 /// Formats the traffic, the latencies and the verdict of one load.
-fn load_text(record: &Record, histograms: Option<&Histograms>, is_tolerated: bool) -> String {
+fn load_text(record: &Record, histograms: Option<&Histograms>) -> String {
     let mut text = traffic(record);
     if let Some(latency) = &record.latency {
         text.push('\n');
@@ -54,7 +48,7 @@ fn load_text(record: &Record, histograms: Option<&Histograms>, is_tolerated: boo
         text += &histogram::text("corrected", &histograms.corrected);
     }
     text.push('\n');
-    text += &format!("  verified    {}\n", verdict(record, is_tolerated));
+    text += &format!("  verified    {}\n", verdict(record));
     let problems = timeline::problems(&record.totals().unwrap_or_default());
     if !problems.is_empty() {
         text += &format!("  problems    {problems}\n");
@@ -179,7 +173,7 @@ fn latencies(record: &Record, latency: &Latency) -> String {
     align(&rows, "  ")
 }
 
-fn verdict(record: &Record, is_tolerated: bool) -> String {
+fn verdict(record: &Record) -> String {
     if let Some(reason) = &record.aborted {
         let verdict = &record.verdict;
         return format!("UNKNOWN, with {verdict} so far: {reason}");
@@ -196,7 +190,7 @@ fn verdict(record: &Record, is_tolerated: bool) -> String {
         Exchange::Publish => "deliveries",
         Exchange::Request { .. } => "answers",
     };
-    if !record.verdict.is_clean() && is_tolerated {
+    if !record.verdict.is_clean() && record.is_verified() {
         return format!("{}, which --max-errors tolerates", record.verdict);
     }
     if !record.verdict.is_clean() {

@@ -75,7 +75,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let output = &arguments.output;
     output.check(&scenario)?;
     let needs_latency = output.hgrm.is_some() || output.hlog.is_some();
-    if !scenario.latency && (needs_latency || arguments.limits.max_p99.is_some()) {
+    let thresholds = arguments.limits.thresholds().or(scenario.thresholds);
+    if !scenario.latency && (needs_latency || thresholds.max_p99_ns.is_some()) {
         return Err(failure(
             "--hgrm, --hlog and --max-p99 cannot be used with --no-latency",
         ));
@@ -89,12 +90,13 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let stop = signals::stop_flag()?;
     let servers = arguments.setup.site(&scenario, &[], &stop)?;
     let mut progress_line = ProgressLine::new(arguments.progress);
-    let measurement = servers.measure(&scenario, &settings, &mut progress_line, &stop)?;
+    let mut measurement = servers.measure(&scenario, &settings, &mut progress_line, &stop)?;
     progress_line.clear();
+
+    measurement.record.judge(thresholds);
     let record = &measurement.record;
     let histograms = measurement.histograms.as_ref();
-    let is_tolerated = |load: &Record| arguments.limits.tolerates(load);
-    let text = outcome::text(record, histograms, &servers.pids, &is_tolerated);
+    let text = outcome::text(record, histograms, &servers.pids);
     let abort_failure = record
         .aborted
         .as_ref()
@@ -103,7 +105,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let write_result = result_files.write_all(&text, record, histograms);
     // If the run was aborted, report that rather than a write error.
     abort_failure.map_or(write_result, Err)?;
-    Ok(arguments.limits.exit_code(record))
+    Ok(exit_code(record))
 }
 
 pub(super) fn merge(arguments: &MergeArguments) -> Result<ExitCode, Failure> {
@@ -117,50 +119,46 @@ pub(super) fn merge(arguments: &MergeArguments) -> Result<ExitCode, Failure> {
         };
         records.push(*record);
     }
-    let record = crate::merge::merge(&records).map_err(failure)?;
+    let mut record = crate::merge::merge(&records).map_err(failure)?;
+    let recorded = records.iter().map(Record::thresholds);
+    record.judge(recorded.fold(arguments.limits.thresholds(), Thresholds::or));
+
     arguments.output.check(&record.scenario)?;
     let histograms = Histograms::decode(&record.latency).map_err(failure)?;
-    let is_tolerated = |load: &Record| arguments.limits.tolerates(load);
-    let text = outcome::text(&record, histograms.as_ref(), &[], &is_tolerated);
+    let text = outcome::text(&record, histograms.as_ref(), &[]);
     ResultFiles::open(&arguments.output)?.write_all(&text, &record, histograms.as_ref())?;
     match &record.aborted {
         Some(reason) => Err(failure(reason)),
-        None => Ok(arguments.limits.exit_code(&record)),
+        None => Ok(exit_code(&record)),
     }
 }
 
 impl ThresholdOptions {
-    /// Whether verification found no errors, or no more than `--max-errors` allows.
-    fn tolerates(&self, record: &Record) -> bool {
-        let thresholds = Thresholds {
-            max_errors: self.max_errors,
-            ..Thresholds::default()
-        };
-        thresholds.violations(record).is_empty()
-    }
-
-    /// Prints each violated threshold, and returns the exit code.
-    fn exit_code(&self, record: &Record) -> ExitCode {
-        if record.interrupted && self.tolerates(record) {
-            return ExitCode::from(EXIT_INTERRUPTED);
-        }
-        let thresholds = Thresholds {
+    fn thresholds(&self) -> Thresholds {
+        Thresholds {
             min_per_s: self.min_rate,
             max_p99_ns: self.max_p99,
             max_server_ns_per_message: self.max_cpu,
             max_errors: self.max_errors,
-        };
-        let violations = thresholds.violations(record);
-        if thresholds != Thresholds::default() {
-            for violation in &violations {
-                eprintln!("trunkline-bench: FAILED: {violation}");
-            }
         }
-        if violations.is_empty() {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::from(EXIT_FAILED)
+    }
+}
+
+/// Prints each violated threshold, and returns the exit code.
+fn exit_code(record: &Record) -> ExitCode {
+    let violations = record.violations();
+    if record.thresholds() != Thresholds::default() {
+        for violation in &violations {
+            eprintln!("trunkline-bench: FAILED: {violation}");
         }
+    }
+
+    if !violations.is_empty() {
+        ExitCode::from(EXIT_FAILED)
+    } else if record.interrupted {
+        ExitCode::from(EXIT_INTERRUPTED)
+    } else {
+        ExitCode::SUCCESS
     }
 }
 

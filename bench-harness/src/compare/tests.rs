@@ -105,6 +105,7 @@ pub(crate) fn record(
         timeline: Vec::new(),
         warm_up: None,
         verdict: Verdict::default(),
+        judgement: None,
         stored: None,
         part: None,
         slow_subscribers: Vec::new(),

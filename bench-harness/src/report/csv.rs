@@ -143,6 +143,7 @@ const COLUMNS: &[Column] = &[
         let closed = subscribers.filter(|slow| slow.fate == Fate::Closed).count();
         optional(run.scenario.slow.map(|_| closed))
     }),
+    ("passed", |run| run.has_passed().to_string()),
 ];
 
 fn optional(value: Option<impl ToString>) -> String {

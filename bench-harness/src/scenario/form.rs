@@ -7,6 +7,7 @@ use super::jetstream::{Ack, JetStream, Storage, Work};
 use super::mqtt::{Session, Version};
 use super::quantity::{Bytes, Count, Number, Parsed, Seconds};
 use super::{Exchange, Length, Pick, Rate, ReadRate, Scenario, Sharing, Size, Slow, one_or_many};
+use crate::thresholds::{ErrorBudget, Thresholds};
 use serde::Deserialize;
 
 /// In files, the names have hyphens instead of underscores.
@@ -144,6 +145,15 @@ pub struct ScenarioOptions {
     pub verify: Option<bool>,
     #[arg(skip)]
     pub latency: Option<bool>,
+    // On the command line, only `run` and `merge` have these.
+    #[arg(skip)]
+    pub min_rate: Option<Parsed<Number>>,
+    #[arg(skip)]
+    pub max_p99: Option<Parsed<Seconds>>,
+    #[arg(skip)]
+    pub max_cpu: Option<Parsed<Seconds>>,
+    #[arg(skip)]
+    pub max_errors: Option<Parsed<ErrorBudget>>,
 }
 
 const LOAD: &str = "The load";
@@ -152,7 +162,7 @@ const MQTT: &str = "MQTT";
 
 impl ScenarioOptions {
     /// All keys allowed in files, for suggesting the closest one after a typo.
-    pub(crate) const NAMES: [&str; 43] = [
+    pub(crate) const NAMES: [&str; 47] = [
         "about",
         "loads",
         "publishers",
@@ -196,6 +206,10 @@ impl ScenarioOptions {
         "idle",
         "verify",
         "latency",
+        "min-rate",
+        "max-p99",
+        "max-cpu",
+        "max-errors",
     ];
 
     /// The name of a [`Scenario`] field in files and on the command line, for error texts.
@@ -226,6 +240,7 @@ impl ScenarioOptions {
     pub fn apply(&self, scenario: &mut Scenario) -> Result<(), String> {
         self.check_conflicts()?;
         set(&mut scenario.about, self.about.clone());
+        scenario.thresholds = self.thresholds()?.or(scenario.thresholds);
         if scenario.is_combined() {
             return self.apply_to_loads(scenario);
         }
@@ -254,6 +269,22 @@ impl ScenarioOptions {
         Ok(())
     }
 
+    fn thresholds(&self) -> Result<Thresholds, String> {
+        let positive = |name: &str, value: Option<f64>| match value {
+            Some(value) if value <= 0.0 => Err(format!("`{name}` must be above 0")),
+            other => Ok(other),
+        };
+        let nanos = |time| parsed_value(time).map(|Seconds(seconds)| seconds * 1e9);
+        let min_per_s = parsed_value(&self.min_rate).map(|Number(rate)| rate);
+
+        Ok(Thresholds {
+            min_per_s: positive("min-rate", min_per_s)?,
+            max_p99_ns: positive("max-p99", nanos(&self.max_p99))?,
+            max_server_ns_per_message: positive("max-cpu", nanos(&self.max_cpu))?,
+            max_errors: parsed_value(&self.max_errors),
+        })
+    }
+
     /// Applies the options that all loads of a combined scenario share, and rejects the others.
     fn apply_to_loads(&self, scenario: &mut Scenario) -> Result<(), String> {
         let shared = ScenarioOptions {
@@ -273,13 +304,17 @@ impl ScenarioOptions {
             loads: self.loads.clone(),
             duration: self.duration.clone(),
             warm_up: self.warm_up.clone(),
+            min_rate: self.min_rate.clone(),
+            max_p99: self.max_p99.clone(),
+            max_cpu: self.max_cpu.clone(),
+            max_errors: self.max_errors.clone(),
             ..with_replicas.clone()
         };
         if *self != allowed {
             return Err(
                 "a scenario with `loads` takes only `duration`, `warm-up`, `prefix`, `inbox-prefix`, \
-                 `replicas`, `mqtt-version`, `verify` and `latency`. Set other options in the \
-                 scenario of each load"
+                 `replicas`, `mqtt-version`, `verify`, `latency` and thresholds. Set other options \
+                 in the scenario of each load"
                     .to_owned(),
             );
         }

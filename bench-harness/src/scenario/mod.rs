@@ -14,6 +14,7 @@ pub mod quantity;
 pub mod size;
 pub mod subjects;
 
+use crate::thresholds::Thresholds;
 use serde::{Deserialize, Serialize};
 
 pub use check::ScenarioError;
@@ -74,6 +75,9 @@ pub struct Scenario {
     /// The loads of a combined scenario, which run at the same time. Empty for a single load.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub loads: Vec<Scenario>,
+    /// The limits for `run`. A record has them in its judgement.
+    #[serde(skip)]
+    pub thresholds: Thresholds,
 }
 
 /// Additional subscribers that get all messages, but read them at a limited rate. They do not count
@@ -215,6 +219,7 @@ impl Default for Scenario {
             verify: true,
             latency: true,
             loads: Vec::new(),
+            thresholds: Thresholds::default(),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::command::{example, ran, ran_line, rejection, result, trunkline};
 use bench_harness::record::Outcome;
+use bench_harness::thresholds::Thresholds;
 use bench_harness::{Comparison, Record};
 use std::fs;
 
@@ -115,5 +116,46 @@ fn a_baseline_has_the_same_arguments_and_jetstream() {
     for record in &comparison.cases[0].rounds[0].records {
         assert!(record.stored.unwrap().messages > 0);
         assert!(record.server.command.contains(&"-c".to_owned()));
+    }
+}
+
+/// Returns the Markdown report of a record.
+fn report_of(record: &str) -> String {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, record).unwrap();
+    ran(&["report", file.path().to_str().unwrap()]).out
+}
+
+#[test]
+fn a_files_threshold_fails_the_run_and_its_report_unless_a_flag_replaces_it() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let scenario = "[scenario.strict]\nmessages = 2000\nwarm-up = 0\nmax-p99 = '0.001us'\n";
+    fs::write(&file, scenario).unwrap();
+    let line = format!("run --start trunkline --file {}", file.path().display());
+
+    let failed = ran_line(&line);
+    assert_eq!(failed.code, Some(1), "{}", failed.err);
+    let report = report_of(&failed.out);
+    assert!(report.contains("1 of 1 run failed"), "{report}");
+    assert!(report.contains("FAILED: the p99 latency"), "{report}");
+
+    let passed = ran_line(&format!("{line} --max-p99 1h"));
+    assert_eq!(passed.code, Some(0), "{}", passed.err);
+    assert!(report_of(&passed.out).contains("The run passed"));
+}
+
+#[test]
+fn a_report_passes_the_errors_that_the_run_tolerates() {
+    let (mut record, _) = result::<Record>("run --start trunkline --messages 2000 --warm-up 0");
+    record.verdict.unanswered = 3;
+
+    for (max_errors, has_passed) in [("3", true), ("2", false)] {
+        record.judge(Thresholds {
+            max_errors: max_errors.parse().ok(),
+            ..Thresholds::default()
+        });
+        let report = report_of(&serde_json::to_string(&record).unwrap());
+        assert_eq!(report.contains("The run passed"), has_passed, "{report}");
+        assert_eq!(report.contains("FAILED"), !has_passed, "{report}");
     }
 }

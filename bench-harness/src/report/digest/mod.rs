@@ -297,10 +297,7 @@ impl<'a> Part<'a> {
 
     fn runs_outcome(&self) -> (bool, String) {
         let runs = self.runs().count();
-        let failed = self
-            .runs()
-            .filter(|run| Verification::from_runs(&[run]).has_failed())
-            .count();
+        let failed = self.runs().filter(|run| !run.has_passed()).count();
         let unmeasured = self
             .series()
             .filter(|series| series.runs.is_empty())
@@ -329,7 +326,9 @@ impl<'a> Part<'a> {
                 missed.len()
             ),
         };
-        sentence.push_str(if self.runs().all(|run| run.scenario.verify) {
+        sentence.push_str(if self.runs().any(|run| !run.verdict.is_clean()) {
+            ", with no more errors than `--max-errors` tolerates."
+        } else if self.runs().all(|run| run.scenario.verify) {
             ": no message was lost, duplicated, out of order or damaged."
         } else {
             ": no message was lost or duplicated."

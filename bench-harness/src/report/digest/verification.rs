@@ -8,7 +8,11 @@ use std::fmt;
 #[derive(Debug, Default)]
 pub(in crate::report) struct Verification {
     runs: usize,
+    /// The errors of the runs that failed verification, and those that other runs tolerated.
     verdict: Verdict,
+    tolerated: Verdict,
+    /// The limits that were violated by runs that passed verification.
+    violations: Vec<String>,
     interrupted: usize,
     aborted: usize,
     missed_rate: usize,
@@ -26,7 +30,13 @@ impl Verification {
             ..Verification::default()
         };
         for run in runs {
-            add(&mut verification.verdict, &run.verdict);
+            if run.is_verified() {
+                add(&mut verification.tolerated, &run.verdict);
+                verification.violations.extend(run.violations());
+            } else {
+                add(&mut verification.verdict, &run.verdict);
+            }
+
             verification.interrupted += usize::from(run.interrupted);
             verification.aborted += usize::from(run.aborted.is_some());
             verification.missed_rate += usize::from(run.missed_rate().is_some());
@@ -38,7 +48,7 @@ impl Verification {
     }
 
     pub(in crate::report) fn has_failed(&self) -> bool {
-        self.verdict != Verdict::default() || self.aborted > 0
+        self.verdict != Verdict::default() || self.aborted > 0 || !self.violations.is_empty()
     }
 
     /// Whether verification passed, but the results may be misleading.
@@ -68,6 +78,7 @@ impl fmt::Display for Verification {
                 .map(|(number, name)| format!("{} {name}", count(number)))
                 .collect();
             errors.extend((self.aborted > 0).then(|| self.with_run_count("aborted", self.aborted)));
+            errors.extend(self.violations.iter().cloned());
             parts.push(format!("FAILED: {}", errors.join(", ")));
         } else if self.unmerged > 0 {
             parts.push("unknown until merged".to_owned());
@@ -75,6 +86,9 @@ impl fmt::Display for Verification {
             parts.push("ok".to_owned());
         } else {
             parts.push("ok (only counted)".to_owned());
+        }
+        if !self.tolerated.is_clean() {
+            parts.push(format!("tolerated: {}", self.tolerated));
         }
         if self.missed_rate > 0 {
             parts.push(self.with_run_count("rate not reached", self.missed_rate));
