@@ -53,6 +53,20 @@ pub struct Plan {
     pub gate: Option<Gate>,
 }
 
+impl Plan {
+    /// The ratios between the first server and `other`.
+    fn ratios(&self, rounds: &[Round], other: &str) -> Ratios {
+        // With a gate, only its servers get further rounds.
+        let is_gated = |gate: &Gate| gate.against.iter().any(|name| name == other);
+        let checks = if self.gate.as_ref().is_none_or(is_gated) {
+            self.rounds_max.saturating_sub(self.rounds) + 1
+        } else {
+            1
+        };
+        ratios::ratios(rounds, &self.servers[0].name, other, checks)
+    }
+}
+
 /// The load of a case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LoadLevel {
@@ -281,7 +295,7 @@ impl Comparator<'_> {
             participants.retain(|&index| index == 0 || is_gated(index) && is_undecided(index));
         } else if !eligible[1..]
             .iter()
-            .any(|&index| is_inconclusive(rounds, name(0), name(index)))
+            .any(|&index| is_inconclusive(&self.plan.ratios(rounds, name(index))))
         {
             participants.clear();
         }
@@ -380,7 +394,7 @@ impl Comparator<'_> {
         for &index in eligible.iter().filter(|index| **index != 0) {
             let other = &self.plan.servers[index].name;
             if self.is_verified(scenario, rounds, other) && is_first_valid {
-                ratios.insert(other.clone(), ratios::ratios(rounds, first, other));
+                ratios.insert(other.clone(), self.plan.ratios(rounds, other));
             }
         }
         ratios
@@ -393,13 +407,12 @@ impl Comparator<'_> {
         rounds: &[Round],
         whole: &BTreeMap<String, Ratios>,
     ) -> Vec<BTreeMap<String, Ratios>> {
-        let first = &self.plan.servers[0].name;
         let mut load_ratios = Vec::new();
         for index in 0..scenario.loads.len() {
             let rounds = Round::of_load(rounds, index);
             let ratios = whole
                 .keys()
-                .map(|other| (other.clone(), ratios::ratios(&rounds, first, other)));
+                .map(|other| (other.clone(), self.plan.ratios(&rounds, other)));
             load_ratios.push(ratios.collect());
         }
         load_ratios
@@ -426,8 +439,7 @@ impl Comparator<'_> {
 }
 
 /// Whether it is still unknown if throughput or CPU time differ by more than [`PRECISION`].
-fn is_inconclusive(rounds: &[Round], first: &str, other: &str) -> bool {
-    let ratios = ratios::ratios(rounds, first, other);
+fn is_inconclusive(ratios: &Ratios) -> bool {
     let metrics = [ratios.delivered_per_s, ratios.server_ns_per_message];
     metrics.into_iter().flatten().any(|ratio| {
         ratio.interval.is_none_or(|interval| {

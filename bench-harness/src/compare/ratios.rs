@@ -8,9 +8,12 @@ use crate::report::difference::{
     THROUGHPUT,
 };
 
-/// Computes the ratios over the rounds that include both servers.
-pub(crate) fn ratios(rounds: &[Round], first: &str, other: &str) -> Ratios {
-    let spread = |metric| Spread::from_ratios(&round_ratios(rounds, first, other, &metric));
+/// Computes the ratios over the rounds that include both servers. `checks` is the number of rounds
+/// after which the comparison could have ended.
+pub(crate) fn ratios(rounds: &[Round], first: &str, other: &str, checks: usize) -> Ratios {
+    let spread = |metric| {
+        Spread::from_sequential_ratios(&round_ratios(rounds, first, other, &metric), checks)
+    };
     Ratios {
         server_ns_per_message: spread(CPU_PER_MESSAGE),
         delivered_per_s: spread(THROUGHPUT),

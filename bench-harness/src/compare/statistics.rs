@@ -73,9 +73,16 @@ impl Interval {
 impl Spread {
     /// Like [`Spread::from_values`], with the confidence interval.
     pub fn from_ratios(ratios: &[f64]) -> Option<Spread> {
+        Spread::from_sequential_ratios(ratios, 1)
+    }
+
+    /// Like [`Spread::from_ratios`], if the rounds could have ended at any of `checks` tests. Each
+    /// test gets an equal share of the error rate, so that all together keep the stated level.
+    pub(crate) fn from_sequential_ratios(ratios: &[f64], checks: usize) -> Option<Spread> {
+        assert!(checks > 0, "the last round ends with a test");
+        let level = 1.0 - (1.0 - REPORT_CONFIDENCE) / checks as f64;
         Some(Spread {
-            interval: Estimate::from_ratios(ratios)
-                .map(|estimate| estimate.interval(REPORT_CONFIDENCE)),
+            interval: Estimate::from_ratios(ratios).map(|estimate| estimate.interval(level)),
             ..Spread::from_values(ratios)?
         })
     }

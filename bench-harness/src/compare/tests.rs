@@ -416,6 +416,35 @@ fn the_gate_passes_equal_servers_and_catches_a_slowdown_of_a_tenth() {
     assert_eq!(failed_jobs(1, 0.9), 0);
 }
 
+/// Returns how many of 1,000 comparisons name a difference in throughput or CPU time.
+fn named_differences(rounds_max: usize, slowdown: f64) -> usize {
+    let plan = Plan {
+        rounds_max,
+        ..plan(&["trunkline", "nats-server"], 5, &[LoadLevel::Saturation])
+    };
+    let mut runner = Noisy {
+        rng: Rng::new(3),
+        sigma: 0.1,
+        slowdown,
+    };
+
+    let names_one = |_: &u32| {
+        let ratios = &compared_with_noise(&plan, &mut runner).cases[0].ratios["nats-server"];
+        let spreads = [ratios.delivered_per_s, ratios.server_ns_per_message];
+        (spreads.iter().flatten()).any(|spread| spread.interval.unwrap().is_significant())
+    };
+    (0..1000).filter(names_one).count()
+}
+
+#[test]
+fn further_rounds_do_not_make_equal_servers_differ() {
+    for rounds_max in [10, 30] {
+        let count = named_differences(rounds_max, 1.0);
+        assert!(count <= 20, "{count} with up to {rounds_max} rounds");
+    }
+    assert!(named_differences(10, 1.5) >= 950);
+}
+
 #[test]
 fn only_an_unclear_result_gets_more_rounds_and_only_with_the_gated_server() {
     let runs = |plan: &Plan, sigma, name: &str| {

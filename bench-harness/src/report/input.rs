@@ -83,7 +83,7 @@ fn add_intervals(comparison: &mut Comparison) {
                 .is_none_or(|spread| spread.interval.is_none())
                 && case.rounds.len() > 1
             {
-                *recorded = ratios(&case.rounds, first, other);
+                *recorded = ratios(&case.rounds, first, other, 1);
             }
         }
     }
