@@ -79,7 +79,11 @@ impl<W: Wire> Client<W> {
             Role::Subscriber(subscriber) => {
                 connection.receive(buffer, clock, counters, subscriber)?
             }
-            Role::Puller(puller) => connection.receive(buffer, clock, counters, puller.as_mut())?,
+            Role::Puller(puller) => {
+                let flushed = connection.receive(buffer, clock, counters, puller.as_mut())?;
+                puller.check_refusal(&connection.peer)?;
+                flushed
+            }
             Role::Publisher(publisher) => {
                 connection.receive(buffer, clock, counters, publisher.as_mut())?
             }

@@ -21,7 +21,7 @@ pub(super) struct Connection<W> {
     pub(super) out: Outbox,
     /// The beginning of an incomplete frame.
     partial: PartialFrame,
-    peer: Address,
+    pub(super) peer: Address,
     pub(super) is_readable: bool,
     /// The server has shut down its side of the connection.
     pub(super) is_read_closed: bool,

@@ -242,7 +242,11 @@ impl Mqtt {
             PINGRESP => Some(Event::Flushed),
             UNSUBACK => Some(Event::Other),
             SUBACK => self.handle_suback(packet.body),
-            DISCONNECT => Some(Event::Error(b"it closed the connection (DISCONNECT)")),
+            DISCONNECT => {
+                let reason = packet.body.first().copied().and_then(reason_of);
+                let text = reason.unwrap_or("it closed the connection (DISCONNECT)");
+                Some(Event::Error(text.as_bytes()))
+            }
             _ => None,
         }
     }
@@ -370,13 +374,19 @@ impl Mqtt {
             }
             [_, 1 | 0x84] if self.options.is_version_5 => unsupported("does not support MQTT 5"),
             [_, 1] => unsupported("does not support MQTT 3.1.1, which the load generator uses"),
-            [_, 2] => unsupported("rejects clients without a client identifier"),
+            [_, 2] => unsupported(
+                "rejects clients without a client identifier, or with a keep-alive of 65,535 s, \
+                 as Mosquitto does with `max_keepalive`",
+            ),
             [_, 3 | 0x88] => {
                 unsupported("says that its MQTT service is unavailable. Try again later")
             }
             [_, 4 | 0x86] => rejected("bad user name or password"),
             [_, 5 | 0x87] => rejected("not authorized"),
-            [_, code] => Handshake::Rejected(format!("CONNACK with the unknown code {code}")),
+            [_, code] => Handshake::Rejected(match reason_of(*code) {
+                Some(reason) => reason.to_owned(),
+                None => format!("CONNACK with the unknown code {code}"),
+            }),
             _ => Handshake::WrongProtocol,
         }
     }
@@ -527,6 +537,26 @@ fn filter(pattern: &str) -> Vec<u8> {
         name => name,
     });
     tokens.collect::<Vec<_>>().join("/").into_bytes()
+}
+
+/// Describes a reason code of MQTT 5 with which a server rejects or closes a connection.
+fn reason_of(code: u8) -> Option<&'static str> {
+    Some(match code {
+        0x85 => "the client identifier is not valid",
+        0x87 => "not authorized",
+        0x89 => "the server is busy",
+        0x8a => "the client is banned",
+        0x8b => "the server is shutting down",
+        0x8d => "the keep-alive has timed out",
+        0x8e => "another connection has taken over the session",
+        0x93 => "too many messages are in flight; use a smaller --window",
+        0x95 => "a packet is too large",
+        0x96 => "the message rate is too high",
+        0x97 => "a quota is exceeded",
+        0x9b => "the quality of service is not supported",
+        0x9f => "the connection rate is too high",
+        _ => return None,
+    })
 }
 
 /// Shortens a version text such as Mosquitto's `mosquitto version 2.0.11`.

@@ -136,3 +136,33 @@ fn merging_two_roles_verifies_their_deliveries() {
     assert_eq!(code, Some(2));
     assert!(record.aborted.unwrap().contains("no message arrived"));
 }
+
+#[test]
+fn a_limit_on_batches_is_respected_by_the_audit_and_named_for_a_consumer() {
+    const CONFIG: &str = "jetstream { limits { max_request_batch: 256 } }";
+    let folder = tempfile::tempdir().unwrap();
+    for name in ["trunkline", "nats-server"] {
+        let server = start_with_jetstream(name, folder.path(), CONFIG);
+        let run = |work: &str| {
+            let line = format!("run -s {} --warm-up 0 --jetstream {work}", server.address);
+            finished(spawn(&line))
+        };
+
+        for work in [
+            "publish --messages 2000",
+            "consume --stored 2000 --batch 256",
+        ] {
+            let ran = run(work);
+            assert_eq!(ran.code, Some(0), "{name}: {work}: {}", ran.err);
+        }
+
+        let refused = run("consume --stored 2000 --batch 500");
+        assert_eq!(refused.code, Some(2), "{name}: {}", refused.err);
+        assert!(
+            refused.err.contains("Exceeded MaxRequestBatch of 256"),
+            "{}",
+            refused.err
+        );
+        assert!(!refused.err.contains("lost"), "{}", refused.err);
+    }
+}

@@ -11,9 +11,11 @@
 
 use super::IN_FLIGHT_BYTES_MAX;
 use super::config::consumer_name;
+use super::reader::describe_status;
 use crate::load::connection::MessageHandler;
 use crate::load::counters::Counters;
 use crate::load::subscriber::{Subscriber, SubscriberResult};
+use crate::load::{Address, LoadError};
 use crate::scenario::subjects::{SubjectNames, class_of_subscriber};
 use crate::scenario::{JetStream, Scenario, Work};
 use crate::wire::{Message, Wire};
@@ -39,6 +41,8 @@ pub(in crate::load) struct Puller {
     /// The bytes received for a request with `max_bytes`, as the server counts them.
     received_bytes: u64,
     requested_ns: u64,
+    /// A status that no further request can overcome.
+    refusal: Option<String>,
 }
 
 impl Puller {
@@ -71,6 +75,7 @@ impl Puller {
             outstanding: 0,
             received_bytes: 0,
             requested_ns: 0,
+            refusal: None,
         }
     }
 
@@ -128,6 +133,19 @@ impl Puller {
         self.requested_ns = now_ns;
     }
 
+    /// Fails if the server has refused this client's requests for good.
+    #[inline]
+    pub(in crate::load) fn check_refusal(&mut self, address: &Address) -> Result<(), LoadError> {
+        match self.refusal.take() {
+            None => Ok(()),
+            Some(message) => Err(LoadError::JetStream {
+                address: address.clone(),
+                request: String::from_utf8_lossy(&self.pull_subject).into_owned(),
+                message,
+            }),
+        }
+    }
+
     pub(in crate::load) fn finish(self) -> Option<SubscriberResult> {
         self.subscriber.finish()
     }
@@ -143,7 +161,10 @@ impl Puller {
         if status.header.starts_with(BATCH_COMPLETED) {
             return;
         }
-        if status.header.starts_with(MAX_BYTES_REACHED) {
+        if REFUSALS.iter().any(|it| status.header.starts_with(it)) {
+            self.refusal = Some(describe_status(status.header));
+            self.is_paused = true;
+        } else if status.header.starts_with(MAX_BYTES_REACHED) {
             self.complete_batch(now_ns, counters);
         } else if !status.header.starts_with(EXPIRED) {
             // Before its first response, the consumer may just not be known on this server yet.
@@ -207,6 +228,11 @@ const HEARTBEAT: &[u8] = b"NATS/1.0 100";
 const EXPIRED: &[u8] = b"NATS/1.0 408";
 const BATCH_COMPLETED: &[u8] = b"NATS/1.0 409 Batch Completed";
 const MAX_BYTES_REACHED: &[u8] = b"NATS/1.0 409 Message Size Exceeds MaxBytes";
+const REFUSALS: [&[u8]; 3] = [
+    b"NATS/1.0 400",
+    b"NATS/1.0 409 Consumer Deleted",
+    b"NATS/1.0 409 Exceeded MaxRequest",
+];
 
 #[cfg(test)]
 mod tests {

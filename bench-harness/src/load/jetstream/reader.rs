@@ -25,8 +25,6 @@ pub(crate) fn read(
     let info = api.request(&format!("STREAM.INFO.{stream}"), &json!({}))?;
     let count = info["state"]["messages"].as_u64().unwrap_or(0);
     let mean_bytes = info["state"]["bytes"].as_u64().unwrap_or(0) / count.max(1);
-    // Two requests can be outstanding at once.
-    let batch_max = (IN_FLIGHT_BYTES_MAX / 2 / mean_bytes.max(1)).clamp(1, MAX_BATCH);
     // Use a new name, because an earlier attempt may have left its consumer behind.
     let name = format!("audit-{}", random_tag());
     let consumer = json!({
@@ -43,7 +41,13 @@ pub(crate) fn read(
         },
     });
     let create = format!("CONSUMER.CREATE.{stream}.{name}");
-    api.request(&create, &consumer)?;
+    let created = api.request(&create, &consumer)?;
+
+    // The server's `max_request_batch` becomes the consumer's. Two requests can be outstanding.
+    let limit = created["config"]["max_batch"].as_u64().filter(|it| *it > 0);
+    let batch_limit = limit.map_or(MAX_BATCH, |limit| limit.min(MAX_BATCH));
+    let batch_max = (IN_FLIGHT_BYTES_MAX / 2 / mean_bytes.max(1)).clamp(1, batch_limit);
+
     let pull_subject = api.subject(&format!("CONSUMER.MSG.NEXT.{stream}.{name}"));
     let inbox = api.next_inbox();
     let mut requested = 0;
@@ -62,7 +66,7 @@ pub(crate) fn read(
             requested += batch;
         }
         let before = received;
-        let mut has_ended = false;
+        let mut end_status = None;
         let mut should_retry = false;
         api.poll(&mut |message| match message.reply.and_then(sequence) {
             Some(sequence) => {
@@ -76,7 +80,7 @@ pub(crate) fn read(
             }
             // In a cluster, our server may not know the new consumer's subscription yet.
             None if message.is_no_responders && received == 0 => should_retry = true,
-            None => has_ended = true,
+            None => end_status = Some(describe_status(message.header)),
         })?;
         if should_retry {
             requested = 0;
@@ -85,13 +89,27 @@ pub(crate) fn read(
         if received > before {
             last_progress = Instant::now();
         }
-        if has_ended || last_progress.elapsed() > DELIVERY_TIMEOUT {
-            let message = format!("it delivered only {received} of {count} stored messages");
+        if end_status.is_some() || last_progress.elapsed() > DELIVERY_TIMEOUT {
+            let cause = end_status.unwrap_or_else(|| "no response".to_owned());
+            let message =
+                format!("it delivered only {received} of {count} stored messages: {cause}");
             return Err(api.request_error(&create, &message));
         }
     }
     api.request(&format!("CONSUMER.DELETE.{stream}.{name}"), &json!({}))?;
     Ok(())
+}
+
+/// The code and the text of a status message, such as `409 Consumer Deleted`.
+pub(super) fn describe_status(header: &[u8]) -> String {
+    let header = String::from_utf8_lossy(header);
+    let line = header.lines().next().unwrap_or_default();
+    let status = line.trim_start_matches("NATS/1.0").trim();
+
+    if status.contains("MaxRequestBatch") {
+        return format!("{status}. Use a smaller --batch");
+    }
+    status.to_owned()
 }
 
 /// Extracts the stream sequence from an ack subject: the sixth token of
