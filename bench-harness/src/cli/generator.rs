@@ -24,6 +24,9 @@ pub(super) struct Generator {
     /// Distribute all clients evenly over the servers
     #[arg(long)]
     pub(super) spread: bool,
+    /// Run even if an existing stream would store the messages on --prefix or --subject
+    #[arg(long)]
+    fill_existing_stream: bool,
     /// How long a client tries to reconnect before the run ends; 0: not at all [default: 30s, or 0
     /// for a server that the generator starts]
     #[arg(long, value_name = "TIME", value_parser = wait)]
@@ -87,6 +90,7 @@ impl Generator {
             connections_per_thread: self.connections_per_thread,
             pin: self.pin.clone().map_or(default_cores, |Cores(cores)| cores),
             is_spread: self.spread,
+            may_fill_streams: self.fill_existing_stream,
             reconnect_timeout: reconnect.filter(|wait| !wait.is_zero()),
             timeout: self.timeout.unwrap_or(defaults.timeout),
             ..defaults

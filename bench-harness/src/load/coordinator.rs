@@ -42,7 +42,7 @@ pub(super) fn run<W: Wire>(
     preflight::check_payloads(scenario, target, &greeting)?;
     let names = SubjectNames::new(scenario, &run_tag(scenario, settings))
         .with_prefixes(&target.inbox_prefix, &target.api_prefix);
-    let overlap_warning = preflight::check_existing_streams(scenario, target, &names)?;
+    let overlap_warning = preflight::check_existing_streams(scenario, target, &names, settings)?;
     // A new route receives existing subscriptions in arbitrary order, so wait for the routes first.
     propagation::wait(
         target,

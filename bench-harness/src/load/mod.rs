@@ -218,6 +218,8 @@ pub struct Settings {
     pub other_threads: u32,
     /// Distribute all clients evenly over the servers, as client libraries do.
     pub is_spread: bool,
+    /// Run even if an existing stream stores messages on the chosen subjects.
+    pub may_fill_streams: bool,
     /// How long a client tries to reconnect. With `None`, a broken connection fails the run, which
     /// suits a server that the generator has started.
     pub reconnect_timeout: Option<Duration>,
@@ -237,6 +239,7 @@ impl Default for Settings {
             pin: Vec::new(),
             other_threads: 0,
             is_spread: false,
+            may_fill_streams: false,
             reconnect_timeout: None,
             // The default of the official clients for JetStream requests.
             timeout: Duration::from_secs(5),

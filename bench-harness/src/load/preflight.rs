@@ -114,11 +114,13 @@ pub(super) fn check_payloads(
 }
 
 /// Looks for an existing stream on the subjects that the user has chosen. Fails if the scenario
-/// needs those subjects for its own streams, and otherwise returns a warning.
+/// needs those subjects for its own streams, or would fill that stream without the user's consent.
+/// Otherwise returns a warning.
 pub(super) fn check_existing_streams(
     scenario: &Scenario,
     target: &Target,
     names: &SubjectNames,
+    settings: &Settings,
 ) -> Result<Option<String>, LoadError> {
     if target.protocol != Protocol::Nats {
         return Ok(None);
@@ -137,6 +139,10 @@ pub(super) fn check_existing_streams(
     };
 
     match scenario.jetstream.as_ref().map(|it| it.work) {
+        None if !settings.may_fill_streams => Err(LoadError::Settings(format!(
+            "{overlap}, so the run would fill it. Choose another --prefix or --subject, or add \
+             --fill-existing-stream"
+        ))),
         None | Some(Work::Put | Work::Get) => Ok(Some(format!(
             "{overlap}, so its consumers may get this run's messages"
         ))),

@@ -83,7 +83,18 @@ fn an_existing_stream_on_the_chosen_subjects_is_reported() {
             (["--subject", "orders.new"], true),
             (["--prefix", "loadtest"], false),
         ] {
-            let ran = run(&server, &[&subjects[..], &["--rate", "1k"]].concat());
+            let arguments = [&subjects[..], &["--rate", "1k"]].concat();
+            if is_stored {
+                let before = stored();
+                let refused = run(&server, &arguments);
+                assert_eq!(refused.code, Some(2), "{name}: {refused:?}");
+                assert_eq!(stored(), before);
+            }
+
+            let ran = run(
+                &server,
+                &[&arguments[..], &["--fill-existing-stream"]].concat(),
+            );
             assert_eq!(ran.code, Some(0), "{name}: {ran:?}");
             let has_warning = ran.out.contains(r#"stream "orders""#);
             assert_eq!(has_warning, is_stored, "{name}: {ran:?}");
