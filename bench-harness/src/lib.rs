@@ -27,6 +27,7 @@
 //! | `latency` | latency histograms and their files | [`latency::Histograms`] |
 //! | `micro` | instruction counts of the broker's sans-IO parts | [`micro::run`] |
 //! | `atomic_file` | atomically written result files | `atomic_file::AtomicFile` |
+//! | `text` | escapes text from a server | `text::printable` |
 //! | `record` | results as JSON files | [`Record`], [`Comparison`] |
 //! | `report` | results as Markdown and HTML | [`report::run`] |
 //!
@@ -59,6 +60,7 @@ pub mod sink;
 pub mod stamp;
 pub mod sweep;
 mod temporary;
+mod text;
 pub mod thresholds;
 pub mod timeline;
 pub mod trial;

@@ -8,6 +8,7 @@ use crate::load::{self, Address, LoadError, Measurement, Observer, Progress, Set
 use crate::record::{Disk, Machine, Record, SCHEMA, ServerCost, ServerIdentity, Verdict};
 use crate::scenario::{API_PREFIX, Exchange, Scenario};
 use crate::server::Topology;
+use crate::text::printable;
 use crate::timeline;
 use jiff::{Timestamp, Unit};
 use std::fmt;
@@ -102,18 +103,22 @@ impl Run<'_> {
         }
     }
 
-    fn record(&self, scenario: Scenario, started: &str, measurement: Measurement) -> Record {
+    fn record(&self, scenario: Scenario, started: &str, mut measurement: Measurement) -> Record {
+        for slow in &mut measurement.slow_subscribers {
+            slow.server_error = slow.server_error.as_deref().map(printable);
+        }
+
         Record {
             schema: SCHEMA,
             started: started.to_owned(),
             machine: Machine::detect(),
             server: ServerIdentity {
-                version: measurement.server_version,
+                version: printable(&measurement.server_version),
                 ..self.server.clone()
             },
             scenario,
             interrupted: measurement.interrupted,
-            aborted: measurement.aborted,
+            aborted: measurement.aborted.as_deref().map(printable),
             measurement_started: Timestamp::try_from(measurement.started_at)
                 .ok()
                 .map(|time| time.to_string()),
@@ -132,7 +137,11 @@ impl Run<'_> {
             disk: None,
             generator_cost: measurement.generator,
             generator_cores: self.settings.pin.clone(),
-            warnings: measurement.warnings,
+            warnings: measurement
+                .warnings
+                .iter()
+                .map(|it| printable(it))
+                .collect(),
             loads: Vec::new(),
         }
     }

@@ -45,6 +45,7 @@ mod sweep;
 mod trial;
 
 use crate::atomic_file::AtomicFile;
+use crate::text::printable;
 use crate::{micro, report};
 use clap::{Parser, Subcommand};
 use std::io::{self, Write};
@@ -213,7 +214,7 @@ pub fn main() -> ExitCode {
         Command::Servers(arguments) => listing::servers(&arguments),
     };
     result.unwrap_or_else(|failure| {
-        eprintln!("trunkline-bench: {}", failure.text);
+        eprintln!("trunkline-bench: {}", printable(&failure.text));
         ExitCode::from(EXIT_CANNOT_RUN)
     })
 }
@@ -222,7 +223,7 @@ pub fn main() -> ExitCode {
 fn print(text: &str) -> Result<(), Failure> {
     let mut output = io::stdout().lock();
     match output
-        .write_all(text.as_bytes())
+        .write_all(printable(text).as_bytes())
         .and_then(|()| output.flush())
     {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {

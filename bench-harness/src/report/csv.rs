@@ -6,6 +6,7 @@
 use super::input::{Content, Input};
 use crate::record::{Distribution, Fate, Record, ServerCost};
 use crate::scenario::Rate;
+use crate::text::printable;
 use crate::timeline::{Counts, Interval};
 use std::iter::once;
 
@@ -48,12 +49,17 @@ fn line(fields: impl Iterator<Item = String>) -> String {
     fields.join(",") + "\n"
 }
 
-/// Quoted as in RFC 4180.
+/// Quoted as in RFC 4180. Text that a spreadsheet would take for a formula gets an apostrophe.
 fn quoted(field: &str) -> String {
+    let mut field = printable(field);
+    if field.starts_with(['=', '+', '-', '@', '\t']) && field.parse::<f64>().is_err() {
+        field.insert(0, '\'');
+    }
+
     if field.contains([',', '"', '\n', '\r']) {
         format!("\"{}\"", field.replace('"', "\"\""))
     } else {
-        field.to_owned()
+        field
     }
 }
 

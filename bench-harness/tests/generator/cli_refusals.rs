@@ -239,3 +239,21 @@ fn values_that_mean_nothing() {
         assert!(text.contains(expected), "{arguments:?}: {text}");
     }
 }
+
+#[test]
+fn escape_sequences_from_a_server_do_not_reach_the_terminal() {
+    use std::io::{Read, Write};
+
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    std::thread::spawn(move || {
+        for mut socket in listener.incoming().flatten() {
+            drop(socket.write_all(b"INFO {}\r\n-ERR '\x1b[2Jgone'\r\n"));
+            drop(socket.read_to_end(&mut Vec::new()));
+        }
+    });
+
+    let refused = crate::command::ran(&["run", "-s", &address]);
+    assert!(refused.err.contains("[2Jgone"), "{refused:?}");
+    assert!(!refused.err.contains('\x1b'), "{refused:?}");
+}
