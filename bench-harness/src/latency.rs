@@ -111,8 +111,9 @@ impl Distribution {
     }
 }
 
-/// Writes an interval log with the tags `corrected` and `service`. An interval without deliveries
-/// has empty histograms.
+/// Writes an interval log with the tags `corrected` and `service`. It repeats the corrected
+/// histograms without a tag, because HdrHistogram's reader looks for those by default. An interval
+/// without deliveries has empty histograms.
 pub fn write_hlog(
     timeline: &[Interval],
     start_time: SystemTime,
@@ -131,8 +132,12 @@ pub fn write_hlog(
         let Histograms { corrected, service } = histograms.unwrap_or_default();
         let start = duration(interval.start_s)?;
         let length = duration(interval.duration_s)?;
-        for (name, histogram) in [("corrected", &corrected), ("service", &service)] {
-            log.write_histogram(histogram, start, length, Tag::new(name))
+        for (tag, histogram) in [
+            (Tag::new("corrected"), &corrected),
+            (Tag::new("service"), &service),
+            (None, &corrected),
+        ] {
+            log.write_histogram(histogram, start, length, tag)
                 .map_err(|error| match error {
                     IntervalLogWriterError::IoError(error) => error,
                     IntervalLogWriterError::SerializeError(error) => io::Error::other(error),
@@ -286,13 +291,14 @@ mod tests {
         let mut found = Vec::new();
         for entry in IntervalLogIterator::new(&log) {
             if let Ok(LogEntry::Interval(interval)) = entry {
-                let tag = interval.tag().unwrap().as_str().to_owned();
+                let tag = interval.tag().map_or("", |tag| tag.as_str()).to_owned();
                 found.push((tag, interval.encoded_histogram().to_owned()));
             }
         }
         let expected = [
             ("corrected".to_owned(), encode(&histograms.corrected)),
             ("service".to_owned(), encode(&histograms.service)),
+            (String::new(), encode(&histograms.corrected)),
         ];
         assert_eq!(found, expected);
     }

@@ -24,7 +24,7 @@ fn totals_logs_and_plots_come_from_the_timeline() {
     assert_eq!(latencies.map(|it| it.corrected.count).sum::<u64>(), 3000);
 
     let read = |name| fs::read_to_string(path(name)).unwrap();
-    assert_eq!(read("run.hlog").matches(",HISTF").count(), 2 * seconds);
+    assert_eq!(read("run.hlog").matches(",HISTF").count(), 3 * seconds);
     assert_eq!(read("run.csv").lines().count(), 1 + seconds);
     assert!(read("run.html").contains("over time"));
 }
