@@ -140,6 +140,20 @@ pub struct ServerIdentity {
     pub topology: Topology,
 }
 
+impl ServerIdentity {
+    /// The name of a running server that the user has not named.
+    pub const UNNAMED: &str = "given";
+
+    /// What reports call the server.
+    pub fn label(&self) -> &str {
+        if self.name == Self::UNNAMED {
+            &self.address
+        } else {
+            &self.name
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Traffic {
     pub messages: u64,

@@ -6,6 +6,7 @@ use super::generator::Generator;
 use super::site::{Site, server_processes};
 use super::{Failure, failure, listing};
 use crate::load::{Settings, Target};
+use crate::record::ServerIdentity;
 use crate::scenario::Scenario;
 use crate::scenario::file::describe_error;
 use crate::scenario::form::ScenarioOptions;
@@ -168,7 +169,12 @@ impl Setup {
             }
             let target = self.endpoint.target(self.generator.spread)?;
             let pids = self.pids(&target)?;
-            return Ok(Site::running("given", target, pids, self.count_calls));
+            return Ok(Site::running(
+                ServerIdentity::UNNAMED,
+                target,
+                pids,
+                self.count_calls,
+            ));
         };
         self.links.check(scenario)?;
         let server = self.choice.table()?.named(name)?.for_scenario(scenario);

@@ -244,7 +244,7 @@ fn setup_and_warnings(part: &Part<'_>) -> String {
         );
     }
     for server in &part.servers {
-        let name = escape_markdown(&server.name);
+        let name = escape_markdown(server.label());
         let version = escape_markdown(&server.version);
         let _ = writeln!(list, "- Server {name}: {version}{}", server.cluster_note());
     }

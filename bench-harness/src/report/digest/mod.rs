@@ -100,7 +100,7 @@ fn add_sweep<'a>(parts: &mut Vec<Part<'a>>, input: &Input, sweep: &'a Sweep) {
     });
     let part = &mut parts[index];
     let server = sweep.records().next().map(|record| &record.server);
-    let mut label = server.map_or_else(String::new, |server| server.name.clone());
+    let mut label = server.map_or_else(String::new, |server| server.label().to_owned());
     if let Some(stem) = input.path.file_stem()
         && part.sweeps.iter().any(|(other, _)| *other == label)
     {
@@ -189,7 +189,7 @@ impl<'a> Part<'a> {
     fn from_runs(runs: &[(&Input, &'a Record)]) -> Result<Part<'a>, ReportError> {
         let mut part = Part {
             heading: match runs {
-                [(_, single)] => format!("{} on {}", single.scenario.name, single.server.name),
+                [(_, single)] => format!("{} on {}", single.scenario.name, single.server.label()),
                 _ => pluralize(runs.len(), "single run"),
             },
             ..Part::default()
@@ -207,15 +207,15 @@ impl<'a> Part<'a> {
                 .collect();
             let mut series = Vec::new();
             for (slot, (input, record)) in matching.iter().enumerate() {
-                let name = &record.server.name;
+                let name = record.server.label();
                 let is_unique = matching
                     .iter()
-                    .filter(|(_, other)| other.server.name == *name)
+                    .filter(|(_, other)| other.server.label() == name)
                     .count()
                     == 1;
                 let label = match input.path.file_stem() {
                     Some(stem) if !is_unique => format!("{name} ({})", stem.to_string_lossy()),
-                    _ => name.clone(),
+                    _ => name.to_owned(),
                 };
                 series.push(Series::from_runs(input, label, slot, vec![record])?);
             }

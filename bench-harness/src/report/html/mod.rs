@@ -201,7 +201,7 @@ fn render_methodology(part: &Part<'_>) -> String {
         let _ = writeln!(
             text,
             "<div><dt>{}</dt><dd>{}{}<br><code>{}</code></dd></div>",
-            Escaped(&server.name),
+            Escaped(server.label()),
             Escaped(&server.version),
             server.cluster_note(),
             Escaped(&command)
