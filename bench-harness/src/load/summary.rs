@@ -147,7 +147,9 @@ impl Summary<'_> {
             .fold(0.0, f64::max);
         let was_bottleneck = match self.scenario.rate {
             Rate::Saturate => busiest_thread > BUSY_THRESHOLD,
-            Rate::PerSecond(_) => is_lag_significant(lag_p99_ns(results), latency),
+            Rate::PerSecond(_) => {
+                busiest_thread > IDLE_THRESHOLD && is_lag_significant(lag_p99_ns(results), latency)
+            }
         };
         #[expect(clippy::cast_precision_loss, reason = "a cost to look at")]
         let ns_per_message = (user_ns + system_ns) as f64 / messages.max(1) as f64;
@@ -265,5 +267,8 @@ pub(super) fn seconds(ns: u64) -> f64 {
 
 /// A thread that is busy for this share of the time may be the bottleneck.
 const BUSY_THRESHOLD: f64 = 0.95;
+/// A thread that is less busy than this is no bottleneck. If it is late, the machine has woken it
+/// late, which delays the server too.
+const IDLE_THRESHOLD: f64 = 0.25;
 const CHURN_ON_TIME_MIN: f64 = 0.95;
 const LAG_THRESHOLD_NS: u64 = 100_000;
