@@ -110,17 +110,16 @@ jobs:
           cargo install --locked --git "file://$PWD" trunkline bench-harness
           trunkline-bench run stream-publish-window --start trunkline
 
-  # The README names the oldest Rust that builds the broker.
-  oldest-rust:
+  # `ci` uses the rust-version of Cargo.toml.
+  newest-rust:
     runs-on: ubuntu-24.04
-    timeout-minutes: 20
+    timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
-      - name: Build with the rust-version of Cargo.toml
+      - name: Lint with the newest Rust
         run: |
-          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
-          rustup toolchain install "$version" --profile minimal
-          cargo "+$version" build --locked --bins
+          rustup toolchain install stable --profile minimal --component clippy
+          cargo +stable clippy --workspace --all-targets --locked -- -D warnings
 
   advisories:
     runs-on: ubuntu-24.04
