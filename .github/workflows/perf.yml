@@ -1,5 +1,5 @@
-# Compares the speed of a change with its base commit and with nats-server, and fails on a significant
-# regression. The tables are in the job's summary. `scripts/perf-job` does the same anywhere.
+# Compares the speed of a change with its base commit, the last release and nats-server, and fails on
+# a significant regression. The tables are in the job's summary. `scripts/perf-job` does the same anywhere.
 name: perf
 
 on:
@@ -11,12 +11,18 @@ on:
 permissions:
   contents: read
 
+# Each push is compared only with the one before, so none may cancel another's run.
 concurrency:
-  group: perf-${{ github.ref }}
+  group: perf-${{ github.event.pull_request.number || github.sha }}
   cancel-in-progress: true
 
 jobs:
   perf:
+    strategy:
+      fail-fast: false
+      matrix:
+        # The comparison with the release catches small losses that add up.
+        base: [previous, release]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
@@ -35,19 +41,21 @@ jobs:
             ~/.cargo/registry/cache
             ~/.cache/pip
             target
-          key: perf-${{ runner.os }}-${{ hashFiles('Cargo.lock') }}-${{ github.sha }}
+          key: perf-${{ matrix.base }}-${{ runner.os }}-${{ hashFiles('Cargo.lock') }}-${{ github.sha }}
           restore-keys: |
-            perf-${{ runner.os }}-${{ hashFiles('Cargo.lock') }}-
-            perf-${{ runner.os }}-
+            perf-${{ matrix.base }}-${{ runner.os }}-${{ hashFiles('Cargo.lock') }}-
+            perf-${{ matrix.base }}-${{ runner.os }}-
       - name: Comparison
         env:
           # Of a push to main the commit before; empty when started by hand.
           BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
-        run: scripts/perf-job "$BASE"
+        run: |
+          [ "${{ matrix.base }}" = previous ] || BASE=$(scripts/ci/last-release)
+          scripts/perf-job "$BASE"
       - uses: actions/upload-artifact@v4
         if: always()
         with:
-          name: perf
+          name: perf-${{ matrix.base }}
           path: |
             target/perf/*.json
             target/perf/*.html
