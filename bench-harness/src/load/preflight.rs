@@ -6,7 +6,7 @@ use super::envelope::HEADER_BYTES_MAX;
 use super::jetstream::Api;
 use super::{LoadError, Settings, Target};
 use crate::scenario::subjects::SubjectNames;
-use crate::scenario::{Exchange, Length, Scenario, Sharing, Work};
+use crate::scenario::{API_PREFIX, Exchange, INBOX_PREFIX, Length, Scenario, Sharing, Work};
 use crate::wire::{Greeting, Protocol, Wire};
 use mio::Poll;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -122,29 +122,33 @@ pub(super) fn check_existing_streams(
     names: &SubjectNames,
     settings: &Settings,
 ) -> Result<Option<String>, LoadError> {
-    if target.protocol != Protocol::Nats {
+    // The keys of a bucket are below `$KV`, whatever their prefix.
+    let work = scenario.jetstream.as_ref().map(|it| it.work);
+    if target.protocol != Protocol::Nats || matches!(work, Some(Work::Put | Work::Get)) {
         return Ok(None);
     }
 
-    let chosen = &scenario.subjects;
-    let overlap = if !chosen.names.is_empty() {
-        find_overlap(target, &chosen.names)
-    } else if !chosen.prefix.is_empty() {
-        find_overlap(target, &[names.generated_subjects()])
-    } else {
-        None
-    };
+    // A stream in the server's own domain gets the messages too.
+    let subjects = chosen_subjects(scenario, names);
+    let mut overlap = find_overlap(target, &subjects);
+    if overlap.is_none() && target.api_prefix != API_PREFIX {
+        let local = Target {
+            api_prefix: API_PREFIX.to_owned(),
+            ..target.clone()
+        };
+        overlap = find_overlap(&local, &subjects);
+    }
     let Some(overlap) = overlap else {
         return Ok(None);
     };
 
-    match scenario.jetstream.as_ref().map(|it| it.work) {
-        None if !settings.may_fill_streams => Err(LoadError::Settings(format!(
-            "{overlap}, so the run would fill it. Choose another --prefix or --subject, or add \
-             --fill-existing-stream"
-        ))),
-        None | Some(Work::Put | Work::Get) => Ok(Some(format!(
+    match work {
+        None if settings.may_fill_streams => Ok(Some(format!(
             "{overlap}, so its consumers may get this run's messages"
+        ))),
+        None => Err(LoadError::Settings(format!(
+            "{overlap}, so the run would fill it. Choose other subjects, or add \
+             --fill-existing-stream"
         ))),
         Some(_) => Err(LoadError::Settings(format!(
             "{overlap}, so the run cannot create its own. Choose another --prefix or --subject"
@@ -152,9 +156,32 @@ pub(super) fn check_existing_streams(
     }
 }
 
+/// The subjects of the run that the user's options have put where an application may have streams.
+fn chosen_subjects(scenario: &Scenario, names: &SubjectNames) -> Vec<String> {
+    let chosen = &scenario.subjects;
+    let mut subjects = chosen.names.clone();
+    if subjects.is_empty() && !chosen.prefix.is_empty() {
+        // With a depth of 1, the subjects are not below the run's own token.
+        let mut first = Vec::new();
+        names.write(0, &mut first);
+        subjects.push(names.generated_subjects());
+        subjects.push(String::from_utf8_lossy(&first).into_owned());
+    }
+
+    let has_replies = scenario.exchange != Exchange::Publish && scenario.jetstream.is_none();
+    if has_replies && chosen.inbox_prefix != INBOX_PREFIX {
+        subjects.push(format!("{}.>", chosen.inbox_prefix));
+    }
+    subjects
+}
+
 /// Describes the first stream that stores messages on any of the subjects. Returns `None` also if
 /// the lookup fails, because JetStream is off or the user may not use its API.
 fn find_overlap(target: &Target, subjects: &[String]) -> Option<String> {
+    if subjects.is_empty() {
+        return None;
+    }
+
     let mut api = Api::open(target).ok()?.with_timeout(STREAM_LOOKUP_TIMEOUT);
     for subject in subjects {
         let request = json!({ "subject": subject });

@@ -70,13 +70,22 @@ fn an_existing_stream_on_the_chosen_subjects_is_reported() {
         api_with(
             address,
             "STREAM.CREATE.orders",
-            r#"{"name":"orders","subjects":["orders.>"]}"#,
+            r#"{"name":"orders","subjects":["orders.>","ev.*"]}"#,
         );
 
         let refused = run(&server, &["stream-publish-window", "--prefix", "orders.eu"]);
         assert_eq!(refused.code, Some(2), "{name}: {refused:?}");
         assert!(refused.err.contains(r#"stream "orders""#), "{refused:?}");
-        assert_eq!(stored(), 0);
+        for line in [
+            "--prefix ev --depth 1",
+            "--prefix orders --js-domain other",
+            "--request --inbox-prefix orders.inbox",
+        ] {
+            let refused = run(&server, &Vec::from_iter(line.split(' ')));
+            assert!(refused.err.contains("would fill it"), "{name}: {refused:?}");
+        }
+        // Only the response to the check itself has reached the chosen inbox.
+        assert_eq!(stored(), 1);
 
         for (subjects, is_stored) in [
             (["--prefix", "orders.eu"], true),
