@@ -214,11 +214,15 @@ impl Record {
             load.judge(thresholds.for_loads());
         }
 
-        let applied = if self.interrupted {
-            thresholds.for_verification()
-        } else {
-            thresholds
-        };
+        let mut applied = thresholds;
+        if self.interrupted {
+            applied = thresholds.for_verification();
+        }
+        // Only one half of a split run has latencies. `merge` checks them again.
+        if self.part.is_some() && self.latency.is_none() {
+            applied.max_p99_ns = None;
+        }
+
         self.judgement = Some(Judgement {
             thresholds,
             violations: applied.violations(self),
@@ -244,8 +248,13 @@ impl Record {
         thresholds.violations(self).is_empty()
     }
 
+    pub fn has_failed(&self) -> bool {
+        self.aborted.is_some() || !self.violations().is_empty()
+    }
+
+    /// An interrupted run, or one half of a run, has not passed even if it has not failed.
     pub fn has_passed(&self) -> bool {
-        self.aborted.is_none() && self.violations().is_empty()
+        !self.has_failed() && !self.interrupted && self.part.is_none()
     }
 
     /// Deliveries or successful replies per second. If the run has neither, publishes per second.

@@ -120,8 +120,18 @@ pub(super) fn merge(arguments: &MergeArguments) -> Result<ExitCode, Failure> {
         records.push(*record);
     }
     let mut record = crate::merge::merge(&records).map_err(failure)?;
-    let recorded = records.iter().map(Record::thresholds);
-    record.judge(recorded.fold(arguments.limits.thresholds(), Thresholds::or));
+    let given = arguments.limits.thresholds();
+    let thresholds = records
+        .iter()
+        .map(Record::thresholds)
+        .fold(given, Thresholds::or);
+    let disagrees = |run: &Record| given.or(run.thresholds()).or(thresholds) != thresholds;
+    if records.iter().any(disagrees) {
+        return Err(failure(
+            "the runs have different thresholds. Give `merge` the ones that apply",
+        ));
+    }
+    record.judge(thresholds);
 
     arguments.output.check(&record.scenario)?;
     let histograms = Histograms::decode(&record.latency).map_err(failure)?;

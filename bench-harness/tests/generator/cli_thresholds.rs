@@ -159,3 +159,17 @@ fn a_report_passes_the_errors_that_the_run_tolerates() {
         assert_eq!(report.contains("FAILED"), !has_passed, "{report}");
     }
 }
+
+#[test]
+fn an_interrupted_run_has_neither_failed_its_thresholds_nor_passed() {
+    let (mut record, _) = result::<Record>("run --start trunkline --messages 2000 --warm-up 0");
+    record.interrupted = true;
+    record.judge(Thresholds {
+        max_p99_ns: Some(1.0),
+        ..Thresholds::default()
+    });
+
+    assert!(!record.has_failed() && !record.has_passed());
+    let report = report_of(&serde_json::to_string(&record).unwrap());
+    assert!(!report.contains("The run passed"), "{report}");
+}

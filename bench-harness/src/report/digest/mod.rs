@@ -297,7 +297,7 @@ impl<'a> Part<'a> {
 
     fn runs_outcome(&self) -> (bool, String) {
         let runs = self.runs().count();
-        let failed = self.runs().filter(|run| !run.has_passed()).count();
+        let failed = self.runs().filter(|run| run.has_failed()).count();
         let unmeasured = self
             .series()
             .filter(|series| series.runs.is_empty())
@@ -317,7 +317,9 @@ impl<'a> Part<'a> {
             return (false, sentence.to_owned());
         }
         let missed: Vec<String> = self.runs().filter_map(Record::missed_rate).collect();
+        let interrupted = self.runs().filter(|run| run.interrupted).count();
         let mut sentence = match (&missed[..], runs) {
+            ([], _) if interrupted > 0 => "Verification passed so far".to_owned(),
             ([], 1) => "The run passed".to_owned(),
             ([], _) => format!("All {runs} runs passed"),
             ([single], 1) => format!("The rate was not reached: {single}. Verification passed"),
@@ -333,7 +335,6 @@ impl<'a> Part<'a> {
         } else {
             ": no message was lost or duplicated."
         });
-        let interrupted = self.runs().filter(|run| run.interrupted).count();
         if interrupted > 0 {
             sentence.push_str(&format!(" Interrupted: {}.", pluralize(interrupted, "run")));
         }
