@@ -113,7 +113,7 @@ impl Run<'_> {
             started: started.to_owned(),
             machine: Machine::detect(),
             server: ServerIdentity {
-                version: printable(&measurement.server_version),
+                version: printable(&measurement.server_version.replace('\n', " ")),
                 ..self.server.clone()
             },
             scenario,
