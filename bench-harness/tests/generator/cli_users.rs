@@ -76,6 +76,8 @@ fn an_existing_stream_on_the_chosen_subjects_is_reported() {
         let refused = run(&server, &["stream-publish-window", "--prefix", "orders.eu"]);
         assert_eq!(refused.code, Some(2), "{name}: {refused:?}");
         assert!(refused.err.contains(r#"stream "orders""#), "{refused:?}");
+        assert_eq!(stored(), 0);
+
         for line in [
             "--prefix ev --depth 1",
             "--prefix orders --js-domain other",
