@@ -144,7 +144,7 @@ impl ServerIdentity {
     /// The name of a running server that the user has not named.
     pub const UNNAMED: &str = "given";
 
-    /// What reports call the server.
+    /// Returns the server's name, or its address if it has none.
     pub fn label(&self) -> &str {
         if self.name == Self::UNNAMED {
             &self.address

@@ -104,6 +104,9 @@ impl Run<'_> {
     }
 
     fn record(&self, scenario: Scenario, started: &str, mut measurement: Measurement) -> Record {
+        for warning in &mut measurement.warnings {
+            *warning = printable(warning);
+        }
         for slow in &mut measurement.slow_subscribers {
             slow.server_error = slow.server_error.as_deref().map(printable);
         }
@@ -137,11 +140,7 @@ impl Run<'_> {
             disk: None,
             generator_cost: measurement.generator,
             generator_cores: self.settings.pin.clone(),
-            warnings: measurement
-                .warnings
-                .iter()
-                .map(|it| printable(it))
-                .collect(),
+            warnings: measurement.warnings,
             loads: Vec::new(),
         }
     }

@@ -122,9 +122,13 @@ pub(super) fn check_existing_streams(
     names: &SubjectNames,
     settings: &Settings,
 ) -> Result<Option<String>, LoadError> {
+    if target.protocol != Protocol::Nats {
+        return Ok(None);
+    }
     // The keys of a bucket are below `$KV`, whatever their prefix.
-    let work = scenario.jetstream.as_ref().map(|it| it.work);
-    if target.protocol != Protocol::Nats || matches!(work, Some(Work::Put | Work::Get)) {
+    if let Some(jetstream) = &scenario.jetstream
+        && matches!(jetstream.work, Work::Put | Work::Get)
+    {
         return Ok(None);
     }
 
@@ -142,7 +146,7 @@ pub(super) fn check_existing_streams(
         return Ok(None);
     };
 
-    match work {
+    match scenario.jetstream {
         None if settings.may_fill_streams => Ok(Some(format!(
             "{overlap}, so its consumers may get this run's messages"
         ))),
@@ -156,7 +160,7 @@ pub(super) fn check_existing_streams(
     }
 }
 
-/// The subjects of the run that the user's options have put where an application may have streams.
+/// Returns the subjects that depend on `--subject`, `--prefix` or `--inbox-prefix`.
 fn chosen_subjects(scenario: &Scenario, names: &SubjectNames) -> Vec<String> {
     let chosen = &scenario.subjects;
     let mut subjects = chosen.names.clone();

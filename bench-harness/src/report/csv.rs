@@ -56,7 +56,7 @@ fn quoted(field: &str) -> String {
         field.insert(0, '\'');
     }
 
-    if field.contains([',', '"', '\n', '\r']) {
+    if field.contains([',', '"', '\n']) {
         format!("\"{}\"", field.replace('"', "\"\""))
     } else {
         field
