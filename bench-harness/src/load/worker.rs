@@ -42,6 +42,9 @@ pub(super) struct Worker<W> {
     disconnected: Vec<usize>,
     first_disconnect: Option<String>,
     next_tick_ns: u64,
+    /// The shortest keep-alive time that a server has set.
+    keep_alive: Option<Duration>,
+    next_ping_ns: u64,
     counters: Counters,
     shared_counters: Arc<SharedCounters>,
     buffer: Vec<u8>,
@@ -107,7 +110,14 @@ impl<W: Wire> Worker<W> {
         let churn = clients
             .iter()
             .position(|client| matches!(client.role, Role::Churn(_)));
+        let keep_alive = clients
+            .iter()
+            .filter_map(|client| client.connection.wire.keep_alive())
+            .min();
+
         let mut worker = Worker {
+            keep_alive,
+            next_ping_ns: 0,
             churn,
             clients_with_timeouts: (0..clients.len()).filter(has_timeouts).collect(),
             specs: plan.specs,
@@ -235,9 +245,27 @@ impl<W: Wire> Worker<W> {
         }
     }
 
+    fn keep_connections_alive(&mut self, now_ns: u64) {
+        let Some(keep_alive) = self.keep_alive else {
+            return;
+        };
+        if now_ns < self.next_ping_ns {
+            return;
+        }
+
+        self.next_ping_ns = now_ns + duration_ns(keep_alive) / 2;
+        for index in 0..self.clients.len() {
+            let connection = &mut self.clients[index].connection;
+            connection.wire.ping(&mut connection.out.bytes);
+            self.mark_runnable(index);
+        }
+    }
+
     /// Handles the timeouts of replies, pull requests and reconnects.
     fn tick(&mut self, now_ns: u64) -> Result<(), LoadError> {
         self.next_tick_ns = now_ns + duration_ns(TICK);
+        self.keep_connections_alive(now_ns);
+
         for position in 0..self.clients_with_timeouts.len() {
             let index = self.clients_with_timeouts[position];
             if self.clients[index].tick(now_ns, &mut self.counters) {

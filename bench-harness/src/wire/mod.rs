@@ -16,6 +16,7 @@ mod signer;
 pub(crate) mod streaming;
 
 use std::fmt;
+use std::time::Duration;
 
 pub use signer::Signer;
 
@@ -149,6 +150,14 @@ pub trait Wire: Sized + Send + 'static {
 
     /// Requests an [`Event::Flushed`]. A connection has at most one outstanding flush.
     fn flush(&mut self, out: &mut Vec<u8>);
+
+    /// The longest time that the server allows between two packets, if it has named one.
+    fn keep_alive(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Appends a ping whose response causes no event. Only with a [`keep_alive`](Wire::keep_alive).
+    fn ping(&mut self, _out: &mut Vec<u8>) {}
 
     /// Parses the next frame. *Hot path.*
     fn parse<'a>(&mut self, received: &'a [u8]) -> Parsed<'a>;

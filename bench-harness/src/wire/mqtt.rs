@@ -10,11 +10,13 @@
 //! - With QoS 0, nothing is acknowledged, and a server may drop messages. Only verification detects
 //!   that. With QoS 2, the driver does not suppress repeated deliveries.
 //! - The default keep-alive time is longer than any run, so idle connections need no pings.
+//!   With MQTT 5, the server may set a shorter one.
 //! - A server may respond to a ping before an earlier SUBSCRIBE. A flush waits for both.
 //! - Deliveries have no subscription id.
 
 use super::{Credentials, Event, Greeting, Handshake, Message, ParseError, Parsed, Protocol, Wire};
 use std::mem;
+use std::time::Duration;
 
 /// How a connection uses MQTT.
 #[derive(Debug, Clone)]
@@ -52,6 +54,9 @@ pub struct Mqtt {
     options: Options,
     is_accepted: bool,
     server_version: Option<String>,
+    server_keep_alive_s: Option<u16>,
+    /// Number of keep-alive pings awaiting a PINGRESP.
+    pending_pings: u64,
     /// The id of the last SUBSCRIBE or UNSUBSCRIBE. Never 0 after the first.
     packet_id: u16,
     /// Number of subscriptions awaiting a SUBACK.
@@ -76,6 +81,8 @@ impl Wire for Mqtt {
             options: Options::default(),
             is_accepted: false,
             server_version: None,
+            server_keep_alive_s: None,
+            pending_pings: 0,
             packet_id: 0,
             pending_subacks: 0,
             is_flush_deferred: false,
@@ -211,6 +218,18 @@ impl Wire for Mqtt {
         write_packet(out, PINGREQ, &[]);
     }
 
+    fn keep_alive(&self) -> Option<Duration> {
+        match self.server_keep_alive_s {
+            None | Some(0) => None,
+            Some(seconds) => Some(Duration::from_secs(seconds.into())),
+        }
+    }
+
+    fn ping(&mut self, out: &mut Vec<u8>) {
+        self.pending_pings += 1;
+        write_packet(out, PINGREQ, &[]);
+    }
+
     #[inline]
     fn parse<'a>(&mut self, received: &'a [u8]) -> Parsed<'a> {
         match packet(received, &self.options) {
@@ -235,6 +254,11 @@ impl Mqtt {
         match packet.first_byte {
             first if first & TYPE_MASK == PUBLISH => self.handle_publish(packet),
             PUBACK | PUBREC | PUBREL | PUBCOMP => self.handle_ack(packet),
+            // If this is the response to a flush, that to the later ping stands in for it.
+            PINGRESP if self.pending_pings > 0 => {
+                self.pending_pings -= 1;
+                Some(Event::Other)
+            }
             PINGRESP if self.pending_subacks > 0 => {
                 self.is_flush_deferred = true;
                 Some(Event::Other)
@@ -362,6 +386,8 @@ impl Mqtt {
     fn handle_connack(&mut self, body: &[u8], out: &mut Vec<u8>) -> Handshake {
         let unsupported = |reason: &str| Handshake::Unsupported(reason.to_owned());
         let rejected = |reason: &str| Handshake::Rejected(reason.to_owned());
+        self.server_keep_alive_s = server_keep_alive_s(&body[2..]);
+
         // The second byte is the return code. Codes from 0x80 up are the MQTT 5 equivalents.
         match &body[..2] {
             [_, 0] if !self.options.client_id.is_empty() => Handshake::Ready(Greeting::default()),
@@ -462,6 +488,31 @@ fn packet<'a>(received: &'a [u8], options: &Options) -> Result<Packet<'a>, Parse
         body: body.ok_or(ParseError::Incomplete)?,
         length: start + length,
     })
+}
+
+/// Finds the Server Keep Alive in the properties of a CONNACK.
+fn server_keep_alive_s(properties: &[u8]) -> Option<u16> {
+    let u16_at = |bytes: &[u8], offset: usize| {
+        let number = bytes.get(offset..)?.first_chunk()?;
+        Some(u16::from_be_bytes(*number))
+    };
+    let string_end = |bytes: &[u8], offset| Some(offset + 2 + usize::from(u16_at(bytes, offset)?));
+
+    let (_, width) = decode_varint(properties).ok()?;
+    let mut rest = &properties[width..];
+    loop {
+        let (id, value) = rest.split_first()?;
+        // The types are in section 2.2.2.2 of the specification.
+        let length = match *id {
+            SERVER_KEEP_ALIVE => return u16_at(value, 0),
+            0x24 | 0x25 | 0x28..=0x2a => 1,
+            0x21 | 0x22 => 2,
+            SESSION_EXPIRY | 0x27 => 4,
+            USER_PROPERTY => string_end(value, string_end(value, 0)?)?,
+            _ => string_end(value, 0)?,
+        };
+        rest = value.get(length..)?;
+    }
 }
 
 /// The QoS in the first byte of a PUBLISH.
@@ -592,6 +643,8 @@ const HAS_USER: u8 = 0x80;
 /// The property that makes a session of version 5 persistent, and its value.
 const SESSION_EXPIRY: u8 = 0x11;
 const SESSION_EXPIRY_S: u32 = 3600;
+const SERVER_KEEP_ALIVE: u8 = 0x13;
+const USER_PROPERTY: u8 = 0x26;
 /// The largest possible keep-alive. A server times out after 1.5 times this value, which is 27
 /// hours, and a run takes at most 25 hours. The value 0 (no timeout) is not used, because some
 /// servers reject it.

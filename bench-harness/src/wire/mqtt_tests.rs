@@ -312,3 +312,39 @@ fn delivery<'a>(subject: &'a [u8], payload: &'a [u8]) -> Event<'a> {
         is_no_responders: false,
     })
 }
+
+fn version_5() -> Mqtt {
+    let mut driver = mqtt();
+    driver.configure(&Options {
+        client_id: "device".to_owned(),
+        is_version_5: true,
+        ..Options::default()
+    });
+    driver
+}
+
+#[test]
+fn the_servers_keep_alive_is_found_behind_other_properties() {
+    let connack =
+        b"\x20\x19\0\0\x16\x22\0\x13\x26\0\x01a\0\x01b\x12\0\x02id\x24\x01\x29\x01\x13\0\x3c";
+    let mut driver = version_5();
+    driver.handshake(connack, &mut Vec::new());
+    assert_eq!(driver.keep_alive(), Some(Duration::from_secs(60)));
+
+    driver.ping(&mut Vec::new());
+    driver.flush(&mut Vec::new());
+    assert_eq!(driver.parse(b"\xd0\0"), Parsed::Event(2, Event::Other));
+    assert_eq!(driver.parse(b"\xd0\0"), Parsed::Event(2, Event::Flushed));
+}
+
+#[test]
+fn a_reason_code_names_its_cause() {
+    let (_, state) = version_5().handshake(b"\x20\x03\0\x97\0", &mut Vec::new());
+    assert_eq!(state, Handshake::Rejected("a quota is exceeded".to_owned()));
+
+    let timed_out = Event::Error(b"the keep-alive has timed out");
+    assert_eq!(
+        version_5().parse(b"\xe0\x01\x8d"),
+        Parsed::Event(3, timed_out)
+    );
+}

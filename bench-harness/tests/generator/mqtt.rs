@@ -1,6 +1,7 @@
 //! QoS 1 and 2, version 5, persistent sessions and the trials, with real servers and small sizes.
 
 use crate::command::{rejection, result};
+use crate::drivers::{server, started};
 use bench_harness::record::Trials;
 use bench_harness::scenario::file::ScenarioFile;
 use bench_harness::{Comparison, Record};
@@ -105,4 +106,18 @@ fn wrong_options_are_refused() {
         let text = rejection(line);
         assert!(text.contains(words), "{line}: {text}");
     }
+}
+
+/// Mosquitto closes a silent connection after one and a half times its `max_keepalive`.
+#[test]
+fn idle_clients_keep_to_the_servers_keep_alive() {
+    let mut mosquitto = server("mosquitto-tuned");
+    mosquitto.config.push_str("max_keepalive 10\n");
+    let mosquitto = started(&mosquitto);
+
+    let (record, text): (Record, _) = result(&format!(
+        "run -s mqtt://{} --mqtt-version 5 --rate 10 --duration 22s --warm-up 0",
+        mosquitto.address
+    ));
+    assert_eq!(record.delivered.messages, 220, "{text}");
 }
