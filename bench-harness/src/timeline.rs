@@ -70,6 +70,10 @@ impl Counts {
         self.disconnects > 0 || self.pull_retries > 0
     }
 
+    pub(crate) fn has_failed_requests(&self) -> bool {
+        self.rejected > 0 || self.timed_out > 0 || self.pull_retries > 0
+    }
+
     /// The counts that are zero in a healthy run, with their names for reports.
     pub(crate) fn problems(&self) -> [(&'static str, u64); 4] {
         [

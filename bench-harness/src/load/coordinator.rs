@@ -235,9 +235,10 @@ impl Coordinator<'_> {
     }
 
     /// Whether a failure during the measurement is an error. With reconnection enabled, losing the
-    /// server only aborts the run, and its record is kept.
+    /// server or a consumer only aborts the run, and its record is kept.
     fn is_fatal(&self, error: &LoadError) -> bool {
-        !error.is_disconnect() || self.settings.reconnect_timeout.is_none()
+        let is_refusal = matches!(error, LoadError::JetStream { .. });
+        !(error.is_disconnect() || is_refusal) || self.settings.reconnect_timeout.is_none()
     }
 
     /// Waits for the connections and for the start time, and runs the warm-up.

@@ -48,6 +48,8 @@ pub enum LoadError {
         request: String,
         message: String,
     },
+    /// A stream or a consumer of the run no longer exists.
+    Deleted(String),
     /// The cluster did not reach an expected state in time.
     Timeout { what: &'static str, waited_s: u64 },
     /// The protocol lacks something that the scenario needs.
@@ -89,6 +91,14 @@ impl LoadError {
             }
             _ => false,
         }
+    }
+
+    /// Whether the JetStream API does not know the stream or the consumer.
+    pub(super) fn is_not_found(&self) -> bool {
+        let LoadError::JetStream { message, .. } = self else {
+            return false;
+        };
+        matches!(message.as_str(), "stream not found" | "consumer not found")
     }
 }
 
@@ -176,6 +186,7 @@ impl fmt::Display for LoadError {
                 f,
                 "the JetStream request {request} to the server at {address} failed: {message}"
             ),
+            LoadError::Deleted(what) => write!(f, "the {what} was deleted during the run"),
             LoadError::Timeout { what, waited_s } => write!(f, "after {waited_s} s, {what}"),
             LoadError::Unsupported { protocol, what } => {
                 write!(

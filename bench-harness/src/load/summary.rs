@@ -60,7 +60,9 @@ impl Summary<'_> {
             let delivery_verdict = evidence.delivery_verdict(self.scenario, &mut warnings);
             verification::add(&mut verdict, &delivery_verdict);
         }
+
         let mut stored = None;
+        let mut unverified = None;
         if let Some(streams) = streams {
             let audit_report = streams.finish(
                 &evidence,
@@ -72,10 +74,19 @@ impl Summary<'_> {
             verification::add(&mut verdict, &audit_report.verdict);
             verdict.lost = lost;
             warnings.extend(audit_report.problems);
-            self.aborted = self.aborted.or(audit_report.unverified);
+            unverified = audit_report.unverified;
             stored = audit_report.stored;
         }
-        self.aborted = self.stall_reason().or(self.aborted);
+
+        let reasons = [
+            self.stall_reason().or_else(|| self.aborted.take()),
+            unverified,
+        ];
+        let reasons: Vec<String> = reasons.into_iter().flatten().collect();
+        if !reasons.is_empty() {
+            self.aborted = Some(reasons.join("; "));
+        }
+
         let has_received = results
             .iter()
             .any(|entry| entry.counters.last_activity_ns > 0);

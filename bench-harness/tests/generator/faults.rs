@@ -177,3 +177,36 @@ fn a_hangup_ends_the_run_and_deletes_its_stream() {
     assert_eq!(finished(child).code, Some(130));
     assert_eq!(api(server.address, "STREAM.NAMES")["total"], 0);
 }
+
+#[test]
+fn a_deleted_stream_or_consumer_is_named_and_is_no_failover() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = start_with_jetstream("trunkline", folder.path(), "");
+    for (work, kind) in [
+        ("live --rate 1k --duration 2s", "stream"),
+        ("get --rate 1k --duration 2s", "stream"),
+        ("fetch --stored 500k --batch 1", "consumer"),
+    ] {
+        let mut child = spawn(&format!(
+            "run -s {} --jetstream {work} --warm-up 0 --max-errors 100% --progress",
+            server.address
+        ));
+        await_measurement(&mut child);
+        let streams = api(server.address, "STREAM.NAMES");
+        let stream = streams["streams"][0].as_str().unwrap();
+        let request = match kind {
+            "stream" => format!("STREAM.DELETE.{stream}"),
+            _ => format!("CONSUMER.DELETE.{stream}.reader-0"),
+        };
+        assert_eq!(api(server.address, &request)["success"], true);
+
+        let (record, ran) = record_of(child);
+        assert_eq!(ran.code, Some(2), "{work}: {}", ran.err);
+        let reason = record.aborted.unwrap();
+        assert!(reason.contains(&format!("the {kind} ")), "{reason}");
+        assert!(
+            reason.contains(&format!("{stream} was deleted")),
+            "{reason}"
+        );
+    }
+}

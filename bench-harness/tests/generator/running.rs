@@ -166,3 +166,42 @@ fn a_limit_on_batches_is_respected_by_the_audit_and_named_for_a_consumer() {
         assert!(!refused.err.contains("lost"), "{}", refused.err);
     }
 }
+
+#[test]
+fn a_bucket_fits_a_short_limit_on_duplicate_windows() {
+    const CONFIG: &str = r#"jetstream { limits { duplicate_window: "10s" } }"#;
+    let folder = tempfile::tempdir().unwrap();
+    for name in ["trunkline", "nats-server"] {
+        let server = start_with_jetstream(name, folder.path(), CONFIG);
+        let line = format!("run -s {} --jetstream put {SHORT}", server.address);
+        let ran = finished(spawn(&line));
+        assert_eq!(ran.code, Some(0), "{name}: {}", ran.err);
+    }
+}
+
+#[test]
+fn merge_applies_the_latency_limit_of_a_half_and_rejects_different_ones() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = start("trunkline", folder.path(), "");
+    let start_at = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + 4;
+    let halves = [("publishers", "0.001us"), ("subscribers", "1h")].map(|(role, limit)| {
+        spawn(&format!(
+            "run -s {} --role {role} --start-at {start_at} --rate 100 --duration 1s --warm-up 0 \
+             --timeout 1s --max-p99 {limit}",
+            server.address
+        ))
+    });
+    let mut files = Vec::new();
+    for half in halves {
+        let ran = finished(half);
+        assert_eq!(ran.code, Some(0), "{}", ran.err);
+        let file = folder.path().join(format!("{}.json", files.len()));
+        fs::write(&file, ran.out).unwrap();
+        files.push(file.display().to_string());
+    }
+
+    let merge = |more: &[&str]| ran(&[&["merge", &files[0], &files[1]], more].concat());
+    assert!(merge(&[]).err.contains("different thresholds"));
+    assert_eq!(merge(&["--max-p99", "1h"]).code, Some(0));
+    assert_eq!(merge(&["--max-p99", "0.001us"]).code, Some(1));
+}

@@ -1,6 +1,7 @@
 //! Polls the server for the number of messages that a run's consumers have yet to receive or
 //! acknowledge.
 
+use super::MISSING_TIMEOUT;
 use super::api::Api;
 use crate::load::{LoadError, Target};
 use serde_json::json;
@@ -23,6 +24,8 @@ pub(in crate::load) struct Backlog {
     /// The last count, and when it changed.
     last_count: Option<u64>,
     changed_at: Instant,
+    /// Since when the servers have not found one of the consumers.
+    missing_since: Option<Instant>,
 }
 
 impl Backlog {
@@ -37,13 +40,27 @@ impl Backlog {
             is_work_queue,
             last_count: None,
             changed_at: Instant::now(),
+            missing_since: None,
         }
     }
 
     /// Queries the server once. Returns `true` if more deliveries can be expected.
     pub(in crate::load) fn is_draining(&mut self) -> bool {
         let api = Api::open(&self.pool[0]);
-        match api.and_then(|api| self.count(&mut api.with_timeout(REQUEST_TIMEOUT))) {
+        let counted = api.and_then(|api| self.count(&mut api.with_timeout(REQUEST_TIMEOUT)));
+
+        if !counted.as_ref().is_err_and(LoadError::is_not_found) {
+            self.missing_since = None;
+        } else if self
+            .missing_since
+            .get_or_insert_with(Instant::now)
+            .elapsed()
+            > MISSING_TIMEOUT
+        {
+            return false;
+        }
+
+        match counted {
             Ok(0) => return false,
             Ok(count) if self.last_count != Some(count) => {
                 self.last_count = Some(count);

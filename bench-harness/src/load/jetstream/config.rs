@@ -104,7 +104,6 @@ fn bucket_config(jetstream: &JetStream, name: &StreamName) -> Value {
         "max_bytes": -1,
         "max_msg_size": -1,
         "max_age": 0,
-        "duplicate_window": 120_000_000_000_u64,
         "allow_rollup_hdrs": true,
         "deny_delete": true,
         "allow_direct": true,

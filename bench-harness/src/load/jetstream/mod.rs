@@ -241,10 +241,19 @@ impl<'a> Streams<'a> {
         if is_aborted {
             self.retry_timeout = Duration::ZERO;
         }
-        let mut report = self.audit(evidence).unwrap_or_else(|error| AuditReport {
-            unverified: Some(format!("the streams could not be verified: {error}")),
-            ..AuditReport::default()
-        });
+
+        let mut audited = Ok(());
+        if is_aborted || evidence.counts.has_failed_requests() {
+            audited = self.check_existence();
+        }
+        let mut report = match audited.and_then(|()| self.audit(evidence)) {
+            Ok(report) => report,
+            Err(error) => AuditReport {
+                unverified: Some(format!("the streams could not be verified: {error}")),
+                ..AuditReport::default()
+            },
+        };
+
         let mut rejections = evidence.sent.iter().map(|sent| &sent.answered.refusal);
         if let Some(rejection) = rejections.find_map(Option::as_ref) {
             let message = format!("the server rejected messages: {rejection}");
@@ -257,6 +266,45 @@ impl<'a> Streams<'a> {
         report.problems.extend(self.delete().err());
         report.problems.append(&mut self.warnings);
         report
+    }
+
+    /// Fails if a stream or a consumer of the run is gone. Its clients then get "no responders",
+    /// just as in a failover.
+    fn check_existence(&self) -> Result<(), LoadError> {
+        // The subscribers of a split run delete the streams when they finish.
+        if self.role == Some(Role::Publishers) || self.pool[0].protocol != Protocol::Nats {
+            return Ok(());
+        }
+
+        let mut lookups = Vec::new();
+        for name in self.names.streams() {
+            let stream = &name.stream;
+            lookups.push((format!("STREAM.INFO.{stream}"), format!("stream {stream}")));
+        }
+        for (stream, consumer, _) in self.consumers() {
+            let request = format!("CONSUMER.INFO.{stream}.{consumer}");
+            lookups.push((request, format!("consumer {consumer} of {stream}")));
+        }
+
+        // Any other error is left to the audit. A server that has just started may not know a
+        // stream yet, so it is asked again.
+        let checked = self.with_retries(|server| {
+            let mut api = Api::open(server)?;
+            for (request, what) in &lookups {
+                match api.request(request, &json!({})) {
+                    Ok(_) => {}
+                    Err(error) if error.is_not_found() => {
+                        return Err(LoadError::Deleted(what.clone()));
+                    }
+                    Err(_) => break,
+                }
+            }
+            Ok(())
+        });
+        match checked {
+            Err(error @ LoadError::Deleted(_)) => Err(error),
+            _ => Ok(()),
+        }
     }
 
     fn audit(&self, evidence: &Evidence) -> Result<AuditReport, LoadError> {
@@ -369,7 +417,12 @@ impl<'a> Streams<'a> {
                     Err(error) => failure = Some(error),
                 }
             }
-            if start.elapsed() >= self.retry_timeout || self.stop.load(Relaxed) {
+
+            let timeout = match failure {
+                Some(LoadError::Deleted(_)) => self.retry_timeout.min(MISSING_TIMEOUT),
+                _ => self.retry_timeout,
+            };
+            if start.elapsed() >= timeout || self.stop.load(Relaxed) {
                 return Err(failure.expect("the pool has a server"));
             }
             thread::sleep(RETRY_DELAY);
@@ -448,6 +501,8 @@ impl StreamClient {
 /// Maximum number of bytes that a connection requests or publishes at once. nats-server closes a
 /// connection with 64 MiB pending, and drops publishes if a stream has 128 MiB pending.
 const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
+/// A stream or a consumer that no server finds for this long has been deleted.
+const MISSING_TIMEOUT: Duration = Duration::from_secs(5);
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
