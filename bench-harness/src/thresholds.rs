@@ -46,7 +46,7 @@ pub struct Judgement {
 #[serde(rename_all = "snake_case")]
 pub enum ErrorBudget {
     Messages(u64),
-    /// A share of the messages sent.
+    /// A share of the messages sent, or stored in advance.
     Share(f64),
 }
 
@@ -173,7 +173,10 @@ impl Thresholds {
         let verdict = record.verdict;
         let errors = verdict.unanswered.saturating_add(verdict.uncertain);
         let warm_up = record.warm_up.unwrap_or_default();
-        let sent = record.published.messages.saturating_add(warm_up.sent);
+        let sent = match &record.scenario.jetstream {
+            Some(jetstream) if jetstream.work.reads_prefilled() => u64::from(jetstream.stored),
+            _ => record.published.messages.saturating_add(warm_up.sent),
+        };
         let is_tolerated = match self.max_errors {
             None => errors == 0,
             Some(ErrorBudget::Messages(max)) => errors <= max,
@@ -302,13 +305,22 @@ impl Record {
             Length::Seconds(seconds) => seconds,
             Length::Messages(messages) => messages as f64 / offered,
         };
+        // After a failover, redeliveries may come long after the last publish.
+        let totals = self.totals().unwrap_or_default();
+        let elapsed_s = if totals.has_failover() {
+            planned_s
+        } else {
+            self.measured_s
+        };
+
         let sent = self.published.messages as f64;
-        let sent_min = (self.measured_s - RATE_SLACK_S).max(planned_s) * offered * RATE_SHARE_MIN;
-        let unsent = self.totals().map_or(0, |totals| totals.unsent);
+        let sent_min = (elapsed_s - RATE_SLACK_S).max(planned_s) * offered * RATE_SHARE_MIN;
+        let unsent = totals.unsent;
         if unsent == 0 && sent >= sent_min.floor() {
             return None;
         }
-        let achieved = sent / self.measured_s.max(planned_s);
+
+        let achieved = sent / elapsed_s.max(planned_s);
         let mut text = format!("the run reached {} of {}", rate(achieved), rate(offered));
         if unsent > 0 {
             text += &format!(", and {} messages were never sent", count(unsent));

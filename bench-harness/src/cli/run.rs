@@ -10,6 +10,7 @@ use crate::load::{Role, Settings};
 use crate::record::Record;
 use crate::report::{Content, Input};
 use crate::scenario::quantity::{Number, Parsed, Seconds};
+use crate::scenario::{Exchange, Scenario, Work};
 use crate::thresholds::{ErrorBudget, Thresholds};
 use jiff::Timestamp;
 use std::path::PathBuf;
@@ -74,13 +75,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let scenario = arguments.setup.scenario()?;
     let output = &arguments.output;
     output.check(&scenario)?;
-    let needs_latency = output.hgrm.is_some() || output.hlog.is_some();
     let thresholds = arguments.limits.thresholds().or(scenario.thresholds);
-    if !scenario.latency && (needs_latency || thresholds.max_p99_ns.is_some()) {
-        return Err(failure(
-            "--hgrm, --hlog and --max-p99 cannot be used with --no-latency",
-        ));
-    }
+    arguments.check_measurable(&scenario, thresholds)?;
+
     let settings = Settings {
         start_at: arguments.start_at,
         role: arguments.role,
@@ -141,6 +138,53 @@ pub(super) fn merge(arguments: &MergeArguments) -> Result<ExitCode, Failure> {
         Some(reason) => Err(failure(reason)),
         None => Ok(exit_code(&record)),
     }
+}
+
+impl Arguments {
+    /// Rejects the files and the limits that need a figure which this run cannot have.
+    fn check_measurable(&self, scenario: &Scenario, thresholds: Thresholds) -> Result<(), Failure> {
+        if self.start_at.is_some() && thresholds.max_server_ns_per_message.is_some() {
+            return Err(failure(
+                "--max-cpu cannot be used with --start-at, because the server also serves the \
+                 other processes",
+            ));
+        }
+
+        let needs_histogram = self.output.hgrm.is_some() || self.output.hlog.is_some();
+        if !needs_histogram && thresholds.max_p99_ns.is_none() {
+            return Ok(());
+        }
+        if !scenario.latency {
+            return Err(failure(
+                "--hgrm, --hlog and --max-p99 cannot be used with --no-latency",
+            ));
+        }
+        if !scenario.all_loads().iter().all(has_latencies) {
+            return Err(failure(
+                "--hgrm, --hlog and --max-p99 need latencies, and a load without subscribers or \
+                 without publishers has none",
+            ));
+        }
+
+        let measuring_role = match scenario.exchange {
+            Exchange::Publish => Role::Subscribers,
+            Exchange::Request { .. } => Role::Publishers,
+        };
+        if needs_histogram && self.role.is_some_and(|role| role != measuring_role) {
+            return Err(failure(
+                "only the other --role has latencies. Give --hgrm and --hlog to it, or to `merge`",
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn has_latencies(load: &Scenario) -> bool {
+    let is_fetch = load
+        .jetstream
+        .is_some_and(|jetstream| jetstream.work == Work::Fetch);
+    let has_both_ends = load.publishers > 0 && load.subscribers > 0;
+    load.exchange != Exchange::Publish || is_fetch || has_both_ends
 }
 
 impl ThresholdOptions {

@@ -2,9 +2,11 @@
 
 use crate::command::{example, ran, ran_line, rejection, result, trunkline};
 use bench_harness::record::Outcome;
+use bench_harness::server::free_port;
 use bench_harness::thresholds::Thresholds;
 use bench_harness::{Comparison, Record};
 use std::fs;
+use std::time::SystemTime;
 
 #[test]
 fn totals_logs_and_plots_come_from_the_timeline() {
@@ -172,4 +174,57 @@ fn an_interrupted_run_has_neither_failed_its_thresholds_nor_passed() {
     assert!(!record.has_failed() && !record.has_passed());
     let report = report_of(&serde_json::to_string(&record).unwrap());
     assert!(!report.contains("The run passed"), "{report}");
+}
+
+#[test]
+fn a_figure_that_the_run_cannot_have_is_refused_before_it() {
+    let soon = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + 3600;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let hlog = format!("--hlog {}", file.path().display());
+    for (options, cause) in [
+        (format!("no-interest-16 {hlog}"), "without subscribers"),
+        (
+            "stream-consume --max-p99 1s".to_owned(),
+            "without publishers",
+        ),
+        (format!("--start-at {soon} --max-cpu 1s"), "--start-at"),
+        (
+            format!("--start-at {soon} --role publishers {hlog}"),
+            "--role",
+        ),
+    ] {
+        // Nothing listens on this port, so any run would fail with another message.
+        let port = free_port().unwrap();
+        let text = rejection(&format!("run {options} -s 127.0.0.1:{port}"));
+        assert!(text.contains(cause), "{options}: {text}");
+    }
+}
+
+#[test]
+fn late_redeliveries_after_a_failover_do_not_miss_the_rate() {
+    let line = "run --start trunkline --rate 100 --duration 1s --warm-up 0";
+    let (mut record, _) = result::<Record>(line);
+    assert!(
+        !record.generator_cost.was_bottleneck,
+        "the generator was idle"
+    );
+
+    record.measured_s = 30.0;
+    assert!(record.missed_rate().is_some());
+    record.timeline[0].counts.disconnects = 1;
+    assert_eq!(record.missed_rate(), None);
+}
+
+#[test]
+fn a_share_of_errors_refers_to_the_stored_messages_of_a_run_without_publishers() {
+    let (mut record, _) = result::<Record>("run --start trunkline --jetstream fetch --stored 1000");
+    record.verdict.uncertain = 10;
+
+    for (max_errors, has_passed) in [("1%", true), ("0.9%", false)] {
+        record.judge(Thresholds {
+            max_errors: max_errors.parse().ok(),
+            ..Thresholds::default()
+        });
+        assert_eq!(record.has_passed(), has_passed, "{max_errors}");
+    }
 }
