@@ -27,6 +27,7 @@ use crate::record::{
 };
 use crate::scenario::{Rate, Scenario};
 use crate::server::Server;
+use crate::text::printable;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -145,7 +146,11 @@ pub fn compare(
                 max_regression: gate.max_regression,
                 findings: comparator.findings,
             }),
-            warnings: comparator.warnings,
+            warnings: comparator
+                .warnings
+                .iter()
+                .map(|text| printable(text))
+                .collect(),
         },
         is_valid: comparator.is_valid,
     }
