@@ -41,8 +41,13 @@ impl Default for Histograms {
 impl Histograms {
     #[inline]
     pub fn record(&mut self, corrected_ns: u64, service_ns: u64) {
-        self.corrected.saturating_record(corrected_ns);
-        self.service.saturating_record(service_ns);
+        self.record_n(corrected_ns, service_ns, 1);
+    }
+
+    #[inline]
+    pub(crate) fn record_n(&mut self, corrected_ns: u64, service_ns: u64, count: u64) {
+        self.corrected.saturating_record_n(corrected_ns, count);
+        self.service.saturating_record_n(service_ns, count);
     }
 
     pub fn merge(&mut self, other: &Histograms) {

@@ -20,6 +20,7 @@
 //! | `server` | servers that can be started | [`server::RunningServer`] |
 //! | `load` | the load engine | [`load::run`] |
 //! | `wire` | sans-IO protocol clients | [`wire::Wire`] |
+//! | `short_bytes` | compares short byte strings | |
 //! | `sink` | fast servers for measuring the load generator itself | [`sink::Sink`] |
 //! | `stamp` | the stamp in each payload: publisher, times, checksum | [`stamp::Stamp`] |
 //! | `rng` | seeded random numbers | [`rng::Rng`] |
@@ -56,6 +57,7 @@ pub mod scenario;
 pub mod sequence_set;
 pub mod server;
 pub mod shares;
+mod short_bytes;
 pub mod sink;
 pub mod stamp;
 pub mod sweep;

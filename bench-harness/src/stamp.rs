@@ -10,9 +10,9 @@
 //! | 14–15 | checksum |
 //!
 //! - A stamp is two 8-byte words, so writing and reading it takes a few nanoseconds. *Hot path.*
-//! - The checksum multiplies and rotates eight bytes at a time. Each step is reversible, so a
-//!   change within one word always changes the 64-bit state. After folding to 16 bits, 1 in 65,536
-//!   changes goes undetected. A CRC over the usual 14 bytes takes five times as long.
+//! - The checksum multiplies and rotates the stamp's words, and a Fletcher sum of the rest. After
+//!   folding to 16 bits, 1 in 65,536 changes goes undetected. A CRC over the usual 14 bytes takes
+//!   five times as long.
 //! - Times wrap, so a latency above 9 minutes would look negative. No run has such latencies.
 
 /// The content of a stamp.
@@ -28,6 +28,20 @@ pub struct Stamp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Damaged;
 
+/// The hash of a payload's length, and of its bytes after the stamp.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BodyHash(u64);
+
+impl BodyHash {
+    #[inline]
+    pub(crate) fn of(payload: &[u8]) -> BodyHash {
+        match payload.get(LENGTH..) {
+            None | Some([]) => BodyHash(0),
+            Some(body) => BodyHash(hash_body(body) ^ body.len() as u64),
+        }
+    }
+}
+
 /// Size of a stamp. Shorter payloads cannot be stamped.
 pub const LENGTH: usize = 16;
 
@@ -39,24 +53,36 @@ impl Stamp {
     /// bytes.
     #[inline]
     pub fn write(&self, payload: &mut [u8]) {
-        let (head, rest) = payload
-            .split_first_chunk_mut::<LENGTH>()
+        self.write_before(payload, BodyHash::of(payload));
+    }
+
+    /// Like [`write`](Self::write), if the hash of the payload's other bytes is known.
+    #[inline]
+    pub(crate) fn write_before(&self, payload: &mut [u8], body: BodyHash) {
+        let head = payload
+            .first_chunk_mut::<LENGTH>()
             .expect("the payload is long enough for a stamp");
         let lag = encode_lag(self.written_ns.saturating_sub(self.intended_ns));
         let first = (self.intended_ns & TIME_MASK) | (u64::from(lag) << TIME_BITS);
         let second = u64::from(self.sequence) | (u64::from(self.publisher) << 32);
-        let sum = checksum(first, second, rest);
+        let sum = checksum(first, second, body);
         let second = second | (u64::from(sum) << 48);
         head[..8].copy_from_slice(&first.to_le_bytes());
         head[8..].copy_from_slice(&second.to_le_bytes());
     }
 
     /// Reads a stamp and verifies the checksum of the whole payload.
-    #[inline]
+    #[inline(always)]
     pub fn read(payload: &[u8]) -> Result<Stamp, Damaged> {
-        let (first, second, rest) = split_words(payload).ok_or(Damaged)?;
+        Stamp::read_before(payload, BodyHash::of(payload))
+    }
+
+    /// Like [`read`](Self::read), if the hash of the payload's other bytes is known.
+    #[inline(always)]
+    pub(crate) fn read_before(payload: &[u8], body: BodyHash) -> Result<Stamp, Damaged> {
+        let (first, second) = split_words(payload).ok_or(Damaged)?;
         let without_checksum = second & (u64::MAX >> 16);
-        if second >> 48 != u64::from(checksum(first, without_checksum, rest)) {
+        if second >> 48 != u64::from(checksum(first, without_checksum, body)) {
             return Err(Damaged);
         }
         Ok(decode_stamp(first, second))
@@ -65,7 +91,7 @@ impl Stamp {
     /// Reads a stamp without verifying the checksum.
     #[inline]
     pub fn read_unverified(payload: &[u8]) -> Option<Stamp> {
-        let (first, second, _) = split_words(payload)?;
+        let (first, second) = split_words(payload)?;
         Some(decode_stamp(first, second))
     }
 
@@ -80,14 +106,10 @@ impl Stamp {
 }
 
 #[inline]
-fn split_words(payload: &[u8]) -> Option<(u64, u64, &[u8])> {
+fn split_words(payload: &[u8]) -> Option<(u64, u64)> {
     let (first, rest) = payload.split_first_chunk::<8>()?;
-    let (second, rest) = rest.split_first_chunk::<8>()?;
-    Some((
-        u64::from_le_bytes(*first),
-        u64::from_le_bytes(*second),
-        rest,
-    ))
+    let second = rest.first_chunk::<8>()?;
+    Some((u64::from_le_bytes(*first), u64::from_le_bytes(*second)))
 }
 
 #[inline]
@@ -122,34 +144,40 @@ fn decode_lag(lag: u32) -> u64 {
 }
 
 #[inline]
-fn checksum(first: u64, second: u64, rest: &[u8]) -> u16 {
-    let mut sum = mix(mix(SEED ^ rest.len() as u64, first), second);
-    if !rest.is_empty() {
-        sum = mix(sum, hash_body(rest));
-    }
+fn checksum(first: u64, second: u64, body: BodyHash) -> u16 {
+    let sum = mix(mix(mix(SEED, first), second), body.0);
     #[expect(clippy::cast_possible_truncation, reason = "folded")]
     let folded = (sum ^ (sum >> 16) ^ (sum >> 32) ^ (sum >> 48)) as u16;
     folded
 }
 
-/// Hashes the payload after the stamp. Four independent sums let the CPU multiply in parallel.
+/// Hashes the payload after the stamp. It keeps Fletcher's two sums for each word of a block, which
+/// the compiler turns into vector additions. The second sum depends on the order of the blocks.
+#[inline]
 fn hash_body(bytes: &[u8]) -> u64 {
-    let mut sums = [1, 2, 3, 4];
-    let (blocks, tail) = bytes.as_chunks::<32>();
-    for block in blocks {
+    let mut sums = [0_u64; 4];
+    let mut sums_of_sums = [0_u64; 4];
+    let mut add = |block: &[u8; 32]| {
         let (words, _) = block.as_chunks::<8>();
-        for (sum, word) in sums.iter_mut().zip(words) {
-            *sum = mix(*sum, u64::from_le_bytes(*word));
+        for lane in 0..4 {
+            sums[lane] = sums[lane].wrapping_add(u64::from_le_bytes(words[lane]));
+            sums_of_sums[lane] = sums_of_sums[lane].wrapping_add(sums[lane]);
         }
+    };
+
+    // The last block overlaps the one before, or is padded.
+    let (blocks, _) = bytes[..bytes.len() - 1].as_chunks::<32>();
+    blocks.iter().for_each(&mut add);
+    if let Some(last) = bytes.last_chunk() {
+        add(last);
+    } else {
+        let mut padded = [0; 32];
+        padded[..bytes.len()].copy_from_slice(bytes);
+        add(&padded);
     }
-    let (words, last) = tail.as_chunks::<8>();
-    for (sum, word) in sums.iter_mut().zip(words) {
-        *sum = mix(*sum, u64::from_le_bytes(*word));
-    }
-    let mut word = [0; 8];
-    word[..last.len()].copy_from_slice(last);
-    let sum = sums.into_iter().fold(SEED, mix);
-    mix(sum, u64::from_le_bytes(word))
+
+    let lane = |index: usize| mix(mix(index as u64, sums[index]), sums_of_sums[index]);
+    mix(lane(0), lane(1).rotate_left(17)).wrapping_add(mix(lane(2), lane(3).rotate_left(17)))
 }
 
 /// One checksum step. It is a bijection in each argument, so different words give different sums.

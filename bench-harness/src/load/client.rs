@@ -251,7 +251,7 @@ pub(super) fn roles<W: Wire>(context: &RunContext, plan: &ThreadPlan, wire: &W) 
 /// are kept smaller.
 fn batch_bytes(scenario: &Scenario, publishers: usize) -> usize {
     let max_bytes = if scenario.verify || scenario.latency {
-        32 << 10
+        64 << 10
     } else {
         128 << 10
     };

@@ -27,6 +27,12 @@ pub(super) struct Connection<W> {
     pub(super) is_read_closed: bool,
 }
 
+/// A frame that has been handled, and its message's payload, which is a part of it.
+pub(super) struct Original<'a> {
+    pub(super) frame: &'a [u8],
+    pub(super) payload: &'a [u8],
+}
+
 /// Handles the messages of a connection.
 pub(super) trait MessageHandler<W> {
     fn on_message(
@@ -37,6 +43,20 @@ pub(super) trait MessageHandler<W> {
         wire: &W,
         out: &mut Vec<u8>,
     );
+
+    /// Called after [`on_message`](Self::on_message) with that message's frame, and the bytes after
+    /// it. May handle the next frames without parsing, if they differ only in their stamps. Returns
+    /// the number of bytes that it has handled.
+    #[inline]
+    fn on_copies(
+        &mut self,
+        _original: &Original<'_>,
+        _following: &[u8],
+        _now_ns: u64,
+        _counters: &mut Counters,
+    ) -> usize {
+        0
+    }
 
     /// Called when the server has acknowledged `count` MQTT publishes.
     #[inline]
@@ -104,7 +124,15 @@ impl<W: Wire> Connection<W> {
             };
             consumed += length;
             match event {
-                Event::Message(message) => handler.on_message(message, now_ns, counters, wire, out),
+                Event::Message(message) => {
+                    handler.on_message(message, now_ns, counters, wire, out);
+                    let (frame, following) = frame.split_at(length);
+                    let original = Original {
+                        frame,
+                        payload: message.payload,
+                    };
+                    consumed += handler.on_copies(&original, following, now_ns, counters);
+                }
                 Event::Flushed => flushed += 1,
                 Event::Respond(bytes) => out.extend_from_slice(bytes),
                 Event::Error(text) => {

@@ -20,10 +20,21 @@ pub(super) struct Counters {
     /// When a message was last sent, rejected or echoed.
     pub(super) last_activity_ns: u64,
     /// Latencies since the last slice, if the scenario records them.
-    pub(super) latency: Option<Histograms>,
+    latency: Option<Histograms>,
+    /// The latest latencies, which `latency` does not have yet.
+    repeated: RepeatedLatency,
     /// How late messages were written while the socket was writable. The generator causes this
     /// delay, not the server.
     pub(super) lag: Histogram<u64>,
+}
+
+/// Messages that are written together and read together have the same latencies. Recording them at
+/// once saves a fifth of the generator's time at saturation.
+#[derive(Debug, Default)]
+struct RepeatedLatency {
+    corrected_ns: u64,
+    service_ns: u64,
+    count: u64,
 }
 
 /// One thread's counts and latencies for one interval of the timeline.
@@ -41,6 +52,7 @@ impl Counters {
             last_delivery_ns: 0,
             last_activity_ns: 0,
             latency: is_latency_recorded.then(Histograms::default),
+            repeated: RepeatedLatency::default(),
             lag: Histograms::default().service,
         }
     }
@@ -59,13 +71,26 @@ impl Counters {
 
     #[inline]
     pub(super) fn record_latency(&mut self, corrected_ns: u64, service_ns: u64) {
-        if let Some(latency) = &mut self.latency {
-            latency.record(corrected_ns, service_ns);
+        if corrected_ns != self.repeated.corrected_ns || service_ns != self.repeated.service_ns {
+            self.record_repeated();
+            self.repeated.corrected_ns = corrected_ns;
+            self.repeated.service_ns = service_ns;
+        }
+        self.repeated.count += 1;
+    }
+
+    fn record_repeated(&mut self) {
+        let repeated = mem::take(&mut self.repeated);
+        if repeated.count > 0
+            && let Some(latency) = &mut self.latency
+        {
+            latency.record_n(repeated.corrected_ns, repeated.service_ns, repeated.count);
         }
     }
 
     /// Returns everything that was counted since the previous call.
     pub(super) fn take_slice(&mut self) -> Slice {
+        self.record_repeated();
         let latency = self.latency.as_mut();
         Slice {
             counts: self.counts - mem::replace(&mut self.counts_at_last_slice, self.counts),

@@ -9,6 +9,7 @@ use super::envelope::Envelope;
 use crate::rng::Rng;
 use crate::scenario::subjects::SubjectNames;
 use crate::scenario::{Exchange, Scenario};
+use crate::stamp::BodyHash;
 use crate::wire::Wire;
 use std::ops::Range;
 
@@ -18,6 +19,7 @@ pub(super) struct Frames {
     names: SubjectNames,
     /// The payload without a stamp.
     filler: Vec<u8>,
+    filler_hash: BodyHash,
     cache: FrameCache,
 }
 
@@ -31,12 +33,22 @@ enum FrameCache {
     None,
 }
 
+/// The layout of the publish operation of a run with one subject and one size.
+#[derive(Debug)]
+pub(super) struct OnlyFrame {
+    pub(super) length: usize,
+    pub(super) payload: Range<usize>,
+    pub(super) body: BodyHash,
+}
+
 impl Frames {
     pub(super) fn new<W: Wire>(scenario: &Scenario, names: SubjectNames, wire: &W) -> Frames {
         let max_size = scenario.size.max_bytes() as usize;
+        let filler = filler(max_size);
         let mut frames = Frames {
             names,
-            filler: filler(max_size),
+            filler_hash: BodyHash::of(&filler),
+            filler,
             cache: FrameCache::None,
         };
         let count = scenario.subjects.count;
@@ -78,6 +90,38 @@ impl Frames {
             ranges.push(start..bytes.len());
         }
         self.cache = FrameCache::Names(bytes, ranges);
+    }
+
+    pub(super) fn only_frame(&self) -> Option<OnlyFrame> {
+        let FrameCache::Publishes(bytes, ranges) = &self.cache else {
+            return None;
+        };
+        let [(_, payload_start)] = ranges[..] else {
+            return None;
+        };
+        Some(OnlyFrame {
+            length: bytes.len(),
+            payload: payload_start..payload_start + self.filler.len(),
+            body: self.filler_hash,
+        })
+    }
+
+    /// Appends the [only frame](Self::only_frame) `count` times. Doubling needs few calls of `memcpy`.
+    pub(super) fn append_copies(&self, out: &mut Vec<u8>, count: usize) {
+        let FrameCache::Publishes(frame, _) = &self.cache else {
+            unreachable!("the only frame is cached");
+        };
+        if count == 0 {
+            return;
+        }
+
+        let start = out.len();
+        let end = start + count * frame.len();
+        out.extend_from_slice(frame);
+        while out.len() < end {
+            let length = (out.len() - start).min(end - out.len());
+            out.extend_from_within(start..start + length);
+        }
     }
 
     /// Appends a publish operation. Returns the offset of its payload in `out`.

@@ -9,7 +9,7 @@
 use super::connection::MessageHandler;
 use super::counters::Counters;
 use super::envelope::{Envelope, Envelopes};
-use super::frames::Frames;
+use super::frames::{Frames, OnlyFrame};
 use super::jetstream::{AckSummary, InFlightPublish, PendingPublishes};
 use super::pacing::{Schedule, duration_ns};
 use super::requests::Requests;
@@ -239,7 +239,11 @@ impl Publisher {
         }
         self.record_lag(now_ns, counters);
         self.count_late(now_ns, counters);
+
         let mut count = 0;
+        if let Some(frame) = self.only_frame() {
+            count = self.render_copies(&frame, budget, out, now_ns, counters);
+        }
         while count < budget && out.len() < self.batch_bytes {
             counters.counts.sent_bytes += u64::from(self.render_one(wire, out, now_ns));
             count += 1;
@@ -248,6 +252,58 @@ impl Publisher {
         counters.last_activity_ns = now_ns;
         // The remaining messages are waiting for window space, a delay caused by the server.
         self.was_blocked = count == budget && self.due > self.sent;
+    }
+
+    /// The frame that all messages share, if they differ only in their stamps.
+    fn only_frame(&self) -> Option<OnlyFrame> {
+        match self.responses {
+            ResponseSource::None if self.is_stamped => self.frames.only_frame(),
+            _ => None,
+        }
+    }
+
+    /// Fills a batch with copies of one frame, and then stamps them. Returns their number.
+    fn render_copies(
+        &mut self,
+        frame: &OnlyFrame,
+        budget: u64,
+        out: &mut Vec<u8>,
+        now_ns: u64,
+        counters: &mut Counters,
+    ) -> u64 {
+        let room = self.batch_bytes.saturating_sub(out.len());
+        let count = room
+            .div_ceil(frame.length)
+            .min(usize::try_from(budget).unwrap_or(usize::MAX));
+        let start = out.len();
+        self.frames.append_copies(out, count);
+
+        let first_sequence = self.sent_per_class[0];
+        for (index, copy) in (0..).zip(out[start..].chunks_exact_mut(frame.length)) {
+            #[expect(clippy::cast_possible_truncation, reason = "the sequence wraps")]
+            let stamp = Stamp {
+                publisher: self.id,
+                sequence: (first_sequence + index) as u32,
+                intended_ns: self.intended_ns(self.sent + index, now_ns),
+                written_ns: now_ns,
+            };
+            stamp.write_before(&mut copy[frame.payload.clone()], frame.body);
+        }
+
+        let count = count as u64;
+        self.sent += count;
+        self.sent_per_class[0] += count;
+        counters.counts.sent_bytes += count * frame.payload.len() as u64;
+        count
+    }
+
+    /// When the message with this ordinal in the phase was due.
+    #[inline]
+    fn intended_ns(&self, ordinal: u64, now_ns: u64) -> u64 {
+        match &self.schedule {
+            Some(schedule) => schedule.intended_ns(u32::from(self.id), ordinal),
+            None => now_ns,
+        }
     }
 
     #[inline]
@@ -270,10 +326,7 @@ impl Publisher {
             wire.set_packet_id(&mut out[..payload_offset], window.sent);
             window.sent += 1;
         }
-        let intended_ns = match &self.schedule {
-            Some(schedule) => schedule.intended_ns(u32::from(self.id), self.sent),
-            None => now_ns,
-        };
+        let intended_ns = self.intended_ns(self.sent, now_ns);
         if let ResponseSource::Stream(pending) = &mut self.responses {
             pending.push(InFlightPublish {
                 subject,

@@ -1,12 +1,13 @@
 //! The subscriber roles: count messages and optionally verify them, or respond to them. *Hot path.*
 
-use super::connection::MessageHandler;
+use super::connection::{MessageHandler, Original};
 use super::counters::Counters;
-use super::envelope::{Envelope, Envelopes};
+use super::envelope::Envelopes;
 use crate::scenario::Scenario;
 use crate::scenario::subjects::{self, SubjectNames};
 use crate::sequence_set::SequenceSet;
-use crate::stamp::Stamp;
+use crate::short_bytes;
+use crate::stamp::{self, BodyHash, Stamp};
 use crate::verification::{GroupTrack, Track};
 use crate::wire::{Message, Wire};
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,8 @@ pub(super) struct Subscriber {
     group: Option<u32>,
     verifier: Option<Verifier>,
     records_latency: bool,
+    /// Whether the last message was correct, and the next ones may differ only in their stamps.
+    may_have_copies: bool,
 }
 
 /// Verifies each delivery.
@@ -92,6 +95,7 @@ impl Subscriber {
             // Without publishers, the messages were stored in advance, and their latency is
             // meaningless.
             records_latency: scenario.latency && scenario.publishers > 0,
+            may_have_copies: false,
         }
     }
 
@@ -110,7 +114,7 @@ impl Subscriber {
 }
 
 impl<W: Wire> MessageHandler<W> for Subscriber {
-    #[inline]
+    #[inline(always)]
     fn on_message(
         &mut self,
         message: &Message<'_>,
@@ -125,27 +129,108 @@ impl<W: Wire> MessageHandler<W> for Subscriber {
             None if self.records_latency => Stamp::read_unverified(message.payload),
             None => None,
         };
-        if let (Some(stamp), true) = (stamp, self.records_latency) {
-            let (corrected_ns, service_ns) = stamp.delays(now_ns);
-            if corrected_ns < crate::stamp::NEGATIVE_NS {
-                counters.record_latency(corrected_ns, service_ns);
-            } else {
-                // The delay is negative and has wrapped around: the publisher's clock is ahead.
-                counters.counts.early += 1;
-            }
+
+        let verifier = self.verifier.as_ref();
+        self.may_have_copies =
+            stamp.is_some() && verifier.is_some_and(|verifier| verifier.envelopes.is_none());
+        if self.records_latency
+            && let Some(stamp) = stamp
+        {
+            record_latency(&stamp, now_ns, counters);
         }
+    }
+
+    #[inline(always)]
+    fn on_copies(
+        &mut self,
+        original: &Original<'_>,
+        following: &[u8],
+        now_ns: u64,
+        counters: &mut Counters,
+    ) -> usize {
+        if !self.may_have_copies {
+            return 0;
+        }
+
+        // Most loads without copies have another subject or size in the next frame.
+        let head_length = original.payload.as_ptr().addr() - original.frame.as_ptr().addr();
+        if !short_bytes::starts_with(following, &original.frame[..head_length]) {
+            return 0;
+        }
+        self.verify_copies(original, head_length, following, now_ns, counters)
+    }
+}
+
+impl Subscriber {
+    /// Verifies the frames that equal a correct one, apart from their stamps. That takes a quarter
+    /// of the time of parsing them. It stops at any other frame, and at any incorrect stamp.
+    #[inline(never)]
+    fn verify_copies(
+        &mut self,
+        original: &Original<'_>,
+        head_length: usize,
+        following: &[u8],
+        now_ns: u64,
+        counters: &mut Counters,
+    ) -> usize {
+        let Some(Verifier {
+            tracks: Tracks::Own(tracks),
+            ..
+        }) = &mut self.verifier
+        else {
+            return 0;
+        };
+        let (head, rest) = original.frame.split_at(head_length);
+        let tail = &rest[stamp::LENGTH..];
+        let body = BodyHash::of(original.payload);
+
+        let mut count = 0;
+        for frame in following.chunks_exact(original.frame.len()) {
+            let (own_head, rest) = frame.split_at(head_length);
+            let (own_stamp, own_tail) = rest.split_at(stamp::LENGTH);
+            if !short_bytes::equal(own_head, head) || !short_bytes::equal(own_tail, tail) {
+                break;
+            }
+            let Ok(stamp) = Stamp::read_before(own_stamp, body) else {
+                break;
+            };
+            let Some(track) = tracks.get_mut(usize::from(stamp.publisher)) else {
+                break;
+            };
+
+            track.record(stamp.sequence);
+            if self.records_latency {
+                record_latency(&stamp, now_ns, counters);
+            }
+            count += 1;
+        }
+
+        counters.counts.delivered += count as u64;
+        counters.counts.delivered_bytes += (count * original.payload.len()) as u64;
+        count * original.frame.len()
+    }
+}
+
+#[inline(always)]
+fn record_latency(stamp: &Stamp, now_ns: u64, counters: &mut Counters) {
+    let (corrected_ns, service_ns) = stamp.delays(now_ns);
+    if corrected_ns < stamp::NEGATIVE_NS {
+        counters.record_latency(corrected_ns, service_ns);
+    } else {
+        // The delay is negative and has wrapped around: the publisher's clock is ahead.
+        counters.counts.early += 1;
     }
 }
 
 impl Verifier {
     /// Checks a delivery and records its sequence. Returns the stamp from its payload, or `None` if
     /// the message is unexpected or damaged.
-    #[inline]
+    #[inline(always)]
     fn verify(&mut self, message: &Message<'_>, class: u32) -> Option<Stamp> {
         let is_valid_sid = message
             .subscription
             .is_none_or(|id| id != 0 && id <= self.max_sid);
-        if !is_valid_sid || !message.subject.starts_with(&self.prefix) {
+        if !is_valid_sid || !short_bytes::starts_with(message.subject, &self.prefix) {
             self.unexpected += 1;
             return None;
         }
@@ -154,11 +239,13 @@ impl Verifier {
             return None;
         };
         if let Some(envelopes) = &mut self.envelopes {
-            let header = message.header;
-            let reply = message.reply.filter(|_| !self.is_from_stream);
-            if envelopes.generate(stamp.publisher, class, stamp.sequence)
-                != (Envelope { header, reply })
-            {
+            let expected = envelopes.generate(stamp.publisher, class, stamp.sequence);
+            let reply = if self.is_from_stream {
+                None
+            } else {
+                message.reply
+            };
+            if !short_bytes::equal(message.header, expected.header) || reply != expected.reply {
                 self.damaged += 1;
                 return None;
             }
@@ -219,5 +306,62 @@ impl<W: Wire> MessageHandler<W> for IgnoreMessages {
         _wire: &W,
         _out: &mut Vec<u8>,
     ) {
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::nats::Nats;
+    use crate::wire::{Credentials, Event, Parsed};
+
+    /// Returns how many of the frames after the first are handled as copies.
+    fn count_copies(frames: &[u8], frame_length: usize) -> usize {
+        let scenario = Scenario::default();
+        let names = SubjectNames::new(&scenario, "tag");
+        let mut subscriber = Subscriber::new::<Nats>(&scenario, 0, &names, 1);
+        let mut wire = Nats::new(&Credentials::default(), "");
+        let counters = &mut Counters::new(true);
+
+        let (frame, following) = frames.split_at(frame_length);
+        let Parsed::Event(_, Event::Message(message)) = wire.parse(frame) else {
+            panic!("a message");
+        };
+        subscriber.on_message(&message, 9, counters, &wire, &mut Vec::new());
+        let original = Original {
+            frame,
+            payload: message.payload,
+        };
+        MessageHandler::<Nats>::on_copies(&mut subscriber, &original, following, 9, counters)
+            / frame_length
+    }
+
+    #[test]
+    fn a_frame_with_any_changed_byte_is_no_copy() {
+        let mut subject = Vec::new();
+        SubjectNames::new(&Scenario::default(), "tag").write(0, &mut subject);
+        for size in [16, 17, 24, 128] {
+            let mut frames = Vec::new();
+            for sequence in 0..4 {
+                let mut payload = vec![b'x'; size];
+                let stamp = Stamp {
+                    publisher: 0,
+                    sequence,
+                    intended_ns: 1,
+                    written_ns: 2,
+                };
+                stamp.write(&mut payload);
+                let line = format!("MSG {} 1 {size}\r\n", String::from_utf8_lossy(&subject));
+                frames.extend([line.as_bytes(), &payload, b"\r\n"].concat());
+            }
+            let length = frames.len() / 4;
+            assert_eq!(count_copies(&frames, length), 3);
+
+            for place in 2 * length..3 * length {
+                let mut damaged = frames.clone();
+                damaged[place] ^= 4;
+                assert_eq!(count_copies(&damaged, length), 1, "{place} with {size}");
+            }
+        }
     }
 }

@@ -72,7 +72,7 @@ impl SizeGenerator {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn next_length(&mut self) -> u32 {
         match &self.lengths {
             Lengths::Fixed(bytes) => *bytes,

@@ -362,7 +362,7 @@ impl SubjectPicker {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn pick(&mut self) -> u32 {
         match &mut self.order {
             Order::RoundRobin { next } => {

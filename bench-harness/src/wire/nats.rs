@@ -10,6 +10,7 @@
 use super::{
     Credentials, Event, Greeting, Handshake, Message, Parsed, Protocol, Wire, decimal, leaf,
 };
+use crate::short_bytes;
 use serde::Deserialize;
 use serde_json::Value;
 use std::ops::Range;
@@ -160,8 +161,9 @@ impl Wire for Nats {
     // Inlined, so that the compiler removes what the caller does not use.
     #[inline(always)]
     fn parse<'a>(&mut self, received: &'a [u8]) -> Parsed<'a> {
-        if !self.last_line.text.is_empty() && received.starts_with(&self.last_line.text) {
-            return message(received, self.last_line.text.len(), &self.last_line.fields);
+        let ControlLine { text, fields } = &self.last_line;
+        if !text.is_empty() && short_bytes::starts_with(received, text) {
+            return message(received, text.len(), fields);
         }
         self.parse_line(received)
     }
@@ -360,35 +362,45 @@ fn message<'a>(received: &'a [u8], line_len: usize, fields: &Fields) -> Parsed<'
 /// length.
 fn fields(line: &[u8], has_header: bool) -> Option<Fields> {
     let text = line.strip_suffix(b"\r\n")?;
-    let mut ranges = [const { 0..0 }; 6];
-    let mut count = 0;
-    let mut start = 0;
-    for end in memchr::memchr_iter(b' ', text).chain([text.len()]) {
-        *ranges.get_mut(count)? = start..end;
-        count += 1;
-        start = end + 1;
-    }
-    let number = |range: &Range<usize>| decimal::parse(&text[range.clone()]);
-    let total_length = number(&ranges[count.checked_sub(1)?])?;
-    let (header_length, min_fields) = if has_header {
-        (number(&ranges[count.checked_sub(2)?])?, 5)
+    let (text, length) = split_number(text)?;
+    let (text, header_length) = if has_header {
+        split_number(text)?
     } else {
-        (0, 4)
+        (text, 0)
     };
-    let reply = match count.checked_sub(min_fields)? {
-        0 => None,
-        1 => Some(ranges[3].clone()),
-        _ => return None,
-    };
-    let length = usize::try_from(total_length).ok()?;
-    let header_length = usize::try_from(header_length).ok()?;
-    (header_length <= length && length <= PAYLOAD_LENGTH_MAX).then_some(Fields {
-        subscription: Some(number(&ranges[2])?),
-        subject: ranges[1].clone(),
+
+    // Only a reply subject can follow the sid, and it has no space.
+    let subject_start = "MSG ".len() + usize::from(has_header);
+    let subject_end = subject_start + memchr::memchr(b' ', text.get(subject_start..)?)?;
+    let rest = &text[subject_end + 1..];
+    let sid_length = rest.iter().take_while(|byte| **byte != b' ').count();
+    let mut reply = None;
+    if sid_length < rest.len() {
+        let reply_start = subject_end + sid_length + 2;
+        if memchr::memchr(b' ', &text[reply_start..]).is_some() {
+            return None;
+        }
+        reply = Some(reply_start..text.len());
+    }
+
+    if header_length > length || length > PAYLOAD_LENGTH_MAX {
+        return None;
+    }
+    Some(Fields {
+        subscription: Some(decimal::parse(&rest[..sid_length])?),
+        subject: subject_start..subject_end,
         reply,
         header_length,
         length,
     })
+}
+
+/// Splits off the number after the last space.
+#[inline]
+fn split_number(text: &[u8]) -> Option<(&[u8], usize)> {
+    let space = text.iter().rposition(|byte| *byte == b' ')?;
+    let number = decimal::parse(&text[space + 1..])?;
+    Some((&text[..space], usize::try_from(number).ok()?))
 }
 
 /// Parses `LMSG subject length`, given without its CRLF.

@@ -449,13 +449,13 @@ mod tests {
     fn an_error_reply_is_neither_stored_nor_timed() {
         let mut asks = asks(1);
         let rejected = r#"{"error":{"description":"full"},"stream":"S","seq":7}"#;
-        let counters = ack(&mut asks, "_INBOX.a.3.0", rejected);
+        let mut counters = ack(&mut asks, "_INBOX.a.3.0", rejected);
         let rejected = crate::timeline::Counts {
             rejected: 1,
             ..Default::default()
         };
         assert_eq!(counters.counts, rejected);
-        assert!(counters.latency.unwrap().is_empty());
+        assert!(counters.take_slice().latency.is_none());
         assert!(asks.finish(true).unconfirmed[&0].contains(0));
     }
 
