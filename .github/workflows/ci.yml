@@ -16,7 +16,7 @@ concurrency:
 jobs:
   ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
       # Warnings are errors here, and a newer Clippy has new ones. The nightly job tries the newest.
@@ -43,10 +43,23 @@ jobs:
         with:
           go-version: "1.27"
           cache: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v4
+        with:
+          node-version: "26"
+      - uses: actions/setup-java@v4
+        with:
+          distribution: temurin
+          java-version: "25"
       # It brings cargo-nextest and cargo-deny ready-made.
       - uses: mamba-org/setup-micromamba@v2
+      # With the runner's 8 MiB of locked memory, most tests would run on epoll.
       - name: Checks and tests
-        run: .ci/run
+        run: |
+          sudo prlimit --pid $$ --memlock=unlimited
+          .ci/run
 
   # Not in `.ci/run`, because it needs the database of RustSec.
   advisories:

@@ -24,6 +24,16 @@ jobs:
         with:
           go-version: "1.27"
           cache: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v4
+        with:
+          node-version: "26"
+      - uses: actions/setup-java@v4
+        with:
+          distribution: temurin
+          java-version: "25"
       - uses: mamba-org/setup-micromamba@v2
       # As root, for the tests that need disks and networks of their own.
       - name: All tests
@@ -46,9 +56,21 @@ jobs:
         with:
           go-version: "1.27"
           cache: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v4
+        with:
+          node-version: "26"
+      - uses: actions/setup-java@v4
+        with:
+          distribution: temurin
+          java-version: "25"
       - uses: mamba-org/setup-micromamba@v2
       - name: The broker under AddressSanitizer
-        run: scripts/sanitize
+        run: |
+          sudo prlimit --pid $$ --memlock=unlimited
+          scripts/sanitize
 
   platforms:
     strategy:

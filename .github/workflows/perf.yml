@@ -45,11 +45,16 @@ jobs:
           restore-keys: |
             perf-${{ matrix.base }}-${{ runner.os }}-${{ hashFiles('Cargo.lock') }}-
             perf-${{ matrix.base }}-${{ runner.os }}-
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
       - name: Comparison
         env:
           # Of a push to main the commit before; empty when started by hand.
           BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
         run: |
+          # With the runner's 8 MiB of locked memory, servers with many shards would use epoll.
+          sudo prlimit --pid $$ --memlock=unlimited
           [ "${{ matrix.base }}" = previous ] || BASE=$(scripts/ci/last-release)
           scripts/perf-job "$BASE"
       - uses: actions/upload-artifact@v4
