@@ -106,7 +106,7 @@ impl Frames {
         })
     }
 
-    /// Appends the [only frame](Self::only_frame) `count` times. Doubling needs few calls of `memcpy`.
+    /// Appends the [only frame](Self::only_frame) `count` times, by doubling the copied bytes.
     pub(super) fn append_copies(&self, out: &mut Vec<u8>, count: usize) {
         let FrameCache::Publishes(frame, _) = &self.cache else {
             unreachable!("the only frame is cached");
