@@ -27,6 +27,24 @@ macro_rules! on_both_brands {
     )+};
 }
 
+/// Makes two tests of each function that takes a [`cases::setups::Setup`].
+macro_rules! alone_and_replicated {
+    ($($behaviour:ident),+ $(,)?) => {$(
+        mod $behaviour {
+            use super::super::setups::Setup;
+
+            #[test]
+            fn on_one_server() {
+                super::$behaviour(&mut Setup::start(1));
+            }
+            #[test]
+            fn with_three_replicas() {
+                super::$behaviour(&mut Setup::start(3));
+            }
+        }
+    )+};
+}
+
 #[path = "replication"]
 mod cases {
     mod ack_subjects;
@@ -46,6 +64,7 @@ mod cases {
     mod copies;
     mod cut_off;
     mod definitions;
+    mod dry_runs;
     mod durability;
     mod early_bursts;
     mod ended_schedules;
@@ -78,16 +97,20 @@ mod cases {
     mod planned_changes;
     mod publish_batches;
     mod publisher;
+    #[path = "../comparison/random.rs"]
+    mod random;
     mod rebalancing;
     mod repairs;
     mod repeats;
     mod replica_links;
+    mod republishing;
     mod requests;
     mod rollback;
     mod room;
     mod samples;
     mod scaling;
     mod servers;
+    mod setups;
     mod shards;
     mod shared_commits;
     mod slow_members;

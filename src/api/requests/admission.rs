@@ -161,6 +161,7 @@ table! {
     Fill => WITHOUT_GRANTS, Required, Stream, Assets;
     StreamInfo => ANY_RIGHT, Optional, Stream, Response;
     StreamPurge | MessageDelete | Backup => MANAGERS, Optional, Stream, Response;
+    Republish => MANAGERS, Required, Stream, Response;
     MessageGet => READERS, Optional, Stream, Response;
     DirectGet | DirectGetLast => READERS, Required, Stream, Response;
     ConsumerCreate | DurableCreate => CONSUMER_ADMINS, Optional, Stream, Assets;

@@ -1,5 +1,6 @@
 //! Message requests and their responses.
 
+use crate::errors::{ApiError, BAD_REQUEST};
 use crate::json::{Time, base64, is_default};
 use serde::{Deserialize, Serialize};
 use trunkline_log::Stored;
@@ -54,6 +55,23 @@ pub struct DeletionRequest {
     pub no_erase: bool,
 }
 
+/// The body of `STREAM.REPUBLISH`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename = "RepublishRequest")]
+pub struct RepublishRequest {
+    #[serde(rename = "seq")]
+    pub sequence: u64,
+    /// The letter's `Nats-Dead-Letter-Subject`, against which the user's permissions are checked.
+    pub subject: String,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct RepublishResponse {
+    /// The sequence of the new message.
+    #[serde(rename = "seq", skip_serializing_if = "is_default")]
+    pub sequence: u64,
+}
+
 /// The body of `STREAM.PURGE`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename = "JSApiStreamPurgeRequest")]
@@ -65,6 +83,15 @@ pub struct PurgeRequest {
     pub filter: String,
     /// The number of newest messages to keep.
     pub keep: u64,
+}
+
+impl PurgeRequest {
+    pub fn check(&self) -> Result<(), ApiError> {
+        if self.sequence > 0 && self.keep > 0 {
+            return Err(BAD_REQUEST);
+        }
+        Ok(())
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize)]

@@ -6,6 +6,7 @@
 pub mod admission;
 mod backups;
 mod consumers;
+mod dry_run;
 mod fill;
 mod messages;
 mod status;
@@ -26,12 +27,14 @@ pub use consumers::{
     Action, BlockedKey, ConsumerInfo, ConsumerList, ConsumerRequest, KeyOrder, PauseRequest,
     PauseResponse, PriorityGroup, ResetRequest, ResetResponse, SequenceInfo, Stall, UnpinRequest,
 };
+pub use dry_run::{DRY_RUN_RESPONSE_TYPE, DryRunRequest, DryRunResponse, is_dry_run};
 pub use fill::{
     DigestRequest, DigestShown, FILL_RESPONSE_TYPE, FillOrder, FillRecord, FillShown,
     FoundMessages, MessageDigest,
 };
 pub use messages::{
     DeletionRequest, MessageGetResponse, MessageRequest, PurgeRequest, PurgeResponse,
+    RepublishRequest, RepublishResponse,
 };
 pub use status::{ConsumerStatus, StatusRequest, StreamStatus};
 pub use streams::{
@@ -75,6 +78,9 @@ pub enum Kind {
     Restore,
     /// Specific to Trunkline.
     Fill,
+    /// Moves a dead letter back into its stream. The last token of the subject names the stream
+    /// that has the letter. Specific to Trunkline.
+    Republish,
 }
 
 /// The component that handles a request.
@@ -170,6 +176,11 @@ const CALLS: &[(&str, Kind, &str)] = &[
     call!("STREAM.SNAPSHOT.*", Backup, "stream_snapshot_response"),
     call!("STREAM.RESTORE.*", Restore, "stream_restore_response"),
     call!("STREAM.FILL.*", Fill, "stream_fill_response"),
+    call!(
+        "STREAM.REPUBLISH.*.>",
+        Republish,
+        "stream_republish_response"
+    ),
     call!(
         "STREAM.PEER.REMOVE.*",
         Clustered,

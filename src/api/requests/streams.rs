@@ -15,7 +15,7 @@ use trunkline_log::{DamageReport, LogState, Loss, Losses};
 use trunkline_protocols::events::server_hash;
 
 /// The body of `STREAM.INFO`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename = "JSApiStreamInfoRequest")]
 pub struct InfoRequest {
     /// List the deleted sequences.
@@ -25,6 +25,8 @@ pub struct InfoRequest {
     pub offset: i64,
     /// Add the [`StreamStatus`].
     pub trunkline: bool,
+    /// Respond with the effect of this change, instead of the info.
+    pub dry_run: Option<Box<super::DryRunRequest>>,
 }
 
 /// The body of `STREAM.NAMES` and `STREAM.LIST`.

@@ -182,6 +182,9 @@ impl Catalog {
             return Decision::Reject(errors::REQUIRED_API_LEVEL);
         }
         let result = match call.kind {
+            Kind::StreamCreate | Kind::StreamUpdate if api::is_dry_run(request.headers) => {
+                self.dry_run(request, server, now)
+            }
             Kind::AccountInfo => Ok(Decision::AccountInfo),
             Kind::StreamCreate | Kind::Restore => self.create(request, server, now),
             Kind::StreamUpdate => self.update(request, server),
@@ -194,6 +197,29 @@ impl Catalog {
             _ => Err(request.missing_stream_error(server, false)),
         };
         result.unwrap_or_else(Decision::Reject)
+    }
+
+    /// Decides a creation or an update, and undoes it.
+    fn dry_run(
+        &mut self,
+        request: &Request<'_>,
+        server: &Server,
+        now: u64,
+    ) -> Result<Decision, ApiError> {
+        let name = request.call.stream;
+        let old_config = self.entry(name).map(|entry| entry.config.clone());
+        if request.call.kind == Kind::StreamCreate {
+            self.create(request, server, now)?;
+        } else {
+            self.update(request, server)?;
+        }
+
+        match old_config {
+            Some(config) => self.revert_update(config),
+            None => assert!(self.remove(name), "the stream was just created"),
+        }
+        let response = api::serialize_response(request.call.response_type, Ok(Success::DONE));
+        Ok(Decision::Respond(response))
     }
 
     fn create(
@@ -267,7 +293,7 @@ impl Catalog {
     }
 
     fn update(&mut self, request: &Request<'_>, server: &Server) -> Result<Decision, ApiError> {
-        let config: StreamConfig = read(request.body, server)?;
+        let config = read_config(request, server)?;
         let config = self.validate_config(config, server)?;
         let name = request.call.stream;
         if config.name != name {
@@ -487,13 +513,28 @@ impl Catalog {
     }
 }
 
+/// Parses the body of a create or update request.
+pub fn read_config(request: &Request<'_>, server: &Server) -> Result<StreamConfig, ApiError> {
+    let mut config: StreamConfig = read(request.body, server)?;
+    if !api::is_dry_run(request.headers) {
+        return Ok(config);
+    }
+
+    if !config.name.is_empty() {
+        return Err(errors::STREAM_INVALID_CONFIG
+            .with("leave out the name in a dry run, or other servers would make the change"));
+    }
+    request.call.stream.clone_into(&mut config.name);
+    Ok(config)
+}
+
 /// Parses the configuration in a create or restore request, and runs the checks that involve no
 /// other stream.
 pub fn parse_new_config(request: &Request<'_>, server: &Server) -> Result<StreamConfig, ApiError> {
     let name = request.call.stream;
     let is_restore = request.call.kind == Kind::Restore;
     let mut config: StreamConfig = if !is_restore {
-        read(request.body, server)?
+        read_config(request, server)?
     } else if json::is_empty(request.body) {
         return Err(errors::BAD_REQUEST);
     } else {

@@ -660,7 +660,7 @@ impl Consumer {
 }
 
 /// Builds the filter of a configuration whose patterns are already validated.
-fn filter_of(config: &ConsumerConfig) -> Filter {
+pub(crate) fn filter_of(config: &ConsumerConfig) -> Filter {
     let patterns = config.filters().map(str::as_bytes);
     Filter::new(patterns.filter_map(Pattern::new))
 }

@@ -56,6 +56,8 @@ impl StreamView<'_> {
             open.stream
                 .dispatcher()
                 .handle_dead_letter_ack(message, time);
+        } else if subscription == StreamSubscription::Republishing {
+            open.stream.handle_republish_response(message, time);
         } else {
             open.stream
                 .transfers()
@@ -100,6 +102,7 @@ impl StreamView<'_> {
             open.stream.transfers().stop_transfers();
             open.stream.service_runner().stop_service();
             open.stream.dispatcher().close_dead_letter_inbox();
+            open.stream.stop_republishing();
             self.apply_effects();
         }
     }

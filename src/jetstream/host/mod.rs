@@ -397,7 +397,9 @@ impl JetStreamAccount {
                 ),
             ) => true,
             Some(SubscriptionRole::Requested(
-                StreamSubscription::FeedResponses(_) | StreamSubscription::ConsistentOrigin,
+                StreamSubscription::FeedResponses(_)
+                | StreamSubscription::ConsistentOrigin
+                | StreamSubscription::Republishing,
             )) => true,
             Some(SubscriptionRole::Requested(StreamSubscription::Service(it))) => {
                 it.traffic.accepts_stream_messages()

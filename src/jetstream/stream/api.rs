@@ -6,17 +6,20 @@ use super::jobs::Job;
 use super::readers::Digest;
 use super::readers::{DirectGet, MessageGet, StreamInfoJob, stream_info};
 use super::request::{NO_RESPONDERS, TOO_MANY_REQUESTS, error_response, parse_direct_get};
-use super::retention::{DeleteJob, new_purge_job};
+use super::retention::{DeleteJob, DryRun, new_purge_job};
 use super::saved::{Created, config_state_name, consumers_after, parse_progress, parse_state};
 use super::sourcing::reject_serving_mirror;
 use super::{Request, Stream};
 use crate::admission::Origin;
-use crate::api::{Call, ConsumerInfo, InfoRequest, Kind, StreamInfo};
+use crate::api::{Call, ConsumerInfo, DryRunRequest, InfoRequest, Kind, StreamInfo};
 use crate::config::filling;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, Interest, Moment};
 use crate::errors::{self, ApiError};
 use crate::json;
+
+/// Maximum number of unfinished dry runs of a stream. Each may keep a count for every subject.
+const DRY_RUNS_MAX: usize = 4;
 
 impl Stream {
     /// Handles a request. The response may only be ready after further calls to [`Stream::run`].
@@ -76,6 +79,7 @@ impl Stream {
                 self.save_pending_state();
                 self.transfers().start_backup(request)
             }
+            Kind::Republish => self.start_republish(request),
             Kind::MessageDelete => DeleteJob::new(&self.core, request)
                 .map(|job| self.start_job(Job::Delete(Box::new(job)))),
             // Only consumer requests remain, because the catalog handles all other kinds before
@@ -119,12 +123,27 @@ impl Stream {
 
     fn start_info(&mut self, request: &Request<'_>) -> Result<(), ApiError> {
         let options: InfoRequest = request.optional_body(&self.core.server)?;
+        if let Some(change) = options.dry_run {
+            return self.start_dry_run(*change, request.reply);
+        }
+
         let call = &request.call;
         let reply = request.reply;
         let job = StreamInfoJob::new(reply, call.kind, call.response_type, &options);
         // With `durability: written`, this lets a client wait until its messages are fsynced.
         self.core.log.require_sync();
         self.start_info_response(job);
+        Ok(())
+    }
+
+    fn start_dry_run(&mut self, change: DryRunRequest, reply: &[u8]) -> Result<(), ApiError> {
+        if self.jobs.dry_run_count() >= DRY_RUNS_MAX {
+            return Err(errors::STREAM_TOO_MANY_REQUESTS);
+        }
+
+        let requests = &mut ConsumerRequests::new(&mut self.core, &mut self.definition_watch);
+        let job = DryRun::new(requests, change, reply)?;
+        self.start_job(Job::DryRun(Box::new(job)));
         Ok(())
     }
 

@@ -21,6 +21,8 @@ pub enum StreamSubscription {
     Service(ServiceSubscription),
     /// The acks for dead letters.
     DeadLetters,
+    /// The responses of the streams whose dead letters this one republishes.
+    Republishing,
 }
 
 /// An action for the host to execute. The host preserves the order of effects.

@@ -8,10 +8,10 @@ use super::intake::Intake;
 use super::readers::{Digest, DirectGet, MessageGet, Reader, StreamInfoJob};
 use super::recovery::Recovery;
 use super::request::NO_RESPONDERS;
-use super::retention::{DeleteJob, TrimSubjects};
+use super::retention::{DeleteJob, DryRun, TrimSubjects};
 use super::scan::LoopBudget;
 use super::{SliceStatus, Stream};
-use crate::api::FILL_RESPONSE_TYPE;
+use crate::api::{DRY_RUN_RESPONSE_TYPE, FILL_RESPONSE_TYPE};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use trunkline_base::budget::cost;
@@ -25,6 +25,7 @@ pub(super) enum Job {
     /// Removes the oldest messages beyond the limits.
     Trim,
     TrimSubjects(TrimSubjects),
+    DryRun(Box<DryRun>),
     /// Frees the memory of dropped messages.
     Free(Box<DroppedIndex>),
     Get(Box<MessageGet>),
@@ -72,6 +73,11 @@ impl Jobs {
         self.listings.len() + self.round_robin.len()
     }
 
+    pub(super) fn dry_run_count(&self) -> usize {
+        let jobs = self.round_robin.iter();
+        jobs.filter(|job| matches!(job, Job::DryRun(_))).count()
+    }
+
     /// Whether a job may still be enforcing a new configuration. Responses with the stream's info
     /// wait for it.
     fn is_applying_config(&self, core: &Core) -> bool {
@@ -95,6 +101,7 @@ impl Jobs {
                 Job::Get(job) => core.abort_request(&job.reply, job.response_type, false),
                 Job::DirectGet(job) => core.respond_informational(&job.reply, NO_RESPONDERS, b""),
                 Job::Digest(job) => core.abort_request(&job.reply, FILL_RESPONSE_TYPE, false),
+                Job::DryRun(job) => core.abort_request(&job.reply, DRY_RUN_RESPONSE_TYPE, false),
                 Job::Info(job) => job.abort(core),
                 Job::Consumer(job) => job.abort(core),
                 Job::Trim | Job::TrimSubjects(_) | Job::Free(_) | Job::Recover(_) => {}
@@ -211,6 +218,7 @@ impl Stream {
             Job::Delete(job) => job.run(core),
             Job::Trim => Ok(self.trim()),
             Job::TrimSubjects(job) => job.run(core),
+            Job::DryRun(job) => job.run(core),
             Job::Free(dropped) => Ok(if dropped.free_some() {
                 SliceStatus::Idle
             } else {
@@ -233,6 +241,10 @@ impl Stream {
 
     /// Does one slice of removing the messages that exceed the count, size or age limits.
     pub(super) fn trim(&mut self) -> SliceStatus {
+        if self.core.is_releasing_for_update() {
+            return SliceStatus::Idle;
+        }
+
         let intake = &mut Intake::new(&mut self.core, &mut self.admission, self.jobs.len());
         self.age_expiry.trim(intake)
     }

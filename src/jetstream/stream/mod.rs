@@ -26,6 +26,7 @@
 //! | `recovery` | rebuilds the IDs and timers after a restart |
 //! | `sourcing`, `readers` | copies other streams; serves gets and stream info |
 //! | `consumer_api`, `dispatcher` | creates, updates and reports consumers; runs them |
+//! | `republishing` | moves a dead letter back into this stream |
 //! | `retention`, `backup` | removes by age and by request; backups and live migrations |
 //! | [`service`], `offline` | the interface for other crates; a stream that is not running |
 //!
@@ -63,6 +64,7 @@ mod readers;
 mod recovery;
 mod replica;
 mod replies;
+mod republishing;
 mod request;
 mod restart;
 mod retention;
@@ -90,6 +92,7 @@ use consumer_api::DefinitionWatch;
 use dispatcher::DeadLetterInbox;
 use follower::Activity;
 use jobs::Jobs;
+use republishing::Republishing;
 use retention::AgeExpiry;
 use service::{Service, ServiceRunner, Services};
 use sourcing::{NoticeSender, Sourcing};
@@ -147,6 +150,8 @@ pub struct Stream {
     backups: Option<Box<TransferState>>,
     /// `None` until the first dead letter.
     dead_letter_inbox: Option<Box<DeadLetterInbox>>,
+    /// `None` unless dead letters are being moved back into this stream.
+    republishing: Option<Box<Republishing>>,
     /// `None` unless a registered service claims the stream.
     service: Option<Box<dyn Service>>,
 }
@@ -188,6 +193,7 @@ impl Stream {
             mirror_notices: None,
             backups: None,
             dead_letter_inbox: None,
+            republishing: None,
             service: None,
         }
     }
@@ -452,6 +458,9 @@ impl Stream {
         if self.core.has_consistent_reads || self.mirror_notices.is_some() {
             status = status.or(NoticeSender::run(&mut self.mirror_notices, &mut self.core));
         }
+        if self.republishing.is_some() {
+            self.run_republishing(quota);
+        }
         if trim_status != SliceStatus::More {
             status = status.or(self.run_jobs());
         }
@@ -476,6 +485,9 @@ impl Stream {
         let times = [
             self.age_expiry.next_expiry(&self.core),
             self.core.timers.schedules.next_time(),
+            self.republishing
+                .as_deref()
+                .and_then(Republishing::next_deadline),
             self.admission
                 .next_deadline(&self.core.config, self.core.time),
         ];
@@ -507,6 +519,7 @@ impl Stream {
             mirror_notices: _,
             backups: _,
             dead_letter_inbox: _,
+            republishing: _,
         } = self;
         if let Some(count) = core
             .follower_consumer_count

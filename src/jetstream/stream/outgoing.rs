@@ -105,6 +105,7 @@ impl Stream {
             || self.backups.is_some()
             || self.service.is_some()
             || self.dead_letter_inbox.is_some()
+            || self.republishing.is_some()
             || !self.core.warnings.is_empty()
     }
 
@@ -117,6 +118,7 @@ impl Stream {
             .or_else(|| self.backups.as_mut()?.effects.pop_front())
             .or_else(|| self.service.as_mut()?.poll_effect())
             .or_else(|| self.dispatcher().poll_effect())
+            .or_else(|| self.poll_republishing_effect())
             .or_else(|| self.core.warnings.pop().map(StreamEffect::Warn))
     }
 

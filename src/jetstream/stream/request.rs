@@ -88,11 +88,8 @@ impl Request<'_> {
 
     pub(super) fn parse_purge(&self, server: &Server) -> Result<PurgeRequest, ApiError> {
         let options: PurgeRequest = self.optional_body(server)?;
-        if options.sequence > 0 && options.keep > 0 {
-            Err(errors::BAD_REQUEST)
-        } else {
-            Ok(options)
-        }
+        options.check()?;
+        Ok(options)
     }
 
     /// Parses the body of `STREAM.MSG.GET`.

@@ -7,6 +7,7 @@
 //! | make a responder publish to its reply subject | [`EffectCheck::allows_reply`] |
 //! | make a consumer, stream or backup publish | not to a denied subject, a bucket or the server |
 //! | remove or schedule the messages of other subjects | the user may publish to all of those |
+//! | republish a dead letter | the user may get and delete it, and publish to its subject |
 //! | read stored messages | `stored_reads`: none can have a subject in `subscribe.deny` |
 //!
 //! Only the last rule applies to a user with grants, for whom `Authorizer` has stricter ones.
@@ -20,7 +21,7 @@ use trunkline_base::budget::cost;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{Pattern, intersection, tokens};
-use trunkline_jetstream::api::{Call, Kind};
+use trunkline_jetstream::api::{Call, Kind, RepublishRequest};
 use trunkline_jetstream::consumer::config::DEAD_LETTER_KEY;
 use trunkline_protocols::protocol::headers;
 use trunkline_routing::account::{Account, Accounts};
@@ -67,11 +68,12 @@ struct Republish {
 
 /// Whether the body of a JetStream request may name a subject for the server to publish to.
 pub fn names_destination(subject: &[u8]) -> bool {
-    const CALLS: [&[u8]; 6] = [
+    const CALLS: [&[u8]; 7] = [
         b"CONSUMER.CREATE.",
         b"CONSUMER.DURABLE.CREATE.",
         b"STREAM.CREATE.",
         b"STREAM.UPDATE.",
+        b"STREAM.REPUBLISH.",
         b"STREAM.RESTORE.",
         b"STREAM.SNAPSHOT.",
     ];
@@ -149,7 +151,10 @@ impl<'a> EffectCheck<'a> {
             return Ok(None);
         };
         if has_publish_rules && imported.is_none() && names_destination(&subject) {
-            self.check_destinations(call.kind, attempt.body)?;
+            match call.kind {
+                Kind::Republish => self.check_republish(&call, rest, attempt)?,
+                kind => self.check_destinations(kind, attempt.body)?,
+            }
         }
         if !self.permissions.hides_stored_subjects() {
             return Ok(None);
@@ -175,6 +180,9 @@ impl<'a> EffectCheck<'a> {
             return Ok(());
         };
         match Call::parse(&[b"$JS.API.", rest].concat()) {
+            Some(call) if call.kind == Kind::Republish => {
+                self.check_republish(&call, rest, attempt)
+            }
             Some(call) if self.permissions.hides_stored_subjects() => {
                 self.check_reads_of_link(&call, attempt)
             }
@@ -266,6 +274,23 @@ impl<'a> EffectCheck<'a> {
             }
         }
         Ok(())
+    }
+
+    /// The user must be allowed to do by hand what republishing a dead letter does. `endpoint` is
+    /// the request's subject after the API prefix.
+    fn check_republish(
+        &self,
+        call: &Call<'_>,
+        endpoint: &[u8],
+        attempt: PublishAttempt<'_>,
+    ) -> AuthResult<()> {
+        let prefix = &attempt.subject[..attempt.subject.len() - endpoint.len()];
+        for request in [&b"STREAM.MSG.GET."[..], b"STREAM.MSG.DELETE."] {
+            self.require_publish("republishing", &[prefix, request, call.rest].concat())?;
+        }
+
+        let request: RepublishRequest = parse_body(attempt.body)?;
+        self.require_publish("republishing", request.subject.as_bytes())
     }
 
     /// Checks the headers that make a stream change the messages of other subjects.

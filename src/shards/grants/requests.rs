@@ -68,6 +68,11 @@ impl Authorizer<'_> {
             Kind::StreamDelete | Kind::MessageDelete | Kind::Clustered => self
                 .check_manages_all(stream)
                 .map(|()| GrantDecision::Route),
+            Kind::Republish => {
+                self.check_manages_all(stream)?;
+                self.check_manages_all(&String::from_utf8_lossy(call.rest))?;
+                Ok(GrantDecision::Route)
+            }
             Kind::Backup => self.authorize_backup(stream, body),
             Kind::Restore => Err(reject(
                 "a user with grants cannot restore a backup, whose settings cannot be checked",

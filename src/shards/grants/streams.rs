@@ -36,9 +36,13 @@ impl<'a> Authorizer<'a> {
     /// Authorizes a stream info request. Subject names count as data, since they are a bucket's
     /// keys.
     pub(super) fn authorize_stream_info(&self, stream: &str, body: &[u8]) -> AuthResult {
-        let filter = parse_optional_body::<InfoRequest>(body)?.subjects_filter;
+        let request: InfoRequest = parse_optional_body(body)?;
         let rights = [Read, Consume, Manage];
-        let may_see = filter.is_empty() || self.scope(stream, &rights).covers(filter.as_bytes());
+        let scope = self.scope(stream, &rights);
+
+        let of_dry_run = request.dry_run.iter().flat_map(|change| change.filters());
+        let mut filters = of_dry_run.chain([request.subjects_filter.as_str()]);
+        let may_see = filters.all(|filter| filter.is_empty() || scope.covers(filter.as_bytes()));
         self.require(may_see, &rights, stream)
             .map(|()| GrantDecision::Route)
     }

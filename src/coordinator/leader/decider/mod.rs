@@ -35,7 +35,7 @@ use trunkline_api::patterns::Comparison;
 use trunkline_base::budget::Meter;
 use trunkline_configuration::config::mqtt::extra_store_index;
 use trunkline_jetstream::api::{self, Call, Kind, Success, requires_higher_level};
-use trunkline_jetstream::catalog::{parse_new_config, read, reservation};
+use trunkline_jetstream::catalog::{parse_new_config, read_config, reservation};
 use trunkline_jetstream::cluster::DELETED_PREFIX;
 use trunkline_jetstream::cluster::messages::ClientRequest;
 use trunkline_jetstream::cluster::{Assignment, Phase, is_for_stream};
@@ -99,6 +99,9 @@ impl Decider<'_> {
             {
                 Err(errors::REQUIRED_API_LEVEL)
             }
+            Kind::StreamCreate | Kind::StreamUpdate if api::is_dry_run(request.headers) => {
+                self.dry_run(client_request, &request, &limits, network)
+            }
             Kind::StreamCreate | Kind::Restore => {
                 self.create(client_request, &request, &limits, changes)
             }
@@ -131,6 +134,28 @@ impl Decider<'_> {
             },
             _ => self.decide_peer_request(existing_stream(), &request, changes, network),
         }
+    }
+
+    /// Decides a creation or an update, and drops its changes.
+    fn dry_run(
+        &mut self,
+        client_request: &ClientRequest,
+        request: &Request<'_>,
+        limits: &AccountLimits,
+        network: &mut dyn Network,
+    ) -> Result<Outcome, ApiError> {
+        let changes = &mut CatalogChangeSet::default();
+        let outcome = if request.call.kind == Kind::StreamCreate {
+            self.create(client_request, request, limits, changes)?
+        } else {
+            self.update(client_request, request, limits, changes, network)?
+        };
+        if matches!(outcome, Outcome::RetryLater) {
+            return Ok(outcome);
+        }
+
+        let response = api::serialize_response(request.call.response_type, Ok(Success::DONE));
+        Ok(Outcome::Respond(response))
     }
 
     /// The history event for a change that `request` makes to a stream.
@@ -298,7 +323,7 @@ impl Decider<'_> {
         changes: &mut CatalogChangeSet,
         network: &mut dyn Network,
     ) -> Result<Outcome, ApiError> {
-        let config: StreamConfig = read(request.body, &self.round.context.setup.server)?;
+        let config = read_config(request, &self.round.context.setup.server)?;
         let tier = limits
             .for_replicas(config.num_replicas.min(5))
             .ok_or(errors::NO_LIMITS)?;
@@ -337,7 +362,9 @@ impl Decider<'_> {
             .round
             .placer()
             .reconfigure(&old, &config, client_request.origin)?;
-        self.pending_responses.clear_rejection(new.number);
+        if !api::is_dry_run(request.headers) {
+            self.pending_responses.clear_rejection(new.number);
+        }
         // Programs repeat an update each time they start. One that changes nothing is not written.
         if new == *old && config.eq_with_time_zones(&old.config) {
             return Ok(Outcome::AwaitRevision(

@@ -381,7 +381,9 @@ impl Moves {
             .expect("the stream has an outgoing move");
         let mut view = streams.view(key, context);
         // The next dead letter reopens the inbox. A letter in flight is resent with the same id.
-        if (view.slot.as_open()).is_some_and(|open| open.stream.has_dead_letter_inbox()) {
+        if (view.slot.as_open()).is_some_and(|open| {
+            open.stream.has_dead_letter_inbox() || open.stream.is_republishing()
+        }) {
             view.stop_background(false);
         }
         let replica = replicas.map(|replicas| replicas.depart(&mut view));
@@ -458,6 +460,7 @@ fn can_leave(slot: &StreamSlot, context: &HostContext) -> bool {
             && !open.stream.has_transfers()
             && open.stream.service().is_none()
             && !open.stream.has_dead_letters()
+            && !open.stream.is_republishing()
     };
     (slot.is_open() && slot.is_reported_open && slot.as_open().is_some_and(is_movable))
         && !context.damaged.contains(&slot.name)

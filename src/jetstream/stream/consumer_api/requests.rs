@@ -13,7 +13,7 @@ use crate::config::Retention;
 use crate::config::channel::channel_of;
 use crate::config::extensions::CONSUMER_EXTENSIONS;
 use crate::consumer::config::{self, ConsumerConfig};
-use crate::consumer::{BASE_BYTES, Interest};
+use crate::consumer::{BASE_BYTES, Consumer, Interest};
 use crate::errors::{self, ApiError};
 use crate::history::Actor;
 use crate::json::{Nanos, Time};
@@ -33,7 +33,7 @@ const NAME_BYTES_MAX: usize = 255;
 /// Validates and executes the consumer requests of a stream.
 #[derive(Debug)]
 pub(in crate::stream) struct ConsumerRequests<'a> {
-    pub(super) core: &'a mut Core,
+    pub(in crate::stream) core: &'a mut Core,
     watch: &'a mut Option<Box<DefinitionWatch>>,
 }
 
@@ -199,16 +199,10 @@ impl<'a> ConsumerRequests<'a> {
                 CONSUMER_EXTENSIONS.inherit(&existing.metadata, &mut config.metadata);
             }
         }
-        config.record_required_level();
-        let context = self.core.config_context();
         let stream_threshold = self.core.config.consumer_limits.inactive_threshold;
         let has_threshold =
             config.is_durable() || config.inactive_threshold.max(stream_threshold) != Nanos::ZERO;
-        config::fill_defaults(&mut config, &context, options.pedantic)?;
-        config::check(&config, &context)?;
-        if config::is_reserved_destination(config.deliver_subject.as_bytes()) {
-            return Err(errors::CONSUMER_INVALID_DELIVER_SUBJECT);
-        }
+        self.complete_config(&mut config, options.pedantic)?;
 
         let is_new = existing.is_none();
         if !is_new
@@ -232,7 +226,9 @@ impl<'a> ConsumerRequests<'a> {
         };
         match existing {
             Some(existing) => {
-                self.change_consumer(&existing, config.clone(), options.action)?;
+                self.check_change(&existing, &config, options.action)?;
+                self.definitions()
+                    .update_consumer(&existing.name, config.clone());
                 if config.sourcing {
                     self.rewind_feed_consumer(&config.name);
                 }
@@ -267,13 +263,46 @@ impl<'a> ConsumerRequests<'a> {
         Ok(Some(ConsumerJob::Info(Box::new(job))))
     }
 
-    fn change_consumer(
-        &mut self,
+    /// Fills in the defaults, and runs the checks that involve no other consumer.
+    fn complete_config(&self, config: &mut ConsumerConfig, pedantic: bool) -> Result<(), ApiError> {
+        config.record_required_level();
+        let context = self.core.config_context();
+        config::fill_defaults(config, &context, pedantic)?;
+        config::check(config, &context)?;
+        if config::is_reserved_destination(config.deliver_subject.as_bytes()) {
+            return Err(errors::CONSUMER_INVALID_DELIVER_SUBJECT);
+        }
+        Ok(())
+    }
+
+    /// For a dry run, validates a new or an updated consumer. Returns its complete configuration.
+    pub(in crate::stream) fn check_definition(
+        &self,
+        mut config: ConsumerConfig,
+    ) -> Result<ConsumerConfig, ApiError> {
+        if config.name.is_empty() {
+            config.name.clone_from(&config.durable);
+        }
+        let existing = self.core.consumers.get(&config.name).map(Consumer::config);
+        if let Some(existing) = existing {
+            config.pause_until = existing.pause_until;
+        }
+        self.complete_config(&mut config, false)?;
+
+        match existing {
+            Some(existing) => self.check_change(existing, &config, Action::Update)?,
+            None => self.check_new_consumer(&config)?,
+        }
+        Ok(config)
+    }
+
+    fn check_change(
+        &self,
         old: &ConsumerConfig,
-        new: ConsumerConfig,
+        new: &ConsumerConfig,
         action: Action,
     ) -> Result<(), ApiError> {
-        if action == Action::Create && !config::is_same(old, &new) {
+        if action == Action::Create && !config::is_same(old, new) {
             return Err(errors::CONSUMER_ALREADY_EXISTS);
         }
         let counts = self
@@ -284,11 +313,11 @@ impl<'a> ConsumerRequests<'a> {
         // A mirror or source unsubscribes before it repeats its request, but the unsubscription may
         // not have propagated here yet.
         let has_subscriber = counts.is_some_and(|counts| counts.is_bound) && !old.sourcing;
-        config::update(old, &new, has_subscriber)?;
+        config::update(old, new, has_subscriber)?;
         if self.core.config.retention == Retention::WorkQueue {
             let configs = self.core.consumers.iter().map(|consumer| consumer.config());
             let others = configs.filter(|other| other.name != new.name);
-            config::check_work_queue(&new, others, &self.core.log.meter)?;
+            config::check_work_queue(new, others, &self.core.log.meter)?;
         }
         // With new filters, the consumer may rebuild its last-per-subject list, like a new
         // consumer.
@@ -297,9 +326,7 @@ impl<'a> ConsumerRequests<'a> {
         } else {
             0
         };
-        self.core.check_growth(old_bytes, new.memory_bytes())?;
-        self.definitions().update_consumer(&old.name, new);
-        Ok(())
+        self.core.check_growth(old_bytes, new.memory_bytes())
     }
 
     fn check_new_consumer(&self, new: &ConsumerConfig) -> Result<(), ApiError> {

@@ -8,7 +8,7 @@
 //!   filter has changed since.
 
 use super::{ConsumerEntry, Consumers};
-use crate::consumer::{Action, Claims, Event, MessageCopy, Moment, Output, Removal};
+use crate::consumer::{Action, Claims, Consumer, Event, MessageCopy, Moment, Output, Removal};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use trunkline_base::budget::{Meter, cost};
@@ -205,6 +205,26 @@ impl Consumers {
                 && (consumer.needs(sequence) || consumer.is_deferred(sequence, log));
         });
         is_needed
+    }
+
+    /// Calls `visit` with each consumer whose filter matches a message, the message's subject, and
+    /// whether the consumer needs it. The message's index entry must be in memory.
+    pub(in crate::stream) fn visit_matching(
+        &mut self,
+        log: &Log,
+        sequence: Sequence,
+        mut visit: impl FnMut(&Consumer, &[u8], bool),
+    ) {
+        let Some(subject) = log.subject_of(sequence) else {
+            return;
+        };
+        log.subject_name(subject, &mut self.subject_buffer);
+
+        self.filters.visit(&self.subject_buffer, &log.meter, |key| {
+            let consumer = &mut self.entries[key].consumer;
+            let needs = consumer.needs(sequence) || consumer.is_deferred(sequence, log);
+            visit(consumer, &self.subject_buffer, needs);
+        });
     }
 
     /// Collects the consumers' claims on the first messages of a range. With many consumers per

@@ -107,6 +107,13 @@ impl Core {
         }
     }
 
+    /// Whether a new retention policy is still removing messages. The limits wait for that, because
+    /// it may free enough space.
+    #[inline]
+    pub(in crate::stream) fn is_releasing_for_update(&self) -> bool {
+        matches!(self.history.trim, Some((true, _))) && self.atomic.has_release()
+    }
+
     /// Records the messages counted since `start_trim`. Call this when the stream has no work left.
     #[inline]
     pub(in crate::stream) fn finish_trim(&mut self) {

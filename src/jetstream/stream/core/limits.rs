@@ -49,7 +49,7 @@ impl<'a> Limits<'a> {
     /// Returns how many messages and bytes to keep, or `None` to keep all. A stream that discards
     /// new messages loses none to these limits, even if an update lowers them or seals the stream.
     #[inline]
-    pub(super) fn max_totals(self) -> Option<(u64, u64)> {
+    pub(in crate::stream) fn max_totals(self) -> Option<(u64, u64)> {
         let messages = StreamConfig::limit(self.config.max_msgs);
         let bytes = StreamConfig::limit(self.config.max_bytes);
         let removes = self.may_remove && self.config.discard == Discard::Old;

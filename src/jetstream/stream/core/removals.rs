@@ -264,7 +264,7 @@ impl Core {
     /// Whether it is unknown which messages consumers want, because the stream is damaged or is
     /// being filled by a migration.
     #[inline]
-    pub(super) fn has_unknown_interest(&self) -> bool {
+    pub(in crate::stream) fn has_unknown_interest(&self) -> bool {
         self.config.retention == Retention::Interest && self.damage.needs_operator()
             || self.is_filling
     }

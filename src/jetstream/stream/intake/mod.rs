@@ -3,12 +3,13 @@
 //!
 //! Most publishes are stored by `fast_path`. All others go through [`Intake::publish_checked`],
 //! `publish_now`, `accept` and `store` to `Core::append`, and end in `acknowledge`. The special
-//! cases are in `batches`, `traced`, `scheduled`, `markers` and `successors`.
+//! cases are in `batches`, `traced`, `scheduled`, `markers`, `successors` and `dead_letters`.
 //!
 //! Invariant: messages are stored in arrival order. While one waits for a disk read, later ones
 //! queue behind it in the backlog.
 
 mod batches;
+mod dead_letters;
 mod fast_path;
 mod markers;
 mod scheduled;

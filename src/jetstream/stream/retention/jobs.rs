@@ -1,6 +1,6 @@
 //! The jobs for requested purges and deletions, and for enforcing a lowered per-subject limit.
 
-use crate::api::{self, DeletionRequest, Success};
+use crate::api::{self, DeletionRequest, PurgeRequest, Success};
 use crate::config::Storage;
 use crate::consumer::Removal;
 use crate::errors::{self, ApiError, STREAM_MSG_DELETE_FAILED};
@@ -13,29 +13,39 @@ use std::fmt::Debug;
 use trunkline_api::ledger::Cause;
 use trunkline_log::{Filter, RemovalMode, Sequence};
 
-/// Validates a purge request, in nats-server's order, and creates its job.
-pub(in crate::stream) fn new_purge_job(
-    core: &mut Core,
-    request: &Request<'_>,
-) -> Result<Purge, ApiError> {
-    let options = request.parse_purge(&core.server)?;
+/// Validates a purge, in nats-server's order. Returns its filter, and the sequence before which it
+/// removes messages, or 0 for all.
+pub(super) fn check_purge(
+    core: &Core,
+    options: &PurgeRequest,
+) -> Result<(Filter, Sequence), ApiError> {
+    options.check()?;
     if core.config.sealed {
         return Err(errors::STREAM_SEALED);
     }
     if core.config.deny_purge {
         return Err(errors::STREAM_PURGE_FAILED.with("stream purge not permitted"));
     }
+
     let filter = match &*options.filter {
         "" => Some(Filter::all()),
         subject => filter(subject),
     };
-    let requester = (request.reply.into(), request.call.response_type);
     // An invalid subject must match no message. Emulate that with a purge of everything before
     // sequence 1, which removes nothing.
-    let (filter, sequence) = match filter {
+    Ok(match filter {
         Some(filter) => (filter, options.sequence),
         None => (Filter::all(), 1),
-    };
+    })
+}
+
+pub(in crate::stream) fn new_purge_job(
+    core: &mut Core,
+    request: &Request<'_>,
+) -> Result<Purge, ApiError> {
+    let options = request.parse_purge(&core.server)?;
+    let (filter, sequence) = check_purge(core, &options)?;
+    let requester = (request.reply.into(), request.call.response_type);
     let event = core.new_event(Action::Purged);
     Ok(Purge::new(
         &mut core.log,
@@ -116,7 +126,8 @@ impl DeleteJob {
     }
 }
 
-/// Removes the oldest messages of every subject that exceeds the per-subject limit.
+/// Removes the oldest messages of every subject that exceeds the per-subject limit. It comes after
+/// the other removals of an update, so that the result does not depend on the disk's timing.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct TrimSubjects(SubjectWalk);
 
@@ -125,6 +136,14 @@ impl TrimSubjects {
         let Some(max_per_subject) = core.limits().per_subject() else {
             return Ok(SliceStatus::Idle);
         };
+        if core.is_releasing_for_update() {
+            // The release keeps the stream running.
+            return Ok(SliceStatus::Reading);
+        }
+        if core.trim_totals()? == SliceStatus::More {
+            return Ok(SliceStatus::More);
+        }
+
         let mut budget = core.removal_slice();
         while budget.try_continue(&core.log) {
             match self.0.step(&core.log) {

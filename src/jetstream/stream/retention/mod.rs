@@ -3,6 +3,7 @@
 //!
 //! A message expires through the stream's `max_age`, or through its own TTL.
 
+mod dry_run;
 mod jobs;
 
 use super::SliceStatus;
@@ -14,6 +15,7 @@ use std::fmt::Debug;
 use trunkline_api::ledger::Cause;
 use trunkline_log::{Filter, LeadingSegment, Log, SearchResult, Sequence};
 
+pub(super) use dry_run::DryRun;
 pub(super) use jobs::{DeleteJob, TrimSubjects, new_purge_job};
 
 /// The progress of enforcing `max_age`.
@@ -89,7 +91,7 @@ impl AgeExpiry {
             return Ok(SliceStatus::Idle);
         };
         let now = intake.core.time.wall;
-        let is_old = |time: u64| time.saturating_add(max_age) <= now;
+        let is_old = |time: u64| is_expired(time, max_age, now);
         let is_segment_expired = |core: &Core, segment: &LeadingSegment| {
             is_old(segment.last_time)
                 && !core.keeps_last
@@ -151,6 +153,11 @@ impl AgeExpiry {
             self.cached_first.map(|(_, time)| time)
         }
     }
+}
+
+#[inline]
+fn is_expired(time: u64, max_age: u64, now: u64) -> bool {
+    time.saturating_add(max_age) <= now
 }
 
 /// Whether `keeps_last` exempts this message from `max_age`, because it is the last of its subject.
