@@ -20,7 +20,7 @@ use trunkline_consensus::{Group, Identity, Members, MembershipChange, Peer, Peer
 use trunkline_jetstream::api;
 use trunkline_jetstream::cluster::replica_report::ReplicaView;
 use trunkline_jetstream::cluster::report::{CatalogReport, ServerReport, StrandedReport};
-use trunkline_jetstream::cluster::subjects;
+use trunkline_jetstream::cluster::{Phase, subjects};
 use trunkline_jetstream::ids::{CATALOG_NAME, LogId, StreamId};
 use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::{Applied, Log, StreamDirectory};
@@ -250,7 +250,7 @@ impl CatalogReplica {
             let active_streams = catalog
                 .streams
                 .values()
-                .filter(|item| !item.active.is_empty());
+                .filter(|item| item.phase != Phase::Deleted && !item.active.is_empty());
             let stranded = active_streams
                 .filter(|item| !item.active.iter().any(|peer| known_peers.is_up(*peer)));
             report.stranded_streams = stranded
