@@ -22,7 +22,7 @@ fn await_only(cluster: &Cluster, server: usize, wanted: [&str; 2]) -> Value {
 }
 
 #[test]
-fn a_planned_restart_is_one_notice_and_a_crash_after_it_is_critical() {
+fn a_planned_restart_is_one_row_and_a_crash_after_it_is_critical() {
     let _repeats = Repeats::allow();
     let mut cluster = Cluster::start(trunkline(), 3);
     let mut client = cluster.client();
@@ -34,7 +34,7 @@ fn a_planned_restart_is_one_notice_and_a_crash_after_it_is_critical() {
 
     cluster[stopped].stop("TERM");
     eventually("the notice counts the stream", || {
-        let said = text(&await_only(&cluster, other, ["notice", "restart"])["text"]);
+        let said = text(&await_only(&cluster, other, ["warning", "restart"])["text"]);
         require(
             said.ends_with("stopped on purpose, with 1 stream offline"),
             said,

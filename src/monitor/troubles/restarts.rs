@@ -1,7 +1,8 @@
 //! Groups the alerts caused by a planned restart under a single notice. Pure.
 //!
 //! A restart is planned if the server announced its shutdown. Its alerts stay in the list,
-//! downgraded to notices with the cause `restart`.
+//! downgraded to notices with the cause `restart`. The single notice becomes a warning while
+//! streams are offline, because their clients fail whether that was planned or not.
 //!
 //! ```text
 //!  announces its stop           runs with a new ID          SETTLE_TIME
@@ -159,7 +160,7 @@ impl Restarts {
             in_progress.map(|(name, item)| (&**name, item)).collect();
         let latest = in_progress.iter().max_by_key(|(_, item)| item.changed_at());
         let joining = joining.filter(|_| now.since(MonoTime::ZERO) < ELECTION_TIME);
-        let mut text = match (latest, joining) {
+        let text = match (latest, joining) {
             (
                 Some((
                     name,
@@ -214,12 +215,15 @@ impl Restarts {
             *offline_streams.get_or_insert(0) += u64::from(item.kind == "stream_offline");
         }
 
-        match offline_streams {
+        let summary = match offline_streams {
             None => return,
-            Some(0) => {}
-            Some(count) => text += &format!(", with {} offline", pluralize(count, "stream")),
-        }
-        alerts.push(Alert::notice(RESTART, text).about("The cluster"));
+            Some(0) => Alert::notice(RESTART, text),
+            Some(count) => {
+                let streams = pluralize(count, "stream");
+                Alert::warning(RESTART, format!("{text}, with {streams} offline"))
+            }
+        };
+        alerts.push(summary.about("The cluster"));
     }
 }
 
