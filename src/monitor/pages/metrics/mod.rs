@@ -90,6 +90,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Rejection> {
         &shards,
         &connection_totals,
     );
+    own::add_release(&mut families, &context.server_state.info.trunkline);
     own::add_driver(&mut families, context.server_state.io);
     own::add_memory_limit(&mut families, context.server_state.options.memory);
     own::add_threads(&mut families, &context.server_state.threads);

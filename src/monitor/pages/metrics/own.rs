@@ -36,6 +36,16 @@ pub(super) fn add(
     );
 }
 
+/// Adds the release. The other version labels name the nats-server release that it matches.
+pub(super) fn add_release(families: &mut Families, release: &str) {
+    families.add(
+        "trunkline_build_info",
+        "Always 1. The label names the Trunkline release",
+        vec![("version", release.to_owned())],
+        Value::Gauge(1.0),
+    );
+}
+
 /// Adds the I/O driver that the shards use.
 pub(super) fn add_driver(families: &mut Families, active: Io) {
     for io in [Io::IoUring, Io::Epoll] {
