@@ -1,5 +1,5 @@
 //! Queries the state of a TCP connection's send queue. *Once per link ping, while a send is
-//! blocked, and while a server of a JetStream cluster is silent.*
+//! blocked, while a server of a JetStream cluster is silent, and for monitoring.*
 //!
 //! Why `unsafe`: rustix does not support `TCP_INFO`. The kernel only writes into a byte array whose
 //! length it is given.

@@ -139,6 +139,12 @@ impl Sockets {
         (socket.id == id).then_some(socket)
     }
 
+    /// Like [`Sockets::get`], for reading.
+    pub(super) fn find(&self, id: ConnectionId) -> Option<&Socket> {
+        let socket = self.by_slot.get(id.slot.index())?.as_ref()?;
+        (socket.id == id).then_some(socket)
+    }
+
     /// Removes a connection's transport from its slot. The kernel must no longer reference its
     /// loads.
     pub(super) fn remove(&mut self, id: ConnectionId) -> Option<Transport> {

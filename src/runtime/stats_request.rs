@@ -11,6 +11,8 @@ use super::pulse::PumpStats;
 use std::collections::VecDeque;
 use tokio::sync::oneshot;
 use trunkline_base::clock::MonoTime;
+use trunkline_base::ids::ConnectionId;
+use trunkline_shards::session::route::SendQueue;
 use trunkline_shards::shard::Shard;
 use trunkline_shards::shard::survey::{IdleStats, StatsPage, StatsQuery, StreamListing};
 
@@ -94,9 +96,20 @@ impl StatsRequest {
     }
 
     /// Adds the next page. Returns whether the response should get another.
-    pub(super) fn add_page(&mut self, shard: &Shard) -> bool {
+    pub(super) fn add_page(
+        &mut self,
+        shard: &Shard,
+        send_queue_of: impl Fn(ConnectionId) -> Option<SendQueue>,
+    ) -> bool {
         if let Some(query) = self.queries.pop_front() {
-            let page = shard.query_stats(&query);
+            let mut page = shard.query_stats(&query);
+            if let StatsPage::Records(records) = &mut page {
+                for record in records.iter_mut().filter(|record| record.sent.bytes > 0) {
+                    let queue = send_queue_of(record.id);
+                    record.send_queue_bytes = queue.map_or(0, |queue| queue.unsent);
+                }
+            }
+
             if let Some(next) = query.next(&page) {
                 self.queries.push_front(next);
             }

@@ -156,7 +156,7 @@ impl Pump {
 
     fn continue_query(&mut self, mut request: StatsRequest) {
         self.publishing = self.publishing.max(request.publishing());
-        let has_more = request.add_page(&self.io.shard);
+        let has_more = request.add_page(&self.io.shard, |id| self.io.send_queue_of(id));
         // Exhaust the budget, because a page is a whole turn's work.
         self.io.shard.set_budget(0);
         if !has_more {

@@ -20,6 +20,7 @@ use trunkline_base::ids::ConnectionId;
 use trunkline_base::log::Level;
 use trunkline_routing::router::SendBatch;
 use trunkline_shards::session::close::CloseReason;
+use trunkline_shards::session::route::SendQueue;
 
 /// Maximum size of a load that is sent through the ring, where one system call covers all loads of
 /// a turn. A larger load is sent immediately, while it is still in the CPU cache.
@@ -241,10 +242,13 @@ impl ShardIo {
 
     /// Reports the state of the kernel's send queue to a link.
     pub(super) fn measure_send_queue(&mut self, id: ConnectionId) {
-        let socket = self.sockets.get(id);
-        if let Some(queue) = socket.and_then(|socket| send_queue::query(socket.descriptor())) {
+        if let Some(queue) = self.send_queue_of(id) {
             self.shard.handle_send_queue(id, queue);
         }
+    }
+
+    pub(super) fn send_queue_of(&self, id: ConnectionId) -> Option<SendQueue> {
+        send_queue::query(self.sockets.find(id)?.descriptor())
     }
 
     /// Handles the completion of a send through the ring.

@@ -2,6 +2,7 @@
 
 use super::connected_user::ConnectedUser;
 use super::intake::Intake;
+use super::liveness::Liveness;
 use super::record::ConnectionRecord;
 use super::route::Route;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use trunkline_routing::router::{Outboxes, Traffic};
 pub struct ClientView<'a> {
     pub(super) user: &'a ConnectedUser,
     pub(super) intake: &'a Intake,
+    pub(super) liveness: &'a Liveness,
     /// When the client last published, subscribed, or sent `CONNECT`.
     pub(super) active_at: &'a MonoTime,
     /// The link of a leaf node, whose statistics replace those of its user.
@@ -156,6 +158,8 @@ impl<'a> ClientView<'a> {
             active_at: self.active_at(outboxes),
             rtt: self.round_trip(),
             pending_bytes: outboxes.pending(slot),
+            send_queue_bytes: 0,
+            unanswered_pings: self.liveness.unanswered_pings(),
             received: self.received(),
             sent: outboxes.traffic(slot),
             stalls: self.pause_count(),

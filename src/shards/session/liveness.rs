@@ -61,6 +61,10 @@ impl Liveness {
         self.ping_at
     }
 
+    pub(super) fn unanswered_pings(&self) -> u32 {
+        self.pings_out
+    }
+
     /// Records that bytes were received.
     #[inline]
     pub(super) fn record_activity(&mut self, now: MonoTime) {

@@ -38,6 +38,9 @@ pub struct ConnectionRecord {
     /// Zero if unknown.
     pub rtt: Duration,
     pub pending_bytes: usize,
+    /// The bytes that the kernel cannot send yet. The shard does no I/O, so the runtime sets this.
+    pub send_queue_bytes: u32,
+    pub unanswered_pings: u32,
     /// Messages that the client has published.
     pub received: Traffic,
     /// Messages delivered to the client.
@@ -75,18 +78,20 @@ impl ConnectionRecord {
     }
 }
 
-/// Whether a search for `text` matches a connection: `text` equals the connection's number, or is a
-/// case-insensitive substring of one of its names or its address. `text` must be in lower case.
+/// Whether a search for `text` matches a connection: each word equals the connection's number, or
+/// is a case-insensitive substring of one of its names or its address. `text` is in lower case.
 pub fn matches_search(
     text: &str,
     number: ClientNumber,
     names: &[&str],
     origin: &PeerAddress,
 ) -> bool {
-    let contains_text = |name: &str| name.to_ascii_lowercase().contains(text);
-    names.iter().any(|name| contains_text(name))
-        || text.parse() == Ok(number.0)
-        || contains_text(&origin.to_string())
+    text.split_whitespace().all(|word| {
+        let contains_word = |name: &str| name.to_ascii_lowercase().contains(word);
+        names.iter().any(|name| contains_word(name))
+            || word.parse() == Ok(number.0)
+            || contains_word(&origin.to_string())
+    })
 }
 
 /// A closed connection.

@@ -256,6 +256,8 @@ mod tests {
                 active_at: MonoTime::ZERO,
                 rtt: Duration::ZERO,
                 pending_bytes: 0,
+                send_queue_bytes: 0,
+                unanswered_pings: 0,
                 received: Traffic::default(),
                 sent: Traffic::default(),
                 stalls: 0,

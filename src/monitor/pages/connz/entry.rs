@@ -38,6 +38,11 @@ pub(super) struct ConnectionEntry<'a> {
     uptime: String,
     idle: String,
     pending_bytes: usize,
+    /// Only the console shows this field and the next.
+    #[serde(skip)]
+    pub(super) send_queue_bytes: u32,
+    #[serde(skip)]
+    pub(super) unanswered_pings: u32,
     in_msgs: u64,
     out_msgs: u64,
     in_bytes: u64,
@@ -168,6 +173,8 @@ impl<'a> ConnectionEntry<'a> {
             uptime: uptime(now.since(record.started_at)),
             idle: uptime(now.since(record.active_at)),
             pending_bytes: record.pending_bytes,
+            send_queue_bytes: record.send_queue_bytes,
+            unanswered_pings: record.unanswered_pings,
             in_msgs: record.received.messages,
             out_msgs: record.sent.messages,
             in_bytes: record.received.bytes,

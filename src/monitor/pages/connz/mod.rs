@@ -98,9 +98,12 @@ pub async fn first_sorted(
         })
         .collect();
     let entries = request.entries(context, &scan, candidates).await?;
-    let keyed_entries = entries
-        .iter()
-        .map(|entry| ((sort_keys[&entry.cid], entry.cid), serde_json::json!(entry)));
+    let keyed_entries = entries.iter().map(|entry| {
+        let mut row = serde_json::json!(entry);
+        row["send_queue_bytes"] = entry.send_queue_bytes.into();
+        row["unanswered_pings"] = entry.unanswered_pings.into();
+        ((sort_keys[&entry.cid], entry.cid), row)
+    });
     Ok((total, keyed_entries.collect()))
 }
 

@@ -125,6 +125,7 @@ impl Client {
         ClientView {
             user: &self.user,
             intake: &self.intake,
+            liveness: &self.liveness,
             active_at: &self.active_at,
             link: None,
         }
