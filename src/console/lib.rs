@@ -27,7 +27,7 @@ use trunkline_monitor::pages::{Route, connz, ready_page};
 use trunkline_monitor::query::Query;
 use trunkline_monitor::relay::Audience;
 
-pub use lists::{SUBJECT, handle_peer_request};
+pub use lists::{SUBJECT, handle_peer_request, list_page};
 
 /// The dynamic endpoints. The static files in `web` are listed separately.
 const PAGES: &[Route] = &[

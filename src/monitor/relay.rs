@@ -153,9 +153,7 @@ fn restrict(
             ..Reply::page(TEXT, text)
         })
     };
-    let options = &context.server_state.options;
-    let has_users = context.server_state.info.auth_required || options.no_auth_user.is_some();
-    if audience == Audience::Everyone || !has_users {
+    if audience == Audience::Everyone || !has_users(context) {
         return None;
     }
 
@@ -167,7 +165,7 @@ fn restrict(
     let Some(account) = account else {
         return deny(StatusCode::UNAUTHORIZED, "Log in to see this.");
     };
-    if account == context.system_account() || is_sole_tenant(context, account) {
+    if sees_all_accounts(context, account) {
         return None;
     }
 
@@ -181,6 +179,16 @@ fn restrict(
     }
     query.set("acc", account);
     None
+}
+
+fn has_users(context: &MonitorContext) -> bool {
+    let state = &context.server_state;
+    state.info.auth_required || state.options.no_auth_user.is_some()
+}
+
+/// Whether the users of `account` may see the servers and the other accounts.
+pub fn sees_all_accounts(context: &MonitorContext, account: &str) -> bool {
+    !has_users(context) || account == context.system_account() || is_sole_tenant(context, account)
 }
 
 /// The account of clients without credentials, if the server admits them.

@@ -83,7 +83,8 @@ fn a_silence_holds_on_a_server_that_was_down() {
     }
 }
 
-/// In `tests/store/11-silences.tar.gz`, a silence lasts until 2100. `WRITE_STORE=DIR` writes it.
+/// In `tests/store/11-silences.tar.gz`, a silence lasts until 2100. In `11-named-silences.tar.gz`
+/// it also has its name. `WRITE_STORE=DIR` writes the latter.
 #[test]
 fn stores_with_silences_are_read() {
     let _repeats = Repeats::allow();
@@ -100,10 +101,18 @@ fn stores_with_silences_are_read() {
             all[0]["kept_until"] = all[0]["until"].clone();
             fs::write(file, format!("{all}\n")).unwrap();
         }
-        return pack(&cluster, &Path::new(&folder).join("11-silences.tar.gz"));
+        return pack(
+            &cluster,
+            &Path::new(&folder).join("11-named-silences.tar.gz"),
+        );
     }
 
-    let mut cluster = sample_of("11-silences");
-    cluster.start_all();
-    await_only(&cluster, 0, ["notice", "paused"]);
+    for (sample, stream) in [("11-silences", ""), ("11-named-silences", "S")] {
+        let mut cluster = sample_of(sample);
+        cluster.start_all();
+        let alert = await_only(&cluster, 0, ["notice", "paused"]);
+        let silence = cluster[0].page("/dashboard/list?of=silences")["rows"][0].take();
+        assert_eq!(silence["id"], alert["id"]);
+        assert_eq!(silence["stream"], stream);
+    }
 }

@@ -64,6 +64,8 @@ pub enum Queue {
     /// A second pair of queues with the same limits as `Services`, because one flush serves all
     /// waiting requests.
     Flushes,
+    /// A third such pair, because a list waits for the other servers.
+    Lists,
 }
 
 /// The budget charged for the memory that a request holds after it has left its queue.
@@ -202,6 +204,7 @@ table! {
     Flush ["$TRUNKLINE.FLUSH"] => AnyAccount, Required, Flushes, Response;
     Silence ["$TRUNKLINE.SILENCE"] => AnyAccount, Required, Services, Silences;
     History ["$TRUNKLINE.HISTORY"] => AnyAccount, Required, Services, Response;
+    List ["$TRUNKLINE.LIST"] => AnyAccount, Required, Lists, Response;
 }
 
 impl Request {

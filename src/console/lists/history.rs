@@ -4,7 +4,7 @@
 //! selects the events for the overview, and `clients` adds who requested each change.
 
 use super::listing::{ListQuery, Part, largest_first};
-use super::parts::matches_filter;
+use super::parts::{matches_filter, resource_nouns};
 use trunkline_jetstream::history::Event;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::events::{is_major, public_json, summary};
@@ -49,11 +49,12 @@ pub(super) fn part(
 }
 
 fn searched_text(event: &Event, with_clients: bool) -> String {
-    let mut terms = vec![summary(event)];
+    let nouns = resource_nouns(&event.stream, &event.consumer);
+    let mut terms = vec![summary(event), nouns.to_owned(), event.server.clone()];
     terms.extend([&event.account, &event.stream, &event.consumer].map(String::clone));
     let changes = event.changes.to_vec().into_iter();
     terms.extend(changes.map(|it| format!("{} {} {}", it.field, it.old, it.new)));
     let actor = event.by.iter().filter(|_| with_clients);
-    terms.extend(actor.map(|it| format!("{} {} {}", it.user, it.name, it.host)));
+    terms.extend(actor.map(|it| format!("{} {} {} {}", it.user, it.name, it.lang, it.host)));
     terms.join(" ").to_lowercase()
 }

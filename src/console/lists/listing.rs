@@ -8,6 +8,7 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::subject::{Pattern, intersection, matches};
 use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::Rejection;
+use trunkline_monitor::troubles::rules::Alert;
 
 const LIMIT_DEFAULT: usize = 50;
 const LIMIT_MAX: usize = 1000;
@@ -18,6 +19,7 @@ const ROWS_MAX: usize = 20_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ListKind {
     Alerts,
+    Silences,
     Failures,
     History,
     Servers,
@@ -44,6 +46,7 @@ pub(super) enum ListKind {
 /// The lists, each with its sort orders. The first order is the default.
 const LISTS: &[(&str, ListKind, &[&str])] = &[
     ("troubles", ListKind::Alerts, &["trouble"]),
+    ("silences", ListKind::Silences, &["name"]),
     ("failures", ListKind::Failures, &["count", "last"]),
     ("history", ListKind::History, &["time"]),
     ("servers", ListKind::Servers, &["name"]),
@@ -198,9 +201,25 @@ impl ListQuery {
         self.offset + self.limit
     }
 
-    /// Whether the search term occurs in `text`, which must be lowercase.
+    /// Whether each word of the search occurs in `text`, which must be lowercase.
     pub(super) fn matches_search(&self, text: &str) -> bool {
-        text.contains(&self.search)
+        let mut words = self.search.split_whitespace();
+        words.all(|word| text.contains(word))
+    }
+
+    /// Like `matches_search`, for a row that also shows an alert.
+    pub(super) fn matches_with_alert(&self, text: &str, alert: Option<&Alert>) -> bool {
+        if self.matches_search(text) {
+            return true;
+        }
+        alert.is_some_and(|alert| {
+            let level = if alert.is_silenced() {
+                json!("silenced")
+            } else {
+                json!(alert.level)
+            };
+            self.matches_search(&format!("{text} {level} {}", alert.text).to_lowercase())
+        })
     }
 
     /// Whether the search term is a subject that a stream with these `subjects` would store.

@@ -27,12 +27,14 @@ mod parts;
 mod peers;
 
 use listing::{ListKind, ListQuery};
-use serde_json::json;
+use serde::Deserialize;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
 use trunkline_monitor::relay::Audience;
 use trunkline_monitor::reply::{JSON, Rejection, Reply};
+use trunkline_monitor::troubles::silences::AlertName;
 
 pub use peers::SUBJECT;
 
@@ -51,10 +53,16 @@ pub(super) fn audience_of(query: &Query) -> Audience {
 
 /// Handles `/dashboard/list`.
 pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
+    let page = list_page(context, query).await?;
+    Ok(Reply::page(JSON, page.to_string().into_bytes()))
+}
+
+/// One page of a list, with the rows of all servers.
+pub async fn list_page(context: &MonitorContext, query: &Query) -> Result<Value, Rejection> {
     let list_query = ListQuery::parse(query)?;
     let peer_parts = async {
-        // Every server has the complete history, so there is no need to ask peers.
-        if list_query.list == ListKind::History {
+        // Every server has all events and silences, so there is no need to ask peers.
+        if matches!(list_query.list, ListKind::History | ListKind::Silences) {
             Default::default()
         } else {
             peers::fetch_parts(context, query).await
@@ -78,11 +86,15 @@ pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Repl
     );
     page["silent_servers"] = json!(peers::names(context, &unresponsive).await?);
     parts::add_account_names(context, page["rows"].as_array_mut().into_iter().flatten());
-    // Serializing plain data cannot fail.
-    Ok(Reply::page(
-        JSON,
-        serde_json::to_vec(&page).unwrap_or_default(),
-    ))
+    if list_query.list == ListKind::Alerts {
+        for row in page["rows"].as_array_mut().into_iter().flatten() {
+            row["id"] = AlertName::deserialize(&*row)
+                .unwrap_or_default()
+                .id()
+                .into();
+        }
+    }
+    Ok(page)
 }
 
 /// Handles a peer's request for this server's part. Returns `None` if the request came from this

@@ -41,6 +41,7 @@ pub(super) async fn local_part(
         ListKind::Links => return links(context, list_query, query).await,
         ListKind::Failures => return failures::part(context, list_query, query).await,
         ListKind::History => return events::part(context, list_query, query),
+        ListKind::Silences => return Ok(silences(context, list_query, query)),
         ListKind::Pairs => return pairs::part(context, list_query).await,
         ListKind::Connections | ListKind::ClientsOfConsumer => {
             return connections(context, list_query, query).await;
@@ -104,7 +105,7 @@ pub(super) async fn offline_streams(
         matches_filter(query, "acc", &item.account)
             && matches_filter(query, "stream", &item.stream)
             && (list_query.list == ListKind::Streams || census::is_store(&item.stream))
-            && (list_query.matches_search(&text)
+            && (list_query.matches_with_alert(&text, Some(&stranded_alert(item)))
                 || list_query.matches_subject(item.subjects.iter()))
     });
     let sort_value = |item| match list_query.sort {
@@ -157,6 +158,17 @@ pub(super) fn matches_filter(query: &Query, parameter: &str, name: &str) -> bool
     ["", name].contains(&query.text(parameter))
 }
 
+/// The words with which the console introduces a stream or a consumer, for searches.
+pub(super) fn resource_nouns(stream: &str, consumer: &str) -> &'static str {
+    if !consumer.is_empty() {
+        "consumer of"
+    } else if !stream.is_empty() {
+        "stream"
+    } else {
+        ""
+    }
+}
+
 /// A sort value that ranks by alert severity first, and then by `size`.
 pub(super) fn severity_key(alert: Option<&Alert>, size: u64) -> u64 {
     let rank = match alert.map(|alert| alert.level) {
@@ -185,10 +197,10 @@ fn alerts(mut items: Vec<Alert>, list_query: &ListQuery, query: &Query) -> Resul
         items.retain(|item| item.cause == query.text("cause"));
     }
     let keys: Vec<String> = items.iter().map(Alert::key).collect();
-    let matching = items
-        .iter()
-        .zip(&keys)
-        .filter(|(_, key)| list_query.matches_search(&key.to_lowercase()));
+    let matching = items.iter().zip(&keys).filter(|(item, key)| {
+        let text = format!("{} {key}", resource_nouns(&item.stream, &item.consumer));
+        list_query.matches_with_alert(&text.to_lowercase(), Some(item))
+    });
     let is_varied = query.boolean("varied")?;
     let mut counts_by_group: HashMap<_, usize> = HashMap::new();
     let rows = matching.map(|(item, key)| {
@@ -203,6 +215,23 @@ fn alerts(mut items: Vec<Alert>, list_query: &ListQuery, query: &Query) -> Resul
         )
     });
     Ok(list_query.build_part(rows, |item| json!(item)))
+}
+
+fn silences(context: &MonitorContext, list_query: &ListQuery, query: &Query) -> Part {
+    let silences = context.alert_state.silences.borrow();
+    let rows = silences.list(query.text("acc"), context.unix_seconds());
+    let keys: Vec<String> = rows
+        .iter()
+        .map(|row| format!("{} {}", row.name.key(), row.id))
+        .collect();
+
+    let matching = keys
+        .iter()
+        .zip(&rows)
+        .filter(|(key, _)| list_query.matches_search(&key.to_lowercase()));
+    list_query.build_part(matching.map(|(key, row)| (0, &**key, row)), |row| {
+        json!(row)
+    })
 }
 
 /// Lists streams. A stalled disk is a single server alert, but it also appears in the row of each
@@ -225,7 +254,7 @@ async fn streams(
             && matches_filter(query, "stream", &item.name);
         matches_filters
             && (list_query.list == ListKind::Streams || item.is_store())
-            && (list_query.matches_search(&row.search_text)
+            && (list_query.matches_with_alert(&row.search_text, item.trouble.as_ref())
                 || list_query.matches_subject(item.subjects()))
     });
     let sort_value = |item: &census::Stream| match list_query.sort {
@@ -308,7 +337,7 @@ fn consumers<'a>(
         matches_filters
             && is_selected(item)
             && (!wants_dead_letters || item.dead_letter_subject.is_some())
-            && list_query.matches_search(&row.search_text)
+            && list_query.matches_with_alert(&row.search_text, item.trouble.as_ref())
     });
     let sort_value = |item: &census::Consumer| match list_query.sort {
         "trouble" => severity_key(item.trouble.as_ref(), item.lag()),

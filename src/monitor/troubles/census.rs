@@ -78,7 +78,7 @@ pub struct Row<T> {
 pub struct Stream {
     pub account: String,
     pub name: String,
-    created: Time,
+    pub(super) created: Time,
     subjects: Vec<String>,
     /// The subjects that are not shown.
     #[serde(skip)]
@@ -102,6 +102,8 @@ pub struct Stream {
     pub lag: u64,
     pub(super) replicas: i64,
     leader: String,
+    #[serde(skip)]
+    pub(super) leader_since: Option<Time>,
     // The stream's recent failure ratios.
     #[serde(skip)]
     ratios: StreamRatios,
@@ -211,6 +213,10 @@ impl Stream {
                     .as_ref()
                     .map(|cluster| cluster.leader.clone())
                     .unwrap_or_default(),
+                leader_since: info
+                    .cluster
+                    .as_ref()
+                    .and_then(|cluster| cluster.leader_since),
                 ratios: StreamRatios::new(info),
                 first_unclaimed: None,
                 trouble: None,

@@ -4,7 +4,7 @@
 use super::rules::Alert;
 use crate::events::pluralize;
 use crate::go_json::uptime;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 use trunkline_jetstream::config::Retention;
@@ -116,6 +116,7 @@ fn loss_alert(kind: &'static str, text: String, stream: &StreamInfo, lost: &Lost
     };
     Alert {
         lost: Some(lost.recent),
+        active_at: Some(SystemTime::UNIX_EPOCH + Duration::from_nanos(lost.last_at)),
         last_loss: format!("{}-{}", lost.last_at, lost.recent),
         ..alert
     }

@@ -13,6 +13,7 @@
 //! | `ratios` | failure ratios: work of which most, or nearly all, fails |
 //! | `failures` | work that is rejected, dropped or given up, for any reason |
 //! | `restarts`, `silences` | suppression of alerts that are planned or acknowledged |
+//! | `start_times` | when each alert started |
 //! | `account_limits` | each account's usage of its limits |
 //! | `backlog`, `flushes` | a growing backlog, and a stalling disk |
 //! | `census` | a snapshot of streams and consumers, with their lag trends |
@@ -35,16 +36,15 @@ mod ratios;
 pub mod restarts;
 pub mod rules;
 pub mod silences;
+mod start_times;
 pub mod stream_rules;
 
 use super::context::MonitorContext;
 use std::cell::RefCell;
-use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
-use trunkline_base::clock::MonoTime;
 use trunkline_log::{FileError, StreamDirectory};
 
 /// Number of history samples between background evaluations of the rules. These evaluations give an
@@ -58,8 +58,7 @@ pub struct AlertState {
     pub history: RefCell<history::History>,
     pub restarts: RefCell<restarts::Restarts>,
     pub silences: RefCell<silences::Silences>,
-    /// When each active alert was first seen, by its key.
-    first_seen: RefCell<HashMap<String, MonoTime>>,
+    start_times: RefCell<start_times::StartTimes>,
 }
 
 /// The background task that records the history and trends, so that a page has them as soon as it

@@ -17,6 +17,7 @@ use crate::surveyor::ShardCounts;
 use crate::totals::Totals;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::time::SystemTime;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::cold::SortCold;
 use trunkline_base::failures::FailureScope;
@@ -43,13 +44,19 @@ pub struct Alert {
     pub(crate) about: String,
     pub account: String,
     pub stream: String,
-    pub(crate) consumer: String,
+    pub consumer: String,
     /// The rest of the sentence that starts with `about`, or with the name of the stream or
     /// consumer.
     pub text: String,
     /// When the alert became active, as far as this server knows. Only [`evaluate`] sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) started_at: Option<Time>,
+    /// Whether the alert may be much older than `started_at`, because of a restart or an election.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) started_before: bool,
+    /// A time at which the alert was already active, according to stored data.
+    #[serde(skip)]
+    pub(super) active_at: Option<SystemTime>,
     /// The name of the missing server that caused this alert, or `restart`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cause: String,
@@ -108,6 +115,8 @@ impl Alert {
             cause,
             server,
             started_at: None,
+            started_before: false,
+            active_at: None,
             since: None,
             reason,
             cid: None,
@@ -164,6 +173,10 @@ impl Alert {
             self.kind,
             &self.failure,
         )
+    }
+
+    pub fn is_silenced(&self) -> bool {
+        self.silenced_until.is_some()
     }
 
     /// A key shared by a ledger's alert and the failure alert for the same loss.
@@ -249,25 +262,9 @@ pub async fn evaluate(
 
     alerts.sort_cold_by_key(|alert| (alert.level, alert.key()));
     alerts.dedup_by_key(|alert| alert.key());
-    set_start_times(context, &mut alerts);
+    let mut start_times = context.alert_state.start_times.borrow_mut();
+    start_times.apply(&mut alerts, context, snapshot);
     Ok(alerts)
-}
-
-/// Sets `started_at` on every alert. An alert without a start time of its own starts when it is
-/// first seen.
-fn set_start_times(context: &MonitorContext, alerts: &mut [Alert]) {
-    let mut first_seen = context.alert_state.first_seen.borrow_mut();
-    let previous = std::mem::take(&mut *first_seen);
-    for alert in alerts {
-        let key = alert.key();
-        let at = previous
-            .get(&key)
-            .copied()
-            .unwrap_or_else(|| context.clock());
-        first_seen.insert(key, at);
-        let start = alert.started_at.or(alert.since);
-        alert.started_at = Some(start.unwrap_or_else(|| Time(context.time_of_day(at))));
-    }
 }
 
 /// Clears each `cause` that has no visible alert to be grouped under. Critical alerts are not

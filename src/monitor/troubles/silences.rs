@@ -21,33 +21,46 @@ use trunkline_protocols::events::server_hash;
 
 const MAX_SILENCE_SECONDS: u64 = 30 * 86_400;
 /// Maximum numbers of silences for the users of one account, and for those of all accounts. A user
-/// or an account gets at most as many as it leaves free. Each takes about 250 bytes.
+/// or an account gets at most as many as it leaves free. Each takes about 250 bytes, and its name.
 const MAX_PER_ACCOUNT: usize = 10_000;
 const MAX_TOTAL: usize = 55_000;
 /// Maximum number of silences that the system account has set, in addition to those above.
 const MAX_OF_OPERATOR: usize = 10_000;
-/// The author of those silences. No hash has this value.
+/// Maximum size of the name that a silence keeps, as JSON. One with a longer name is listed by its
+/// id alone.
+const NAME_BYTES_MAX: usize = 400;
+/// The author of the system account's silences. No hash has this value.
 const OPERATOR: &str = "$SYS";
 
-/// A user's request to silence or dismiss an alert. The fields other than `seconds` identify the
-/// alert.
-#[derive(Debug, Default, Deserialize)]
+/// The fields that identify an alert.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
-pub struct SilenceRequest {
-    /// How long to silence the alert. 0 ends a silence, and `None` dismisses the loss.
-    seconds: Option<u64>,
+pub struct AlertName {
     pub account: String,
     pub stream: String,
     consumer: String,
     about: String,
     kind: String,
     failure: String,
-    level: Option<Level>,
-    last_loss: String,
 }
 
-impl SilenceRequest {
-    /// The [`Alert::key`] of the targeted alert.
+impl AlertName {
+    fn of(alert: &Alert) -> AlertName {
+        AlertName {
+            account: alert.account.clone(),
+            stream: alert.stream.clone(),
+            consumer: alert.consumer.clone(),
+            about: alert.about.clone(),
+            kind: alert.kind.to_owned(),
+            failure: alert.failure.clone(),
+        }
+    }
+
+    pub fn is_of_stream(&self) -> bool {
+        !self.stream.is_empty() && !self.kind.is_empty()
+    }
+
+    /// The [`Alert::key`].
     pub fn key(&self) -> String {
         make_key(
             &self.account,
@@ -58,14 +71,52 @@ impl SilenceRequest {
             &self.failure,
         )
     }
+
+    /// What a silence of this alert covers. Failures and slow clients are reported by the server
+    /// that has the leader or the client at the time, so their silences apply to all servers.
+    fn silenced(&self) -> AlertName {
+        let mut name = self.clone();
+        if !self.failure.is_empty() || self.kind.starts_with("slow_") {
+            name.about.clear();
+        }
+        name
+    }
+
+    /// The short name by which users refer to the alert, and to its silence.
+    pub fn id(&self) -> String {
+        server_hash(&self.silenced().key())
+    }
 }
 
-/// A silence or dismissal. Names are hashed, so that all silences have the same size. Of two
-/// silences for the same alert, the later one compares greater.
+/// A user's request to silence or dismiss an alert.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct SilenceRequest {
+    /// How long to silence the alert. 0 ends a silence, and `None` dismisses the loss.
+    seconds: Option<u64>,
+    #[serde(flatten)]
+    pub name: AlertName,
+    /// Without a `kind`, selects the silence to end.
+    id: String,
+    level: Option<Level>,
+    last_loss: String,
+}
+
+/// A silence as users see it.
+#[derive(Debug, Serialize)]
+pub struct SilenceRow {
+    pub id: String,
+    #[serde(flatten)]
+    pub name: AlertName,
+    level: Level,
+    pub silenced_until: Time,
+}
+
+/// A silence or dismissal. Of two silences for the same alert, the later one compares greater.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Silence {
     account: String,
-    /// The hash of the alert's key.
+    /// The [`AlertName::id`].
     trouble: String,
     /// The time of the request, raised if necessary to exceed the version that it replaces.
     version: u64,
@@ -79,6 +130,16 @@ pub struct Silence {
     /// [`OPERATOR`].
     #[serde(default)]
     author: String,
+    /// Only for the list of silences. Release 0.7 and encrypted stores do not keep it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<Box<AlertName>>,
+}
+
+impl Silence {
+    fn end_time(&self, now: u64) -> Time {
+        let until = Duration::from_secs(self.until.min(now + MAX_SILENCE_SECONDS));
+        Time(SystemTime::UNIX_EPOCH + until)
+    }
 }
 
 /// Who sends a [`SilenceRequest`].
@@ -152,8 +213,15 @@ impl Silences {
         author: Author<'_>,
         now: u64,
     ) -> Result<Silence, &'static str> {
+        self.remove_expired(now);
+        if request.name.kind.is_empty() {
+            if request.id.is_empty() || request.seconds != Some(0) {
+                return Err("the alert's kind is missing");
+            }
+            return self.end(&request.id, now);
+        }
+
         let (seconds, covers) = match request.seconds {
-            _ if request.kind.is_empty() => return Err("the alert's kind is missing"),
             Some(seconds @ ..=MAX_SILENCE_SECONDS) => (
                 seconds,
                 Covers::Level(request.level.unwrap_or(Level::Critical)),
@@ -168,11 +236,14 @@ impl Silences {
             ),
         };
 
-        self.remove_expired(now);
-        let previous = self.find(&request.account, &request.key());
+        let previous = self.find(&request.name);
+        let name = request.name.silenced();
+        let is_short = serde_json::json!(name).to_string().len() <= NAME_BYTES_MAX;
+        let is_listed = request.seconds.is_some_and(|seconds| seconds > 0);
         let silence = Silence {
-            account: server_hash(&request.account),
-            trouble: server_hash(&request.key()),
+            account: server_hash(&name.account),
+            trouble: name.id(),
+            name: (is_listed && is_short).then(|| Box::new(name)),
             version: previous.map_or(now, |entry| now.max(entry.version.saturating_add(1))),
             // Use 0, so that an ended silence has expired by every server's clock.
             until: if seconds == 0 { 0 } else { now + seconds },
@@ -191,6 +262,17 @@ impl Silences {
         } else {
             Err("too many alerts are silenced or dismissed")
         }
+    }
+
+    /// Ends a silence whose name is not known.
+    fn end(&mut self, id: &str, now: u64) -> Result<Silence, &'static str> {
+        let mut accounts = self.accounts.values_mut();
+        let silence = accounts.find_map(|silences| silences.get_mut(id));
+        let silence = silence.ok_or("no silence has this id")?;
+
+        silence.version = now.max(silence.version.saturating_add(1));
+        silence.until = 0;
+        Ok(silence.clone())
     }
 
     /// Stores a silence, unless a later one exists or the limit is reached. Returns whether it was
@@ -242,17 +324,43 @@ impl Silences {
             .collect()
     }
 
-    fn find(&self, account: &str, key: &str) -> Option<&Silence> {
-        self.accounts
-            .get(&server_hash(account))?
-            .get(&server_hash(key))
+    /// The silences in effect, whether or not their alerts are active. An empty `account` selects
+    /// all accounts.
+    pub fn list(&self, account: &str, now: u64) -> Vec<SilenceRow> {
+        let account_hash = server_hash(account);
+        let mut rows = Vec::new();
+        for silence in self.accounts.values().flat_map(BTreeMap::values) {
+            if let Covers::Level(level) = silence.covers
+                && silence.until > now
+                && (account.is_empty() || silence.account == account_hash)
+            {
+                let unknown = || AlertName {
+                    account: account.to_owned(),
+                    ..AlertName::default()
+                };
+                rows.push(SilenceRow {
+                    id: silence.trouble.clone(),
+                    name: silence.name.as_deref().cloned().unwrap_or_else(unknown),
+                    level,
+                    silenced_until: silence.end_time(now),
+                });
+            }
+        }
+        rows
+    }
+
+    fn find(&self, name: &AlertName) -> Option<&Silence> {
+        let silences = self.accounts.get(&server_hash(&name.account))?;
+        // A silence that release 0.7 has stored always includes the server.
+        let of_one_server = || silences.get(&server_hash(&name.key()));
+        silences.get(&name.id()).or_else(of_one_server)
     }
 
     fn active_entry(&self, alert: &Alert, now: u64) -> Option<&Silence> {
         if self.accounts.is_empty() {
             return None;
         }
-        let silence = self.find(&alert.account, &alert.key());
+        let silence = self.find(&AlertName::of(alert));
         silence.filter(|entry| entry.until > now)
     }
 
@@ -277,8 +385,7 @@ impl Silences {
         alerts.retain(|alert| !self.is_dismissed(alert, now));
         for alert in alerts {
             if let Some(silence) = self.active_silence(alert, now) {
-                let until = Duration::from_secs(silence.until.min(now + MAX_SILENCE_SECONDS));
-                alert.silenced_until = Some(Time(SystemTime::UNIX_EPOCH + until));
+                alert.silenced_until = Some(silence.end_time(now));
                 alert.level = Level::Notice;
             }
         }
@@ -336,6 +443,58 @@ mod tests {
 
         silences.remove_expired(700);
         assert_eq!(silences.all(), []);
+    }
+
+    fn rejections_on(server: &str) -> Alert {
+        Alert {
+            failure: "refused_publish.max_msgs".to_owned(),
+            ..Alert::warning("refused", "").about(format!("Server {server}"))
+        }
+    }
+
+    #[test]
+    fn a_silence_of_failures_covers_all_servers_and_one_of_a_disk_does_not() {
+        let disk_of = |server: &str| Alert::warning("disk", "").about(format!("Server {server}"));
+        let mut silences = Silences::default();
+        for alert in [rejections_on("a"), disk_of("a")] {
+            let request = order(&alert, Some(60));
+            assert!(
+                silences
+                    .handle_request(&request, Author::Operator, 0)
+                    .is_ok()
+            );
+        }
+
+        assert_eq!(
+            level(&silences, &rejections_on("b"), 1),
+            Some(Level::Notice)
+        );
+        assert_eq!(level(&silences, &disk_of("b"), 1), Some(Level::Warning));
+    }
+
+    #[test]
+    fn a_silence_that_names_its_server_still_holds_and_ends_by_its_id() {
+        let alert = rejections_on("a");
+        let stored = serde_json::json!({
+            "account": server_hash(""), "trouble": server_hash(&alert.key()),
+            "version": 1, "until": 60, "kept_until": 60, "covers": {"level": "warning"},
+        });
+        let mut silences = Silences::default();
+        assert!(silences.merge(serde_json::from_value(stored).unwrap()));
+        assert_eq!(level(&silences, &alert, 1), Some(Level::Notice));
+
+        let request = SilenceRequest {
+            id: silences.list("", 1).remove(0).id,
+            seconds: Some(0),
+            ..SilenceRequest::default()
+        };
+        assert!(
+            silences
+                .handle_request(&request, Author::Operator, 1)
+                .is_ok()
+        );
+        assert_eq!(level(&silences, &alert, 1), Some(Level::Warning));
+        assert!(silences.list("", 1).is_empty());
     }
 
     #[test]

@@ -325,7 +325,10 @@ pub(super) fn dead_letter_alert(info: &StreamInfo, letters: &[DeadLetters]) -> O
         pluralize(count.min(info.state.messages), "dead letter"),
         uptime(age(oldest, info.time))
     );
-    Some(Alert::warning("letters_waiting", text))
+    Some(Alert {
+        active_at: Some(super::start_times::system_time(oldest)),
+        ..Alert::warning("letters_waiting", text)
+    })
 }
 
 /// The alert for a stream near its size limit, with a consumer that has not read the oldest tenth

@@ -60,7 +60,7 @@ pub use error::AccountError;
 pub use export::{ExportId, ServiceExport};
 pub use service::{ServiceImport, ServiceImports};
 pub use stream::StreamImport;
-pub use system_services::{HISTORY, SILENCE, importable_system_services};
+pub use system_services::{HISTORY, LIST, SILENCE, importable_system_services};
 
 /// All accounts of a server. Cloning is cheap, because clones share the accounts.
 #[derive(Clone, Debug, Default)]

@@ -39,7 +39,7 @@ pub(super) struct Service {
     share: bool,
 }
 
-static SERVICES: [Service; 7] = [
+static SERVICES: [Service; 8] = [
     Service {
         export_subject: "$SYS.REQ.ACCOUNT.*.CONNZ",
         responses: ResponseKind::Stream,
@@ -76,7 +76,7 @@ static SERVICES: [Service; 7] = [
         local_subjects: &[FLUSH],
         share: true,
     },
-    // A Trunkline extension. `/accountz` omits it, to match nats-server's output.
+    // The rest are Trunkline extensions. `/accountz` omits them, to match nats-server's output.
     Service {
         export_subject: "$SYS.REQ.SILENCE.*",
         responses: ResponseKind::Singleton,
@@ -84,7 +84,6 @@ static SERVICES: [Service; 7] = [
         local_subjects: &[SILENCE],
         share: true,
     },
-    // Also an extension that `/accountz` omits.
     Service {
         export_subject: "$SYS.REQ.HISTORY.*",
         responses: ResponseKind::Singleton,
@@ -92,11 +91,19 @@ static SERVICES: [Service; 7] = [
         local_subjects: &[HISTORY],
         share: true,
     },
+    Service {
+        export_subject: "$SYS.REQ.LIST.*",
+        responses: ResponseKind::Singleton,
+        account_token_position: 4,
+        local_subjects: &[LIST],
+        share: true,
+    },
 ];
-/// This subject and the next three are the only ones that the system account itself imports.
+/// This subject and the next four are the only ones that the system account itself imports.
 const FLUSH: &str = "$TRUNKLINE.FLUSH";
 pub const SILENCE: &str = "$TRUNKLINE.SILENCE";
 pub const HISTORY: &str = "$TRUNKLINE.HISTORY";
+pub const LIST: &str = "$TRUNKLINE.LIST";
 const USER_INFO: &str = "$SYS.REQ.USER.INFO";
 /// The common prefix of all subjects in the importing accounts.
 const LOCAL_SUBJECT_PREFIX: &[u8] = b"$";
@@ -202,7 +209,7 @@ impl Accounts {
         let imports = self
             .system_imports()
             .iter()
-            .filter(|(service, _)| !matches!(service.local_subjects, [SILENCE | HISTORY]));
+            .filter(|(service, _)| !matches!(service.local_subjects, [SILENCE | HISTORY | LIST]));
         let entries = imports.filter_map(|(service, import)| {
             let local = service
                 .local_subjects
@@ -221,7 +228,7 @@ impl Accounts {
         let system = self.get(self.system);
         SERVICES.iter().filter_map(move |service| {
             let is_exported = system?.exports.has_builtin(service.export_subject)
-                && !matches!(service.local_subjects, [SILENCE | HISTORY]);
+                && !matches!(service.local_subjects, [SILENCE | HISTORY | LIST]);
             is_exported.then_some((service.export_subject, service.responses))
         })
     }
@@ -237,7 +244,7 @@ impl Accounts {
     ) -> Option<Vec<u8>> {
         let local_subject = import.local_pattern();
         let is_imported = account != self.system
-            || [USER_INFO, FLUSH, SILENCE, HISTORY]
+            || [USER_INFO, FLUSH, SILENCE, HISTORY, LIST]
                 .map(str::as_bytes)
                 .contains(&local_subject);
         if !is_imported
@@ -261,7 +268,7 @@ impl Accounts {
 pub fn importable_system_services() -> impl Iterator<Item = model::Export> {
     let importable = SERVICES
         .iter()
-        .filter(|service| !matches!(service.local_subjects, [FLUSH | SILENCE | HISTORY]));
+        .filter(|service| !matches!(service.local_subjects, [FLUSH | SILENCE | HISTORY | LIST]));
     importable.map(|service| model::Export {
         subject: service.export_subject.to_owned(),
         accounts: None,

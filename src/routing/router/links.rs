@@ -21,8 +21,9 @@ use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, writer};
 /// The overhead of an interest line: the verb, the spaces, the weight and the line ending.
 const INTEREST_FRAME_BYTES: usize = 20;
 /// System account requests that each server handles locally, so their interest is not propagated.
-const LOCAL_ONLY: [&[u8]; 4] = [
+const LOCAL_ONLY: [&[u8]; 5] = [
     b"$SYS.REQ.FLUSH.*",
+    b"$SYS.REQ.LIST.*",
     b"$SYS.REQ.SILENCE.*",
     b"$SYS.REQ.USER.*.INFO",
     b"$SYS.DEBUG.SUBSCRIBERS",

@@ -42,6 +42,8 @@ pub(super) enum Service {
     Silence,
     /// The history of an account's streams. Trunkline only.
     History,
+    /// One of the console's lists, for the whole cluster. Trunkline only.
+    List,
     /// The JetStream API, which responds that the system account has no JetStream.
     NoJetstream,
     /// Manages account tokens, in operator mode.
@@ -73,6 +75,7 @@ impl Service {
             Service::Flush => Request::Flush,
             Service::Silence => Request::Silence,
             Service::History => Request::History,
+            Service::List => Request::List,
             Service::NoJetstream if purge::account_from_subject(subject).is_some() => {
                 Request::PurgeAccount
             }
@@ -214,6 +217,7 @@ const OTHER_SERVICES: &[(&str, Service)] = &[
     (console::SUBJECT, Service::Console),
     ("$SYS.REQ.SILENCE.*", Service::Silence),
     ("$SYS.REQ.HISTORY.*", Service::History),
+    ("$SYS.REQ.LIST.*", Service::List),
 ];
 
 /// The options of a request for a monitoring page.

@@ -178,6 +178,7 @@ impl RequestHandler {
             }
             Service::Silence => return Some(super::silences::respond(self, message).await),
             Service::History => return Some(super::history::respond(self, message).await),
+            Service::List => return Some(super::lists::respond(self, message).await),
             Service::Tokens(service) => return claims::respond(self, service, message).await,
             _ => return self.respond_in_envelope(service, message).await,
         };
@@ -294,6 +295,7 @@ impl RequestHandler {
             | Service::Flush
             | Service::Silence
             | Service::History
+            | Service::List
             | Service::NoJetstream
             | Service::Peer(_)
             | Service::OfferedToken

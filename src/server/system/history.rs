@@ -33,6 +33,8 @@ struct Request {
     account: String,
     /// Empty for all streams of the account.
     stream: String,
+    /// Empty for all events of the streams.
+    consumer: String,
     offset: usize,
 }
 
@@ -83,11 +85,15 @@ async fn page(context: &MonitorContext, message: &ReceivedMessage) -> Result<Val
         account.clone_into(&mut request.account);
     }
     if account != context.system_account() {
-        check_permission(context, account, message, &request).await?;
+        check_permission(context, account, message, &request.account, &request.stream).await?;
     }
 
     let history = context.events();
-    let events = history.newest_first(&request.account, &request.stream);
+    let mut events = history.newest_first(&request.account, &request.stream);
+    if !request.consumer.is_empty() {
+        events.retain(|event| event.consumer == request.consumer);
+    }
+
     let mut remaining_bytes = event_bytes_max(context);
     let rows = events.iter().skip(request.offset).map_while(|event| {
         let row = truncate_to_fit(public_json(event, true), event_bytes_max(context));
@@ -101,23 +107,24 @@ async fn page(context: &MonitorContext, message: &ReceivedMessage) -> Result<Val
     Ok(json!({"total": events.len(), "offset": request.offset, "events": rows}))
 }
 
-/// Checks that the requester may read this history. That takes the permission to get the stream's
-/// info or, for all streams, to list them. For a user with grants, the session has also checked
-/// that the grants cover the whole stream (`Authorizer::authorize_history`).
-async fn check_permission(
+/// Checks that a requester in `account` may read about `stream` of `wanted_account`. That takes the
+/// permission to get the stream's info or, for all streams, to list them. For a user with grants,
+/// the session has also checked that they cover the whole stream (`Authorizer::authorize_history`).
+pub(super) async fn check_permission(
     context: &MonitorContext,
     account: &str,
     message: &ReceivedMessage,
-    request: &Request,
+    wanted_account: &str,
+    stream: &str,
 ) -> Result<(), String> {
     let requester = requester(&message.headers).map_err(|()| "the requester is unknown")?;
-    if request.account != account || requester.account != account {
-        return Err("only a user of the system account may read another account's history".into());
+    if wanted_account != account || requester.account != account {
+        return Err("only a user of the system account may read about another account".into());
     }
     if !context.server_state().info.auth_required {
         return Ok(());
     }
-    let subject = match &*request.stream {
+    let subject = match stream {
         "" => "$JS.API.STREAM.LIST".to_owned(),
         stream => format!("$JS.API.STREAM.INFO.{stream}"),
     };
@@ -128,14 +135,12 @@ async fn check_permission(
         .await?
     {
         CommandResponse::Explained(explanation) if explanation.allowed => Ok(()),
-        _ => Err(format!(
-            "reading this history needs the permission for {subject}"
-        )),
+        _ => Err(format!("reading this needs the permission for {subject}")),
     }
 }
 
 /// The space for events in one message.
-fn event_bytes_max(context: &MonitorContext) -> usize {
+pub(super) fn event_bytes_max(context: &MonitorContext) -> usize {
     let max_payload = context.server_state().options.max_payload;
     let max_payload = usize::try_from(max_payload).unwrap_or(usize::MAX);
     max_payload
@@ -209,7 +214,10 @@ fn send_repair(
 }
 
 /// Divides items into lists whose JSON has at most `bytes_max`. Omits an item that is larger.
-fn batches<T: Serialize>(items: impl IntoIterator<Item = T>, bytes_max: usize) -> Vec<Vec<T>> {
+pub(super) fn batches<T: Serialize>(
+    items: impl IntoIterator<Item = T>,
+    bytes_max: usize,
+) -> Vec<Vec<T>> {
     let mut batches: Vec<Vec<T>> = Vec::new();
     let mut free_bytes = 0;
     for item in items {

@@ -27,6 +27,7 @@
 //! | `request_queues` | the queues of pending requests |
 //! | `user` | the response about a user's own permissions |
 //! | `silences`, `trouble_notes` | silenced alerts; sharing alert state with other servers |
+//! | `lists` | serves the lists of alerts, silences and dead letters |
 //! | `history` | serves the history of streams, and exchanges it with other servers |
 //! | `purge` | deletes all streams of an account |
 //! | `storage` | the advisory about a full disk |
@@ -42,6 +43,7 @@ mod envelope;
 mod handler;
 mod heartbeat;
 mod history;
+mod lists;
 mod options;
 mod peers;
 mod purge;
@@ -192,8 +194,9 @@ struct SystemService {
     request_queues: RequestQueues,
     /// Requests that wait for the next flush.
     flush_requests: RequestQueues,
+    list_requests: RequestQueues,
     /// Whether a response is being built, indexed by `RequesterClass`.
-    is_busy: [bool; 4],
+    is_busy: [bool; 5],
     responses_rx: mpsc::UnboundedReceiver<FinishedResponse>,
     responses_tx: mpsc::UnboundedSender<FinishedResponse>,
     /// How many more events take priority over pending account changes. Once it is 0, account
@@ -213,6 +216,9 @@ enum RequesterClass {
     /// A flush request from any account. One flush serves all requests that arrived since the last
     /// one started.
     Flush,
+    /// A request for a list, from any account. It waits for the other servers, and this server must
+    /// answer their requests meanwhile.
+    List,
     /// The server itself, which synchronizes its tokens with other servers.
     TokenSync,
 }
@@ -259,7 +265,8 @@ impl SystemService {
             token_sync: TokenSync::default(),
             request_queues: RequestQueues::default(),
             flush_requests: RequestQueues::default(),
-            is_busy: [false; 4],
+            list_requests: RequestQueues::default(),
+            is_busy: [false; 5],
             responses_rx,
             responses_tx,
             events_before_changes: 0,
@@ -496,7 +503,11 @@ impl SystemService {
         }
         let is_about_client = matches!(
             service,
-            Service::UserInfo | Service::Flush | Service::Silence | Service::History
+            Service::UserInfo
+                | Service::Flush
+                | Service::Silence
+                | Service::History
+                | Service::List
         );
         if is_about_client && self.handler.is_remote_requester(&message) {
             return;
@@ -508,10 +519,10 @@ impl SystemService {
         {
             return;
         }
-        let queues = if rule.queue == Queue::Flushes {
-            &mut self.flush_requests
-        } else {
-            &mut self.request_queues
+        let queues = match rule.queue {
+            Queue::Flushes => &mut self.flush_requests,
+            Queue::Lists => &mut self.list_requests,
+            _ => &mut self.request_queues,
         };
         if let Err((_, message)) = queues.add((service, message), context.system_account()) {
             self.handler
@@ -553,6 +564,12 @@ impl SystemService {
             && let Some(request) = self.request_queues.pop_account()
         {
             self.start_response(RequesterClass::Account, request);
+        }
+        if !self.is_busy[RequesterClass::List as usize] {
+            let of_operator = self.list_requests.pop_operator();
+            if let Some(request) = of_operator.or_else(|| self.list_requests.pop_account()) {
+                self.start_response(RequesterClass::List, request);
+            }
         }
         if !self.is_busy[RequesterClass::Flush as usize] {
             self.flush();

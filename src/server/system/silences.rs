@@ -13,7 +13,7 @@ use trunkline_base::ids::ClientNumber;
 use trunkline_base::log::{Level, Record};
 use trunkline_disk::silences_file;
 use trunkline_monitor::MonitorContext;
-use trunkline_monitor::troubles::silences::{Author, Silence, SilenceRequest};
+use trunkline_monitor::troubles::silences::{AlertName, Author, Silence, SilenceRequest};
 use trunkline_net::conversation::ReceivedMessage;
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_routing::auth::Operation;
@@ -60,7 +60,7 @@ async fn apply_silence(
     // The server has put the requester's account into the subject, as its last token.
     let account = message.subject.rsplit('.').next().unwrap_or_default();
     if account != context.system_account() && context.server_state().info.auth_required {
-        check_may_silence(context, account, &requester, &request).await?;
+        check_may_silence(context, account, &requester, &request.name).await?;
     }
 
     let author = if account == context.system_account() {
@@ -76,7 +76,7 @@ async fn apply_silence(
     let text = format!(
         "Connection {} of account {account:?} changed the silence of the alert {:?}",
         requester.id,
-        trunkline_base::failures::truncate_text(request.key()),
+        trunkline_base::failures::truncate_text(request.name.key()),
     );
     context
         .server_state()
@@ -92,14 +92,14 @@ async fn check_may_silence(
     context: &MonitorContext,
     account: &str,
     requester: &ClientInfo,
-    request: &SilenceRequest,
+    alert: &AlertName,
 ) -> Result<(), String> {
     // The permissions of a user who came through an import apply to a different account.
-    if request.account != account || requester.account != account || request.stream.is_empty() {
+    if alert.account != account || requester.account != account || !alert.is_of_stream() {
         return Err("only a user of the system account may silence this alert".to_owned());
     }
 
-    let operation = Operation::new(&format!("$JS.API.STREAM.DELETE.{}", request.stream), "", "")?;
+    let operation = Operation::new(&format!("$JS.API.STREAM.DELETE.{}", alert.stream), "", "")?;
     let explain = |client| Command::Explain(client, operation.clone());
     match context
         .run_for_client(ClientNumber(requester.id), explain)
@@ -148,7 +148,15 @@ pub(super) async fn save(context: Rc<MonitorContext>) -> bool {
     let _writing = WRITE_LOCK.lock().await;
     drop(wait_permit);
 
-    let entries = context.alert_state.silences.borrow().all();
+    let mut entries = context.alert_state.silences.borrow().all();
+    let jetstream = context.server_state().options.jetstream.as_ref();
+    // The file is not encrypted.
+    if jetstream.is_some_and(|options| options.keys.key.is_some()) {
+        for silence in &mut entries {
+            silence.name = None;
+        }
+    }
+
     let write = move || silences_file::write(&store_directory, &serde_json::to_string(&entries)?);
     let result = spawn_blocking(write).await;
     if let Ok(Err(error)) = &result {

@@ -12,9 +12,6 @@ use trunkline_net::conversation::LocalClient;
 
 pub(super) const SUBJECT: &str = "$SYS._CONSOLE.NOTES";
 
-/// Number of silences per message. That many take under 4 KiB, which fits a small `max_payload`.
-const SILENCES_PER_MESSAGE: usize = 24;
-
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct AlertNotes {
@@ -97,14 +94,9 @@ pub(super) fn send_initial_state(context: &MonitorContext, client: &mut LocalCli
         };
         notes.send(context, client);
     }
-    for batch in context
-        .alert_state
-        .silences
-        .borrow()
-        .all()
-        .chunks(SILENCES_PER_MESSAGE)
-    {
-        AlertNotes::from_silences(batch.to_vec()).send(context, client);
+    let silences = context.alert_state.silences.borrow().all();
+    for batch in history::batches(silences, history::event_bytes_max(context)) {
+        AlertNotes::from_silences(batch).send(context, client);
     }
 }
 

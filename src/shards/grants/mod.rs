@@ -56,7 +56,7 @@ use trunkline_configuration::config::Options;
 use trunkline_configuration::model::{AssetKind, Grants, Right};
 use trunkline_jetstream::api::Call;
 use trunkline_jetstream::errors::{ApiError, CLUSTER_NOT_AVAILABLE, NOT_GRANTED};
-use trunkline_routing::account::{Account, Accounts, HISTORY, SILENCE};
+use trunkline_routing::account::{Account, Accounts, HISTORY, LIST, SILENCE};
 use trunkline_routing::auth::grants::is_jetstream_subject;
 use trunkline_routing::auth::{GrantLookupResult, LookupTarget, Permissions, Scope};
 
@@ -177,6 +177,9 @@ impl<'a> Authorizer<'a> {
             None if subject.starts_with(b"$JS.") => self.authorize_response(subject)?,
             None if subject == SILENCE.as_bytes() => {
                 self.authorize_silence(subject, attempt.body)?
+            }
+            None if subject == LIST.as_bytes() => {
+                return Err(reject("no grant covers the lists of the whole account"));
             }
             None if subject == HISTORY.as_bytes() => {
                 self.authorize_history(subject, attempt.body)?

@@ -98,6 +98,33 @@ fn a_silenced_trouble_is_a_notice_without_an_alert() {
 }
 
 #[test]
+fn an_encrypted_store_keeps_no_name_of_a_silence() {
+    let server = StoringServer::start_with(Launch::trunkline(2), r#"key: "a secret key""#);
+    let mut client = server.client();
+    let lost = lose_a_job(&server, &mut client);
+    assert_eq!(order(&mut client, &lost, Some(60)), "");
+
+    let file = server.store().join("jetstream/%silences");
+    assert!(wait_until(TEST_TIMEOUT, || file.exists()));
+    assert!(
+        !std::fs::read_to_string(file)
+            .expect("the file")
+            .contains("JOBS")
+    );
+    assert!(page(&server, "/dashboard/list?of=silences").contains("JOBS"));
+}
+
+#[test]
+fn the_metrics_name_the_release() {
+    let server = StoringServer::start(Launch::trunkline(2));
+    let line = format!(
+        "trunkline_build_info{{version=\"{}\"}} 1",
+        env!("CARGO_PKG_VERSION")
+    );
+    assert!(page(&server, "/metrics").contains(&line));
+}
+
+#[test]
 fn the_answer_tells_of_a_silence_that_is_not_stored() {
     let server = StoringServer::start(Launch::trunkline(2));
     let mut client = server.client();
