@@ -57,6 +57,7 @@ mod cases {
     mod calls;
     mod catch_up;
     mod client;
+    mod commands;
     mod consistent_reads;
     mod consumer_rules;
     mod consumers;

@@ -5,6 +5,7 @@
 //! | [`command_line`] | the command table; help, suggestions and completions |
 //! | `description` | the command descriptions from which those are generated |
 //! | [`top`] | `trunkline top`: a live view of a server in the terminal |
+//! | `operations` | `alerts`, `silence`, `history`, `dead-letters` and `rebalance` |
 //! | [`health`] | `trunkline health`: checks a running server |
 //! | [`signal`] | `--signal`: sends a signal to running servers |
 //! | `running_servers` | finds server processes for `health` and `--signal` |
@@ -28,6 +29,7 @@ pub mod explain;
 pub mod health;
 pub mod jwt;
 pub mod migrate;
+mod operations;
 pub mod output;
 mod running_servers;
 pub mod signal;

@@ -41,3 +41,23 @@ pub fn exit_status(status: ExitCode) -> ExitCode {
         status
     }
 }
+
+/// Replaces control characters and invisible Unicode characters with `?`. Some of the latter
+/// reverse the text that follows them, and so can hide or spoof it.
+pub(crate) fn sanitize(text: String) -> String {
+    let is_harmful = |c: char| {
+        c.is_control()
+            || matches!(c,
+                '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{feff}'
+                | '\u{200b}'..='\u{200f}'
+                | '\u{2028}'..='\u{202e}'
+                | '\u{2060}'..='\u{206f}'
+                | '\u{fff9}'..='\u{fffb}'
+                | '\u{e0000}'..='\u{e007f}')
+    };
+    if text.contains(is_harmful) {
+        text.replace(is_harmful, "?")
+    } else {
+        text
+    }
+}

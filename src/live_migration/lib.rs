@@ -41,6 +41,7 @@ use arguments::Arguments;
 use report::Report;
 
 pub use arguments::{flags, is_live};
+pub use client::BlockingClient;
 
 /// Runs the command. `print` receives the lines for standard output. Returns the exit code: 1 if
 /// the migration is blocked or incomplete, and 2 if the command failed.

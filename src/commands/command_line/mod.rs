@@ -16,6 +16,7 @@ mod help;
 mod suggestion;
 
 use crate::description::Description;
+use crate::operations::{alerts, dead_letters, history, rebalance, silence};
 use crate::output::{show, show_error, show_line};
 use crate::{archive, doctor, explain, health, jwt, migrate, store, top};
 use trunkline_configuration::config::{CommandLineError, Identity};
@@ -34,6 +35,11 @@ const COMMANDS: &[(&Description, Option<CommandFn>)] = &[
     (&doctor::DESCRIPTION, None),
     (&health::DESCRIPTION, Some(health::run)),
     (&top::DESCRIPTION, Some(|_, words| top::run(words))),
+    (&alerts::DESCRIPTION, Some(alerts::run)),
+    (&silence::DESCRIPTION, Some(silence::run)),
+    (&history::DESCRIPTION, Some(history::run)),
+    (&dead_letters::DESCRIPTION, Some(dead_letters::run)),
+    (&rebalance::DESCRIPTION, Some(rebalance::run)),
     (&explain::DESCRIPTION, Some(explain::run)),
     (&jwt::DESCRIPTION, Some(jwt::run)),
     (&store::DESCRIPTION, Some(run_store)),

@@ -2,9 +2,10 @@
 //! No I/O.
 
 use super::number_format;
-use super::sample::{Connection, Traffic, list, sanitize, text as printed, texts};
+use super::sample::{Connection, Traffic, list, text as printed, texts};
 use super::state::{Options, Rates};
 use super::table::{Column, address, number, text};
+use crate::output::sanitize;
 use serde::Deserialize;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

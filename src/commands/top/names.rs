@@ -4,8 +4,8 @@
 //!   addresses are shown without a name.
 //! - An address's owner controls its name, so names are sanitized for the terminal.
 
-use super::sample::sanitize;
 use super::state::State;
+use crate::output::sanitize;
 use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::mpsc::{Receiver, Sender, channel};

@@ -7,6 +7,7 @@
 
 use super::edges::Edges;
 use super::streams::Streams;
+use crate::output::sanitize;
 use serde::{Deserialize, Deserializer};
 use std::time::Duration;
 
@@ -124,26 +125,6 @@ pub(super) fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
-}
-
-/// Replaces control characters and invisible Unicode characters with `?`. Some of the latter
-/// reverse the text that follows them, and so can hide or spoof it.
-pub(super) fn sanitize(text: String) -> String {
-    let is_harmful = |c: char| {
-        c.is_control()
-            || matches!(c,
-                '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{feff}'
-                | '\u{200b}'..='\u{200f}'
-                | '\u{2028}'..='\u{202e}'
-                | '\u{2060}'..='\u{206f}'
-                | '\u{fff9}'..='\u{fffb}'
-                | '\u{e0000}'..='\u{e007f}')
-    };
-    if text.contains(is_harmful) {
-        text.replace(is_harmful, "?")
-    } else {
-        text
-    }
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ pub(crate) struct Endpoint {
     pub(super) inbox_prefix: String,
     /// The user requested TLS, so servers without TLS are rejected.
     pub(super) needs_tls: bool,
+    pub(super) client_name: String,
     settings: Context,
     tls_files: ResolverTls,
 }
@@ -155,6 +156,7 @@ impl Endpoint {
             api_prefix,
             inbox_prefix,
             needs_tls,
+            client_name: "trunkline migrate".to_owned(),
             settings,
             tls_files,
         })

@@ -83,7 +83,7 @@ pub(super) async fn log_in(
     for flag in ["verbose", "pedantic", "echo"] {
         connect[flag] = false.into();
     }
-    connect["name"] = "trunkline migrate".into();
+    connect["name"] = endpoint.client_name.clone().into();
     connect["lang"] = "rust".into();
     connect["protocol"] = 1.into();
     connect["tls_required"] = uses_tls.into();

@@ -9,13 +9,16 @@
 //! | `connection` | requests and subscriptions on one connection |
 //! | `infos` | the JetStream API responses that a migration parses |
 //! | `side` | a side's JetStream API, with reconnection |
+//! | `blocking` | the same client, for the other commands |
 
+mod blocking;
 mod connection;
 mod endpoint;
 mod handshake;
 mod infos;
 mod side;
 
+pub use blocking::BlockingClient;
 pub(crate) use connection::{Connection, Delivery, PendingReply, Subscription};
 pub(crate) use endpoint::{Endpoint, with_overrides};
 pub(crate) use handshake::is_at_least;
