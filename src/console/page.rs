@@ -28,7 +28,7 @@ pub(super) const FILES: &[Route] = files! {
         "consumers.js" "definitions-export.js" "definitions-file.js" "definitions-import.js"
         "definitions.js" "dialogs.js" "failures.js" "files.js" "find.js" "first-programs.js"
         "first-steps.js" "flow.js" "format.js" "history.js" "jetstream.js" "keys.js" "ledger.js"
-        "letters.js" "live.js" "login.js" "losses.js" "messages.js" "objects.js" "overview.js"
+        "letters.js" "live.js" "login.js" "messages.js" "objects.js" "overview.js"
         "page.js" "pairs.js" "payload.js" "picture.js" "polling.js" "rebalance.js" "scan.js"
         "server.js" "stores.js" "streams.js" "table.js" "topology-details.js" "topology-picture.js"
         "topology.js" "trace-events.js" "trace-stream.js" "trace.js" "trouble-actions.js" "units.js"

@@ -4,7 +4,7 @@ import { html, useState } from "./vendor/views.js";
 import { href, link, Resource } from "./address.js";
 import { count, plain, time } from "./format.js";
 import { accountName, useList } from "./polling.js";
-import { keyOf, List, Pending, Timestamp } from "./table.js";
+import { keyOf, List, Pending, Table, Timestamp } from "./table.js";
 import { Silencing } from "./trouble-actions.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -12,6 +12,8 @@ import { Silencing } from "./trouble-actions.js";
 
 /** Maximum number of related alerts listed under a missing server or a restart. */
 const RELATED_MAX = 100;
+/** The most silences that one page of a list has. */
+const SILENCES_MAX = 1000;
 /** Minimum number of similar alerts that are collapsed into one row. */
 const GROUP_MIN = 4;
 /** Alerts about past events, whose stream or consumer may no longer exist. */
@@ -90,7 +92,7 @@ function AlertRow({ alert, isNested, children }) {
         ${cause && html`<${Toggle} label="Related alerts" isOpen=${isOpen} setOpen=${setOpen} />`}
         ${children}
       </td>
-      <td class="started"><${Timestamp} at=${alert.since ?? alert.started_at} /></td>
+      <td class="started">${alert.started_before && "before "}<${Timestamp} at=${alert.since ?? alert.started_at} /></td>
       <td class="controls"><div class="actions">
         ${causeLink(alert)}${" "}${link("Runbook", "remedy", { kind })}<${Silencing} troubles=${[alert]} />
       </div></td>
@@ -142,6 +144,19 @@ export function AlertTable({ rows, isGrouped, isTruncated = false }) {
   </table>`;
 }
 
-/** The searchable list of all alerts. @type {(props: {place: import("./address.js").Place}) => View} */
-export const Alerts = ({ place }) =>
-  html`<${List} of="troubles" title="Alerts" sort="trouble" place=${place} empty="No alerts." table=${AlertTable} />`;
+/** @type {import("./table.js").Column[]} */
+const SILENCE_COLUMNS = [
+  { title: "Resource", cell: row => row.kind ? row.stream || row.about ? resourceOf(row) : "All servers" : `Unnamed silence ${row.id}` },
+  { title: "Alert", cell: row => plain([row.kind, row.failure].filter(Boolean).join(", ")) },
+  { title: "Until", kind: "short", cell: row => time(row.silenced_until) },
+  { title: "Actions", cell: row => html`<${Silencing} troubles=${[row]} />` },
+];
+
+/** The searchable list of all alerts, and the silences, whose alerts need not be active. @type {(props: {place: import("./address.js").Place}) => View} */
+export function Alerts({ place }) {
+  const { rows = [], total = 0 } = useList("silences", { search: place.search, limit: SILENCES_MAX }).data ?? {};
+  return html`<${List} of="troubles" title="Alerts" sort="trouble" place=${place} empty="No alerts." table=${AlertTable} />
+    ${total > 0 && html`<section aria-label="Silences">
+      <h2>Silences <span class="quiet">${count(total)}</span></h2><${Table} columns=${SILENCE_COLUMNS} rows=${rows} />
+    </section>`}`;
+}

@@ -9,7 +9,7 @@ import { store } from "./jetstream.js";
 import { useSession } from "./login.js";
 import { TROUBLE } from "./overview.js";
 import { accountName, useList, useRow } from "./polling.js";
-import { Facts, List, number, Pending, Table, text } from "./table.js";
+import { Facts, isEmpty, List, number, Pending, Table, text } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./address.js").Place} Place */
@@ -24,6 +24,10 @@ const INBOX_BYTES_MAX = 16_000;
 /** @type {(one: Row) => string} */
 const program = one => one.type === "mqtt" ? "MQTT" : plain([one.lang, one.version].filter(Boolean).join(" "));
 
+/** A client that has stopped reading has no pending bytes until its socket is full. @type {(one: Row) => string} */
+const warningsOf = ({ dropped_msgs: dropped, send_queue_bytes: queued, unanswered_pings: pings }) =>
+  [dropped && `${count(dropped)} dropped`, queued && `${bytes(queued)} in the send queue`, pings && some(pings, "unanswered ping")].filter(Boolean).join(", ");
+
 /** @type {Column[]} */
 const COLUMNS = [
   { title: "Connection", sort: "cid", cell: one => link(`${one.cid} ${one.name ?? ""}`, "connection", { server: one.server, cid: one.cid }) },
@@ -37,14 +41,14 @@ const COLUMNS = [
   number("Bytes out", "out_bytes", bytes, "bytes_to"),
   number("Subs", "subscriptions", count, "subs"),
   { title: "Idle", sort: "idle", kind: "number", cell: one => one.idle },
-  { title: "Note", cell: one => one.reason ?? (one.dropped_msgs && html`<span class="warning">${count(one.dropped_msgs)} dropped</span>`) },
+  { title: "Note", cell: one => one.reason ?? html`<span class="warning">${warningsOf(one)}</span>` },
 ];
 
 /** @type {(props: {place: Place}) => View} */
 export function Connections({ place }) {
   /** @type {(event: {target: HTMLInputElement}) => void} */
   const choose = ({ target }) => change({ state: target.checked && "closed", sort: target.checked && "cid", reverse: target.checked, offset: 0 });
-  return html`<${List} of="connections" title="Connections" columns=${COLUMNS} sort="pending" place=${place} only=${{ acc: place.acc, server: place.server, state: place.state }}
+  return html`<${List} of="connections" title="Connections" columns=${COLUMNS} sort="pending" place=${place} only=${{ state: place.state }} filters=${["acc", "server"]}
     tools=${html`<label><input type="checkbox" checked=${place.state === "closed"} onChange=${choose} /> Recently closed</label>`} empty="No connections." />`;
 }
 
@@ -58,7 +62,7 @@ function fitting(subjects) {
 export function ClientsOfConsumer({ acc, inboxes }) {
   const answer = useList("clients_of_consumer", { acc, inboxes: fitting(inboxes).join(" "), sort: "cid" });
   return html`<${Pending} answer=${answer} />
-    ${answer.data?.total === 0 && html`<p class="quiet">No connection of this account in this cluster has subscribed to its messages.</p>`}
+    ${isEmpty(answer) && html`<p class="quiet">No connection of this account in this cluster has subscribed to its messages.</p>`}
     <${Table} columns=${COLUMNS} rows=${answer.data?.rows ?? []} />`;
 }
 
@@ -128,6 +132,7 @@ export function Connection({ place }) {
         ["Server", plain(one.server)], ["Address", endpoint(one)], ["Client", program(one)], ["Protocol", one.type],
         ["Account", accountName(one.account ?? "$G")], ["User", plain(one.authorized_user)], ["TLS", one.tls_version ?? "none"],
         ["Connected", time(one.start)], ["Idle", one.idle], ["RTT", one.rtt], ["Pending", bytes(one.pending_bytes)],
+        ["Socket send queue", bytes(one.send_queue_bytes ?? 0)], ["Unanswered pings", one.unanswered_pings],
         ["In", `${count(one.in_msgs)}, ${bytes(one.in_bytes)}`], ["Out", `${count(one.out_msgs)}, ${bytes(one.out_bytes)}`],
         ["Stalls", count(one.stalls ?? 0)], ["Dropped messages", count(one.dropped_msgs ?? 0)],
       ]} />

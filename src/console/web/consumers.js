@@ -11,10 +11,9 @@ import { ClientsOfConsumer } from "./connections.js";
 import { Ask, Editor, Field } from "./dialogs.js";
 import { count, limit, noAnswer, plain, some, span, time } from "./format.js";
 import { Timeline } from "./history.js";
-import { ANSWER_WITHIN_MS, changeStream, checkedName, getMessage, subjectsIn } from "./jetstream.js";
+import { ANSWER_WITHIN_MS, changeStream, checkedName, confirm, confirmNew, getMessage, hintsOf, subjectsIn } from "./jetstream.js";
 import { ConsumerLedger, Rates } from "./ledger.js";
 import { LoginHint, useSessionIn } from "./login.js";
-import { hintsFor } from "./losses.js";
 import { ACCOUNT, TROUBLE } from "./overview.js";
 import { accountName, useRow } from "./polling.js";
 import { Facts, List, number, Pending, Table, text } from "./table.js";
@@ -22,11 +21,13 @@ import { amount, duration } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./address.js").Place} Place */
+/** @typedef {import("./dialogs.js").Doubt} Doubt */
 /** @typedef {import("./login.js").Session} Session */
 /** @typedef {import("./vendor/views.js").View} View */
 
 const DEAD_LETTER_KEY = "trunkline.dead_letter_subject";
 const ORDER_KEY = "trunkline.order_by";
+const MAX_ACK_PENDING = amount("Max ack pending (empty: no limit)", "max_ack_pending");
 /** The server refuses to move a consumer with another deliver policy. */
 const MOVABLE = ["all", "by_start_sequence", "by_start_time"];
 /** @type {Record<string, string>} */
@@ -48,6 +49,9 @@ export const CONSUMER_COLUMNS = [
 /** @type {(config: Row) => string[]} */
 const filtersOf = config => config.filter_subjects ?? (config.filter_subject ? [config.filter_subject] : []);
 
+/** @type {(config: Row) => string | undefined} */
+const deadLetterSubjectOf = config => config.metadata?.[DEAD_LETTER_KEY]?.replace(/^false$/i, "");
+
 /** @type {import("./dialogs.js").Setting[]} */
 const SETTINGS = [
   { label: "Name", key: "durable_name", isFixed: true },
@@ -67,30 +71,40 @@ const SETTINGS = [
   },
   duration("Ack wait", "ack_wait"),
   amount("Max deliveries", "max_deliver"),
-  amount("Max ack pending", "max_ack_pending"),
+  {
+    ...MAX_ACK_PENDING,
+    // The server reads 0 as its default, which a new consumer shows.
+    get: config => config.max_ack_pending || config.ack_policy === "none" ? MAX_ACK_PENDING.get?.(config) : 1000,
+    set(config, text) {
+      MAX_ACK_PENDING.set?.(config, text);
+      config.max_ack_pending ||= -1;
+    },
+  },
   {
     label: "Dead-letter subject", key: "metadata",
-    get: config => config.metadata?.[DEAD_LETTER_KEY],
-    set: (config, text) => config.metadata = { ...config.metadata, [DEAD_LETTER_KEY]: text || undefined },
+    get: deadLetterSubjectOf,
+    // An update that omits the key raises an alert, because that is usually an accident.
+    set: (config, text) => config.metadata = { ...config.metadata, [DEAD_LETTER_KEY]: text || "false" },
   },
 ];
 
-/** @type {(session: Session, stream: Row, action: string, config: Row) => Promise<Row>} */
-function save(session, stream, action, config) {
+/** @type {(session: Session, stream: Row, action: string) => (config: Row, confirmed: Doubt | null) => Promise<Row>} */
+const saver = (session, stream, action) => async (config, confirmed) => {
   const call = `CONSUMER.CREATE.${stream.name}.${checkedName(config.durable_name || config.name)}`;
+  if (action === "create") await confirmNew({ kind: "consumer", config }, confirmed);
+  else await confirm(session, stream, { consumer: config }, confirmed, await hintsOf({ kind: "consumer", config }));
   // As the client libraries do, so that permissions can name the filter.
   const subject = config.filter_subject ? `${call}.${config.filter_subject}` : call;
   return changeStream(session, stream, subject, { stream_name: stream.name, config, action });
-}
+};
 
 /** @type {(props: {session: Session, stream: Row}) => View} */
 export const NewConsumer = ({ session, stream }) => html`<${Editor} label="New consumer" title="New consumer of ${plain(stream.name)}"
-  settings=${SETTINGS} config=${{ ack_policy: "explicit", deliver_policy: "all" }} lossOf=${hintsFor("consumer")}
-  save=${(/** @type {Row} */ config) => save(session, stream, "create", config)} />`;
+  settings=${SETTINGS} config=${{ ack_policy: "explicit", deliver_policy: "all" }} save=${saver(session, stream, "create")} />`;
 
 /** @type {(props: {place: Place}) => View} */
 export const Consumers = ({ place }) => html`<${List} of="consumers" title="Consumers" columns=${CONSUMER_COLUMNS} sort="trouble"
-  place=${place} only=${{ acc: place.acc }} empty="There are no consumers." />`;
+  place=${place} filters=${["acc"]} empty="There are no consumers." />`;
 
 /** A duration that a user has typed, in milliseconds. @type {(label: string, text: string) => number} */
 function millisecondsIn(label, text) {
@@ -127,7 +141,7 @@ function Move({ session, stream, info }) {
 
 /** @type {(props: {session: Session, stream: Row, info: Row, message: Row}) => View} */
 function Terminate({ session, stream, info, message: { deliveries, stream_seq, consumer_seq } }) {
-  const letters = info.config.metadata?.[DEAD_LETTER_KEY];
+  const letters = deadLetterSubjectOf(info.config);
   async function terminate() {
     const { created } = await changeStream(session, stream, `CONSUMER.INFO.${stream.name}.${info.name}`);
     if (created !== info.created) throw new Error("This consumer was deleted and created again.");
@@ -172,13 +186,17 @@ function Actions({ session, stream, info }) {
   const pause = body => changeStream(session, stream, `CONSUMER.PAUSE.${names}`, body);
   /** @type {(values: Row) => Promise<Row>} */
   const pauseFor = async ({ lasting }) => pause({ pause_until: new Date(Date.now() + millisecondsIn("Duration", lasting)).toISOString() });
-  const remove = () => changeStream(session, stream, `CONSUMER.DELETE.${names}`)
-    .then(() => location.assign(href("stream", { acc: stream.account, stream: stream.name })));
+  /** @type {(values: Row, confirmed: Doubt | null) => Promise<void>} */
+  async function remove(_, confirmed) {
+    await confirm(session, stream, { delete_consumer: info.name }, confirmed);
+    await changeStream(session, stream, `CONSUMER.DELETE.${names}`);
+    location.assign(href("stream", { acc: stream.account, stream: stream.name }));
+  }
   return html`
-    <${Editor} label="Edit" title="Edit consumer ${shown}" settings=${SETTINGS} config=${info.config} lossOf=${hintsFor("consumer")}
+    <${Editor} label="Edit" title="Edit consumer ${shown}" settings=${SETTINGS} config=${info.config}
       latest=${async () => (await changeStream(session, stream, `CONSUMER.INFO.${names}`)).config}
       note=${info.config.backoff && "Its backoff, under All settings, overrides the ack wait."}
-      save=${(/** @type {Row} */ config) => save(session, stream, "update", config)} />
+      save=${saver(session, stream, "update")} />
     ${info.paused
       ? html`<${Ask} verb="Resume" title="Resume consumer ${shown}?" run=${() => pause()}><p>It has ${some(info.num_pending, "message")} left.</p><//>`
       : html`<${Ask} verb="Pause" title="Pause consumer ${shown}" run=${pauseFor}>
@@ -187,7 +205,7 @@ function Actions({ session, stream, info }) {
     <${Move} session=${session} stream=${stream} info=${info} />
     <${Ask} danger label="Delete" verb="Delete consumer" title="Delete consumer ${shown}?" run=${remove}>
       <p>This deletes consumer ${shown} of stream ${plain(stream.name)} in account ${accountName(stream.account)}, and its position in the stream.
-        ${" "}It has ${some(info.num_pending + info.num_ack_pending, "message")} left${stream.retention === "interest" ? ", which are deleted unless another consumer needs them" : ""}.</p>
+        ${" "}It has ${some(info.num_pending + info.num_ack_pending, "message")} left.</p>
     <//>`;
 }
 

@@ -1,30 +1,32 @@
 // Compares definitions with what an account has, and creates or updates them. It never deletes.
 //
-// The server says what it would make of a definition, and that is both shown and saved.
+// The server says what it would make of a definition, and that is both shown and saved. Its dry runs
+// judge each definition against what exists, and not against the others in the file.
 //
 // An import creates origins before their copies, creates sealed streams unsealed, and continues
 // after a rejected definition. A duration below 100 ms gets a hint, because its unit is probably
 // wrong.
 
 import { reason } from "./format.js";
-import { api, checkedName, checkedSubject, readingsOf } from "./jetstream.js";
-import { lossBy } from "./losses.js";
+import { api, checkedName, checkedSubject, effectOf, exceeds, readingsOf, store } from "./jetstream.js";
 import { shortDurations } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./login.js").Session} Session */
 /** @typedef {import("./dialogs.js").Work} Work */
 /** @typedef {import("./definitions-file.js").Definition} Definition */
-/** A definition with the `info` of what the account has under its name, or why that is not known. @typedef {Definition & {info?: Row, limits?: Row, failure?: string}} Found */
+/** A definition with the `info` of what the account has under its name, or why that is not known. @typedef {Definition & {info?: Row, limits?: Row, isOfNewStream?: boolean, failure?: string}} Found */
 /**
  * A definition with what an import would do to it, or has done. `stored` is what the server makes of
  * its configuration. `note` is the reason of a failure, or a warning. `hints` say what is probably
  * not meant.
- * @typedef {Definition & {state: "new" | "same" | "different" | "failed" | "created" | "updated" | "skipped", stored?: Row, differences?: import("./jetstream.js").Difference[], note?: string, hints?: string[]}} Step
+ * @typedef {Definition & {state: "new" | "same" | "different" | "failed" | "created" | "updated" | "skipped", stored?: Row, effect?: import("./jetstream.js").Effect, differences?: import("./jetstream.js").Difference[], note?: string, hints?: string[]}} Step
  */
 
 const NO_STREAM = 10059;
 const NO_CONSUMER = 10014;
+/** The response to a dry run of a server that has none. */
+const NAME_MISMATCH = 10056;
 
 /** The definitions of each stream, with the stream's own first. @type {<T extends Definition>(definitions: T[]) => Map<string, T[]>} */
 function byStream(definitions) {
@@ -75,7 +77,7 @@ async function lookUp(session, definitions, work) {
       work?.signal.throwIfAborted();
       work?.report(all.length / definitions.length, `${all.length} of ${definitions.length} compared`);
       /** @type {Found} */
-      const found = { stream, consumer, config };
+      const found = { stream, consumer, config, isOfNewStream: isNewStream };
       if (!isNewStream) await infoOf(session, found).then(info => found.info = info, error => found.failure = reason(error));
       if (!consumer) isNewStream = !found.info && !found.failure;
       else if (found.info) found.limits = await (limits ??= limitsOf(session, stream));
@@ -86,17 +88,31 @@ async function lookUp(session, definitions, work) {
 }
 
 /** @type {(session: Session, found: Found, reading: import("./jetstream.js").Reading) => Promise<Step>} */
-async function stepOf(session, { stream, consumer, config, info, failure }, { config: stored, error, differences, hints }) {
+async function stepOf(session, { stream, consumer, config, info, isOfNewStream, failure }, { config: stored, error, differences, hints }) {
   const step = { stream, consumer, config, stored, hints: [...hints, ...shortDurations(stored ?? {})] };
   if (failure || !stored) return { ...step, state: "failed", note: failure ?? error };
   if (info && !differences.length) return { ...step, state: "same", hints };
   if (error) return { ...step, state: "failed", note: error };
-  if (!info && stored.sealed) return { ...step, stored: { ...stored, sealed: false }, state: "new", note: "It is created without its seal, because a sealed stream accepts no messages." };
-  if (!info) return { ...step, state: "new" };
-  const loss = consumer ? "" : await lossBy(session, info, stored);
+
+  const saved = info || !stored.sealed ? stored : { ...stored, sealed: false };
+  let effect;
+  try {
+    if (!consumer) await checkAdmission(session, info ? "UPDATE" : "CREATE", saved);
+    if (consumer ? !isOfNewStream : info) effect = await effectOf(session, { name: stream }, consumer ? { consumer: saved } : { update: saved });
+  } catch (refusal) {
+    return { ...step, state: "failed", note: reason(refusal) };
+  }
+
+  if (!info) return { ...step, stored: saved, state: "new", note: stored.sealed && "It is created without its seal, because a sealed stream accepts no messages." };
   const final = ["sealed", "deny_delete", "deny_purge"].filter(key => stored[key] && !info.config[key]).map(key => `${key} cannot be undone.`);
-  return { ...step, state: "different", differences, note: [loss, ...final].filter(Boolean).join(" ") };
+  return { ...step, state: "different", differences, effect, note: [effect?.text, ...final].filter(Boolean).join(" ") };
 }
+
+/** Throws if the account would not take this stream. Without the name, a server that has no dry runs changes nothing either. @type {(session: Session, call: string, config: Row) => Promise<unknown>} */
+const checkAdmission = (session, call, { name, ...config }) =>
+  store(session, `$JS.API.STREAM.${call}.${name}`, JSON.stringify(config), [["Trunkline-Dry-Run", "true"]]).catch(error => {
+    if (error.code !== NAME_MISMATCH) throw error;
+  });
 
 /** What an import would do. It changes nothing. @type {(session: Session, definitions: Definition[], work?: Work) => Promise<Step[]>} */
 export async function planImport(session, definitions, work) {
@@ -108,6 +124,7 @@ export async function planImport(session, definitions, work) {
   const notCreated = new Set();
   for (const [index, found] of all.entries()) {
     work?.signal.throwIfAborted();
+    work?.report(index / all.length, `${index} of ${all.length} checked`);
     const step = await stepOf(session, found, readings[index]);
     if (step.state === "failed" && !found.consumer && !found.info && !found.failure) notCreated.add(step.stream);
     steps.push(step.state === "new" && notCreated.has(step.stream) ? { ...step, state: "failed", note: "Its stream cannot be created." } : step);
@@ -127,7 +144,7 @@ function save(session, { stream, consumer, stored }, action) {
 async function update(session, step) {
   const [fresh] = await planImport(session, [step]);
   if (fresh.state === "same" || fresh.state === "failed") return fresh;
-  if (JSON.stringify(fresh.differences) !== JSON.stringify(step.differences) || fresh.note && !step.note) {
+  if (JSON.stringify(fresh.differences) !== JSON.stringify(step.differences) || fresh.effect && step.effect && exceeds(fresh.effect, step.effect)) {
     throw new Error("It has changed since the preview. Import the file again.");
   }
   await save(session, step, "update");

@@ -30,7 +30,7 @@ const firstOf = (texts, between) => [...texts.slice(0, NAMED_MAX), ...texts.leng
 
 /** @type {(props: {session: Session}) => View} */
 export function Export({ session }) {
-  /** @type {(values: Row, confirmed: string, work: import("./dialogs.js").Work) => Promise<void>} */
+  /** @type {(values: Row, confirmed: Doubt | null, work: import("./dialogs.js").Work) => Promise<void>} */
   async function run(_, confirmed, work) {
     const { streams, gaps } = await collectDefinitions(session, work);
     if (gaps.length && !confirmed) throw new Doubt(`The file would lack ${firstOf(gaps, ", ")}.`);

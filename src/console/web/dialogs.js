@@ -8,9 +8,9 @@ import { refresh } from "./polling.js";
 /** @typedef {import("./vendor/views.js").View} View */
 /** An action that takes long says how far it is. From then on, the user can stop it. @typedef {{signal: AbortSignal, report: (share: number, text: string) => void}} Work */
 /**
- * `run` gets the text of the last [`Doubt`] if the user has confirmed it. A dialog without `run`
+ * `run` gets the last [`Doubt`] if the user has confirmed it. A dialog without `run`
  * only shows something. With `atOnce`, it runs as soon as it opens.
- * @typedef {{title: string, verb?: string, danger?: boolean, wide?: boolean, atOnce?: boolean, run?: (values: Row, confirmed: string, work: Work) => Promise<unknown>, children?: View}} Action
+ * @typedef {{title: string, verb?: string, danger?: boolean, wide?: boolean, atOnce?: boolean, run?: (values: Row, confirmed: Doubt | null, work: Work) => Promise<unknown>, children?: View}} Action
  */
 
 /** An action throws this to ask again. The dialog shows it, until a field changes. */
@@ -25,7 +25,7 @@ export class NextStep {
 }
 
 const DRAW_EVERY_MS = 250;
-const IDLE = { isBusy: false, error: "", doubt: "", progress: /** @type {{share: number, text: string} | null} */ (null) };
+const IDLE = { isBusy: false, error: "", doubt: /** @type {Doubt | null} */ (null), progress: /** @type {{share: number, text: string} | null} */ (null) };
 
 /** @type {(props: Action & {close: () => void}) => View} */
 function Dialog({ close, ...first }) {
@@ -37,7 +37,10 @@ function Dialog({ close, ...first }) {
   useEffect(() => {
     dialog.current?.showModal();
     if (first.atOnce) dialog.current?.querySelector("form")?.requestSubmit();
-    return stop;
+    return () => {
+      stop();
+      refresh();
+    };
   }, []);
   // A page that is closed cannot clean up after its work, so the browser asks first.
   useEffect(() => {
@@ -65,10 +68,10 @@ function Dialog({ close, ...first }) {
         show(next.action);
         set(IDLE);
         dialog.current?.focus();
+        refresh();
       } else dialog.current?.close();
-      refresh();
     } catch (error) {
-      set({ ...IDLE, [error instanceof Doubt ? "doubt" : "error"]: reason(error) });
+      set(error instanceof Doubt ? { ...IDLE, doubt: error } : { ...IDLE, error: reason(error) });
     }
   }
   /** Work that is stopped keeps its dialog, which says what has become of it. @type {(event: Event) => void} */
@@ -81,11 +84,11 @@ function Dialog({ close, ...first }) {
   }
   // Cancel comes first, so that it has the focus in a dialog without fields.
   return html`<dialog ref=${dialog} class=${wide ? "wide" : undefined} aria-label=${title} onClose=${close} onCancel=${cancel}>
-    <form class="fields" onSubmit=${submit} onInput=${() => set(last => ({ ...last, doubt: "" }))}>
+    <form class="fields" onSubmit=${submit} onInput=${() => set(last => ({ ...last, doubt: null }))}>
       <h2>${title}</h2>
       ${children}
       ${progress && html`<label>${progress.text}<progress value=${progress.share}></progress></label>`}
-      ${(error || doubt) && html`<p class="critical" role="alert">${error || doubt}</p>`}
+      ${(error || doubt) && html`<p class="critical" role="alert">${error || reason(doubt)}</p>`}
       <div class="row">
         <button type="button" class="end" onClick=${cancel}>${progress ? "Stop" : run ? "Cancel" : "Close"}</button>
         ${run && html`<button class=${danger || doubt ? "main danger" : "main"} disabled=${isBusy}>${doubt ? `${verb} anyway` : verb}</button>`}
@@ -128,15 +131,14 @@ function merged(before, edited, latest) {
 /**
  * Creates or edits a configuration: the usual settings in fields, and all of it as JSON. A field
  * that was changed comes before the JSON. Only the changes are saved, onto what `latest` loads.
- * If `lossOf` names a loss, the user is asked again.
- * @type {(props: {label: string, title: string, config: Row, latest?: () => Promise<Row>, settings: Setting[], note?: string, lossOf?: (config: Row) => Promise<string>, save: (config: Row) => Promise<unknown>}) => View}
+ * @type {(props: {label: string, title: string, config: Row, latest?: () => Promise<Row>, settings: Setting[], note?: string, save: (config: Row, confirmed: Doubt | null) => Promise<unknown>}) => View}
  */
-export function Editor({ label, title, config, latest, settings, note, lossOf, save }) {
+export function Editor({ label, title, config, latest, settings, note, save }) {
   const isNew = !latest;
   const shown = settings.filter(setting => isNew || !setting.isFixed);
   /** @type {(setting: Setting) => string} */
   const textOf = ({ get, key }) => String((get ? get(config) : config[key]) ?? "");
-  /** @type {(values: Row, confirmed: string) => Promise<unknown>} */
+  /** @type {(values: Row, confirmed: Doubt | null) => Promise<unknown>} */
   async function run(values, confirmed) {
     const edited = JSON.parse(values.json);
     for (const setting of shown.filter(one => values[one.key] !== textOf(one))) {
@@ -144,10 +146,7 @@ export function Editor({ label, title, config, latest, settings, note, lossOf, s
       if (setting.set) setting.set(edited, text);
       else edited[setting.key] = text;
     }
-    const next = latest ? merged(config, edited, await latest()) : edited;
-    const loss = confirmed ? "" : await lossOf?.(next);
-    if (loss) throw new Doubt(loss);
-    return save(next);
+    return save(latest ? merged(config, edited, await latest()) : edited, confirmed);
   }
   return html`<${Ask} label=${label} title=${title} verb=${isNew ? "Create" : "Save"} run=${run}>
     ${shown.map(one => html`<${Field} label=${one.label} name=${one.key} value=${textOf(one)} options=${one.options} placeholder=${one.placeholder} />`)}

@@ -4,7 +4,7 @@ import { html } from "./vendor/views.js";
 import { change, link, Resource } from "./address.js";
 import { plain } from "./format.js";
 import { accountName, useList } from "./polling.js";
-import { List, Pending, Table, Timestamp, Unanswered } from "./table.js";
+import { isEmpty, List, Pending, Table, Timestamp, Unanswered } from "./table.js";
 import { withUnit } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -83,7 +83,7 @@ const EventTable = ({ columns, rows }) => html`<${Table} kind="history" columns=
 /** @type {(props: Excerpt) => View} */
 function LatestEvents({ title, only, limit, empty }) {
   const answer = useList("history", { ...only, limit, clients: true });
-  const { rows = [], total = 0, silent = 0 } = answer.data ?? {};
+  const { rows = [], total = 0 } = answer.data ?? {};
   const { acc, stream, consumer } = only;
   return html`<section aria-label=${title}>
     <div class="row">
@@ -92,7 +92,7 @@ function LatestEvents({ title, only, limit, empty }) {
     </div>
     <${Pending} answer=${answer} />
     <${Unanswered} answer=${answer} missing="events" />
-    ${answer.data && !total && !silent && html`<p class="quiet">${empty}</p>`}
+    ${isEmpty(answer) && html`<p class="quiet">${empty}</p>`}
     <${EventTable} columns=${COLUMNS} rows=${rows} />
   </section>`;
 }

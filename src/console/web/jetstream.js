@@ -1,9 +1,10 @@
 // Requests of the logged-in user, as any client makes them, and how the server would read the
 // configurations in them.
 
-import { useEffect, useState } from "./vendor/views.js";
-import { reason } from "./format.js";
+import { Doubt } from "./dialogs.js";
+import { reason, some } from "./format.js";
 import { askText } from "./polling.js";
+import { shortDurations } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./login.js").Session} Session */
@@ -11,9 +12,14 @@ import { askText } from "./polling.js";
 /** `existing` is what `config` would replace, and `consumer_limits` are those of a consumer's stream. @typedef {{kind: "stream" | "consumer", config: Row, existing?: Row, consumer_limits?: Row}} Question */
 /** @typedef {{key: string, now: unknown, wanted: unknown}} Difference */
 /** What the server would store, or with `error` why it would not. It has no `config` if the server cannot read it. @typedef {{config?: Row, error?: string, isTooLarge?: boolean, hints: string[], differences: Difference[]}} Reading */
+/** What a change would remove. `text` is empty if that is nothing. @typedef {{removed: number, unfinished: number, text: string}} Effect */
 
 export const ANSWER_WITHIN_MS = 5000;
+/** For a dry run of a large stream, and for republishing during an election. */
+export const LONG_REQUEST_MS = 35_000;
 const INVALID_JSON = 10025;
+/** The statuses that say nothing about a change itself: not permitted, busy, and no leader. */
+const UNANSWERED = [403, 429, 503];
 const NO_MESSAGE = 10037;
 export const WRONG_SEQUENCE = 10071;
 const TOO_LARGE = "The console cannot show messages with a sequence above 2^53. Use a NATS client.";
@@ -59,9 +65,15 @@ export const exactly = (_, value, context) =>
 
 /** Sends a message that JetStream answers, and throws its refusal. @type {(session: Session, subject: string, data: Uint8Array | string, headers?: string[][], timeout?: number) => Promise<Row>} */
 export async function store(session, subject, data, headers = [], timeout = ANSWER_WITHIN_MS) {
-  const reply = await session.connection.request(subject, data, { ...optionsOf(session, headers), timeout });
+  const { signal } = session.link;
+  const reply = await new Promise((resolve, reject) => {
+    const lose = () => reject(new Error("The connection to the server was lost."));
+    signal.addEventListener("abort", lose);
+    session.connection.request(subject, data, { ...optionsOf(session, headers), timeout })
+      .then(resolve, reject).finally(() => signal.removeEventListener("abort", lose));
+  });
   const answer = JSON.parse(new TextDecoder().decode(reply.data), exactly);
-  if (answer.error) throw Object.assign(new Error(answer.error.description), { code: answer.error.err_code });
+  if (answer.error) throw Object.assign(new Error(answer.error.description), { code: answer.error.err_code, status: answer.error.code });
   return answer;
 }
 
@@ -99,23 +111,59 @@ export async function readingsOf(questions, work) {
   return readings;
 }
 
-/** The API's text for a configuration that it cannot read may name no key, so the error gets a better one. @type {(session: Session, call: string, body?: Row) => Promise<Row>} */
-export const api = (session, call, body) => store(session, `$JS.API.${call}`, body ? JSON.stringify(body) : "").catch(async error => {
-  if (error.code !== INVALID_JSON || !body || !/^\w+\.(CREATE|UPDATE)\./.test(call)) throw error;
-  const [reading] = await readingsOf([call.startsWith("STREAM.") ? { kind: "stream", config: body } : { kind: "consumer", config: body.config }]).catch(() => []);
-  throw reading && !reading.config && !reading.isTooLarge ? Object.assign(error, { message: reading.error }) : error;
-});
+/** @type {(session: Session, call: string, body?: Row) => Promise<Row>} */
+export const api = (session, call, body) => store(session, `$JS.API.${call}`, body ? JSON.stringify(body) : "");
 
-/**
- * Changes a stream of a list, or one of its consumers. If the user's account is not known, it may
- * have another stream of this name, which must stay as it is.
- * @type {(session: Session, stream: Row, call: string, body?: Row) => Promise<Row>}
- */
-export async function changeStream(session, stream, call, body) {
+/** If the user's account is not known, it may have another stream with the name of this row. @type {(session: Session, stream: Row) => Promise<Row>} */
+export async function checkAccount(session, stream) {
   if (session.account === null && (await api(session, `STREAM.INFO.${stream.name}`)).created !== stream.created) {
     throw new Error("This stream is in another account than your login.");
   }
-  return api(session, call, body);
+  return stream;
+}
+
+/** Changes a stream of a list, or one of its consumers. @type {(session: Session, stream: Row, call: string, body?: Row) => Promise<Row>} */
+export const changeStream = (session, stream, call, body) => checkAccount(session, stream).then(() => api(session, call, body));
+
+/** What the server says that a change would remove. It throws if the server would reject the change. @type {(session: Session, stream: Row, change: Row) => Promise<Effect>} */
+export async function effectOf(session, stream, change) {
+  /** @type {(why: string) => Effect} */
+  const unknown = why => ({ removed: 0, unfinished: 0, text: `It is not known how many messages this deletes: ${why}` });
+  try {
+    const { removed, unfinished, messages } = await store(session, `$JS.API.STREAM.INFO.${stream.name}`, JSON.stringify({ dry_run: change }), [], LONG_REQUEST_MS);
+    if (removed === undefined) return unknown("the stream's server has no dry runs.");
+    const work = unfinished ? ` ${some(unfinished, "of them is", "of them are")} unfinished.` : "";
+    return { removed, unfinished, text: removed ? `This deletes ${removed.toLocaleString()} of the stream's ${some(messages, "message")}.${work}` : "" };
+  } catch (error) {
+    const { code, status } = /** @type {Row} */ (error);
+    if (code && code !== INVALID_JSON && !UNANSWERED.includes(status)) throw error;
+    return unknown(reason(error));
+  }
+}
+
+/** Whether an effect goes well beyond the one that the user has agreed to. A busy stream always grows a little. @type {(effect: Effect, agreed: Effect) => boolean} */
+export const exceeds = (effect, agreed) => Boolean(effect.text && !agreed.text)
+  || /** @type {const} */ (["removed", "unfinished"]).some(key => effect[key] > (agreed[key] && agreed[key] * 1.1 + 10));
+
+/** Asks the user before a change removes messages, and again if it would remove many more by then. @type {(session: Session, stream: Row, change: Row, confirmed: Doubt | null, hints?: string[]) => Promise<void>} */
+export async function confirm(session, stream, change, confirmed, hints = []) {
+  await checkAccount(session, stream);
+  const effect = await effectOf(session, stream, change);
+  const text = [effect.text, ...hints].filter(Boolean).join(" ");
+  if (confirmed ? exceeds(effect, /** @type {Effect} */ (confirmed.cause)) : text) throw new Doubt(text, { cause: effect });
+}
+
+/** What is probably not meant in a configuration. It throws if the server cannot read it. @type {(question: Question) => Promise<string[]>} */
+export async function hintsOf(question) {
+  const [{ config, error, isTooLarge, hints }] = await readingsOf([question]);
+  if (!config && !isTooLarge) throw new Error(error);
+  return [...hints, ...shortDurations(config ?? {})];
+}
+
+/** Asks the user before something is created whose configuration has hints. @type {(question: Question, confirmed: Doubt | null) => Promise<void>} */
+export async function confirmNew(question, confirmed) {
+  const hints = await hintsOf(question);
+  if (hints.length && !confirmed) throw new Doubt(hints.join(" "));
 }
 
 /** The bytes of base64, in either alphabet. @type {(text?: string) => Uint8Array<ArrayBuffer>} */
@@ -142,16 +190,3 @@ export async function getMessage(session, stream, which) {
 
 /** @type {(message: Message, key: string) => string | undefined} */
 export const headerOf = ({ headers }, key) => headers.find(([own]) => own === key)?.[1];
-
-/** The result of `load`, which runs again when an input changes. The last result stays meanwhile. @type {(load: () => Promise<Row>, inputs: unknown[]) => import("./polling.js").Answer & {isLoading?: boolean, reload: () => void}} */
-export function useLoaded(load, inputs) {
-  const [answer, set] = useState({});
-  const [round, setRound] = useState(0);
-  useEffect(() => {
-    let isWanted = true;
-    set(last => ({ ...last, isLoading: true }));
-    load().then(data => ({ data }), error => ({ error: reason(error) })).then(next => isWanted && set(next));
-    return () => void (isWanted = false);
-  }, [...inputs, round]);
-  return { ...answer, reload: () => setRound(last => last + 1) };
-}

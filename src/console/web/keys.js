@@ -3,9 +3,9 @@
 import { html, useState } from "./vendor/views.js";
 import { Ask, Field } from "./dialogs.js";
 import { plain, some, time } from "./format.js";
-import { changeStream, checkedSubject, getMessage, headerOf, store, useLoaded, WRONG_SEQUENCE } from "./jetstream.js";
+import { changeStream, checkedSubject, getMessage, headerOf, store, WRONG_SEQUENCE } from "./jetstream.js";
 import { Payload, payloadText } from "./payload.js";
-import { accountName } from "./polling.js";
+import { accountName, useLoaded } from "./polling.js";
 import { Table } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -60,9 +60,11 @@ function History({ session, stream, subject }) {
     </div>`}`;
 }
 
-/** @type {(session: Session, stream: Row, bucket: string, reload: () => void) => import("./stores.js").Listing} */
-export function ofKeys(session, stream, bucket, reload) {
-  const prefix = `$KV.${bucket}.`;
+/** @type {(session: Session, stream: Row, bucket: string) => import("./stores.js").Listing} */
+export function ofKeys(session, stream, bucket) {
+  const { mirror } = stream.detail.config;
+  // A mirror keeps the subjects of its origin, unless it transforms them.
+  const prefix = `$KV.${mirror ? "*" : bucket}.`;
   /** A change of another client meanwhile is refused, not overwritten. @type {(key: string, value: string, revision: number, headers?: string[][]) => Promise<void>} */
   async function put(key, value, revision, headers = []) {
     if (!/^[\w/=.-]+$/.test(key)) throw new Error("A key has letters, digits, and - _ / = .");
@@ -70,7 +72,6 @@ export function ofKeys(session, stream, bucket, reload) {
     await store(session, checkedSubject(prefix + key), value, [...headers, ["Nats-Expected-Last-Subject-Sequence", String(revision)]]).catch(error => {
       throw error.code === WRONG_SEQUENCE ? new Error("Another client has changed this key. Refresh the list, and try again.") : error;
     });
-    reload();
   }
   /** @type {(values: Row) => Promise<void>} */
   async function add({ key, value }) {
@@ -79,16 +80,17 @@ export function ofKeys(session, stream, bucket, reload) {
     return put(key.trim(), value, last?.seq ?? 0);
   }
   /** @type {(subject: string) => string} */
-  const nameOf = subject => subject.slice(prefix.length);
+  const nameOf = subject => subject.split(".").slice(2).join(".");
   /** @type {(entry: Row) => View} */
   function actions(entry) {
     const key = nameOf(entry.subject);
+    const isChangeable = !mirror && !isDeleted(entry);
     return html`<div class="row">
       <${Ask} wide label="History" title="History of ${plain(key)}"><${History} session=${session} stream=${stream} subject=${entry.subject} /><//>
-      ${!isDeleted(entry) && isEditable(entry.data) && html`<${Ask} label="Edit" verb="Save" title="Edit ${plain(key)}" run=${(/** @type {Row} */ { value }) => put(key, value, entry.seq)}>
+      ${isChangeable && isEditable(entry.data) && html`<${Ask} label="Edit" verb="Save" title="Edit ${plain(key)}" run=${(/** @type {Row} */ { value }) => put(key, value, entry.seq)}>
         <${Field} label="Value" name="value" rows=${10} value=${payloadText(entry.data)} />
       <//>`}
-      ${!isDeleted(entry) && html`<${Ask} danger label="Delete" verb="Delete key" title="Delete key ${plain(key)}?" run=${() => put(key, "", entry.seq, [["KV-Operation", "DEL"]])}>
+      ${isChangeable && html`<${Ask} danger label="Delete" verb="Delete key" title="Delete key ${plain(key)}?" run=${() => put(key, "", entry.seq, [["KV-Operation", "DEL"]])}>
         <p>This deletes the value of ${plain(key)} in bucket ${plain(bucket)} of account ${accountName(stream.account)}.</p>
       <//>`}
     </div>`;

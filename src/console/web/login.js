@@ -9,8 +9,9 @@ import { accountName, noteAccountName, setCredentials } from "./polling.js";
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./vendor/views.js").View} View */
 /**
- * `account` is null if the user may not ask for it. `refusal` is the last one of the server.
- * @typedef {{connection: import("./vendor/nats.js").Connection, nats: typeof import("./vendor/nats.js"), user: string, account: string | null, refusal?: Error}} Session
+ * `account` is null if the user may not ask for it. `refusal` is the last one of the server. `link`
+ * is aborted when the requests that are under way can get no response any more.
+ * @typedef {{connection: import("./vendor/nats.js").Connection, nats: typeof import("./vendor/nats.js"), user: string, account: string | null, link: AbortController, refusal?: Error}} Session
  */
 
 /** For the connection, and for the name of its account. A busy browser or a narrow link needs long. */
@@ -135,7 +136,7 @@ async function logIn({ address, user, password, token, file, prefix = "" }) {
   const known = await connection.request("$SYS.REQ.USER.INFO", "", { timeout: LOGIN_WITHIN_MS }).then(reply => reply.json().data, () => null);
   noteAccountName(known ?? {});
   /** @type {Session} */
-  const own = { connection, nats, user: user || known?.user_name || (token ? "token" : known?.user) || "anonymous", account: known?.account ?? null };
+  const own = { connection, nats, user: user || known?.user_name || (token ? "token" : known?.user) || "anonymous", account: known?.account ?? null, link: new AbortController() };
   // The login as a guest and that of the dialog may overlap.
   const earlier = session;
   if (isOnOwnPort && options.servers === ADDRESS) setCredentials(forHttp(options));
@@ -143,7 +144,12 @@ async function logIn({ address, user, password, token, file, prefix = "" }) {
   earlier?.connection.close();
   connection.closed().then(error => session === own && become(null, error ? `Logged out: ${reason(error)}` : ""));
   (async () => {
-    for await (const status of connection.status()) own.refusal = status.error ?? own.refusal;
+    for await (const status of connection.status()) {
+      own.refusal = status.error ?? own.refusal;
+      if (!["disconnect", "reconnect"].includes(status.type)) continue;
+      own.link.abort();
+      own.link = new AbortController();
+    }
   })();
 }
 

@@ -4,8 +4,10 @@ import { html, useEffect, useRef, useState } from "./vendor/views.js";
 import { Ask } from "./dialogs.js";
 import { Find } from "./find.js";
 import { bytes, plain, some, time } from "./format.js";
-import { api, changeStream, checkedSubject, getMessage, headerOf, store, useLoaded } from "./jetstream.js";
+import { changeStream, checkAccount, checkedName, checkedSubject, getMessage, headerOf, LONG_REQUEST_MS, store } from "./jetstream.js";
 import { Payload } from "./payload.js";
+import { useLoaded } from "./polling.js";
+import { Pending } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./jetstream.js").Message} Message */
@@ -32,21 +34,16 @@ export function MessageView({ message, note, children }) {
   </article>`;
 }
 
-/**
- * Publishes a dead letter under its first subject, and deletes it when that is stored. A client
- * can forge a letter's headers, so the subject must be one of the stream that they name.
- * @type {(session: Session, stream: Row, letter: Message) => Promise<void>}
- */
-async function sendAgain(session, stream, letter) {
-  const subject = checkedSubject(headerOf(letter, `${LETTER}Subject`) ?? "");
-  const origin = headerOf(letter, `${LETTER}Stream`) ?? "";
-  const takers = /^\$(JS|SYS)\./.test(subject) ? [] : (await api(session, "STREAM.NAMES", { subject })).streams;
-  if (!takers?.includes(origin)) throw new Error(`Stream ${origin} does not store the subject ${subject}.`);
-  const headers = letter.headers.filter(([key]) => !/^(Original-)?Nats-/i.test(key));
-  // With an id, a second try stores no second copy.
-  const id = `again.${stream.name}.${letter.seq}.${letter.time}`;
-  await store(session, subject, letter.data, [...headers, ["Nats-Msg-Id", id], ["Nats-Expected-Stream", origin]]);
-  await changeStream(session, stream, `STREAM.MSG.DELETE.${stream.name}`, { seq: letter.seq, no_erase: true });
+/** Shows its children only if the user's stream of this name is the one in the row. @type {(props: {session: Session, stream: Row, children: View}) => View} */
+export function OwnStream({ session, stream, children }) {
+  const answer = useLoaded(() => checkAccount(session, stream), [session, stream.account, stream.name, stream.created]);
+  return answer.data ? children : html`<${Pending} answer=${answer} />`;
+}
+
+/** The server stores the letter's message in its stream again, and then deletes the letter. @type {(session: Session, stream: Row, letter: Message) => Promise<Row>} */
+function sendAgain(session, stream, letter) {
+  const [origin, subject] = ["Stream", "Subject"].map(key => headerOf(letter, LETTER + key));
+  return store(session, `$JS.API.STREAM.REPUBLISH.${checkedName(origin)}.${stream.name}`, JSON.stringify({ seq: letter.seq, subject }), [], LONG_REQUEST_MS);
 }
 
 /** Where the page before a sequence begins. A stream can have gaps of any length. @type {(next: (seq: number) => Promise<Message | null>, end: number) => Promise<number>} */
@@ -65,13 +62,14 @@ async function startBefore(next, end) {
  * @type {(props: {session: Session, stream: Row, subject?: string, first?: number}) => View}
  */
 export function Messages({ session, stream, subject = "", first = 0 }) {
-  const newest = { before: stream.last_seq + 1 };
-  const [wanted, want] = useState(/** @type {Row} */ ({ ...subject || first ? { from: first || 1 } : newest, filter: subject }));
-  const { data, error, isLoading, reload } = useLoaded(async () => {
+  const [wanted, want] = useState(/** @type {Row} */ ({ from: first || (subject ? 1 : undefined), filter: subject }));
+  const answer = useLoaded(async () => {
     const messages = [];
     const next_by_subj = checkedSubject(wanted.filter || ">", true);
     const next = (/** @type {number} */ seq) => getMessage(session, stream.name, { seq, next_by_subj });
-    const from = wanted.from ?? await startBefore(next, wanted.before);
+    const end = async () => ((await getMessage(session, stream.name, { last_by_subj: next_by_subj }))?.seq ?? 0) + 1;
+    // The page keeps its place while it is loaded again.
+    const from = wanted.from ??= await startBefore(next, wanted.before ?? await end());
     for (let seq = from; messages.length < PAGE_MESSAGES;) {
       const message = await next(seq);
       if (!message?.seq) break;
@@ -79,7 +77,8 @@ export function Messages({ session, stream, subject = "", first = 0 }) {
       seq = message.seq + 1;
     }
     return { messages, from };
-  }, [session, wanted]);
+  }, [session, wanted], { version: `${stream.last_seq} ${stream.messages}` });
+  const { data } = answer;
   const section = useRef(/** @type {HTMLElement | null} */ (null));
   useEffect(() => {
     if (first && data) section.current?.scrollIntoView();
@@ -95,16 +94,11 @@ export function Messages({ session, stream, subject = "", first = 0 }) {
   }
   /** @type {(some: Message[], label: string) => View} */
   const resend = (some, label) => html`<${Ask} label=${label} verb="Republish" title="Republish ${some.length > 1 ? `${some.length} dead letters` : `dead letter #${some[0].seq}`}?" run=${async () => {
-    try {
-      for (const letter of some) await sendAgain(session, stream, letter);
-    } finally {
-      reload();
-    }
-  }}><p>This publishes to ${plain([...new Set(some.map(letter => headerOf(letter, `${LETTER}Subject`)))].join(", "))}, for all
-    ${" "}its consumers. Each republished message is then deleted from ${plain(stream.name)}.</p><//>`;
+    for (const letter of some) await sendAgain(session, stream, letter);
+  }}><p>This stores ${some.length > 1 ? "each message" : "the message"} in its stream again, for all of its consumers, and then deletes the letter from ${plain(stream.name)}.</p><//>`;
   /** @type {(message: Message) => View} */
   const remove = ({ seq, subject }) => html`<${Ask} danger label="Delete" verb="Delete message" title="Delete message #${seq}?"
-    run=${() => changeStream(session, stream, `STREAM.MSG.DELETE.${stream.name}`, { seq }).then(reload)}>
+    run=${() => changeStream(session, stream, `STREAM.MSG.DELETE.${stream.name}`, { seq })}>
     <p>This deletes message #${seq} of stream ${plain(stream.name)}, with the subject ${plain(subject)}.</p>
   <//>`;
   /** @type {(place: Row) => () => void} */
@@ -129,13 +123,12 @@ export function Messages({ session, stream, subject = "", first = 0 }) {
       <button type="button" onClick=${go({ from: 1 })}>Oldest</button>
       <button type="button" disabled=${from <= 1} onClick=${go({ before: from })}>Earlier</button>
       <button type="button" disabled=${messages.length < PAGE_MESSAGES} onClick=${go({ from: (messages.at(-1)?.seq ?? 0) + 1 })}>Later</button>
-      <button type="button" onClick=${go(newest)}>Newest</button>
+      <button type="button" onClick=${go({})}>Newest</button>
       ${letters.length > 1 && resend(letters, `Republish all ${letters.length}`)}
-      ${isLoading && html`<span class="quiet">Loading…</span>`}
     </div>
-    ${error && html`<p class="critical" role="alert">${error}</p>`}
+    <${Pending} answer=${answer} />
     ${first > 0 && data?.from === first && !wanted.filter && messages[0]?.seq !== first && html`<p class="warning">Message #${first} is no longer in the stream.</p>`}
-    ${data && !messages.length && html`<p class="quiet">No messages from this sequence on.</p>`}
+    ${data && !answer.error && !messages.length && html`<p class="quiet">No messages from this sequence on.</p>`}
     ${messages.map(message => html`<${MessageView} key=${message.seq} message=${message}>
       ${letters.includes(message) && resend([message], "Republish")} ${remove(message)}
     <//>`)}

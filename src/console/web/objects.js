@@ -16,10 +16,11 @@ import { accountName } from "./polling.js";
 /** A name may be a path, of which the last part names the file. @type {(name: string) => string} */
 const fileNameOf = name => plain(name).split(/[/\\]/).filter(Boolean).at(-1) ?? "object";
 
-/** @type {(session: import("./login.js").Session, stream: Row, bucket: string, reload: () => void) => import("./stores.js").Listing} */
-export function ofObjects(session, stream, bucket, reload) {
+/** @type {(session: import("./login.js").Session, stream: Row, bucket: string) => import("./stores.js").Listing} */
+export function ofObjects(session, stream, bucket) {
+  const { mirror } = stream.detail.config;
   const latest = () => changeStream(session, stream, `STREAM.INFO.${stream.name}`);
-  /** @type {(values: Row, confirmed: string, work: Work) => Promise<void>} */
+  /** @type {(values: Row, confirmed: Doubt | null, work: Work) => Promise<void>} */
   async function upload({ file, name, description }, confirmed, work) {
     const object = { bucket, name: name.trim() || file.name, description: description.trim() || undefined };
     const { config } = await latest();
@@ -27,7 +28,7 @@ export function ofObjects(session, stream, bucket, reload) {
     if (!old.info.deleted && !confirmed) {
       throw new Doubt(`This replaces the ${old.info.options?.link ? "link" : `${bytes(Number(old.info.size ?? 0))} of the object`} ${object.name}.`);
     }
-    await putObject(session, config, old, object, file, work).finally(reload);
+    await putObject(session, config, old, object, file, work);
   }
   /** @type {(entry: Row) => View} */
   function about(entry) {
@@ -46,14 +47,14 @@ export function ofObjects(session, stream, bucket, reload) {
   /** @type {(entry: Row) => View} */
   function actions(entry) {
     const info = infoOf(entry);
-    if (info.deleted) return null;
+    if (info.deleted || mirror) return null;
     const [shown, link] = [plain(info.name), info.options?.link];
-    /** @type {(values: Row, confirmed: string, work: Work) => Promise<void>} */
+    /** @type {(values: Row, confirmed: Doubt | null, work: Work) => Promise<void>} */
     async function download(_values, _confirmed, work) {
       await latest();
       saveFile(fileNameOf(info.name), await getObject(session, bucket, entry.subject, work));
     }
-    const remove = () => latest().then(() => deleteObject(session, bucket, { subject: entry.subject, seq: entry.seq, info })).then(reload);
+    const remove = () => latest().then(() => deleteObject(session, bucket, { subject: entry.subject, seq: entry.seq, info }));
     return html`<div class="row">
       ${(!link || link.name) && html`<${Ask} atOnce verb="Download" title="Download ${shown}" run=${download} />`}
       <${Ask} danger label="Delete" verb="Delete object" title="Delete object ${shown}?" run=${remove}>
@@ -62,7 +63,7 @@ export function ofObjects(session, stream, bucket, reload) {
     </div>`;
   }
   return {
-    prefix: `$O.${bucket}.M.`,
+    prefix: `$O.${mirror ? "*" : bucket}.M.`,
     nameOf,
     tools: html`<${Ask} verb="Upload" title="Upload to ${plain(bucket)}" run=${upload}>
       <label>File<input type="file" name="file" required /></label>

@@ -90,9 +90,9 @@ function Console() {
     document.title = `${level === "good" ? "" : `(${word}) `}${title} – ${heading} – Trunkline`;
   }, [word, title]);
   // A page is made anew for another stream or connection, but not for another order or search.
-  const { acc, stream, consumer, server, cid, failure } = place;
+  const { acc, stream, consumer, server, cid, failure, subject } = place;
   // On the History page, the account is a filter whose control must keep the focus.
-  const key = page === "history" ? page : query({ page, acc, stream, consumer, server, cid, failure });
+  const key = page === "history" ? page : query({ page, acc, stream, consumer, server, cid, failure, subject: page === "letters" && subject });
   const shownKey = useRef(key);
   useEffect(() => {
     // The link that has led here is gone, and has taken the focus with it.

@@ -1,6 +1,7 @@
 // A payload as text. JSON is formatted, and nothing but its white space changes.
 
 import { html, useState } from "./vendor/views.js";
+import { saveFile } from "./files.js";
 import { plain } from "./format.js";
 
 /** @typedef {import("./vendor/views.js").View} View */
@@ -73,5 +74,6 @@ export function Payload({ data, letters = Infinity }) {
   return html`<div class="with-switch">
     <pre class="payload" tabindex="0">${text.length > letters ? `${text.slice(0, letters)}…` : text}</pre>
     ${raw !== formatted && html`<button type="button" onClick=${() => setRaw(!isRaw)}>${isRaw ? "Formatted" : "Raw"}</button>`}
+    ${(text.length > letters || data.length > (raw.startsWith("binary: ") ? BINARY_BYTES : TEXT_BYTES)) && html`<button type="button" onClick=${() => saveFile("payload", [data.slice()])}>Download</button>`}
   </div>`;
 }

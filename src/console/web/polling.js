@@ -1,14 +1,16 @@
-// Asks the monitoring port again and again, while the page is visible.
+// Loads the data of all pages, and keeps it current while the page is visible.
 
 import { useEffect, useRef, useState } from "./vendor/views.js";
 import { query } from "./address.js";
 import { plain, reason, some } from "./format.js";
 
 /** @typedef {import("./format.js").Row} Row */
-/** @typedef {{data?: Row, error?: string}} Answer The last data stays while there is an error. */
+/** @typedef {{data?: Row, error?: string}} Answer The last data of the same resource stays while there is an error. */
 
 const EVERY_MS = 5000;
 const ANSWER_WITHIN_MS = 10_000;
+/** The arguments that choose how a list is shown, and not what it is about. */
+const VIEW_KEYS = ["sort", "reverse", "search", "grouped", "offset", "limit", "history", "again", "inboxes"];
 const changes = new EventTarget();
 let changedAt = -Infinity;
 /** In operator mode: the names of the accounts that lists have had, by their public keys. @type {Map<string, string>} */
@@ -28,7 +30,7 @@ export const needsLogin = ({ error = "" }) => error.startsWith("Log in ");
 /** @type {(path: string) => string} */
 export const urlOf = path => `${document.body.dataset.base}/dashboard/${path}`;
 
-/** The operator has changed something: all lists are asked for at once, and counted anew. */
+/** The operator has changed something, or tried to: everything on the page is loaded again. */
 export function refresh() {
   changedAt = performance.now();
   changes.dispatchEvent(new Event("change"));
@@ -83,33 +85,47 @@ export async function ask(path, values) {
   return data;
 }
 
-/** @type {(path: string, values?: Record<string, unknown>) => Answer} */
-export function usePolling(path, values = {}) {
-  const [answer, set] = useState(/** @type {Answer} */ ({}));
+/**
+ * The result of `load`. `resource` says what it is about, and the data of another one is never
+ * returned. It loads again after each action, when `version` changes, and with `isPolled` regularly.
+ * @type {(load: () => Promise<Row>, resource: unknown[], options?: {version?: unknown, isPolled?: boolean}) => Answer}
+ */
+export function useLoaded(load, resource, { version, isPolled } = {}) {
+  const [loaded, set] = useState(/** @type {{answer: Answer, of?: unknown[]}} */ ({ answer: {} }));
+  /** @type {(state: typeof loaded) => Answer} */
+  const own = ({ answer, of }) => of?.every((part, index) => part === resource[index]) ? answer : {};
   useEffect(() => {
     let timer = 0;
     // Only the answer to the last question counts.
     let asked = 0;
     async function poll() {
       clearTimeout(timer);
-      const own = ++asked;
-      if (document.hidden) return;
-      const next = await ask(path, values).then(data => ({ data }), error => ({ error: reason(error) }));
-      if (own !== asked) return;
-      set(last => needsLogin(next) ? next : { data: last.data, ...next });
-      timer = window.setTimeout(poll, EVERY_MS);
+      const number = ++asked;
+      if (isPolled && document.hidden) return;
+      const next = await load().then(data => ({ data }), error => ({ error: reason(error) }));
+      if (number !== asked) return;
+      // A dialog would close with its message or key, and so hide its result. Closing it loads again.
+      const isHeld = !isPolled && document.querySelector("dialog[open]");
+      set(last => isHeld && own(last).data ? last : { of: resource, answer: needsLogin(next) ? next : { data: own(last).data, ...next } });
+      if (isPolled) timer = window.setTimeout(poll, EVERY_MS);
     }
     poll();
     changes.addEventListener("change", poll);
-    document.addEventListener("visibilitychange", poll);
+    if (isPolled) document.addEventListener("visibilitychange", poll);
     return () => {
       asked++;
       clearTimeout(timer);
       changes.removeEventListener("change", poll);
       document.removeEventListener("visibilitychange", poll);
     };
-  }, [path, query(values)]);
-  return answer;
+  }, [...resource, version]);
+  return own(loaded);
+}
+
+/** The rows stay while another order, search or page of them loads. @type {(path: string, values?: Record<string, unknown>) => Answer} */
+export function usePolling(path, values = {}) {
+  const resource = Object.entries(values).filter(([key]) => !VIEW_KEYS.includes(key));
+  return useLoaded(() => ask(path, values), [path, query(Object.fromEntries(resource))], { version: query(values), isPolled: true });
 }
 
 /**

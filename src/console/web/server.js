@@ -3,10 +3,9 @@
 import { html, useEffect, useState } from "./vendor/views.js";
 import { link } from "./address.js";
 import { bytes, count, percent, plain, some, span, time } from "./format.js";
-import { useLoaded } from "./jetstream.js";
 import { ACCOUNT } from "./overview.js";
 import { useSession } from "./login.js";
-import { ask, follow, needsLogin, usePolling } from "./polling.js";
+import { ask, follow, needsLogin, useLoaded, usePolling } from "./polling.js";
 import { number, Pending, Table, text } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -114,7 +113,8 @@ export function Server() {
   return html`
     <section aria-label="Slow consumers">
       <h2>Slow consumers</h2>
-      <p class="quiet">${slow.length ? "These clients were disconnected because they read too slowly." : "This server has not disconnected any slow consumers."}</p>
+      <${Pending} answer=${answer} />
+      <p class="quiet">${slow.length ? "These clients were disconnected because they read too slowly." : answer.data && !answer.error && "This server has not disconnected any slow consumers."}</p>
       <${Table} columns=${SLOW} rows=${slow} />
     </section>
     ${subjects}

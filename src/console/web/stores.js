@@ -4,12 +4,13 @@ import { html, useState } from "./vendor/views.js";
 import { streamLink } from "./address.js";
 import { Editor } from "./dialogs.js";
 import { bytes } from "./format.js";
-import { api, checkedSubject, getMessage, useLoaded } from "./jetstream.js";
+import { api, checkedSubject, getMessage } from "./jetstream.js";
 import { ofKeys } from "./keys.js";
 import { useSessionIn } from "./login.js";
 import { ofObjects } from "./objects.js";
 import { ACCOUNT, TROUBLE } from "./overview.js";
-import { LIMIT_USED, List, number, Pager, Table, whileOnline } from "./table.js";
+import { refresh, useLoaded } from "./polling.js";
+import { LIMIT_USED, List, number, Pager, Pending, Table, whileOnline } from "./table.js";
 import { amount, duration, size } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -64,7 +65,7 @@ export function Stores({ place }) {
   const session = useSessionIn(place.acc);
   const tools = session && html`<${Editor} label="New store" title="New store" settings=${SETTINGS}
     config=${{ kind: "key-value", history: 1, num_replicas: 1 }} save=${(/** @type {Row} */ settings) => create(session, settings)} />`;
-  return html`<${List} of="stores" title="Stores" columns=${COLUMNS} sort="trouble" place=${place} only=${{ acc: place.acc }} tools=${tools}
+  return html`<${List} of="stores" title="Stores" columns=${COLUMNS} sort="trouble" place=${place} filters=${["acc"]} tools=${tools}
     empty="There are no key-value or object stores." />`;
 }
 
@@ -73,32 +74,33 @@ export function Entries({ session, stream }) {
   const [filter, setFilter] = useState("");
   const [offset, go] = useState(0);
   const hasKeys = stream.name.startsWith("KV_");
-  const { prefix, nameOf, tools, columns } = (hasKeys ? ofKeys : ofObjects)(session, stream, bucketOf(stream.name), () => found.reload());
+  const { prefix, nameOf, tools, columns } = (hasKeys ? ofKeys : ofObjects)(session, stream, bucketOf(stream.name));
   const found = useLoaded(async () => {
     const { state, total } = await api(session, `STREAM.INFO.${stream.name}`, { subjects_filter: checkedSubject(prefix + (filter || ">"), true) });
     const named = Object.keys(state.subjects ?? {}).map(subject => [nameOf(subject), subject]);
     return { subjects: named.sort(([one], [other]) => one < other ? -1 : 1).map(([, subject]) => subject), total };
-  }, [session, filter]);
+  }, [session, filter], { version: stream.keys });
   /** @type {string[]} */
   const subjects = found.data?.subjects ?? [];
+  const shown = subjects.slice(offset, offset + PAGE_KEYS);
   const page = useLoaded(async () => {
-    const asked = subjects.slice(offset, offset + PAGE_KEYS).map(last_by_subj => getMessage(session, stream.name, { last_by_subj }));
+    const asked = shown.map(last_by_subj => getMessage(session, stream.name, { last_by_subj }));
     return { entries: (await Promise.all(asked)).filter(Boolean) };
-  }, [found.data, offset]);
+  }, [session, filter, offset], { version: [stream.last_seq, stream.messages, ...shown].join(" ") });
   /** @type {(event: {target: HTMLInputElement}) => void} */
   function search({ target }) {
     setFilter(target.value.trim());
     go(0);
   }
-  const [title, error] = [hasKeys ? "Keys" : "Objects", found.error ?? page.error];
+  const title = hasKeys ? "Keys" : "Objects";
   return html`<section aria-label=${title}>
     <div class="row">
       <h2>${title}</h2>
       ${hasKeys && html`<label>Pattern <input placeholder="user.*.name" spellcheck="false" onChange=${search} /></label>`}
-      <div class="row end"><button type="button" onClick=${found.reload}>Refresh</button>${tools}</div>
+      <div class="row end"><button type="button" onClick=${refresh}>Refresh</button>${stream.detail.config.mirror ? html`<span class="quiet">A mirror is read-only.</span>` : tools}</div>
     </div>
-    ${error && html`<p class="critical" role="alert">${error}</p>`}
-    ${found.data && !subjects.length && html`<p class="quiet">None.</p>`}
+    <${Pending} answer=${page.error ? page : found} />
+    ${found.data && !found.error && !subjects.length && html`<p class="quiet">None.</p>`}
     ${found.data?.total > subjects.length && html`<p class="warning">Only ${subjects.length} of ${found.data?.total} are listed.${hasKeys && " Use a pattern."}</p>`}
     <${Table} columns=${columns} rows=${page.data?.entries ?? []} />
     <${Pager} offset=${offset} size=${PAGE_KEYS} total=${subjects.length} go=${go} />

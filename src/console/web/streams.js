@@ -9,11 +9,10 @@ import { Ask, Editor, Field } from "./dialogs.js";
 import { Flow } from "./flow.js";
 import { bytes, count, limit, noAnswer, plain, some, span, time } from "./format.js";
 import { Timeline } from "./history.js";
-import { api, changeStream, checkedName, checkedSubject, subjectsIn } from "./jetstream.js";
+import { api, changeStream, checkedName, checkedSubject, confirm, confirmNew, hintsOf, subjectsIn } from "./jetstream.js";
 import { StreamLedger } from "./ledger.js";
 import { LoginHint, useSessionIn } from "./login.js";
-import { hintsFor, lossOf } from "./losses.js";
-import { Messages } from "./messages.js";
+import { Messages, OwnStream } from "./messages.js";
 import { ACCOUNT, TROUBLE } from "./overview.js";
 import { accountName, useRow } from "./polling.js";
 import { Entries, kindOf } from "./stores.js";
@@ -22,6 +21,7 @@ import { amount, duration, size } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./address.js").Place} Place */
+/** @typedef {import("./dialogs.js").Doubt} Doubt */
 /** @typedef {import("./table.js").Column} Column */
 /** @typedef {import("./vendor/views.js").View} View */
 
@@ -80,11 +80,15 @@ const SETTINGS = [
 /** @type {(props: {place: Place}) => View} */
 export function Streams({ place }) {
   const session = useSessionIn(place.acc);
+  /** @type {(config: Row, confirmed: Doubt | null) => Promise<unknown>} */
+  async function create(config, confirmed) {
+    await confirmNew({ kind: "stream", config }, confirmed);
+    return session && api(session, `STREAM.CREATE.${checkedName(config.name)}`, config);
+  }
   const tools = session && html`<${Export} session=${session} /><${Import} session=${session} />
-    <${Editor} label="New stream" title="New stream" settings=${SETTINGS} lossOf=${hintsFor("stream")}
-    config=${{ retention: "limits", storage: "file", num_replicas: 1, discard: "old" }}
-    save=${(/** @type {Row} */ config) => api(session, `STREAM.CREATE.${checkedName(config.name)}`, config)} />`;
-  return html`<${List} of="streams" title="Streams" columns=${COLUMNS} sort="trouble" place=${place} only=${{ acc: place.acc }} tools=${tools} empty="There are no streams." />`;
+    <${Editor} label="New stream" title="New stream" settings=${SETTINGS}
+    config=${{ retention: "limits", storage: "file", num_replicas: 1, discard: "old" }} save=${create} />`;
+  return html`<${List} of="streams" title="Streams" columns=${COLUMNS} sort="trouble" place=${place} filters=${["acc"]} tools=${tools} empty="There are no streams." />`;
 }
 
 /** @type {(props: {session: import("./login.js").Session, stream: Row}) => View} */
@@ -92,22 +96,34 @@ function Actions({ session, stream }) {
   const { config, state } = stream.detail;
   const shown = plain(stream.name);
   const whole = `stream ${shown} in account ${accountName(stream.account)}`;
-  const content = `${some(state.messages, "message")} (${bytes(state.bytes)})`;
   /** @type {(call: string, body?: Row) => Promise<Row>} */
   const act = (call, body) => changeStream(session, stream, `STREAM.${call}.${stream.name}`, body);
-  /** @type {(values: Row) => Promise<Row>} */
-  const purge = async ({ filter }) => act("PURGE", filter ? { filter: checkedSubject(filter.trim(), true) } : undefined);
+  const latest = async () => (await act("INFO")).config;
+  /** @type {(update: Row, confirmed: Doubt | null) => Promise<Row>} */
+  async function save(update, confirmed) {
+    await confirm(session, stream, { update }, confirmed, await hintsOf({ kind: "stream", config: update, existing: await latest() }));
+    return act("UPDATE", update);
+  }
+  /** @type {(values: Row, confirmed: Doubt | null) => Promise<Row>} */
+  async function purge({ filter }, confirmed) {
+    const options = filter ? { filter: checkedSubject(filter.trim(), true) } : {};
+    await confirm(session, stream, { purge: options }, confirmed);
+    return act("PURGE", options);
+  }
+  /** @type {(values: Row, confirmed: Doubt | null) => Promise<void>} */
+  async function remove(_, confirmed) {
+    await confirm(session, stream, { delete: true }, confirmed);
+    await act("DELETE");
+    location.assign(href("streams"));
+  }
   return html`
-    <${Editor} label="Edit" title="Edit stream ${shown}" settings=${SETTINGS} config=${config}
-      latest=${async () => (await act("INFO")).config} save=${(/** @type {Row} */ edited) => act("UPDATE", edited)}
-      lossOf=${async (/** @type {Row} */ edited) => lossOf(session, await act("INFO"), edited)}
-      note="A lower limit immediately deletes the messages beyond it. The stream has ${content}." />
+    <${Editor} label="Edit" title="Edit stream ${shown}" settings=${SETTINGS} config=${config} latest=${latest} save=${save} />
     <${Ask} danger label="Purge" verb="Purge stream" title="Purge stream ${shown}?" run=${purge}>
-      <p>This deletes the ${content} of ${whole}, or those of the subject below. Its consumers stay.</p>
+      <p>This deletes the messages of ${whole}, or those of the subject below. Its consumers stay. You see their number first.</p>
       <${Field} label="Subject filter (empty: all messages)" name="filter" />
     <//>
-    <${Ask} danger label="Delete" verb="Delete stream" title="Delete stream ${shown}?" run=${() => act("DELETE").then(() => location.assign(href("streams")))}>
-      <p>This deletes ${whole}, with its ${content} and its ${some(state.consumer_count, "consumer")}.</p>
+    <${Ask} danger label="Delete" verb="Delete stream" title="Delete stream ${shown}?" run=${remove}>
+      <p>This deletes ${whole}, with its ${some(state.consumer_count, "consumer")}. If it has messages, you see their number first.</p>
     <//>`;
 }
 
@@ -171,10 +187,12 @@ export function Stream({ place }) {
     </section>
     <${Flow} stream=${row} />
     ${row.detail.ledger && html`<${StreamLedger} ledger=${row.detail.ledger} />`}
-    ${session && !isFilling && kindOf(stream) && html`<${Entries} session=${session} stream=${row} />`}
+    ${session && !isFilling && kindOf(stream) && html`<${OwnStream} session=${session} stream=${row}><${Entries} session=${session} stream=${row} /><//>`}
     <${List} of="consumers" title="Consumers" sort="trouble" place=${place} only=${{ acc, stream }} empty="No consumers."
       columns=${CONSUMER_COLUMNS.filter(({ title }) => !["Stream", "Account"].includes(title))}
       tools=${session && html`<${NewConsumer} session=${session} stream=${row} />`} />
     ${timeline}
-    ${session && !isFilling && html`<${Messages} session=${session} stream=${row} first=${Number(place.from) || 0} />`}`;
+    ${session && !isFilling && html`<${OwnStream} session=${session} stream=${row}>
+      <${Messages} key=${place.from} session=${session} stream=${row} first=${Number(place.from) || 0} />
+    <//>`}`;
 }

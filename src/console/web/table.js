@@ -3,7 +3,7 @@
 import { html, useRef } from "./vendor/views.js";
 import { change } from "./address.js";
 import { count, noAnswer, plain, span, time } from "./format.js";
-import { needsLogin, useList } from "./polling.js";
+import { accountName, needsLogin, useList } from "./polling.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./address.js").Place} Place */
@@ -58,6 +58,9 @@ export function Pending({ answer }) {
   if (answer.error) return html`<p class="critical" role="alert">Update failed: ${answer.error}</p>`;
   return answer.data ? null : html`<p class="quiet">Loading…</p>`;
 }
+
+/** Whether a list is known to have no rows. A failed request or a silent server proves nothing. @type {(answer: import("./polling.js").Answer) => boolean} */
+export const isEmpty = ({ data, error }) => data?.total === 0 && !data.silent && !error;
 
 /** Warns of the servers that have not answered, and says what the page lacks. @type {(props: {answer: import("./polling.js").Answer, missing: string}) => View} */
 export function Unanswered({ answer: { data }, missing }) {
@@ -120,22 +123,25 @@ export function Search({ label, argument, place }) {
 }
 
 /**
- * A list whose search, order and page are in the address. `only` chooses its rows, and `table`
- * is the component that renders them.
- * @type {(props: {of: string, title: string, columns?: Column[], sort: string, place: Place, only?: Row, tools?: View, empty: string, table?: Function}) => View}
+ * A list whose search, order and page are in the address. `only` chooses its rows, and so do the
+ * arguments of the address in `filters`, which the user can remove. `table` renders the rows.
+ * @type {(props: {of: string, title: string, columns?: Column[], sort: string, place: Place, only?: Row, filters?: ("acc" | "server")[], tools?: View, empty: string, table?: Function}) => View}
  */
-export function List({ of, title, columns = [], sort, place, only = {}, tools, empty, table = Table }) {
+export function List({ of, title, columns = [], sort, place, only = {}, filters = [], tools, empty, table = Table }) {
   const order = { sort: place.sort ?? sort, reverse: Boolean(place.reverse) };
   const offset = Number(place.offset) || 0;
-  const answer = useList(of, { ...only, ...order, search: place.search, offset, limit: PAGE_ROWS });
+  const answer = useList(of, { ...only, ...Object.fromEntries(filters.map(key => [key, place[key]])), ...order, search: place.search, offset, limit: PAGE_ROWS });
   /** @type {(event: {target: HTMLSelectElement}) => void} */
   const choose = ({ target }) => change({ sort: target.value, reverse: false, offset: 0 });
-  const { rows = [], total = 0, age = 0, silent = 0 } = answer.data ?? {};
+  const { rows = [], total = 0, age = 0 } = answer.data ?? {};
   const sortable = columns.filter(column => column.sort);
   return html`<section aria-label=${title}>
     <div class="row">
       <h2>${title} ${answer.data && html`<span class="quiet">${count(total)}</span>`}</h2>
       <${Search} label="Search" argument="search" place=${place} />
+      ${filters.filter(key => place[key]).map(key => html`<button type="button" title="Remove this filter" onClick=${() => change({ [key]: "", offset: 0 })}>
+        Only ${key === "acc" ? `account ${accountName(place.acc)}` : `server ${plain(place.server)}`} ×
+      </button>`)}
       ${sortable.length > 0 && html`<label class="narrow-only">Sort <select value=${order.sort} onChange=${choose}>
         ${sortable.map(column => html`<option value=${column.sort}>${column.title}</option>`)}
       </select></label>`}
@@ -143,7 +149,7 @@ export function List({ of, title, columns = [], sort, place, only = {}, tools, e
     </div>
     <${Pending} answer=${answer} />
     <${Unanswered} answer=${answer} missing="rows" />
-    ${answer.data && !total && !silent && html`<p class="quiet">${place.search ? "No matches." : empty}</p>`}
+    ${isEmpty(answer) && html`<p class="quiet">${place.search ? "No matches." : empty}</p>`}
     <${table} columns=${columns} rows=${rows} order=${order} />
     <${Pager} offset=${offset} size=${PAGE_ROWS} total=${total} go=${(/** @type {number} */ offset) => change({ offset })} />
     ${age >= 10 && html`<p class="quiet">Updated ${span(age)} ago. Servers with many streams update less often.</p>`}

@@ -8,8 +8,8 @@
 import { html } from "./vendor/views.js";
 import { consumerLink, streamLink } from "./address.js";
 import { bytes, plain, some } from "./format.js";
-import { store, useLoaded } from "./jetstream.js";
-import { accountName, useList } from "./polling.js";
+import { store } from "./jetstream.js";
+import { accountName, useList, useLoaded } from "./polling.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./login.js").Session} Session */

@@ -1,12 +1,12 @@
 // The page with a trouble's remedy, and the buttons that silence a trouble or dismiss a loss.
 
-import { html, useEffect, useState } from "./vendor/views.js";
+import { html } from "./vendor/views.js";
 import { link } from "./address.js";
 import { Ask, Field } from "./dialogs.js";
-import { plain, reason, some } from "./format.js";
+import { plain, some } from "./format.js";
 import { store } from "./jetstream.js";
 import { useSession } from "./login.js";
-import { askText } from "./polling.js";
+import { askText, useLoaded } from "./polling.js";
 import { Pending } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -48,10 +48,7 @@ const inline = text => text.split(/(`[^`]+`|\*+[^*]+\*+|\[[^\]]+\]\([^)]+\))/).m
 
 /** The manual's section on a kind of trouble, which the server has built in. @type {(props: {place: import("./address.js").Place}) => View} */
 export function Remedy({ place: { kind } }) {
-  const [answer, set] = useState(/** @type {import("./polling.js").Answer} */ ({}));
-  useEffect(() => {
-    askText("troubles.md", {}).then(text => set({ data: { text } }), error => set({ error: reason(error) }));
-  }, []);
+  const answer = useLoaded(async () => ({ text: await askText("troubles.md", {}) }), []);
   /** @type {string[][]} */
   const sections = (answer.data?.text ?? "").split(/^#+ /m).map((/** @type {string} */ section) => section.trim().split(/(?:\r?\n){2}/));
   const [, ...paragraphs] = sections.find(([heading]) => heading === `\`${kind}\``) ?? ["", "This server's manual has no such alert."];

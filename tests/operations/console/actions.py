@@ -91,7 +91,7 @@ async def on_streams_and_consumers(stage):
     await go(page, "Streams")
     await page.get_by_role("link", name="<img").click()
     await expect(region(page, "Messages").locator("article")).to_contain_text([SCRIPT, "second"])
-    await act(page, "Edit", "Save", {"max_msgs": "7"}, says="deletes the messages beyond it")
+    await act(page, "Edit", "Save", {"max_msgs": "7"})
     await expect(region(page, "Stream")).to_contain_text("2 of 7")
     await act(page, "New consumer", "Create", {"durable_name": HOSTILE, "metadata": "dead"})
     consumer = region(page, "Consumers").get_by_role("link", name="<img")
@@ -133,7 +133,7 @@ async def on_streams_and_consumers(stage):
     await act(page, "Delete", "Delete message", within=region(page, "Messages"), says="deletes message #2")
     assert (await state(client, HOSTILE))["messages"] == 1
     await expect(region(page, "Stream")).to_contain_text("1 of 7")
-    await act(page, "Purge", "Purge stream", says="deletes the 1 message (")
+    await act(page, "Purge", "Purge stream", warns="deletes 1 of the stream's 1 message")
     assert [(await state(client, HOSTILE))[field] for field in ["messages", "consumer_count"]] == [0, 0]
     await act(page, "Delete", "Delete stream", says="in account SHOP")
     assert await state(client, HOSTILE) is None
@@ -214,7 +214,8 @@ async def on_limits(stage):
     for field, text in [("max_bytes", "1 gigabyte"), ("max_bytes", "1,5GB"), ("max_msgs", "1.5"), ("max_age", "1M")]:
         await act(page, "Edit", "Save", {field: text}, fails=f'"{text}" is not')
     await act(page, "Edit", "Save", {"max_bytes": "1"}, fails="deletes 10 of the stream's 10 messages")
-    await act(page, "Edit", "Save", {"max_age": "100ms"}, fails="deletes 10 of")
+    await act(page, "Edit", "Save", {"max_age": "100ms"}, fails="duplicates window")
+    await act(page, "Edit", "Save", {"max_age": "100ms", "duplicate_window": "100ms"}, fails="deletes 10 of")
     assert (await state(client, "S"))["messages"] == 10
 
     await page.get_by_role("button", name="Edit").click()
@@ -329,8 +330,10 @@ async def of_users_who_may_not(stage):
     assert "message 0" not in await page.content()
     page = await logged_in(stage, broker, "reader", place)
     await expect(region(page, "Messages")).to_contain_text("message 0")
-    for label, verb in [("Edit", "Save"), ("Purge", "Purge stream"), ("Delete", "Delete stream"), ("Republish", "Republish")]:
+    for label, verb in [("Edit", "Save"), ("Republish", "Republish")]:
         await act(page, label, verb, fails=REFUSED)
+    for label in ["Purge", "Delete"]:
+        await act(page, label, f"{label} stream", warns="deletes 2 of", fails=REFUSED)
     await act(page, "Delete", "Delete message", within=region(page, "Messages"), fails=REFUSED)
     await act(page, "New consumer", "Create", {"durable_name": "D"}, fails=REFUSED)
     # After ten seconds without a client, the stream's trouble has a link to the consumer too.
@@ -350,11 +353,13 @@ async def of_users_who_may_not(stage):
     await expect(region(page, "Subscribe").get_by_role("alert")).to_contain_text(REFUSED)
 
     page = await logged_in(stage, broker, "mute", place)
-    await expect(region(page, "Messages").get_by_role("alert")).to_contain_text(REFUSED)
+    await expect(page.get_by_role("alert")).to_contain_text(REFUSED)
     # The stream of this name in the user's own account is not the one on the page.
     page = await logged_in(stage, broker, "other", place)
     await expect(page.locator("main")).to_contain_text("You are logged in to account OTHER")
     page = await logged_in(stage, broker, "unknown", place)
+    await expect(page.get_by_role("alert")).to_contain_text("another account")
+    await expect(page.locator("article")).to_have_count(0)
     await act(page, "Delete", "Delete stream", fails="another account")
     assert [(await state(one, "S"))["messages"] for one in [client, other]] == [2, 1]
 

@@ -14,6 +14,7 @@ import incidents
 import pictures
 import transfers
 import troubles
+import truth
 from playwright.async_api import async_playwright
 from stage import BROWSER, Stage
 
@@ -31,6 +32,7 @@ ROWS = [
     [finding.traces_on_one_server, finding.traces_over_links, finding.in_a_stream, finding.formatted_json, actions.on_a_cluster_that_has_grown],
     [pictures.picture_of_the_topology, pictures.picture_of_seven_servers, pictures.picture_of_500_leaf_nodes, pictures.picture_of_more_pairs_than_fit],
     [pictures.picture_of_a_flow, pictures.picture_of_1000_consumers, pictures.of_whole_names_and_placeholders, pictures.picture_of_servers_that_list_no_links],
+    *truth.ROWS,
 ]
 
 

@@ -188,8 +188,8 @@ async def stop_at(part, pattern):
     }).observe(part, { subtree: true, childList: true, characterData: true })""", pattern)
 
 
-async def act(page, label, verb=None, fields=None, says=None, within=None, fails=None):
-    """Opens a dialog, fills it in, and confirms it."""
+async def act(page, label, verb=None, fields=None, says=None, within=None, fails=None, warns=None):
+    """Opens a dialog, fills it in, and confirms it. With `warns`, it asks again."""
     await (within or page).get_by_role("button", name=label, exact=True).first.click()
     dialog = page.get_by_role("dialog")
     for field, value in (fields or {}).items():
@@ -199,6 +199,9 @@ async def act(page, label, verb=None, fields=None, says=None, within=None, fails
     if says:
         await expect(dialog).to_contain_text(says)
     await dialog.get_by_role("button", name=verb or label, exact=True).click()
+    if warns:
+        await expect(dialog.get_by_role("alert")).to_contain_text(warns)
+        await dialog.get_by_role("button", name=f"{verb or label} anyway", exact=True).click()
     if fails:
         await expect(dialog.get_by_role("alert")).to_contain_text(fails)
         await page.keyboard.press("Escape")

@@ -331,9 +331,8 @@ async def exported_and_imported(stage):
 
     page = await logged_in(stage, broker, "looker", "streams")
     dialog = await preview(page, export)
-    await press(dialog, "Import")
     await expect(row(dialog, "Stream ORDERS")).to_contain_text(REFUSED)
-    await expect(row(dialog, "Consumer worker")).to_contain_text("Its stream was not created")
+    await expect(row(dialog, "Consumer worker")).to_contain_text("Its stream cannot be created")
 
     page = await logged_in(stage, broker, "other", "streams")
     for content, why in [
@@ -379,7 +378,7 @@ async def exported_and_imported(stage):
         {"stream_name": "NONE", "config": {"durable_name": "lost"}},
     ]
     dialog = await preview(page, json.dumps(by_hand).encode("utf-8-sig"))
-    await expect(dialog.get_by_role("status")).to_have_text("1 failed, 3 different, 2 new, 3 same")
+    await expect(dialog.get_by_role("status")).to_have_text("2 failed, 3 different, 1 new, 3 same")
     await expect(row(dialog, "Stream ORDERS")).to_contain_text("max_age: 365 d → 1 h")
     for text in ["Stream SHORT", "Consumer worker"]:
         await row(dialog, text).get_by_role("checkbox").check()
