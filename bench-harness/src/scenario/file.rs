@@ -383,6 +383,7 @@ mod tests {
             "mixed-traffic-at-100k",
             "ping-pong-1-at-200",
             "requests-beside-feed",
+            "core-beside-stream",
             "slow-subscriber",
             "stream-window-at-1k",
             "stream-window-at-5k",

@@ -8,7 +8,7 @@ fn scenarios_are_listed_with_a_description() {
     let ran = ran(&["scenarios"]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
     let (scenarios, groups) = ran.out.split_once("\n\n").unwrap();
-    assert_eq!(scenarios.lines().count(), 69);
+    assert_eq!(scenarios.lines().count(), 70);
     assert!(
         scenarios.contains("\nno-interest-16          Small messages"),
         "{scenarios}"
