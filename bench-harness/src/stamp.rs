@@ -151,8 +151,8 @@ fn checksum(first: u64, second: u64, body: BodyHash) -> u16 {
     folded
 }
 
-/// Hashes the payload after the stamp. It keeps Fletcher's two sums for each word of a block, which
-/// the compiler turns into vector additions. The second sum depends on the order of the blocks.
+/// Hashes the payload after the stamp. It keeps Fletcher's two sums for each word of a block. The
+/// first is rotated, because two changes of a word's top bit would otherwise cancel in both.
 #[inline]
 fn hash_body(bytes: &[u8]) -> u64 {
     let mut sums = [0_u64; 4];
@@ -160,7 +160,8 @@ fn hash_body(bytes: &[u8]) -> u64 {
     let mut add = |block: &[u8; 32]| {
         let (words, _) = block.as_chunks::<8>();
         for lane in 0..4 {
-            sums[lane] = sums[lane].wrapping_add(u64::from_le_bytes(words[lane]));
+            let word = u64::from_le_bytes(words[lane]);
+            sums[lane] = sums[lane].rotate_left(7).wrapping_add(word);
             sums_of_sums[lane] = sums_of_sums[lane].wrapping_add(sums[lane]);
         }
     };
@@ -200,6 +201,22 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn no_two_flipped_bits_cancel_in_the_hash_of_a_body() {
+        let mut body = [b'x'; 112];
+        let intact = hash_body(&body);
+        let flip = |body: &mut [u8], bit: usize| body[bit / 8] ^= 1 << (bit % 8);
+        for first in 0..body.len() * 8 {
+            flip(&mut body, first);
+            for second in 0..first {
+                flip(&mut body, second);
+                assert_ne!(hash_body(&body), intact, "bits {first} and {second}");
+                flip(&mut body, second);
+            }
+            flip(&mut body, first);
+        }
+    }
 
     fn payload(length: usize, stamp: Stamp) -> Vec<u8> {
         let mut payload = vec![b'x'; length];
