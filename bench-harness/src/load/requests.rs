@@ -87,9 +87,16 @@ impl Requests {
             self.in_flight = self.in_flight.saturating_sub(1);
             return;
         }
+        let reply_number = message.subject.get(self.prefix_length..);
+        let is_own_reply = |stamp: &Stamp| {
+            #[expect(clippy::cast_possible_truncation, reason = "the sequence's own width")]
+            let age = (self.sent as u32).wrapping_sub(stamp.sequence);
+            let request = self.sent.wrapping_sub(age.into());
+            reply_number.and_then(decimal::parse) == Some(request % REPLY_SUBJECTS)
+        };
         let stamp = match &mut self.outstanding {
             Some(outstanding) => {
-                let stamp = Stamp::read(message.payload).ok();
+                let stamp = Stamp::read(message.payload).ok().filter(is_own_reply);
                 match stamp {
                     // A duplicate must not count as the response to another request.
                     Some(stamp) if !outstanding.record_response(stamp.sequence) => return,
@@ -170,6 +177,34 @@ impl Requests {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reply_on_the_subject_of_another_request_is_damaged() {
+        for (subject, damaged) in [("inbox.1", 0), ("inbox.0", 1)] {
+            let mut requests = Requests::new(&Scenario::default(), 2, "inbox.".to_owned());
+            requests.start_request();
+            requests.start_request();
+            let mut payload = [0; 16];
+            let stamp = Stamp {
+                publisher: 0,
+                sequence: 1,
+                intended_ns: 0,
+                written_ns: 0,
+            };
+            stamp.write(&mut payload);
+
+            let reply = Message {
+                subscription: Some(1),
+                subject: subject.as_bytes(),
+                reply: None,
+                header: b"",
+                payload: &payload,
+                is_no_responders: false,
+            };
+            requests.handle_reply(&reply, 1, &mut Counters::new(false), true);
+            assert_eq!(requests.verdict(false).damaged, damaged);
+        }
+    }
 
     #[test]
     fn a_request_without_a_response_times_out_once_and_frees_its_slot() {

@@ -249,6 +249,9 @@ impl Verifier {
                 self.damaged += 1;
                 return None;
             }
+        } else if !self.is_from_stream && (!message.header.is_empty() || message.reply.is_some()) {
+            self.damaged += 1;
+            return None;
         }
         let publisher = usize::from(stamp.publisher);
         let recorded = match &mut self.tracks {
