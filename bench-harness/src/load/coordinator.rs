@@ -388,9 +388,13 @@ impl Coordinator<'_> {
         let last_ns = totals.last_delivery_ns.max(totals.last_activity_ns);
         let had_disruption =
             totals.timed_out + totals.failovers > 0 || self.expired_timeout_ns.is_some();
+        let is_paced = is_complete && self.plan.is_some_and(|plan| plan.rate_per_s.is_some());
+        let may_redeliver = self.scenario.jetstream.is_some() && totals.failovers > 0;
         match self.plan {
+            // A redelivery waits for `ack_wait`. That is its latency, and not a lower rate.
+            Some(plan) if is_paced && may_redeliver => totals.last_activity_ns.max(plan.end_ns),
             // The schedule ends one interval after its last message.
-            Some(plan) if is_complete && plan.rate_per_s.is_some() => last_ns.max(plan.end_ns),
+            Some(plan) if is_paced => last_ns.max(plan.end_ns),
             Some(plan) if had_disruption && plan.end_ns != u64::MAX => {
                 last_ns.max(plan.end_ns.min(now_ns))
             }
