@@ -333,7 +333,7 @@ impl<'a> Part<'a> {
         } else if self.runs().all(|run| run.scenario.verify) {
             ": no message was lost, duplicated, out of order or damaged."
         } else {
-            ": no message was lost or duplicated."
+            ": as many messages arrived as were sent."
         });
         if interrupted > 0 {
             sentence.push_str(&format!(" Interrupted: {}.", pluralize(interrupted, "run")));
