@@ -18,6 +18,7 @@ use crate::sequence_set::SequenceSet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
+use std::time::SystemTime;
 
 /// Tracks the sequences from one publisher at one subscriber.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -37,6 +38,9 @@ struct Anomalies {
     duplicated: u64,
     disordered: u64,
     unexpected: u64,
+    /// The first gap, and when it appeared.
+    #[serde(default)]
+    first_gap: Option<(Range<u64>, SystemTime)>,
 }
 
 impl Track {
@@ -57,10 +61,26 @@ impl Track {
         match unwrap_sequence(self.next, sequence) {
             Some(later) if later > self.next => {
                 anomalies.add_gap(self.next, later);
+                let gap = || (self.next..later, SystemTime::now());
+                anomalies.first_gap.get_or_insert_with(gap);
                 self.next = later + 1;
             }
             Some(earlier) => anomalies.record_late(earlier),
             None => anomalies.unexpected += 1,
+        }
+    }
+
+    /// The messages of the first gap that never arrived, if that gap appeared before `time`.
+    pub fn lost_before(&self, time: SystemTime) -> u64 {
+        let Some(anomalies) = &self.trouble else {
+            return 0;
+        };
+        match &anomalies.first_gap {
+            Some((gap, at)) if *at < time => {
+                let remaining = anomalies.gaps.range(gap.clone());
+                remaining.map(|(first, end)| end - first).sum()
+            }
+            _ => 0,
         }
     }
 

@@ -177,3 +177,14 @@ fn more_gaps_than_are_kept_are_still_lost() {
     // The first message is in the first gap, which was removed.
     assert_eq!(verdict.lost, u64::from(gaps) + 1);
 }
+
+#[test]
+fn a_gap_is_dated_by_its_appearance() {
+    let before = SystemTime::now() - std::time::Duration::from_secs(1);
+    let mut track = Track::default();
+    for sequence in [0, 4, 2, 9] {
+        track.record(sequence);
+    }
+    let after = before + std::time::Duration::from_secs(3600);
+    assert_eq!([before, after].map(|time| track.lost_before(time)), [0, 2]);
+}

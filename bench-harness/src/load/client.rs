@@ -17,6 +17,7 @@ use crate::scenario::{Exchange, Scenario};
 use crate::wire::Wire;
 use std::mem;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 pub(super) struct Client<W> {
     pub(super) connection: Connection<W>,
@@ -151,6 +152,7 @@ impl<W: Wire> Client<W> {
     /// connection.
     pub(super) fn disconnect(&mut self, outage: Outage, counters: &mut Counters) {
         counters.counts.disconnects += 1;
+        counters.disconnected_at.get_or_insert_with(SystemTime::now);
         self.outage = Some(Box::new(outage));
         self.is_blocked = true;
         self.connection.is_readable = false;

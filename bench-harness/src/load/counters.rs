@@ -9,6 +9,7 @@ use crate::timeline::Counts;
 use hdrhistogram::Histogram;
 use std::mem;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::SystemTime;
 
 #[derive(Debug)]
 pub(super) struct Counters {
@@ -19,6 +20,8 @@ pub(super) struct Counters {
     pub(super) last_delivery_ns: u64,
     /// When a message was last sent, rejected or echoed.
     pub(super) last_activity_ns: u64,
+    /// When a client of this thread first lost its connection.
+    pub(super) disconnected_at: Option<SystemTime>,
     /// Latencies since the last slice, if the scenario records them.
     latency: Option<Histograms>,
     /// The latest latencies, which `latency` does not have yet.
@@ -51,6 +54,7 @@ impl Counters {
             counts_at_last_slice: Counts::default(),
             last_delivery_ns: 0,
             last_activity_ns: 0,
+            disconnected_at: None,
             latency: is_latency_recorded.then(Histograms::default),
             repeated: RepeatedLatency::default(),
             lag: Histograms::default().service,

@@ -51,6 +51,7 @@ impl Summary<'_> {
             evidence.sent.append(&mut result.publishers);
             evidence.findings.append(&mut result.subscribers);
             evidence.counts += result.counters.counts;
+            evidence.record_disconnect(result.counters.disconnected_at);
         }
         evidence
             .sent

@@ -12,6 +12,8 @@
 //! | core NATS | uncertain | failure | uncertain |
 //! | consumers without acks | uncertain | allowed | allowed |
 //! | consumers with acks | failure | allowed | allowed |
+//!
+//! A gap that a plain subscriber of core NATS saw before the failover is still a failure.
 
 use super::publisher::PublisherResult;
 use super::subscriber::{SubscriberResult, Tracks};
@@ -23,6 +25,7 @@ use crate::verification::{self, GroupTrack};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::mem;
+use std::time::{Duration, SystemTime};
 
 /// Per-client send and receive records of a run, including the warm-up. If publishers and
 /// subscribers run in two processes, each stores its evidence in its record.
@@ -35,7 +38,14 @@ pub(super) struct Evidence {
     pub(super) counts: Counts,
     /// Whether all deliveries had time to arrive, so that missing ones count as lost.
     pub(super) is_complete: bool,
+    /// When a client first lost its connection.
+    #[serde(default)]
+    pub(super) disconnected_at: Option<SystemTime>,
 }
+
+/// How much later than a gap a disconnection may be seen and still have caused it. This also covers
+/// the clocks of two machines.
+const DISCONNECT_SLACK: Duration = Duration::from_secs(1);
 
 impl Evidence {
     pub(super) fn merge(mut self, other: Evidence) -> Evidence {
@@ -43,7 +53,29 @@ impl Evidence {
         self.findings.extend(other.findings);
         self.counts += other.counts;
         self.is_complete &= other.is_complete;
+        self.record_disconnect(other.disconnected_at);
         self
+    }
+
+    pub(super) fn record_disconnect(&mut self, at: Option<SystemTime>) {
+        self.disconnected_at = self.disconnected_at.into_iter().chain(at).min();
+    }
+
+    /// The messages that plain subscribers were already missing before any connection broke.
+    fn lost_before_failover(&self) -> u64 {
+        let Some(disconnected_at) = self.disconnected_at else {
+            return 0;
+        };
+
+        let mut lost = 0;
+        for subscriber in &self.findings {
+            if let Tracks::Own(tracks) = &subscriber.tracks {
+                for track in tracks {
+                    lost += track.lost_before(disconnected_at - DISCONNECT_SLACK);
+                }
+            }
+        }
+        lost
     }
 
     /// The errors that publishers can detect without the subscribers.
@@ -73,7 +105,9 @@ impl Evidence {
             return verdict;
         }
         let Some(jetstream) = &scenario.jetstream else {
-            verdict.uncertain = mem::take(&mut verdict.lost) + mem::take(&mut verdict.disordered);
+            let unexcused = self.lost_before_failover().min(verdict.lost);
+            verdict.uncertain = verdict.lost - unexcused + mem::take(&mut verdict.disordered);
+            verdict.lost = unexcused;
             return verdict;
         };
         if !jetstream.is_acknowledged() {
