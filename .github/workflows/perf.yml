@@ -26,7 +26,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
       - name: Rust toolchain
@@ -34,7 +34,7 @@ jobs:
           rustup toolchain install stable --profile minimal
           rustup default stable
           rustc --version --verbose
-      - uses: actions/cache@v4
+      - uses: actions/cache@v5
         with:
           path: |
             ~/.cargo/registry/index
@@ -45,7 +45,7 @@ jobs:
           restore-keys: |
             perf-${{ matrix.base }}-${{ runner.os }}-${{ hashFiles('Cargo.lock') }}-
             perf-${{ matrix.base }}-${{ runner.os }}-
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
       - name: Comparison
@@ -57,7 +57,7 @@ jobs:
           sudo prlimit --pid $$ --memlock=unlimited
           [ "${{ matrix.base }}" = previous ] || BASE=$(scripts/ci/last-release)
           scripts/perf-job "$BASE"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: perf-${{ matrix.base }}

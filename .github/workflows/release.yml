@@ -24,7 +24,7 @@ jobs:
     outputs:
       version: ${{ steps.read.outputs.version }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - id: read
         name: The tag is the version of the sources
         run: |
@@ -52,7 +52,7 @@ jobs:
     env:
       NAME: trunkline-${{ needs.version.outputs.version }}-linux-${{ matrix.arch }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: mamba-org/setup-micromamba@v2
       - name: Debian package
         run: |
@@ -66,7 +66,7 @@ jobs:
           cp --recursive target/release/completions scripts/packaging/{trunkline.8,trunkline-bench.1} "$NAME"
           "$NAME/trunkline" --version
           tar --create --gzip --file="dist/$NAME.tar.gz" "$NAME"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages-${{ matrix.arch }}
           path: dist
@@ -84,8 +84,8 @@ jobs:
     env:
       ARCH: ${{ matrix.arch }}
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v7
+      - uses: actions/download-artifact@v8
         with:
           name: packages-${{ matrix.arch }}
           path: packaged
@@ -103,7 +103,7 @@ jobs:
           docker run --rm --entrypoint trunkline-bench trunkline run --start trunkline --duration 1s
       - name: Save
         run: docker save --output "images-$ARCH.tar" "trunkline:$ARCH" "trunkline:root-$ARCH"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: images-${{ matrix.arch }}
           path: images-${{ matrix.arch }}.tar
@@ -120,7 +120,7 @@ jobs:
     env:
       VERSION: ${{ needs.version.outputs.version }}
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           path: dist
           merge-multiple: true
