@@ -12,6 +12,7 @@ alone_and_replicated!(
     the_message_reaches_the_streams_that_its_origin_feeds,
     letters_of_transformed_and_sourced_messages_return,
     a_stream_can_hold_its_own_letters,
+    a_full_stream_discards_only_finished_messages_for_a_letter,
 );
 
 const REPUBLISH: &str = "STREAM.REPUBLISH.JOBS.DEAD";
@@ -163,6 +164,34 @@ fn letters_of_transformed_and_sourced_messages_return(setup: &mut Setup) {
     setup.client.store("FEED.c", &[], "later");
     setup.client.await_messages("JOBS", 5);
     assert_eq!([setup.messages("FEED"), setup.messages("DEAD")], [2, 0]);
+}
+
+fn a_full_stream_discards_only_finished_messages_for_a_letter(setup: &mut Setup) {
+    with_a_letter(setup, json!({}), json!({}));
+    setup.client.store("JOBS.a", &[], "waiting");
+    setup.change_leader("JOBS");
+    let mut assert_refused = |limits: Value, reason: &str| {
+        setup.client.update("JOBS", limits);
+        let error = setup.client.rejected(REPUBLISH, letter("JOBS.a"), 10077);
+        assert!(error.contains(reason), "{error}");
+    };
+    assert_refused(json!({"max_msgs_per_subject": 1}), "would replace");
+    assert_refused(
+        json!({"max_msgs_per_subject": -1, "max_msgs": 1}),
+        "is full",
+    );
+    assert_refused(json!({"max_msgs": -1, "max_bytes": 100}), "is full");
+
+    let job = setup.client.fetch("JOBS", "worker", 1);
+    assert_eq!(payload(&job[0]), "waiting");
+    setup.client.ack(&job);
+    let error = setup.client.rejected(REPUBLISH, letter("JOBS.a"), 10077);
+    assert!(error.contains("larger than"), "{error}");
+
+    setup
+        .client
+        .update("JOBS", json!({"max_msgs": 1, "max_bytes": -1}));
+    assert_eq!(setup.client.must(REPUBLISH, letter("JOBS.a"))["seq"], 3);
 }
 
 fn a_stream_can_hold_its_own_letters(setup: &mut Setup) {
