@@ -161,6 +161,10 @@ fn a_definition_is_judged_and_not_applied(setup: &mut Setup) {
     assert_eq!(judge("UPDATE.S", json!({"subjects": ["U"]})), 0);
     assert_eq!(judge("UPDATE.T", json!({})), 10059);
 
+    for call in ["PURGE.S", "DELETE.S"] {
+        assert_eq!(judge(call, json!({})), 10003);
+    }
+
     setup.client.rejected("STREAM.INFO.T", EMPTY, 10059);
     assert_eq!(setup.client.info("S")["config"]["subjects"], json!(["S.>"]));
     setup.add_stream("T", json!({"subjects": ["T", "U"]}));

@@ -4,9 +4,10 @@
 //! A server that does not know dry runs must not make the change instead. So the effect of a change
 //! is an option of `STREAM.INFO`, and a definition is sent without its name.
 
-use super::PurgeRequest;
+use super::{Kind, PurgeRequest};
 use crate::config::StreamConfig;
 use crate::consumer_config::ConsumerConfig;
+use crate::errors::{ApiError, BAD_REQUEST};
 use serde::{Deserialize, Serialize};
 use trunkline_protocols::protocol::headers;
 
@@ -44,6 +45,29 @@ impl DryRunRequest {
         let of_consumer = self.consumer.iter().flat_map(ConsumerConfig::filters);
         of_purge.chain(of_consumer)
     }
+}
+
+/// Rejects the header on a request that removes messages, and that would ignore it.
+pub fn reject_dry_run(kind: Kind, header_block: &[u8]) -> Result<(), ApiError> {
+    let removes = matches!(
+        kind,
+        Kind::StreamDelete
+            | Kind::StreamPurge
+            | Kind::MessageDelete
+            | Kind::ConsumerCreate
+            | Kind::DurableCreate
+            | Kind::ConsumerDelete
+            | Kind::ConsumerReset
+            | Kind::Republish
+    );
+    if removes && is_dry_run(header_block) {
+        let description = "this request has no dry run: use the dry_run of STREAM.INFO".into();
+        return Err(ApiError {
+            description,
+            ..BAD_REQUEST
+        });
+    }
+    Ok(())
 }
 
 pub fn is_dry_run(header_block: &[u8]) -> bool {

@@ -27,7 +27,9 @@ pub use consumers::{
     Action, BlockedKey, ConsumerInfo, ConsumerList, ConsumerRequest, KeyOrder, PauseRequest,
     PauseResponse, PriorityGroup, ResetRequest, ResetResponse, SequenceInfo, Stall, UnpinRequest,
 };
-pub use dry_run::{DRY_RUN_RESPONSE_TYPE, DryRunRequest, DryRunResponse, is_dry_run};
+pub use dry_run::{
+    DRY_RUN_RESPONSE_TYPE, DryRunRequest, DryRunResponse, is_dry_run, reject_dry_run,
+};
 pub use fill::{
     DigestRequest, DigestShown, FILL_RESPONSE_TYPE, FillOrder, FillRecord, FillShown,
     FoundMessages, MessageDigest,

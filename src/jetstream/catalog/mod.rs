@@ -181,6 +181,9 @@ impl Catalog {
         if requires_higher_level(request.headers) {
             return Decision::Reject(errors::REQUIRED_API_LEVEL);
         }
+        if let Err(error) = api::reject_dry_run(call.kind, request.headers) {
+            return Decision::Reject(error);
+        }
         let result = match call.kind {
             Kind::StreamCreate | Kind::StreamUpdate if api::is_dry_run(request.headers) => {
                 self.dry_run(request, server, now)

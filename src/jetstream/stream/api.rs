@@ -11,7 +11,9 @@ use super::saved::{Created, config_state_name, consumers_after, parse_progress, 
 use super::sourcing::reject_serving_mirror;
 use super::{Request, Stream};
 use crate::admission::Origin;
-use crate::api::{Call, ConsumerInfo, DryRunRequest, InfoRequest, Kind, StreamInfo};
+use crate::api::{
+    Call, ConsumerInfo, DryRunRequest, InfoRequest, Kind, StreamInfo, reject_dry_run,
+};
 use crate::config::filling;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, Interest, Moment};
@@ -44,6 +46,13 @@ impl Stream {
             return self
                 .core
                 .respond_informational(request.reply, NO_RESPONDERS, b"");
+        }
+        if !request.headers.is_empty()
+            && let Err(error) = reject_dry_run(kind, request.headers)
+        {
+            return (self.core).reject(request.reply, error, |error| {
+                error_response(&request.call, error)
+            });
         }
         if self.core.has_consistent_reads
             && matches!(kind, Kind::ConsumerCreate | Kind::ConsumerReset)

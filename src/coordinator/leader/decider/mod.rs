@@ -92,6 +92,7 @@ impl Decider<'_> {
         {
             return Ok(Outcome::RetryLater);
         }
+        api::reject_dry_run(call.kind, request.headers)?;
         match call.kind {
             Kind::StreamCreate | Kind::Restore
                 if extra_store_index(call.stream).is_some()
