@@ -36,6 +36,8 @@ fn run(cluster: &Cluster, line: &str) -> Output {
     )
     .expect("a file");
     fs::write(nats.join("context/admin.json"), admin.to_string()).expect("a file");
+    let remote = json!({"url": url, "jetstream_domain": "other"});
+    fs::write(nats.join("context/remote.json"), remote.to_string()).expect("a file");
     fs::write(nats.join("context.txt"), "app").expect("a file");
 
     let output = Command::new(env!("CARGO_BIN_EXE_trunkline"))
@@ -90,6 +92,7 @@ fn the_history_is_filtered_by_consumer(setup: &mut Setup) {
     );
     assert_eq!(list(&rows(cluster, "history --limit 1")).len(), 1);
 
+    assert_eq!(run(cluster, "history --context remote").code, 2);
     let foreign = run(cluster, "history --account OTHER");
     assert!(foreign.code == 2 && foreign.errors.contains("system account"));
     let wrong = run(cluster, "history --user sys --password secret");
@@ -200,6 +203,21 @@ fn dead_letters_are_listed_republished_and_deleted(setup: &mut Setup) {
     assert_eq!(rest.errors, "Letter 5: this message is not a dead letter\n");
     assert_eq!(run(cluster, "dead-letters nowhere").code, 2);
     assert_eq!([setup.messages("JOBS"), setup.messages("DEAD")], [3, 1]);
+
+    setup.client.must("STREAM.PURGE.DEAD", EMPTY);
+    let transform = json!({"src": "DEAD.>", "dest": "kept.>"});
+    setup
+        .client
+        .update("DEAD", json!({ "subject_transform": transform }));
+    fail_jobs(&mut setup.client, 1);
+    setup.client.await_messages("DEAD", 1);
+    let renamed = run(&setup.cluster, "dead-letters DEAD.jobs --republish all");
+    assert!(renamed.code == 2 && renamed.errors.contains("--stream DEAD"));
+    succeed(
+        &setup.cluster,
+        "dead-letters kept.jobs --stream DEAD --republish all",
+    );
+    assert_eq!(setup.messages("DEAD"), 0);
 }
 
 fn the_start_of_an_alert_is_not_that_of_the_server(setup: &mut Setup) {

@@ -31,6 +31,10 @@ pub(crate) const DESCRIPTION: Description = Description {
     commands: &[],
 };
 
+/// The server finds the subjects in the configurations of consumers.
+const NO_KNOWN_LETTERS: &str = "No consumer's dead-letter subject has letters. To see those of a \
+                                deleted consumer, name the subject.";
+
 const SUBJECT_COLUMNS: &[Column] = &[
     ("subject", |row| text(&row["subject"])),
     ("account", account),
@@ -86,6 +90,12 @@ fn arguments() -> Vec<Arg> {
             .value_parser(value_parser!(u32).range(1..))
             .default_value("100")
             .conflicts_with("action"),
+        option(
+            "stream",
+            "NAME",
+            "The stream of the letters, if it transforms their subject",
+        )
+        .requires("subject"),
         account_flag().conflicts_with("subject"),
     ];
     for flag in actions {
@@ -113,7 +123,7 @@ pub(crate) fn run(identity: &Identity, args: &[String]) -> u8 {
     Session::run(&DESCRIPTION, identity, args, |session| {
         if session.argument("subject").is_empty() {
             let subjects = session.list("letters", "")?;
-            session.show(SUBJECT_COLUMNS, &subjects, "No stream holds dead letters.");
+            session.show(SUBJECT_COLUMNS, &subjects, NO_KNOWN_LETTERS);
             return Ok(());
         }
 
@@ -145,18 +155,34 @@ struct Letters<'a> {
 
 impl Letters<'_> {
     fn find(session: &Session) -> Result<Letters<'_>> {
+        let stream = session.argument("stream").to_owned();
+        if is_asset_name(&stream) {
+            return Ok(Letters { session, stream });
+        }
+        if !stream.is_empty() {
+            return Err(format!("{stream:?} is not the name of a stream"));
+        }
+
         let subject = session.argument("subject");
         let response = session.api("STREAM.NAMES", &json!({ "subject": subject }))?;
-        match response["streams"].as_array().map(Vec::as_slice) {
-            Some([stream]) => Ok(Letters {
-                session,
-                stream: text(stream),
-            }),
-            Some([_, _, ..]) => Err(format!(
-                "several streams store {subject:?}: name one subject"
-            )),
-            _ => Err(format!("no stream stores {subject:?}")),
+        let stream = match response["streams"].as_array().map(Vec::as_slice) {
+            Some([stream]) => text(stream),
+            Some([_, _, ..]) => return Err(format!("several streams store {subject:?}")),
+            _ => return Err(format!("no stream stores {subject:?}")),
+        };
+
+        let letters = Letters { session, stream };
+        if letters.next(1)?.is_none() {
+            let info = letters.request("INFO", &json!({}))?;
+            let transform = &info["config"]["subject_transform"];
+            if !transform.is_null() {
+                return Err(format!(
+                    "the stream renames subjects to {}: name that subject, with --stream {}",
+                    transform["dest"], letters.stream
+                ));
+            }
         }
+        Ok(letters)
     }
 
     fn request(&self, call: &str, body: &Value) -> Result<Value> {
@@ -213,9 +239,13 @@ impl Letters<'_> {
         let mut rows = Vec::new();
         let mut record = |sequence: u64, result: Result<String>| match result {
             Ok(result) => rows.push(json!({"seq": sequence, "result": result})),
-            Err(reason) => self
-                .session
-                .report_incomplete(format!("Letter {sequence}: {reason}")),
+            Err(reason) => {
+                if self.session.is_json() {
+                    rows.push(json!({"seq": sequence, "error": reason}));
+                }
+                self.session
+                    .report_incomplete(format!("Letter {sequence}: {reason}"));
+            }
         };
 
         match selection {

@@ -80,8 +80,12 @@ fn list(session: &Session) -> Result<()> {
     };
 
     events.truncate(limit);
-    let hint = "No events. A user of the system account must name an --account.";
-    session.show(COLUMNS, &events, hint);
+    let if_empty = if session.argument("account").is_empty() {
+        "No events in your own account."
+    } else {
+        "No events."
+    };
+    session.show(COLUMNS, &events, if_empty);
     if total > limit as u64 {
         show_error(format_args!(
             "These are {limit} of {total} events; --limit shows more."

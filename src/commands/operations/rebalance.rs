@@ -87,6 +87,8 @@ fn rebalance(session: &Session) -> Result<()> {
     }
     if plan["done"] == true {
         notes.push("No further move would help.".to_owned());
+    } else if plan["running"] == true && rows("moves").is_empty() {
+        notes.push("The run has no moves left to start.".to_owned());
     } else if plan["running"] == true {
         notes.push("The cluster is rebalancing.".to_owned());
     } else if !rows("moves").is_empty() {

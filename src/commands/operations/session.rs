@@ -171,7 +171,18 @@ impl Session {
                 reason
             }
         });
-        Ok(accepted(response?)?["data"].take())
+        let mut response = accepted(response?)?;
+
+        // These services are not routed to other domains.
+        let prefix = self.client.api_subject("");
+        let own_prefix = format!("$JS.{}.API.", text(&response["server"]["domain"]));
+        if prefix != "$JS.API." && prefix != own_prefix {
+            return Err(format!(
+                "the context uses the JetStream at {prefix}>, but this needs a connection to one \
+                 of its own servers and accounts"
+            ));
+        }
+        Ok(response["data"].take())
     }
 
     fn response(&self, subject: &str, body: &Value) -> Result<Value> {
