@@ -56,7 +56,7 @@ function AllSubjects({ place }) {
       <${Pending} answer=${answer} />
       <${AlertTable} rows=${troubles.filter(one => one.kind === "letters_waiting" && (!place.acc || one.account === place.acc))} />
       <${Unanswered} answer=${answer} missing="dead letters" />
-      ${isEmpty(answer) && html`<p class="quiet">No stream holds dead letters.</p>`}
+      ${isEmpty(answer) && html`<p class="quiet">No consumer's dead-letter subject has letters. Those of a deleted consumer are on their stream's page.</p>`}
       ${answer.data?.total > stored.length && html`<p class="warning">Only the ${SUBJECTS_MAX} subjects with the most dead letters are counted.</p>`}
     </section>
     <${List} of="consumers" title="Consumers with a dead-letter subject" columns=${columnsFor(answer.data?.silent ? undefined : answer.data?.rows)} sort="trouble" place=${place}

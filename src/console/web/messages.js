@@ -4,7 +4,7 @@ import { html, useEffect, useRef, useState } from "./vendor/views.js";
 import { Ask } from "./dialogs.js";
 import { Find } from "./find.js";
 import { bytes, plain, some, time } from "./format.js";
-import { changeStream, checkAccount, checkedName, checkedSubject, getMessage, headerOf, LONG_REQUEST_MS, store } from "./jetstream.js";
+import { api, checkAccount, checkedName, checkedSubject, getMessage, headerOf, LONG_REQUEST_MS, store } from "./jetstream.js";
 import { Payload } from "./payload.js";
 import { useLoaded } from "./polling.js";
 import { Pending } from "./table.js";
@@ -40,8 +40,15 @@ export function OwnStream({ session, stream, children }) {
   return answer.data ? children : html`<${Pending} answer=${answer} />`;
 }
 
+/** A stream that is created again reuses its sequences. @type {(session: Session, stream: Row, message: Message) => Promise<void>} */
+async function checkUnchanged(session, stream, { seq, subject, time }) {
+  const now = await getMessage(session, stream.name, { seq, next_by_subj: subject });
+  if (now?.seq !== seq || now?.time !== time) throw new Error(`Message #${seq} was already republished or deleted.`);
+}
+
 /** The server stores the letter's message in its stream again, and then deletes the letter. @type {(session: Session, stream: Row, letter: Message) => Promise<Row>} */
-function sendAgain(session, stream, letter) {
+async function sendAgain(session, stream, letter) {
+  await checkUnchanged(session, stream, letter);
   const [origin, subject] = ["Stream", "Subject"].map(key => headerOf(letter, LETTER + key));
   return store(session, `$JS.API.STREAM.REPUBLISH.${checkedName(origin)}.${stream.name}`, JSON.stringify({ seq: letter.seq, subject }), [], LONG_REQUEST_MS);
 }
@@ -97,9 +104,9 @@ export function Messages({ session, stream, subject = "", first = 0 }) {
     for (const letter of some) await sendAgain(session, stream, letter);
   }}><p>This stores ${some.length > 1 ? "each message" : "the message"} in its stream again, for all of its consumers, and then deletes the letter from ${plain(stream.name)}.</p><//>`;
   /** @type {(message: Message) => View} */
-  const remove = ({ seq, subject }) => html`<${Ask} danger label="Delete" verb="Delete message" title="Delete message #${seq}?"
-    run=${() => changeStream(session, stream, `STREAM.MSG.DELETE.${stream.name}`, { seq })}>
-    <p>This deletes message #${seq} of stream ${plain(stream.name)}, with the subject ${plain(subject)}.</p>
+  const remove = message => html`<${Ask} danger label="Delete" verb="Delete message" title="Delete message #${message.seq}?"
+    run=${() => checkUnchanged(session, stream, message).then(() => api(session, `STREAM.MSG.DELETE.${stream.name}`, { seq: message.seq }))}>
+    <p>This deletes message #${message.seq} of stream ${plain(stream.name)}, with the subject ${plain(message.subject)}.</p>
   <//>`;
   /** @type {(place: Row) => () => void} */
   const go = place => () => want({ ...place, filter: wanted.filter });

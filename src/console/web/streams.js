@@ -57,6 +57,8 @@ const ORIGINS = [
   { title: "Error", cell: origin => origin.error && html`<span class="critical">${plain(origin.error.description)}</span>` },
 ];
 
+const MAX_AGE = duration("Max age", "max_age");
+
 /** @type {import("./dialogs.js").Setting[]} */
 const SETTINGS = [
   { label: "Name", key: "name", isFixed: true },
@@ -70,7 +72,14 @@ const SETTINGS = [
   amount("Replicas", "num_replicas"),
   amount("Max messages", "max_msgs"),
   size("Max bytes", "max_bytes"),
-  duration("Max age", "max_age"),
+  {
+    ...MAX_AGE,
+    set(config, text) {
+      MAX_AGE.set?.(config, text);
+      // The server rejects a longer window. One that the user types is set after this.
+      if (config.max_age && config.duplicate_window > config.max_age) config.duplicate_window = config.max_age;
+    },
+  },
   amount("Max per subject", "max_msgs_per_subject"),
   size("Max message size", "max_msg_size"),
   duration("Duplicate window", "duplicate_window"),

@@ -214,8 +214,7 @@ async def on_limits(stage):
     for field, text in [("max_bytes", "1 gigabyte"), ("max_bytes", "1,5GB"), ("max_msgs", "1.5"), ("max_age", "1M")]:
         await act(page, "Edit", "Save", {field: text}, fails=f'"{text}" is not')
     await act(page, "Edit", "Save", {"max_bytes": "1"}, fails="deletes 10 of the stream's 10 messages")
-    await act(page, "Edit", "Save", {"max_age": "100ms"}, fails="duplicates window")
-    await act(page, "Edit", "Save", {"max_age": "100ms", "duplicate_window": "100ms"}, fails="deletes 10 of")
+    await act(page, "Edit", "Save", {"max_age": "100ms"}, fails="deletes 10 of")
     assert (await state(client, "S"))["messages"] == 10
 
     await page.get_by_role("button", name="Edit").click()

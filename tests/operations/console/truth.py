@@ -159,7 +159,7 @@ async def of_dead_letters(site):
     await page.route(lambda url: "of=letters" in url, lambda route: route.abort())
     await go(page, "Dead letters")
     await expect(page.locator("td[data-title='Dead letters']")).to_have_text(["unknown"])
-    await expect(page.locator("main")).not_to_contain_text("No stream holds")
+    await expect(page.locator("main")).not_to_contain_text("subject has letters")
 
 
 async def of_keys(site):
