@@ -155,10 +155,10 @@ mod tests {
     fn a_connection_is_found_by_name_number_and_address() {
         let origin = PeerAddress::Network(([10, 0, 0, 7], 4321).into());
         let found = |text| matches_search(text, ClientNumber(12), &["Billing", "ann"], &origin);
-        for text in ["", "bill", "ling", "ann", "12", "10.0.0.7:43", "7:4321"] {
+        for text in ["", "bill", "ling", "ann", "12", "10.0.0.7:43", "12 bill"] {
             assert!(found(text), "{text}");
         }
-        for text in ["billings", "13", "bob", "10.0.0.8", "12 "] {
+        for text in ["billings", "13", "bob", "10.0.0.8", "12 bob"] {
             assert!(!found(text), "{text}");
         }
     }

@@ -111,9 +111,10 @@ fn every_request_needs_a_grant_on_its_own_stream() {
             "{request}"
         );
         let is_unchecked = request.starts_with("STREAM.RESTORE") || request == "STREAM.FILL.S";
+        let needs_second_stream = request.starts_with("STREAM.REPUBLISH");
         assert_eq!(
             is_allowed(&format!("stream:S:{ALL}"), &request, body),
-            !is_unchecked,
+            !is_unchecked && !needs_second_stream,
             "{request}"
         );
         let is_for_writers = !names_stream || request == "STREAM.INFO.S";
