@@ -143,8 +143,10 @@ fn streams_are_created_and_scaled_beside_a_full_member() {
     }
     for name in ["D", "E", "F"] {
         client.add_stream(name, json!({"num_replicas": 1}));
-        client.store(&format!("{name}.a"), &[], "one");
+        // Once a stream has reported a message, the full server has no space for its replica.
         client.update(name, json!({"num_replicas": 3}));
+        let _repeats = Repeats::allow();
+        client.store(&format!("{name}.a"), &[], "one");
     }
     for name in ["A", "B", "C", "D", "E", "F"] {
         for index in 0..2 {
