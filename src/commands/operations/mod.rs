@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `session` | the login flags, requests, and the exit status |
-//! | `table` | prints rows as a table or as JSON |
+//! | `table` | prints rows as a table |
 //! | `alerts`, `silence`, `history`, `dead_letters`, `rebalance` | one command each |
 
 pub(crate) mod alerts;

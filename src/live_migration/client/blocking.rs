@@ -58,7 +58,7 @@ impl BlockingClient {
     /// Sends a request, and returns the response's payload.
     ///
     /// # Errors
-    /// If the request is not permitted, nobody serves the subject, or the time runs out.
+    /// If the request is not permitted, the subject has no responders, or the time runs out.
     pub fn request(&self, subject: &str, body: &str, timeout: Duration) -> Result<Vec<u8>, String> {
         let response = self.tasks.block_on(&self.runtime, async {
             let connection = self.side.connection().await?;

@@ -72,8 +72,8 @@ impl AlertName {
         )
     }
 
-    /// What a silence of this alert covers. Failures and slow clients are reported by the server
-    /// that has the leader or the client at the time, so their silences apply to all servers.
+    /// The name under which this alert is silenced. Failures and slow clients are reported by the
+    /// server that has the leader or the client at the time, so their silences cover all servers.
     fn silenced(&self) -> AlertName {
         let mut name = self.clone();
         if !self.failure.is_empty() || self.kind.starts_with("slow_") {

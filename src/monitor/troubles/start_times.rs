@@ -59,7 +59,7 @@ impl StartTimes {
                     is_older = system_time(stream.created) < watched_since;
                 }
 
-                // Failures are counted in memory, so their alerts start anew.
+                // Failures are counted in memory, so their alerts start again.
                 let may_be_inherited =
                     is_older && now < watched_since + DETECTION_TIME && alert.failure.is_empty();
                 Start {
