@@ -54,7 +54,9 @@ fn searched_text(event: &Event, with_clients: bool) -> String {
     terms.extend([&event.account, &event.stream, &event.consumer].map(String::clone));
     let changes = event.changes.to_vec().into_iter();
     terms.extend(changes.map(|it| format!("{} {} {}", it.field, it.old, it.new)));
-    let actor = event.by.iter().filter(|_| with_clients);
-    terms.extend(actor.map(|it| format!("{} {} {} {}", it.user, it.name, it.lang, it.host)));
+    if with_clients && let Some(by) = &event.by {
+        terms.push(format!("{} {} {} {}", by.user, by.name, by.lang, by.host));
+    }
+
     terms.join(" ").to_lowercase()
 }

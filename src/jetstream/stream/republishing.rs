@@ -293,14 +293,16 @@ impl Move {
             let is_gone = error.err_code == errors::NO_MESSAGE_FOUND.err_code
                 || error.err_code == errors::SEQUENCE_NOT_FOUND.err_code
                 || error.description.ends_with("no message found");
-            return match self.step {
-                Step::AwaitingDeletion(sequence) if is_gone => Ok(Some(sequence)),
-                _ if is_gone => Err(ApiError {
-                    description: "the dead letter was already republished or deleted".into(),
-                    ..errors::NO_MESSAGE_FOUND
-                }),
-                _ => Err(self.failure(format_args!("{holder}: {}", error.description))),
-            };
+            if !is_gone {
+                return Err(self.failure(format_args!("{holder}: {}", error.description)));
+            }
+            if let Step::AwaitingDeletion(sequence) = self.step {
+                return Ok(Some(sequence));
+            }
+            return Err(ApiError {
+                description: "the dead letter was already republished or deleted".into(),
+                ..errors::NO_MESSAGE_FOUND
+            });
         }
 
         match self.step {
@@ -365,8 +367,11 @@ impl Move {
             }
         }
 
+        if intake.core.time.wall < self.deadline {
+            return Ok(());
+        }
+
         match self.step {
-            _ if intake.core.time.wall < self.deadline => Ok(()),
             Step::Committing(..) => Ok(()),
             Step::Storing { .. } => Err(errors::STREAM_TOO_MANY_REQUESTS),
             _ => Err(self.failure(format_args!("{} has not responded", self.holder))),
