@@ -6,6 +6,7 @@
 //! provided that they fit in a CPU cache.
 
 use super::envelope::Envelope;
+use super::subject_digest::SubjectHash;
 use crate::rng::Rng;
 use crate::scenario::subjects::SubjectNames;
 use crate::scenario::{Exchange, Scenario};
@@ -21,6 +22,8 @@ pub(super) struct Frames {
     filler: Vec<u8>,
     filler_hash: BodyHash,
     cache: FrameCache,
+    /// The hash of each subject. Empty without a cache.
+    subject_hashes: Vec<SubjectHash>,
 }
 
 #[derive(Debug)]
@@ -39,6 +42,7 @@ pub(super) struct OnlyFrame {
     pub(super) length: usize,
     pub(super) payload: Range<usize>,
     pub(super) body: BodyHash,
+    pub(super) subject: SubjectHash,
 }
 
 impl Frames {
@@ -50,6 +54,7 @@ impl Frames {
             filler_hash: BodyHash::of(&filler),
             filler,
             cache: FrameCache::None,
+            subject_hashes: Vec::new(),
         };
         let count = scenario.subjects.count;
         let fits =
@@ -64,7 +69,19 @@ impl Frames {
         } else if fits(FRAMING_ESTIMATE, CACHE_BYTES_MAX) {
             frames.cache_names(count);
         }
+
+        if !matches!(frames.cache, FrameCache::None) {
+            frames.subject_hashes = (0..count)
+                .map(|subject| hash_subject::<W>(frames.name(subject)))
+                .collect();
+        }
         frames
+    }
+
+    fn name(&self, subject: u32) -> Vec<u8> {
+        let mut name = Vec::with_capacity(FRAMING_ESTIMATE);
+        self.names.write(subject, &mut name);
+        name
     }
 
     fn cache_publishes<W: Wire>(&mut self, count: u32, wire: &W) {
@@ -103,6 +120,7 @@ impl Frames {
             length: bytes.len(),
             payload: payload_start..payload_start + self.filler.len(),
             body: self.filler_hash,
+            subject: self.subject_hashes[0],
         })
     }
 
@@ -124,7 +142,8 @@ impl Frames {
         }
     }
 
-    /// Appends a publish operation. Returns the offset of its payload in `out`.
+    /// Appends a publish operation. Returns the offset of its payload in `out`, and the hash of its
+    /// subject.
     #[inline]
     pub(super) fn append<W: Wire>(
         &self,
@@ -133,7 +152,7 @@ impl Frames {
         subject: u32,
         envelope: Envelope<'_>,
         length: u32,
-    ) -> usize {
+    ) -> (usize, SubjectHash) {
         let index = subject as usize;
         let publish = |out: &mut Vec<u8>, name: &[u8]| {
             let payload = &self.filler[..length as usize];
@@ -142,7 +161,7 @@ impl Frames {
                 header => W::publish_with_header(out, name, envelope.reply, header, payload),
             }
         };
-        match &self.cache {
+        let payload_offset = match &self.cache {
             FrameCache::Publishes(bytes, ranges) => {
                 let (range, payload) = &ranges[index];
                 let start = out.len();
@@ -151,12 +170,16 @@ impl Frames {
             }
             FrameCache::Names(bytes, ranges) => publish(out, &bytes[ranges[index].clone()]),
             FrameCache::None => {
-                let mut name = Vec::with_capacity(FRAMING_ESTIMATE);
-                self.names.write(subject, &mut name);
-                publish(out, &name)
+                let name = self.name(subject);
+                return (publish(out, &name), hash_subject::<W>(name));
             }
-        }
+        };
+        (payload_offset, self.subject_hashes[index])
     }
+}
+
+fn hash_subject<W: Wire>(name: Vec<u8>) -> SubjectHash {
+    SubjectHash::of(&W::native_subject(name))
 }
 
 /// Random letters, so that compression in transit would save little.

@@ -21,6 +21,7 @@
 //! | `propagation` | waits for subscriptions to propagate through a cluster |
 //! | `frames` | pre-rendered publish operations |
 //! | `envelope` | the headers and reply subjects of one-way messages |
+//! | `subject_digest` | verifies the subjects of messages |
 //! | `jetstream` | streams: their acks, and verification of their contents |
 //! | `counters`, `recorder` | the counters of a thread, and the timeline of all threads |
 //! | `summary`, `verdict` | the combined results of all threads |
@@ -60,6 +61,7 @@ mod requests;
 mod single;
 mod slow;
 mod socket;
+mod subject_digest;
 mod subscriber;
 mod summary;
 mod threads;

@@ -13,6 +13,7 @@ use super::frames::{Frames, OnlyFrame};
 use super::jetstream::{AckSummary, InFlightPublish, PendingPublishes};
 use super::pacing::{Schedule, duration_ns};
 use super::requests::Requests;
+use super::subject_digest::SubjectDigest;
 use crate::record::Verdict;
 use crate::scenario::size::SizeGenerator;
 use crate::scenario::subjects::{self, SubjectNames, SubjectPicker};
@@ -32,7 +33,7 @@ pub(super) struct Publisher {
     frames: Arc<Frames>,
     envelopes: Option<Box<Envelopes>>,
     /// Messages sent in the whole run, by class.
-    sent_per_class: Vec<u64>,
+    sent_per_class: Vec<SubjectDigest>,
     is_stamped: bool,
     batch_bytes: usize,
     responses: ResponseSource,
@@ -120,7 +121,7 @@ impl Publisher {
             sizes: SizeGenerator::new(size, u64::from(id)),
             frames,
             envelopes: Envelopes::new(scenario, names),
-            sent_per_class: vec![0; classes as usize],
+            sent_per_class: vec![SubjectDigest::default(); classes as usize],
             is_stamped: (scenario.verify || scenario.latency) && !has_no_payload,
             batch_bytes,
             responses,
@@ -278,21 +279,22 @@ impl Publisher {
         let start = out.len();
         self.frames.append_copies(out, count);
 
-        let first_sequence = self.sent_per_class[0];
+        let mut digest = self.sent_per_class[0];
         for (index, copy) in (0..).zip(out[start..].chunks_exact_mut(frame.length)) {
             #[expect(clippy::cast_possible_truncation, reason = "the sequence wraps")]
             let stamp = Stamp {
                 publisher: self.id,
-                sequence: (first_sequence + index) as u32,
+                sequence: digest.messages as u32,
                 intended_ns: self.intended_ns(self.sent + index, now_ns),
                 written_ns: now_ns,
             };
             stamp.write_before(&mut copy[frame.payload.clone()], frame.body);
+            digest.record(frame.subject, self.id, stamp.sequence);
         }
 
         let count = count as u64;
         self.sent += count;
-        self.sent_per_class[0] += count;
+        self.sent_per_class[0] = digest;
         counters.counts.sent_bytes += count * frame.payload.len() as u64;
         count
     }
@@ -321,7 +323,9 @@ impl Publisher {
             None => Envelope::default(),
         };
         envelope.reply = reply.or(envelope.reply);
-        let payload_offset = self.frames.append(wire, out, subject, envelope, length);
+        let (payload_offset, subject_hash) =
+            self.frames.append(wire, out, subject, envelope, length);
+        self.sent_per_class[class as usize].record(subject_hash, self.id, sequence);
         if let ResponseSource::MqttServer(window) = &mut self.responses {
             wire.set_packet_id(&mut out[..payload_offset], window.sent);
             window.sent += 1;
@@ -349,19 +353,17 @@ impl Publisher {
         length
     }
 
-    /// Counts a message. Returns its class, and its sequence in that class.
+    /// Returns the class of the next message to `subject`, and its sequence in that class.
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "the sequence wraps")]
-    fn next_sequence(&mut self, subject: u32) -> (u32, u32) {
+    fn next_sequence(&self, subject: u32) -> (u32, u32) {
         let classes = self.sent_per_class.len();
         let class = if classes == 1 {
             0
         } else {
             subject as usize % classes
         };
-        let sent = &mut self.sent_per_class[class];
-        *sent += 1;
-        (class as u32, (*sent - 1) as u32)
+        (class as u32, self.sent_per_class[class].messages as u32)
     }
 
     fn record_lag(&mut self, now_ns: u64, counters: &mut Counters) {
@@ -397,10 +399,9 @@ impl Publisher {
         };
         crate::verification::add(&mut verdict, &acks.verdict);
         PublisherResult {
-            publisher: self.id,
-            of_class: self.sent_per_class,
             verdict,
             answered: acks,
+            ..PublisherResult::new(self.id, self.sent_per_class)
         }
     }
 }
@@ -411,9 +412,25 @@ pub(super) struct PublisherResult {
     pub(super) publisher: u16,
     /// The number of messages sent in each class.
     pub(super) of_class: Vec<u64>,
+    /// The digest of each class. Empty in older records.
+    #[serde(default)]
+    pub(super) subjects: Vec<SubjectDigest>,
     pub(super) verdict: Verdict,
     /// Only filled for streams. Its verdict is included in `verdict`.
     pub(super) answered: AckSummary,
+}
+
+impl PublisherResult {
+    /// The result of a publisher that sent these messages in each class, and got no responses.
+    pub(super) fn new(publisher: u16, subjects: Vec<SubjectDigest>) -> PublisherResult {
+        PublisherResult {
+            publisher,
+            of_class: subjects.iter().map(|digest| digest.messages).collect(),
+            subjects,
+            verdict: Verdict::default(),
+            answered: AckSummary::default(),
+        }
+    }
 }
 
 impl<W: Wire> MessageHandler<W> for Publisher {

@@ -3,6 +3,7 @@
 use super::connection::{MessageHandler, Original};
 use super::counters::Counters;
 use super::envelope::Envelopes;
+use super::subject_digest::{SubjectDigest, SubjectHash};
 use crate::scenario::Scenario;
 use crate::scenario::subjects::{self, SubjectNames};
 use crate::sequence_set::SequenceSet;
@@ -37,6 +38,9 @@ struct Verifier {
     tracks: Tracks,
     /// See [`SubscriberResult::received`].
     received: Vec<SequenceSet>,
+    subjects: SubjectDigest,
+    /// The subject of the last correct message, which its copies share.
+    last_subject: SubjectHash,
     damaged: u64,
     unexpected: u64,
 }
@@ -58,6 +62,9 @@ pub(super) struct SubscriberResult {
     /// For a worker of a work queue, the sequences that it received from each publisher. Otherwise
     /// empty. A `GroupTrack` keeps only sums, which cannot distinguish a redelivery from a loss.
     pub(super) received: Vec<SequenceSet>,
+    /// The digest of the messages in `tracks`. Empty in older records.
+    #[serde(default)]
+    pub(super) subjects: SubjectDigest,
     pub(super) damaged: u64,
     pub(super) unexpected: u64,
 }
@@ -89,6 +96,8 @@ impl Subscriber {
                 is_from_stream: scenario.jetstream.is_some(),
                 tracks: tracks(),
                 received: vec![SequenceSet::default(); publishers * usize::from(is_worker)],
+                subjects: SubjectDigest::default(),
+                last_subject: SubjectHash::default(),
                 damaged: 0,
                 unexpected: 0,
             }),
@@ -107,6 +116,7 @@ impl Subscriber {
             group: self.group,
             tracks: verifier.tracks,
             received: verifier.received,
+            subjects: verifier.subjects,
             damaged: verifier.damaged,
             unexpected: verifier.unexpected,
         })
@@ -175,6 +185,8 @@ impl Subscriber {
     ) -> usize {
         let Some(Verifier {
             tracks: Tracks::Own(tracks),
+            subjects,
+            last_subject,
             ..
         }) = &mut self.verifier
         else {
@@ -199,6 +211,7 @@ impl Subscriber {
             };
 
             track.record(stamp.sequence);
+            subjects.record(*last_subject, stamp.publisher, stamp.sequence);
             if self.records_latency {
                 record_latency(&stamp, now_ns, counters);
             }
@@ -271,6 +284,10 @@ impl Verifier {
             self.unexpected += 1;
             return None;
         }
+
+        self.last_subject = SubjectHash::of(message.subject);
+        self.subjects
+            .record(self.last_subject, stamp.publisher, stamp.sequence);
         Some(stamp)
     }
 }

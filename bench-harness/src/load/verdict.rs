@@ -16,6 +16,7 @@
 //! A gap that a plain subscriber of core NATS saw before the failover is still a failure.
 
 use super::publisher::PublisherResult;
+use super::subject_digest::SubjectDigest;
 use super::subscriber::{SubscriberResult, Tracks};
 use crate::record::Verdict;
 use crate::scenario::{Exchange, Scenario, subjects};
@@ -97,7 +98,7 @@ impl Evidence {
             return Verdict::default();
         }
         let mut verdict = if scenario.verify {
-            self.verify()
+            self.verify(warnings)
         } else {
             self.compare_totals(scenario)
         };
@@ -137,9 +138,17 @@ impl Evidence {
         }
     }
 
-    fn verify(&self) -> Verdict {
+    fn verify(&self, warnings: &mut Vec<String>) -> Verdict {
         let sent = SentByClass::new(&self.sent);
         let mut verdict = Verdict::default();
+        let mut misdelivered = 0;
+        let mut add_receiver = |subtotal: Verdict, class: u32, subjects: SubjectDigest| {
+            verification::add(&mut verdict, &subtotal);
+            if subtotal.is_clean() && subjects.contradicts(sent.subjects(class)) {
+                misdelivered += 1;
+            }
+        };
+
         let mut groups: BTreeMap<u32, Group> = BTreeMap::new();
         for subscriber in &self.findings {
             match &subscriber.tracks {
@@ -152,7 +161,11 @@ impl Evidence {
                         verification::add(&mut subtotal, &track_verdict);
                     }
                     subtotal.unexpected += subscriber.unexpected;
-                    verification::add(&mut verdict, &with_damage(subtotal, subscriber.damaged));
+                    add_receiver(
+                        with_damage(subtotal, subscriber.damaged),
+                        subscriber.class,
+                        subscriber.subjects,
+                    );
                 }
                 Tracks::Group(tracks) => {
                     let group = groups.entry(subscriber.group.unwrap_or(0)).or_default();
@@ -161,7 +174,19 @@ impl Evidence {
             }
         }
         for group in groups.into_values() {
-            verification::add(&mut verdict, &group.verdict(&sent, self.is_complete));
+            add_receiver(
+                group.verdict(&sent, self.is_complete),
+                group.class,
+                group.subjects,
+            );
+        }
+
+        if misdelivered > 0 {
+            verdict.unexpected += misdelivered;
+            warnings.push(format!(
+                "{misdelivered} subscribers or queue groups received a message under another \
+                 subject than it was published to"
+            ));
         }
         verdict
     }
@@ -175,6 +200,7 @@ struct Group {
     tracks: Vec<GroupTrack>,
     /// See [`SubscriberResult::received`].
     received: Vec<SequenceSet>,
+    subjects: SubjectDigest,
     damaged: u64,
     unexpected: u64,
 }
@@ -191,6 +217,7 @@ impl Group {
         for (merged, received) in self.received.iter_mut().zip(&member.received) {
             **merged |= &**received;
         }
+        self.subjects.add(member.subjects);
         self.damaged += member.damaged;
         self.unexpected += member.unexpected;
     }
@@ -232,6 +259,14 @@ impl SentByClass<'_> {
             by_publisher: pairs.collect(),
             empty: SequenceSet::default(),
         }
+    }
+
+    /// The digest of all publishers' messages in a class.
+    fn subjects(&self, class: u32) -> SubjectDigest {
+        self.by_publisher
+            .values()
+            .filter_map(|sent| sent.subjects.get(class as usize).copied())
+            .sum()
     }
 
     /// How many messages a publisher sent in a class, and which of them were not acknowledged.

@@ -110,6 +110,34 @@ fn a_message_with_a_wrong_subject_is_unexpected() {
 }
 
 #[test]
+fn a_message_under_another_subject_of_the_run_is_unexpected() {
+    let expected = Verdict {
+        unexpected: 1,
+        ..SOUND
+    };
+    for (subjects, sharing) in [
+        (1, Sharing::All),
+        (100, Sharing::All),
+        (100, Sharing::Dealt),
+        (100, Sharing::Groups(1)),
+    ] {
+        let mut scenario = Scenario {
+            subscribers: 2,
+            sharing,
+            ..few(500)
+        };
+        scenario.subjects.count = subjects;
+
+        assert_eq!(verdict(&scenario, Mistake::None), SOUND, "{sharing:?}");
+        assert_eq!(
+            verdict(&scenario, Mistake::Renumber(250)),
+            expected,
+            "{sharing:?}"
+        );
+    }
+}
+
+#[test]
 fn the_members_of_a_queue_group_are_verified_together() {
     let scenario = Scenario {
         subscribers: 5,

@@ -1,6 +1,7 @@
 //! Compares the stored messages with those that were sent and acknowledged.
 //!
-//! - Each message must be stored once, in its publisher's order ([`Track`]), and with its id.
+//! - Each message must be stored once, in its publisher's order ([`Track`]), with its subject and
+//!   its id.
 //! - Each ack must name the sequence that its message really has. To check this without per-message
 //!   memory, the publishers and this audit each sum a hash of sequence and message ([`ack_hash`]),
 //!   and the sums must be equal.
@@ -12,6 +13,7 @@ use super::AuditReport;
 use super::reader::StoredMessage;
 use crate::load::envelope::Envelopes;
 use crate::load::publisher::PublisherResult;
+use crate::load::subject_digest::{SubjectDigest, SubjectHash};
 use crate::record;
 use crate::rng::Rng;
 use crate::sequence_set::SequenceSet;
@@ -26,6 +28,7 @@ pub(super) struct Audit<'a> {
     /// The state of each publisher in the current class, by its id.
     ledgers: Vec<Ledger>,
     ack_hash_sum: u64,
+    subjects: SubjectDigest,
     damaged: u64,
     verdict: record::Verdict,
     stored: record::Stored,
@@ -55,6 +58,7 @@ impl Audit<'_> {
             class: 0,
             ledgers: Vec::new(),
             ack_hash_sum: 0,
+            subjects: SubjectDigest::default(),
             damaged: 0,
             verdict: record::Verdict::default(),
             stored: record::Stored::default(),
@@ -102,6 +106,8 @@ impl Audit<'_> {
             self.verdict.unexpected += 1;
             return;
         };
+        self.subjects
+            .record(SubjectHash::of(stored.subject), publisher, sequence);
         if !ledger.unordered.contains(sequence) {
             // Renumber the message, leaving out the unordered messages before it.
             let skipped = u32::try_from(ledger.unordered.rank(sequence));
@@ -137,6 +143,7 @@ impl Audit<'_> {
         verdict.lost = verdict.lost.saturating_sub(self.damaged);
         verdict.damaged += self.damaged;
         let acked_hash_sums = self.sent.iter().map(|sent| sent.answered.bonds);
+        let sent_subjects = self.sent.iter().flat_map(|sent| &sent.subjects);
         let mut problems = Vec::new();
         if !verdict.is_clean() {
             problems.push(format!(
@@ -146,6 +153,11 @@ impl Audit<'_> {
             verdict.unexpected += 1;
             problems.push(
                 "the sequences in the acknowledgements differ from those in the stream".to_owned(),
+            );
+        } else if self.subjects.contradicts(sent_subjects.copied().sum()) {
+            verdict.unexpected += 1;
+            problems.push(
+                "a message is stored under another subject than it was published to".to_owned(),
             );
         }
         AuditReport {
@@ -185,6 +197,7 @@ mod tests {
         let of = |publisher| PublisherResult {
             publisher,
             of_class: vec![3],
+            subjects: Vec::new(),
             verdict: Verdict::default(),
             answered: AckSummary {
                 bonds: ack_hash_sum(publisher),
@@ -279,6 +292,7 @@ mod tests {
             let sent = PublisherResult {
                 publisher: 0,
                 of_class: vec![5],
+                subjects: Vec::new(),
                 verdict: Verdict::default(),
                 answered,
             };
@@ -330,5 +344,25 @@ mod tests {
         let findings = findings(&exchanged, None);
         assert_eq!(findings.verdict.unexpected, 1);
         assert!(findings.problems[0].contains("differ from those in the stream"));
+    }
+
+    #[test]
+    fn a_message_must_be_stored_under_its_subject() {
+        // `audit` stores each message under the empty subject.
+        for (last_subject, unexpected) in [("", 0), ("other", 1)] {
+            let mut sent = sent();
+            for result in &mut sent {
+                let mut digest = SubjectDigest::default();
+                for (sequence, subject) in (0..).zip(["", "", last_subject]) {
+                    digest.record(
+                        SubjectHash::of(subject.as_bytes()),
+                        result.publisher,
+                        sequence,
+                    );
+                }
+                result.subjects = vec![digest];
+            }
+            assert_eq!(audit(&sent, &SOUND, None).verdict.unexpected, unexpected);
+        }
     }
 }

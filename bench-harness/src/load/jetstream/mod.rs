@@ -32,6 +32,7 @@ mod values;
 
 use super::envelope::Envelopes;
 use super::publisher::PublisherResult;
+use super::subject_digest::SubjectDigest;
 use super::verdict::Evidence;
 use super::{LoadError, Protocol, Role, Settings, Target, propagation, random_tag};
 use crate::record::{self, Verdict};
@@ -70,7 +71,7 @@ pub(super) struct Streams<'a> {
     created_count: usize,
     /// Messages that were stored before the run, for each class (a group of subjects whose messages
     /// are numbered consecutively).
-    prefilled: Vec<u64>,
+    prefilled: Vec<SubjectDigest>,
     /// Whether filling completed without being interrupted.
     is_prepared: bool,
     warnings: Vec<String>,
@@ -202,12 +203,7 @@ impl<'a> Streams<'a> {
 
     /// The messages that were stored before the run, as if a publisher had sent them.
     pub(super) fn prefilled_as_sent(&self) -> Option<PublisherResult> {
-        (!self.prefilled.is_empty()).then(|| PublisherResult {
-            publisher: 0,
-            of_class: self.prefilled.clone(),
-            verdict: Verdict::default(),
-            answered: AckSummary::default(),
-        })
+        (!self.prefilled.is_empty()).then(|| PublisherResult::new(0, self.prefilled.clone()))
     }
 
     /// The stream, the name and the class of subjects of each consumer.

@@ -5,6 +5,7 @@ use super::api::Api;
 use super::pub_ack::PubAck;
 use crate::load::LoadError;
 use crate::load::envelope::Envelopes;
+use crate::load::subject_digest::{SubjectDigest, SubjectHash};
 use crate::scenario::Scenario;
 use crate::scenario::size::SizeGenerator;
 use crate::scenario::subjects::{SubjectNames, classes};
@@ -13,16 +14,16 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 /// Stores `count` messages, cycling through the subjects. The stamp in each payload has the
-/// publisher id `scenario.publishers`, which no real publisher uses. Returns the number of messages
-/// per class (a group of subjects whose messages are numbered consecutively).
+/// publisher id `scenario.publishers`, which no real publisher uses. Returns the digest of each
+/// class (a group of subjects whose messages are numbered consecutively).
 pub(super) fn fill(
     api: &mut Api,
     scenario: &Scenario,
     names: &SubjectNames,
     count: u64,
     stop: &AtomicBool,
-) -> Result<Vec<u64>, LoadError> {
-    let mut class_counts = vec![0; classes(scenario) as usize];
+) -> Result<Vec<SubjectDigest>, LoadError> {
+    let mut digests = vec![SubjectDigest::default(); classes(scenario) as usize];
     let mut envelopes = Envelopes::new(scenario, names);
     let mut sizes = SizeGenerator::new(&scenario.size, 0);
     let mut payload = vec![b'x'; scenario.size.max_bytes() as usize];
@@ -41,12 +42,12 @@ pub(super) fn fill(
             subject.clear();
             names.write_stored(subject_index, &mut subject);
             let class = names.class_of(subject_index);
-            let class_count = &mut class_counts[class as usize];
+            let digest = &mut digests[class as usize];
             let payload = &mut payload[..sizes.next_length() as usize];
             let stamp = Stamp {
                 publisher: u16::try_from(scenario.publishers).unwrap_or(u16::MAX),
                 #[expect(clippy::cast_possible_truncation, reason = "the sequence wraps")]
-                sequence: *class_count as u32,
+                sequence: digest.messages as u32,
                 intended_ns: 0,
                 written_ns: 0,
             };
@@ -62,7 +63,7 @@ pub(super) fn fill(
                 [] => api.publish(&subject, &inbox, payload),
                 header => api.publish_with_header(&subject, &inbox, header, payload),
             }
-            *class_count += 1;
+            digest.record(SubjectHash::of(&subject), stamp.publisher, stamp.sequence);
             sent += 1;
         }
         let acked_before = acked;
@@ -82,7 +83,7 @@ pub(super) fn fill(
             return Err(api.request_error("to store messages before the run", &rejection));
         }
     }
-    Ok(class_counts)
+    Ok(digests)
 }
 
 /// Maximum number of unacknowledged messages.

@@ -42,7 +42,7 @@ impl Redis {
                 id.clone_into(&mut last_id);
                 on_entry(&StoredMessage {
                     sequence: id_as_number(id).unwrap_or(0),
-                    subject: entry.subject,
+                    subject: &[&stream.subject_prefix, entry.subject].concat(),
                     header: &[],
                     payload: entry.payload,
                 });

@@ -136,6 +136,7 @@ mod tests {
         let of = |publisher, last_put: [Option<u32>; 2]| PublisherResult {
             publisher,
             of_class: Vec::new(),
+            subjects: Vec::new(),
             verdict: Verdict::default(),
             answered: AckSummary {
                 last: last_put.map(|summary| summary.map(put)).to_vec(),

@@ -24,6 +24,8 @@ pub(crate) enum Mistake {
     Damage(u64),
     /// The first subscriber gets the message with another subject.
     Rename(u64),
+    /// The first subscriber gets the message with the last digit of its subject changed.
+    Renumber(u64),
     /// The message loses its reply subject.
     DropReply(u64),
     /// The message gets the reply subject of another client.
@@ -261,6 +263,10 @@ impl State {
             Mistake::Damage(at) if at == number => {
                 let last = frame.len() - 3;
                 frame[last] ^= 1;
+            }
+            Mistake::Renumber(at) if at == number => {
+                let subject_length = frame[4..].iter().position(|byte| *byte == b' ').unwrap();
+                frame[3 + subject_length] ^= 1;
             }
             Mistake::Rename(at) if at == number => {
                 let id = self.subscriptions[place].id.clone();
