@@ -17,7 +17,7 @@ use std::ops::Range;
 /// The publish operations of a run, shared by all publishers of a thread.
 #[derive(Debug)]
 pub(super) struct Frames {
-    names: SubjectNames,
+    pub(super) names: SubjectNames,
     /// The payload without a stamp.
     filler: Vec<u8>,
     filler_hash: BodyHash,

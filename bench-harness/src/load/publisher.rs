@@ -451,7 +451,9 @@ impl<W: Wire> MessageHandler<W> for Publisher {
             ResponseSource::Stream(pending) if W::PROTOCOL == Protocol::Resp => {
                 pending.handle_redis_id(message.payload, now_ns, counters);
             }
-            ResponseSource::Stream(pending) => pending.handle_reply(message, now_ns, counters),
+            ResponseSource::Stream(pending) => {
+                pending.handle_reply(message, &self.frames.names, now_ns, counters);
+            }
         }
     }
 

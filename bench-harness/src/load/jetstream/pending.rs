@@ -8,9 +8,10 @@
 //! shows up in the latencies, and only a message that never gets a response counts as unanswered.
 
 use super::audit::ack_hash;
-use super::pub_ack::PubAck;
+use super::pub_ack::{PubAck, is_from_stream};
 use crate::load::counters::Counters;
 use crate::record::Verdict;
+use crate::scenario::subjects::SubjectNames;
 use crate::scenario::{JetStream, Scenario, Work};
 use crate::sequence_set::SequenceSet;
 use crate::stamp::Stamp;
@@ -140,6 +141,7 @@ impl PendingPublishes {
     pub(in crate::load) fn handle_reply(
         &mut self,
         message: &Message<'_>,
+        names: &SubjectNames,
         now_ns: u64,
         counters: &mut Counters,
     ) {
@@ -150,7 +152,12 @@ impl PendingPublishes {
             return self.reject(&publish, || "no responders".to_owned(), now_ns, counters);
         }
         if self.work != Work::Get {
-            return self.handle_ack(PubAck::parse(message.payload), &publish, now_ns, counters);
+            let ack = PubAck::parse(message.payload);
+            let stream = &names.stream_of(publish.subject).stream;
+            if matches!(ack, PubAck::Stored { .. }) && !is_from_stream(message.payload, stream) {
+                self.acks.verdict.unexpected += 1;
+            }
+            return self.handle_ack(ack, &publish, now_ns, counters);
         }
         match parse_status(message.header) {
             None => {
@@ -407,11 +414,20 @@ mod tests {
             is_no_responders: payload.is_empty(),
         };
         let mut counters = Counters::new(true);
-        asks.handle_reply(&message, 5, &mut counters);
+        let scenario = Scenario {
+            jetstream: Some(JetStream::default()),
+            ..Scenario::default()
+        };
+        asks.handle_reply(
+            &message,
+            &SubjectNames::new(&scenario, "a"),
+            5,
+            &mut counters,
+        );
         counters
     }
 
-    const STORED: &str = r#"{"stream":"S","seq":1}"#;
+    const STORED: &str = r#"{"stream":"BENCH_a_0","seq":1}"#;
 
     fn verdict(asks: PendingPublishes) -> Verdict {
         asks.finish(true).verdict
@@ -514,5 +530,20 @@ mod tests {
         assert_eq!(asks.free_slots(), 0);
         ack(&mut asks, "_INBOX.a.3.0", STORED);
         assert_eq!(asks.free_slots(), 1);
+    }
+
+    #[test]
+    fn an_ack_must_name_the_stream_of_its_message() {
+        for (payload, unexpected) in [
+            (STORED, 0),
+            (r#"{"seq": 1, "stream": "BENCH_a_0"}"#, 0),
+            (r#"{"stream":"BENCH_a_1","seq":1}"#, 1),
+            (r#"{"stream":"BENCH_a_01","seq":1}"#, 1),
+            (r#"{"seq":1}"#, 1),
+        ] {
+            let mut asks = asks(1);
+            ack(&mut asks, "_INBOX.a.3.0", payload);
+            assert_eq!(verdict(asks).unexpected, unexpected, "{payload}");
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! Parses publish acks. *Hot path.*
 
+use crate::short_bytes;
 use crate::wire::decimal;
 use serde_json::Value;
 
@@ -31,6 +32,19 @@ impl PubAck {
             _ => PubAck::Rejected(error_description(payload)),
         }
     }
+}
+
+/// Whether an ack is from the stream with this name.
+#[inline]
+pub(super) fn is_from_stream(payload: &[u8], stream: &str) -> bool {
+    // The usual ack starts with its stream, and so needs no parsing.
+    let is_usual = payload
+        .strip_prefix(b"{\"stream\":\"")
+        .and_then(|name| name.split_at_checked(stream.len()))
+        .is_some_and(|(name, rest)| {
+            short_bytes::equal(name, stream.as_bytes()) && rest.starts_with(b"\"")
+        });
+    is_usual || serde_json::from_slice::<Value>(payload).is_ok_and(|ack| ack["stream"] == stream)
 }
 
 /// Fast path of [`sequence`] for the usual ack, which ends with its sequence and so needs no
