@@ -295,7 +295,7 @@ pub struct Finding {
     pub scenario: String,
     pub against: String,
     pub outcome: Outcome,
-    /// Whether `--accept` names the scenario.
+    /// Whether `--accept` names the scenario, and its limit is not exceeded.
     pub accepted: bool,
     /// Descriptions of the metrics that caused the outcome.
     pub details: Vec<String>,

@@ -66,13 +66,16 @@ impl FromStr for ErrorBudget {
 
 /// Parses `5%` as 0.05.
 pub(crate) fn percentage(text: &str) -> Result<f64, String> {
-    let number = text
-        .strip_suffix('%')
-        .and_then(|value| value.trim().parse().ok());
-    match number {
-        Some(percent) if (0.0..=100.0).contains(&percent) => Ok(percent / 100.0),
+    match unbounded_percentage(text) {
+        Some(share) if share <= 1.0 => Ok(share),
         _ => Err(format!("`{text}` is not a percentage up to 100: write 5%")),
     }
+}
+
+/// Parses `250%` as 2.5.
+pub(crate) fn unbounded_percentage(text: &str) -> Option<f64> {
+    let percent: f64 = text.strip_suffix('%')?.trim().parse().ok()?;
+    (percent >= 0.0).then_some(percent / 100.0)
 }
 
 impl Thresholds {

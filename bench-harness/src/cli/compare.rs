@@ -11,7 +11,9 @@ use super::output::{Destination as OutputPlace, print_summary};
 use super::progress::ProgressLine;
 use super::site::{Site, server_processes};
 use super::{EXIT_FAILED, EXIT_INTERRUPTED, Failure, failure, listing, signals};
-use crate::compare::{Gate, LoadLevel, PAIRS_MIN, Plan, RunPosition, Runner, compare, text};
+use crate::compare::{
+    Acceptance, Gate, LoadLevel, PAIRS_MIN, Plan, RunPosition, Runner, compare, text,
+};
 use crate::load::{Credentials, Target, server_cores, spare_cores};
 use crate::record::{GateResult, Record};
 use crate::run::now;
@@ -92,7 +94,7 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "PERCENT", value_parser = percentage, help_heading = "Thresholds")]
     max_regression: Option<f64>,
     /// Scenarios whose regressions are reported, but do not change the exit code; SCENARIO/LOAD
-    /// names one load
+    /// names one load, and SCENARIO=30% accepts a slowdown only up to that size
     #[arg(
         long,
         value_name = "NAMES",
@@ -100,7 +102,7 @@ pub(super) struct Arguments {
         requires = "max_regression",
         help_heading = "Thresholds"
     )]
-    accept: Vec<String>,
+    accept: Vec<Acceptance>,
     /// The load: as fast as each server can, or half of what the slowest one can
     #[arg(
         long,
@@ -276,7 +278,8 @@ impl Arguments {
                 known.push(format!("{}/{}", scenario.name, load.name));
             }
         }
-        if let Some(name) = self.accept.iter().find(|name| !known.contains(name)) {
+        let mut accepted = self.accept.iter().map(|acceptance| &acceptance.scenario);
+        if let Some(name) = accepted.find(|name| !known.contains(name)) {
             return Err(failure(format!(
                 "--accept {name}: no such scenario is compared"
             )));

@@ -32,7 +32,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-pub use gate::Gate;
+pub use gate::{Acceptance, Gate};
 pub use table::text;
 
 /// Minimum number of rounds for useful confidence intervals.

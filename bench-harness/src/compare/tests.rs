@@ -378,7 +378,7 @@ fn gated(names: &[&str], accepted: &[&str]) -> Plan {
     let gate = Gate {
         max_regression: 0.05,
         against: vec![names[1].to_owned()],
-        accepted: accepted.iter().map(|name| (*name).to_owned()).collect(),
+        accepted: accepted.iter().map(|text| text.parse().unwrap()).collect(),
     };
     Plan {
         rounds_max: 30,
@@ -564,4 +564,39 @@ fn the_gate_judges_each_load_of_a_combined_scenario() {
     assert!(gate_with_slow_requests(whole, &[feed]).has_failed());
     assert!(!gate_with_slow_requests(whole, &[requests]).has_failed());
     assert!(!gate_with_slow_requests(whole, &[whole]).has_failed());
+}
+
+#[test]
+fn a_regression_beyond_its_accepted_limit_fails() {
+    let names = ["trunkline", "nats-server"];
+    let name = plan(&names, 1, &[]).scenarios[0].name.clone();
+    let accepted = format!("{name}=150%");
+
+    for (slowdown, has_failed) in [(1.0, false), (2.3, false), (3.0, true)] {
+        let mut runner = Noisy {
+            rng: Rng::new(1),
+            sigma: 0.05,
+            slowdown,
+        };
+        let comparison = compared_with_noise(&gated(&names, &[&accepted]), &mut runner);
+        let gate = comparison.gate.unwrap();
+        assert_eq!(gate.has_failed(), has_failed, "{gate:?}");
+
+        let sentence = gate.findings[0].sentence().unwrap_or_default();
+        assert_eq!(sentence.ends_with("Only 150 % is accepted"), has_failed);
+    }
+}
+
+#[test]
+fn the_limit_of_a_load_overrides_that_of_its_scenario() {
+    let whole = "requests-beside-feed";
+    let requests = format!("{whole}/ping-pong-1-at-200=50%");
+    assert!(gate_with_slow_requests(whole, &[whole, &requests]).has_failed());
+}
+
+#[test]
+fn an_accepted_limit_must_be_a_percentage() {
+    for text in ["a=", "a=30", "a=-1%", "a=NaN%"] {
+        assert!(text.parse::<Acceptance>().is_err(), "{text}");
+    }
 }
