@@ -56,6 +56,17 @@ impl AtomicFile {
         &self.final_path
     }
 
+    /// Removes an older file at the final path, unless it is a special file.
+    ///
+    /// # Errors
+    /// The file exists, and cannot be removed.
+    pub(crate) fn remove_older(&self) -> io::Result<()> {
+        if matches!(self.staging, Staging::TempFile(_)) && self.final_path.exists() {
+            fs::remove_file(&self.final_path)?;
+        }
+        Ok(())
+    }
+
     /// Writes the content and syncs it to disk. Call it once.
     ///
     /// # Errors
@@ -98,6 +109,13 @@ impl Drop for AtomicFile {
 fn resolve_path(path: &Path) -> PathBuf {
     // If the file does not exist yet, only its directory can be canonicalized.
     let in_canonical_dir = || {
+        // The path may be a link whose target was removed.
+        let target = fs::read_link(path).map(|target| path.with_file_name(target));
+        let path = match &target {
+            Ok(target) if !path.exists() => target.as_path(),
+            _ => path,
+        };
+
         let dir = match path.parent()? {
             parent if parent.as_os_str().is_empty() => Path::new("."),
             parent => parent,
@@ -156,6 +174,9 @@ mod tests {
         let target = directory.path().join("file");
         fs::write(&target, "an older one").unwrap();
         std::os::unix::fs::symlink(&target, &link).unwrap();
+        AtomicFile::open(&link).unwrap().remove_older().unwrap();
+        assert!(!target.exists());
+
         let mut draft = AtomicFile::open(&link).unwrap();
         draft.write(b"new").unwrap();
         draft.commit().unwrap();

@@ -163,9 +163,11 @@ fn failure(text: impl Into<String>) -> Failure {
     Failure { text: text.into() }
 }
 
-/// Opens a result file before the run, so that a bad path fails early.
+/// Opens a result file before the run, so that a bad path fails early. Removes an older result,
+/// which would pass for this run's if the run ended without one.
 fn open_result_file(path: &Path) -> Result<AtomicFile, Failure> {
-    AtomicFile::open(path).map_err(|error| {
+    let opened = AtomicFile::open(path).and_then(|file| file.remove_older().map(|()| file));
+    opened.map_err(|error| {
         failure(format!(
             "cannot write {}: {error}; nothing was run",
             path.display()

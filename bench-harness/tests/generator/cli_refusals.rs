@@ -1,6 +1,7 @@
 //! Commands that cannot run exit with a clear message and code 2, and leave no incomplete file.
 
 use crate::command::{Ran, SHORT, ran};
+use crate::engine::fake::{Mistake, start};
 use bench_harness::server::free_port;
 use std::fs;
 use std::io::{Read, Write};
@@ -256,4 +257,20 @@ fn escape_sequences_from_a_server_do_not_reach_the_terminal() {
     let refused = crate::command::ran(&["run", "-s", &address]);
     assert!(refused.err.contains("[2Jgone"), "{refused:?}");
     assert!(!refused.err.contains('\x1b'), "{refused:?}");
+}
+
+#[test]
+fn no_older_result_survives_an_error_during_the_run() {
+    let directory = tempfile::tempdir().unwrap();
+    let files = ["json", "csv", "html", "timeline"].map(|name| (name, directory.path().join(name)));
+    let address = start(Mistake::Complain(100));
+    let mut line = format!("run -s {address} --messages 500 --warm-up 0");
+    for (name, path) in &files {
+        fs::write(path, "The run passed").unwrap();
+        line += &format!(" --{name} {}", path.display());
+    }
+
+    let text = rejected(&Vec::from_iter(line.split(' ')));
+    assert!(text.contains("Something is rotten"), "{text}");
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
 }
