@@ -68,7 +68,7 @@ type Column = (&'static str, fn(&Record) -> String);
 /// New columns are added at the end, because scripts may use the positions.
 const COLUMNS: &[Column] = &[
     ("started", |run| run.started.clone()),
-    ("server", |run| run.server.name.clone()),
+    ("server", |run| run.server.label().to_owned()),
     ("version", |run| run.server.version.clone()),
     ("scenario", |run| run.scenario.name.clone()),
     ("publishers", |run| run.scenario.publishers.to_string()),
@@ -221,5 +221,15 @@ mod tests {
         names.sort_unstable();
         names.dedup();
         assert_eq!(names.len(), COLUMNS.len());
+    }
+
+    #[test]
+    fn an_unnamed_server_is_shown_by_its_address() {
+        let mut run = crate::compare::tests::record(&Default::default(), "given", 1.0, 1.0);
+        run.server.address = "broker:4222".to_owned();
+
+        let table = table(once(&run));
+        let line = table.lines().nth(1).unwrap();
+        assert_eq!(line.split(',').nth(1), Some("broker:4222"));
     }
 }
