@@ -25,7 +25,7 @@ impl Record {
             server: first.server.clone(),
             scenario,
             interrupted: loads.iter().any(|load| load.interrupted),
-            aborted: loads.iter().find_map(|load| load.aborted.clone()),
+            aborted: Record::abort_reasons(&loads),
             measurement_started: first.measurement_started.clone(),
             measured_s,
             published: sum_traffic(loads.iter().map(|load| load.published), measured_s),
@@ -45,6 +45,20 @@ impl Record {
             warnings: Vec::new(),
             loads,
         }
+    }
+
+    /// Joins the distinct reasons for which any of the runs were aborted.
+    pub(crate) fn abort_reasons(records: &[Record]) -> Option<String> {
+        let mut reasons = Vec::new();
+        for reason in records
+            .iter()
+            .filter_map(|record| record.aborted.as_deref())
+        {
+            if !reasons.contains(&reason) {
+                reasons.push(reason);
+            }
+        }
+        (!reasons.is_empty()).then(|| reasons.join("; "))
     }
 
     /// The records of a combined scenario's loads. Any other record is its own only load.

@@ -76,7 +76,7 @@ pub fn merge(records: &[Record]) -> Result<Record, String> {
     Ok(Record {
         scenario,
         interrupted: records.iter().any(|record| record.interrupted),
-        aborted: records.iter().find_map(|record| record.aborted.clone()),
+        aborted: Record::abort_reasons(records),
         measured_s,
         published: load::traffic(totals.sent, totals.sent_bytes, measured_s),
         delivered: load::traffic(totals.delivered, totals.delivered_bytes, measured_s),

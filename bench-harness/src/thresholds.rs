@@ -248,10 +248,21 @@ impl Record {
         }
     }
 
+    /// The [violations](Self::violations) other than a failed verification.
+    pub(crate) fn violated_limits(&self) -> Vec<String> {
+        let failures = self.verification_failures();
+        let mut violations = self.violations();
+        violations.retain(|violation| !failures.contains(violation));
+        violations
+    }
+
     /// Whether verification found no errors, or no more than the run tolerates.
     pub fn is_verified(&self) -> bool {
-        let thresholds = self.thresholds().for_verification();
-        thresholds.violations(self).is_empty()
+        self.verification_failures().is_empty()
+    }
+
+    fn verification_failures(&self) -> Vec<String> {
+        self.thresholds().for_verification().violations(self)
     }
 
     pub fn has_failed(&self) -> bool {

@@ -1,7 +1,10 @@
 //! Compares the Markdown page with the snapshots in `tests/data`. With `UPDATE_PAGES` set, the
 //! tests rewrite the snapshots.
 
-use bench_harness::report::{Input, brief, markdown};
+use bench_harness::Record;
+use bench_harness::merge::merge;
+use bench_harness::report::{Content, Input, brief, html, markdown};
+use bench_harness::thresholds::Thresholds;
 use std::path::Path;
 
 fn rendered(names: &[&str]) -> String {
@@ -128,4 +131,44 @@ fn two_runs_of_one_server_are_told_apart_by_their_files() {
     let page = markdown(&[input("report-run.json"), again]).unwrap();
     assert!(page.contains("| trunkline (report-run) |"), "{page}");
     assert!(page.contains("| trunkline (after)      |"), "{page}");
+}
+
+fn record() -> Record {
+    serde_json::from_slice(&std::fs::read(data("report-run.json")).unwrap()).unwrap()
+}
+
+/// The Markdown and the HTML page of a record.
+fn pages(record: Record) -> [String; 2] {
+    let inputs = [Input {
+        path: "run.json".into(),
+        content: Content::Run(Box::new(record)),
+    }];
+    [markdown(&inputs).unwrap(), html(&inputs).unwrap()]
+}
+
+#[test]
+fn a_violated_limit_is_named_beside_a_failed_verification() {
+    let mut record = record();
+    record.verdict.lost = 3;
+    record.judge(Thresholds {
+        min_per_s: Some(1e12),
+        ..Thresholds::default()
+    });
+
+    for page in pages(record) {
+        assert!(page.contains("FAILED: 3 lost, the throughput of"), "{page}");
+    }
+}
+
+#[test]
+fn a_merged_run_names_each_reason_for_an_abort() {
+    let records = ["first cause", "second cause"].map(|reason| Record {
+        aborted: Some(reason.to_owned()),
+        measurement_started: Some("2027-01-01T00:00:00Z".to_owned()),
+        ..record()
+    });
+
+    for page in pages(merge(&records).unwrap()) {
+        assert!(page.contains("first cause; second cause"), "{page}");
+    }
 }

@@ -11,7 +11,7 @@ pub(in crate::report) struct Verification {
     /// The errors of the runs that failed verification, and those that other runs tolerated.
     verdict: Verdict,
     tolerated: Verdict,
-    /// The limits that were violated by runs that passed verification.
+    /// The violated limits, without the errors that are in `verdict`.
     violations: Vec<String>,
     interrupted: usize,
     aborted: usize,
@@ -32,10 +32,10 @@ impl Verification {
         for run in runs {
             if run.is_verified() {
                 add(&mut verification.tolerated, &run.verdict);
-                verification.violations.extend(run.violations());
             } else {
                 add(&mut verification.verdict, &run.verdict);
             }
+            verification.violations.extend(run.violated_limits());
 
             verification.interrupted += usize::from(run.interrupted);
             verification.aborted += usize::from(run.aborted.is_some());
