@@ -41,8 +41,8 @@ impl Summary<'_> {
         let latency = self.recorder.total.latency.take();
         let published = traffic(counts.sent, counts.sent_bytes, self.measured_s);
         let delivered = traffic(counts.delivered, counts.delivered_bytes, self.measured_s);
-        let generator = self.generator_cost(&results, &published, &delivered, latency.as_ref());
-        let mut warnings = self.warnings(&results, &generator);
+        let mut generator = self.generator_cost(&results, &published, &delivered, latency.as_ref());
+        let mut warnings = self.warnings(&results);
         let mut evidence = Evidence {
             is_complete: !self.interrupted && self.aborted.is_none(),
             ..Evidence::default()
@@ -96,6 +96,13 @@ impl Summary<'_> {
                           and the same scenario?";
             self.aborted.get_or_insert_with(|| reason.to_owned());
         }
+
+        // An aborted run ends in retries or in a backlog, which say nothing about the generator.
+        generator.was_bottleneck &= self.aborted.is_none();
+        if generator.was_bottleneck {
+            warnings.insert(0, self.bottleneck_warning(&results, &generator));
+        }
+
         let mut timeline = mem::take(&mut self.recorder.timeline);
         timeline::truncate_at(&mut timeline, self.measured_s);
         // Some messages arrived before their send time, so the clocks disagree and all latencies
@@ -175,23 +182,24 @@ impl Summary<'_> {
         }
     }
 
-    fn warnings(&self, results: &[ThreadResult], generator: &GeneratorCost) -> Vec<String> {
-        let mut warnings = Vec::new();
-        if generator.was_bottleneck {
-            warnings.push(match self.scenario.rate {
-                Rate::Saturate => format!(
-                    "a load thread was busy {:.0} % of the time, so the load generator may have been the bottleneck, and \
-                     not the server. Give it more threads or cores",
-                    generator.busiest_thread * 100.0
-                ),
-                Rate::PerSecond(_) => format!(
-                    "1 in 100 messages was sent at least {} us late, and not because of the \
-                     server. The corrected latency includes this delay. Give the load generator \
-                     more threads, or cores of its own (`--pin`)",
-                    lag_p99_ns(results) / 1000
-                ),
-            });
+    fn bottleneck_warning(&self, results: &[ThreadResult], generator: &GeneratorCost) -> String {
+        match self.scenario.rate {
+            Rate::Saturate => format!(
+                "a load thread was busy {:.0} % of the time, so the load generator may have been the bottleneck, and \
+                 not the server. Give it more threads or cores",
+                generator.busiest_thread * 100.0
+            ),
+            Rate::PerSecond(_) => format!(
+                "1 in 100 messages was sent at least {} us late, and not because of the \
+                 server. The corrected latency includes this delay. Give the load generator \
+                 more threads, or cores of its own (`--pin`)",
+                lag_p99_ns(results) / 1000
+            ),
         }
+    }
+
+    fn warnings(&self, results: &[ThreadResult]) -> Vec<String> {
+        let mut warnings = Vec::new();
         let Counts { unsent, early, .. } = self.recorder.counts();
         if unsent > 0 {
             warnings.push(format!(
@@ -284,3 +292,44 @@ const BUSY_THRESHOLD: f64 = 0.95;
 const IDLE_THRESHOLD: f64 = 0.25;
 const CHURN_ON_TIME_MIN: f64 = 0.95;
 const LAG_THRESHOLD_NS: u64 = 100_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::load::cost::CpuUsage;
+    use crate::load::counters::Counters;
+
+    #[test]
+    fn an_aborted_run_does_not_blame_the_generator() {
+        let scenario = Scenario {
+            rate: Rate::Saturate,
+            ..Scenario::default()
+        };
+        for (aborted, was_bottleneck) in [(None, true), (Some("closed".to_owned()), false)] {
+            let summary = Summary {
+                scenario: &scenario,
+                role: None,
+                started_at: SystemTime::UNIX_EPOCH,
+                measured_s: 1.0,
+                interrupted: false,
+                aborted,
+                stalled_ns: None,
+                warm_up: Counts::default(),
+                recorder: Recorder::new(1),
+            };
+            let busy_thread = ThreadResult {
+                counters: Counters::new(false),
+                publishers: Vec::new(),
+                subscribers: Vec::new(),
+                first_disconnect: None,
+                cpu_time: CpuUsage::default(),
+                busy_fraction: 1.0,
+                churn_on_time: 1.0,
+            };
+
+            let measurement = summary.into_measurement(vec![busy_thread], None);
+            assert_eq!(measurement.generator.was_bottleneck, was_bottleneck);
+            assert_eq!(measurement.warnings.len(), usize::from(was_bottleneck));
+        }
+    }
+}
