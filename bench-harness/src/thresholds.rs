@@ -319,22 +319,15 @@ impl Record {
             Length::Seconds(seconds) => seconds,
             Length::Messages(messages) => messages as f64 / offered,
         };
-        // After a failover, redeliveries may come long after the last publish.
-        let totals = self.totals().unwrap_or_default();
-        let elapsed_s = if totals.has_failover() {
-            planned_s
-        } else {
-            self.measured_s
-        };
 
         let sent = self.published.messages as f64;
-        let sent_min = (elapsed_s - RATE_SLACK_S).max(planned_s) * offered * RATE_SHARE_MIN;
-        let unsent = totals.unsent;
+        let sent_min = (self.measured_s - RATE_SLACK_S).max(planned_s) * offered * RATE_SHARE_MIN;
+        let unsent = self.totals().unwrap_or_default().unsent;
         if unsent == 0 && sent >= sent_min.floor() {
             return None;
         }
 
-        let achieved = sent / elapsed_s.max(planned_s);
+        let achieved = sent / self.measured_s.max(planned_s);
         let mut text = format!("the run reached {} of {}", rate(achieved), rate(offered));
         if unsent > 0 {
             text += &format!(", and {} messages were never sent", count(unsent));

@@ -389,12 +389,10 @@ impl Coordinator<'_> {
         let had_disruption =
             totals.timed_out + totals.failovers > 0 || self.expired_timeout_ns.is_some();
         let is_paced = is_complete && self.plan.is_some_and(|plan| plan.rate_per_s.is_some());
-        let may_redeliver = self.scenario.jetstream.is_some() && totals.failovers > 0;
+        let has_streams = self.scenario.jetstream.is_some();
         match self.plan {
-            // A redelivery waits for `ack_wait`. That is its latency, and not a lower rate.
-            Some(plan) if is_paced && may_redeliver => totals.last_activity_ns.max(plan.end_ns),
             // The schedule ends one interval after its last message.
-            Some(plan) if is_paced => last_ns.max(plan.end_ns),
+            Some(plan) if is_paced => last_paced_ns(&totals, has_streams).max(plan.end_ns),
             Some(plan) if had_disruption && plan.end_ns != u64::MAX => {
                 last_ns.max(plan.end_ns.min(now_ns))
             }
@@ -497,6 +495,15 @@ impl Coordinator<'_> {
     }
 }
 
+/// When the last message that counts toward a paced run's rate was sent or delivered.
+fn last_paced_ns(totals: &Totals, has_streams: bool) -> u64 {
+    // A redelivery waits for `ack_wait`. That is its latency, and not a lower rate.
+    if has_streams && totals.failovers > 0 {
+        return totals.last_activity_ns;
+    }
+    totals.last_delivery_ns.max(totals.last_activity_ns)
+}
+
 fn phase_plan(rate: Rate, length: Length, phase_start_ns: u64) -> PhasePlan {
     let rate_per_s = match rate {
         Rate::Saturate => None,
@@ -551,3 +558,21 @@ const BACKLOG_POLL_NS: u64 = 100_000_000;
 const ROUTES_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const SHORT_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_redelivery_after_a_failover_does_not_extend_a_paced_run() {
+        for (failovers, has_streams, expected_ns) in [(1, true, 2), (1, false, 30), (0, true, 30)] {
+            let totals = Totals {
+                failovers,
+                last_activity_ns: 2,
+                last_delivery_ns: 30,
+                ..Totals::default()
+            };
+            assert_eq!(last_paced_ns(&totals, has_streams), expected_ns);
+        }
+    }
+}

@@ -201,7 +201,7 @@ fn a_figure_that_the_run_cannot_have_is_refused_before_it() {
 }
 
 #[test]
-fn late_redeliveries_after_a_failover_do_not_miss_the_rate() {
+fn a_failover_does_not_excuse_a_run_that_took_too_long() {
     let line = "run --start trunkline --rate 100 --duration 1s --warm-up 0";
     let (mut record, _) = result::<Record>(line);
     assert!(
@@ -212,7 +212,7 @@ fn late_redeliveries_after_a_failover_do_not_miss_the_rate() {
     record.measured_s = 30.0;
     assert!(record.missed_rate().is_some());
     record.timeline[0].counts.disconnects = 1;
-    assert_eq!(record.missed_rate(), None);
+    assert!(record.missed_rate().is_some());
 }
 
 #[test]
