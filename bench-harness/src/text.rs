@@ -8,14 +8,18 @@ pub(crate) fn printable(text: &str) -> String {
     let mut output = String::with_capacity(text.len());
     for character in text.chars() {
         let is_control = character.is_control() && !matches!(character, '\n' | '\t');
-        let reorders_text = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if is_control || reorders_text {
+        if is_control || reorders_text(character) {
             let _ = write!(output, "\\u{:04x}", u32::from(character));
         } else {
             output.push(character);
         }
     }
     output
+}
+
+/// Whether a character changes the direction in which the following text is displayed.
+pub(crate) fn reorders_text(character: char) -> bool {
+    matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use crate::latency::{Histograms, write_hgrm, write_hlog};
 use crate::record::Record;
 use crate::report::{self, Content, Input, csv};
 use crate::scenario::Scenario;
+use crate::text::printable;
 use jiff::Timestamp;
 use std::iter::once;
 use std::path::{Path, PathBuf};
@@ -108,7 +109,7 @@ pub(super) fn print_summary(text: &str, destinations: &[&Destination]) -> Result
         .iter()
         .any(|destination| matches!(destination, Destination::StandardOutput))
     {
-        eprint!("{text}");
+        eprint!("{}", printable(text));
         return Ok(());
     }
     print(text)

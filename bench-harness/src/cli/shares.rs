@@ -2,9 +2,9 @@
 //! with several numbers of shards.
 
 use super::choice::ServerOptions;
-use super::output::Destination;
+use super::output::{Destination, print_summary};
 use super::trial::{EXTRA_FDS, count, time};
-use super::{EXIT_FAILED, EXIT_INTERRUPTED, Failure, failure, print, signals};
+use super::{EXIT_FAILED, EXIT_INTERRUPTED, Failure, failure, signals};
 use crate::compare::PAIRS_MIN;
 use crate::load::raise_file_limit;
 use crate::record::ShareCase;
@@ -89,10 +89,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     };
     let shares = shares::run(&plan, &mut on_case_start, &stop);
     let text = shares::text(&shares, arguments.each_thread);
-    match json {
-        Destination::StandardOutput => eprint!("{text}"),
-        _ => print(&text)?,
-    }
+    print_summary(&text, &[&json])?;
     json.write(|| Ok(serde_json::to_string_pretty(&shares)? + "\n"))?;
     let has_failed = shares.cases.iter().any(|case| !case.failures.is_empty());
     Ok(match (stop.load(Ordering::Relaxed), has_failed) {

@@ -3,8 +3,8 @@
 //! each trial gets fresh processes.
 
 use super::choice::{LinkOptions, ServerOptions, cluster_size, replicas};
-use super::output::Destination;
-use super::{EXIT_INTERRUPTED, Failure, failure, print, signals};
+use super::output::{Destination, print_summary};
+use super::{EXIT_INTERRUPTED, Failure, failure, signals};
 use crate::compare::PAIRS_MIN;
 use crate::load::{Protocol, raise_file_limit};
 use crate::scenario::mqtt::Version;
@@ -364,10 +364,7 @@ impl Rounds {
         let stop = signals::stop_flag()?;
         let trials = trial::run(trial, &plan, &stop)?;
         let text = trial::text(trial, &trials);
-        match json {
-            Destination::StandardOutput => eprint!("{text}"),
-            _ => print(&text)?,
-        }
+        print_summary(&text, &[&json])?;
         json.write(|| Ok(serde_json::to_string_pretty(&trials)? + "\n"))?;
         Ok(if stop.load(Ordering::Relaxed) {
             ExitCode::from(EXIT_INTERRUPTED)

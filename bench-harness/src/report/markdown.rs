@@ -8,6 +8,7 @@ use super::quantity::{ABSENT, bytes, pluralize, rate, time};
 use super::{scaling, sweep};
 use crate::columns::Row;
 use crate::record::{Ratios, Spread};
+use crate::text::reorders_text;
 use std::fmt::Write as _;
 
 pub(super) fn page(parts: &[Part<'_>]) -> String {
@@ -185,10 +186,11 @@ fn median(spread: Option<Spread>, unit: fn(f64) -> String) -> String {
 
 fn verification(series: &Series<'_>) -> String {
     let verification = series.verification();
+    let text = escape_markdown(&verification.to_string());
     if verification.has_failed() {
-        format!("**{verification}**")
+        format!("**{text}**")
     } else {
-        verification.to_string()
+        text
     }
 }
 
@@ -368,7 +370,7 @@ fn escape_markdown(text: &str) -> String {
                 output.push('\\');
                 output.push(character);
             }
-            control if control.is_control() => output.push(' '),
+            control if control.is_control() || reorders_text(control) => output.push(' '),
             other => output.push(other),
         }
         previous = character;

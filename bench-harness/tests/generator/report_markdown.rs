@@ -172,3 +172,13 @@ fn a_merged_run_names_each_reason_for_an_abort() {
         assert!(page.contains("first cause; second cause"), "{page}");
     }
 }
+
+#[test]
+fn text_from_a_file_cannot_reorder_a_page() {
+    let mut record = record();
+    record.server.version = "1.0\u{202e}".to_owned();
+
+    for page in pages(record) {
+        assert!(!page.contains('\u{202e}'), "{page}");
+    }
+}

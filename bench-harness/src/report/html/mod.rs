@@ -10,6 +10,7 @@ mod tables;
 
 use super::digest::{Case, Part};
 use super::quantity::{bytes, pluralize};
+use crate::text::reorders_text;
 use std::fmt::{self, Write as _};
 
 pub(super) fn page(parts: &[Part<'_>]) -> String {
@@ -232,7 +233,7 @@ impl fmt::Display for Escaped<'_> {
                 '"' => out.write_str("&quot;")?,
                 '\'' => out.write_str("&#39;")?,
                 // HTML forbids control characters, even as entities.
-                control if control.is_control() => out.write_char(' ')?,
+                control if control.is_control() || reorders_text(control) => out.write_char(' ')?,
                 other => out.write_char(other)?,
             }
         }
