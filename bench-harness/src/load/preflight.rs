@@ -165,11 +165,7 @@ fn chosen_subjects(scenario: &Scenario, names: &SubjectNames) -> Vec<String> {
     let chosen = &scenario.subjects;
     let mut subjects = chosen.names.clone();
     if subjects.is_empty() && !chosen.prefix.is_empty() {
-        // With a depth of 1, the subjects are not below the run's own token.
-        let mut first = Vec::new();
-        names.write(0, &mut first);
-        subjects.push(names.generated_subjects());
-        subjects.push(String::from_utf8_lossy(&first).into_owned());
+        subjects = names.generated_subjects();
     }
 
     let has_replies = scenario.exchange != Exchange::Publish && scenario.jetstream.is_none();

@@ -75,9 +75,20 @@ impl SubjectNames {
         &self.api_prefix
     }
 
-    /// The wildcard subject that matches all generated subjects.
-    pub fn generated_subjects(&self) -> String {
-        format!("{}.>", self.root)
+    /// Patterns that overlap each existing subscription or stream that would get a generated
+    /// subject. The tag is random, so those have a wildcard in its position.
+    pub fn generated_subjects(&self) -> Vec<String> {
+        let mut patterns = vec![format!("{}.>", self.root)];
+
+        // Up to a depth of 2, numbers follow the tag within its token.
+        if self.streams.is_none() {
+            match self.depth {
+                1 => patterns.push(format!("{}0x0", self.root)),
+                2 => patterns.push(self.wildcard(0, 0)),
+                _ => {}
+            }
+        }
+        patterns
     }
 
     pub fn class_of(&self, subject: u32) -> u32 {

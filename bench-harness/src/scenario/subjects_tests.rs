@@ -52,6 +52,26 @@ fn named_subjects_are_dealt_out_like_generated_ones() {
     assert_eq!(names.prefix(1), b"alarms");
 }
 
+#[test]
+fn a_pattern_for_generated_subjects_matches_at_each_depth() {
+    for (depth, subject) in [(1, 0), (2, 5), (3, 99), (5, 99)] {
+        let subjects = Subjects {
+            count: 100,
+            depth,
+            prefix: "app".to_owned(),
+            ..Subjects::default()
+        };
+        let names = SubjectNames::new(&scenario(Sharing::All, 1, subjects), "tag");
+
+        let name = name(&names, subject);
+        let patterns = names.generated_subjects();
+        assert!(
+            patterns.iter().any(|pattern| matches(pattern, &name)),
+            "{name}: {patterns:?}"
+        );
+    }
+}
+
 proptest! {
     #[test]
     fn each_subject_has_one_subscription_of_its_class_and_none_of_another(
