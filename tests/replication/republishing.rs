@@ -1,10 +1,13 @@
 //! Republishing moves a dead letter back into its stream, or changes nothing.
 
 use super::client::{Client, EMPTY, code, header, payload, text};
+use super::repeats::Repeats;
+use super::samples::{pack, sample_of};
 use super::setups::Setup;
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::trunkline;
 use serde_json::{Value, json};
+use std::path::Path;
 
 alone_and_replicated!(
     a_letter_is_republished_once,
@@ -13,9 +16,12 @@ alone_and_replicated!(
     letters_of_transformed_and_sourced_messages_return,
     a_stream_can_hold_its_own_letters,
     a_full_stream_discards_only_finished_messages_for_a_letter,
+    a_repetition_after_a_crash_stores_no_job_twice,
 );
 
 const REPUBLISH: &str = "STREAM.REPUBLISH.JOBS.DEAD";
+/// As many as a stream republishes at a time.
+const LETTERS: u64 = 16;
 
 pub(super) fn add_worker(client: &mut Client, filter: &str, dead_letter_subject: &str) {
     let metadata = json!({ "trunkline.dead_letter_subject": dead_letter_subject });
@@ -180,7 +186,7 @@ fn a_full_stream_discards_only_finished_messages_for_a_letter(setup: &mut Setup)
         json!({"max_msgs_per_subject": -1, "max_msgs": 1}),
         "is full",
     );
-    assert_refused(json!({"max_msgs": -1, "max_bytes": 100}), "is full");
+    assert_refused(json!({"max_msgs": -1, "max_bytes": 60}), "is full");
 
     let job = setup.client.fetch("JOBS", "worker", 1);
     assert_eq!(payload(&job[0]), "waiting");
@@ -208,6 +214,88 @@ fn a_stream_can_hold_its_own_letters(setup: &mut Setup) {
         3
     );
     assert_eq!(setup.messages("JOBS"), 1);
+}
+
+/// Kills the servers when JOBS asks for the first deletion, and starts them again. JOBS has a
+/// source, and so no duplicate window.
+fn crash_while_republishing(setup: &mut Setup) {
+    setup.add_stream("FEED", json!({}));
+    setup.add_stream("JOBS", json!({"sources": [{"name": "FEED"}]}));
+    setup.add_stream("DEAD", json!({}));
+    add_worker(&mut setup.client, "", "DEAD.jobs");
+    for _ in 0..LETTERS {
+        setup.client.store("JOBS.a", &[], "job");
+        fail_jobs(&mut setup.client, 1);
+    }
+    setup.client.await_messages("DEAD", LETTERS);
+
+    setup.client.listen("$JS.API.STREAM.MSG.DELETE.DEAD");
+    for sequence in 1..=LETTERS {
+        let request = json!({"seq": sequence, "subject": "JOBS.a"}).to_string();
+        setup
+            .client
+            .begin(&format!("$JS.API.{REPUBLISH}"), &[], &request);
+    }
+    setup.client.hear(PATIENCE).expect("a deletion");
+    setup.cluster.stop_all("KILL");
+
+    if setup.replicas == 1 {
+        setup.cluster[0].start();
+        setup.cluster[0].await_health();
+    } else {
+        setup.cluster.start_all();
+    }
+    setup.client = setup.cluster[0].client();
+}
+
+/// Returns how many letters remain although their jobs are stored again.
+fn undeleted_letters(setup: &mut Setup) -> u64 {
+    setup.messages("JOBS") + setup.messages("DEAD") - 2 * LETTERS
+}
+
+fn assert_each_job_returns_once(setup: &mut Setup) {
+    for sequence in 1..=LETTERS {
+        let request = json!({"seq": sequence, "subject": "JOBS.a"});
+        let answer = setup.client.api(REPUBLISH, request);
+        assert!([0, 10037].contains(&code(&answer)), "{answer}");
+    }
+    assert_eq!(
+        [setup.messages("JOBS"), setup.messages("DEAD")],
+        [2 * LETTERS, 0]
+    );
+}
+
+fn a_repetition_after_a_crash_stores_no_job_twice(setup: &mut Setup) {
+    let _repeats = Repeats::allow();
+    crash_while_republishing(setup);
+    assert_each_job_returns_once(setup);
+}
+
+/// `WRITE_STORE=DIR` writes `11-republished.tar.gz`.
+#[test]
+fn a_store_with_half_republished_letters_is_read() {
+    let _repeats = Repeats::allow();
+    if let Some(folder) = std::env::var_os("WRITE_STORE") {
+        let mut setup = Setup::start(3);
+        crash_while_republishing(&mut setup);
+        assert!(undeleted_letters(&mut setup) > 0, "the kill came too late");
+        setup.cluster.stop_all("TERM");
+        return pack(
+            &setup.cluster,
+            &Path::new(&folder).join("11-republished.tar.gz"),
+        );
+    }
+
+    let mut cluster = sample_of("11-republished");
+    cluster.start_all();
+    let client = cluster.client();
+    let mut setup = Setup {
+        cluster,
+        client,
+        replicas: 3,
+    };
+    assert!(undeleted_letters(&mut setup) > 0);
+    assert_each_job_returns_once(&mut setup);
 }
 
 #[test]

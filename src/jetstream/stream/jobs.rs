@@ -78,6 +78,18 @@ impl Jobs {
         jobs.filter(|job| matches!(job, Job::DryRun(_))).count()
     }
 
+    #[inline]
+    pub(super) fn dry_run_bytes(&self) -> usize {
+        if self.round_robin.is_empty() {
+            return 0;
+        }
+        let sizes = self.round_robin.iter().map(|job| match job {
+            Job::DryRun(job) => job.bytes(),
+            _ => 0,
+        });
+        sizes.sum()
+    }
+
     /// Whether a job may still be enforcing a new configuration. Responses with the stream's info
     /// wait for it.
     fn is_applying_config(&self, core: &Core) -> bool {

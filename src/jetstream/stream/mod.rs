@@ -385,6 +385,8 @@ impl Stream {
             + (self.core.log.files().states_bytes() - id_states_bytes)
             + self.service().map_or(0, Service::asset_bytes)
             + self.backups.as_ref().map_or(0, |it| it.asset_bytes())
+            + self.republishing.as_ref().map_or(0, |moves| moves.bytes()) as u64
+            + self.jobs.dry_run_bytes() as u64
     }
 
     /// Returns the total size of the messages in open atomic batches.

@@ -2,10 +2,12 @@
 //!
 //! That stream does the work, with ordinary API requests to the stream that has the letter. It
 //! checks that letters may be deleted there, gets the letter, stores its message, and deletes the
-//! letter once that is committed. So a failure at any step loses nothing. A retry after a failure
-//! in the last step is deduplicated within the `duplicate_window`.
+//! letter once that is committed. So a failure at any step loses nothing.
+//!
+//! The stream records the letter together with its message, until the deletion is confirmed. A
+//! retry after a failure in the last step therefore only deletes.
 
-use super::core::Core;
+use super::core::{Core, LetterId};
 use super::intake::Intake;
 use super::replies::outcome_unknown;
 use super::{
@@ -46,6 +48,8 @@ struct Move {
     /// The stream that has the letter.
     holder: String,
     request: RepublishRequest,
+    /// The letter's timestamp, once it is known.
+    letter_time: String,
     reply: Box<[u8]>,
     response_type: &'static str,
     step: Step,
@@ -120,6 +124,7 @@ impl Stream {
         let new_move = Move {
             holder,
             request: options,
+            letter_time: String::new(),
             reply: request.reply.into(),
             response_type: request.call.response_type,
             step: Step::AwaitingInfo,
@@ -227,8 +232,11 @@ impl Republishing {
             return self.finish(core, number, Err(error));
         };
 
-        match current.advance(&core.config.name, response) {
-            Ok(Some(sequence)) => self.finish(core, number, Ok(sequence)),
+        match current.advance(core, response) {
+            Ok(Some(sequence)) => {
+                core.forget_republished(&current.letter_id());
+                self.finish(core, number, Ok(sequence));
+            }
             Ok(None) if matches!(current.step, Step::AwaitingLetter) => {
                 self.send(number, core.time.wall);
             }
@@ -278,6 +286,15 @@ impl Republishing {
         }
     }
 
+    /// Returns the size of the messages that wait to be stored.
+    pub(super) fn bytes(&self) -> usize {
+        let sizes = self.moves.values().map(|current| match &current.step {
+            Step::Storing { headers, payload } => headers.len() + payload.len(),
+            _ => 0,
+        });
+        sizes.sum()
+    }
+
     pub(super) fn next_deadline(&self) -> Option<u64> {
         let moves = self.moves.values();
         let timed = moves.filter(|current| !matches!(current.step, Step::Committing(..)));
@@ -287,7 +304,7 @@ impl Republishing {
 
 impl Move {
     /// Takes the step that follows a response. Returns the new message's sequence once it is done.
-    fn advance(&mut self, stream: &str, response: Response) -> Result<Option<Sequence>, ApiError> {
+    fn advance(&mut self, core: &Core, response: Response) -> Result<Option<Sequence>, ApiError> {
         let holder = &self.holder;
         if let Some(error) = response.error {
             let is_gone = error.err_code == errors::NO_MESSAGE_FOUND.err_code
@@ -313,10 +330,13 @@ impl Move {
             }
             Step::AwaitingInfo => self.step = Step::AwaitingLetter,
             Step::AwaitingLetter => {
-                self.step = Step::Storing {
-                    headers: self.original_headers(stream, &response.message)?,
-                    payload: response.message.data.0,
-                };
+                let letter = response.message;
+                let headers = self.original_headers(&core.config.name, &letter)?;
+                let payload = letter.data.0;
+                core.check_growth(0, headers.len() + payload.len())?;
+
+                self.letter_time = letter.time;
+                self.step = Step::Storing { headers, payload };
             }
             Step::AwaitingDeletion(sequence) => return Ok(Some(sequence)),
             Step::Storing { .. } | Step::Committing(..) => {}
@@ -341,16 +361,17 @@ impl Move {
             )));
         }
 
-        let id = format!("republished.{}.{sequence}.{}", self.holder, letter.time);
-        let mut block = format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n").into_bytes();
+        let mut lines = Vec::new();
         for (name, value) in headers::iter(&letter.hdrs.0) {
             let lowercase = name.to_ascii_lowercase();
             if !lowercase.starts_with(b"nats-") && !lowercase.starts_with(b"original-nats-") {
-                block.extend([name, b": ", value, b"\r\n"].concat());
+                lines.extend([name, b": ", value, b"\r\n"].concat());
             }
         }
-        block.extend(b"\r\n");
-        Ok(block)
+        if lines.is_empty() {
+            return Ok(lines);
+        }
+        Ok([&b"NATS/1.0\r\n"[..], &lines, b"\r\n"].concat())
     }
 
     fn run(&mut self, intake: &mut Intake<'_>, quota: &Quota) -> Result<(), ApiError> {
@@ -361,7 +382,7 @@ impl Move {
                 headers,
                 payload,
             };
-            if let Some(sequence) = intake.store_dead_letter(&message, quota)? {
+            if let Some(sequence) = self.store_once(intake, &message, quota)? {
                 intake.core.log.require_sync();
                 self.step = Step::Committing(sequence, intake.core.log.end());
             }
@@ -378,12 +399,39 @@ impl Move {
         }
     }
 
+    /// Stores the message, unless an earlier move has. Returns `None` if it has to wait.
+    fn store_once(
+        &self,
+        intake: &mut Intake<'_>,
+        message: &Publication<'_>,
+        quota: &Quota,
+    ) -> Result<Option<Sequence>, ApiError> {
+        let letter = self.letter_id();
+        if let Some(sequence) = intake.core.republished_as(&letter) {
+            return Ok(Some(sequence));
+        }
+
+        let stored = intake.store_dead_letter(message, quota)?;
+        if let Some(sequence) = stored {
+            intake.core.record_republished(letter, sequence);
+        }
+        Ok(stored)
+    }
+
+    fn letter_id(&self) -> LetterId {
+        LetterId {
+            holder: self.holder.clone(),
+            sequence: self.request.sequence,
+            time: self.letter_time.clone(),
+        }
+    }
+
     /// An error that says how far the move has come.
     fn failure(&self, cause: impl Display) -> ApiError {
         match self.step {
             Step::AwaitingDeletion(sequence) => errors::STREAM_GENERAL.with(format_args!(
                 "the message is stored again as {sequence}, but its dead letter may remain, so \
-                 delete that: {cause}"
+                 repeat the request: {cause}"
             )),
             _ => errors::STREAM_GENERAL.with(format_args!("nothing was republished: {cause}")),
         }

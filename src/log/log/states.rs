@@ -55,7 +55,12 @@ impl Log {
         }
     }
 
-    /// The states after all changes so far. A memory log keeps them only if it is a replica.
+    /// A memory log keeps states only if it is a replica.
+    pub fn keeps_states(&self) -> bool {
+        self.files.is_some() || self.replication.is_some()
+    }
+
+    /// The states after all changes so far, if the log [keeps](Log::keeps_states) them.
     pub fn states(&self) -> &BTreeMap<Box<[u8]>, SavedState> {
         static NONE: BTreeMap<Box<[u8]>, SavedState> = BTreeMap::new();
         match (&self.files, &self.replication) {

@@ -41,6 +41,7 @@ mod losses;
 mod observed;
 mod purge;
 mod removals;
+mod republished;
 mod saving;
 
 use super::consumers::Consumers;
@@ -71,6 +72,7 @@ pub(super) use ledger::{LOST_WORK_STATE, Ledger};
 pub(super) use limits::Limits;
 pub(super) use observed::ObservedLog;
 pub(super) use purge::Purge;
+pub(super) use republished::LetterId;
 
 /// A stream's role among its replicas. An unreplicated stream always leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,6 +117,8 @@ pub(super) struct Core {
     pub(super) config_bytes: usize,
     /// The additional memory that the stream and its consumers may use.
     pub(super) memory_allowance: u64,
+    /// The dead letters that may remain after republishing, if the log keeps no states.
+    republished: Box<[republished::Republished]>,
     /// See [`Allowance::is_low`](crate::capacity::Allowance::is_low).
     pub(super) is_short_of_memory: bool,
     pub(super) created: Time,
@@ -164,6 +168,7 @@ impl Core {
             random: Secrets::from_seed(seed),
             config_bytes: estimate_memory(&config),
             memory_allowance: u64::MAX,
+            republished: Box::default(),
             is_short_of_memory: false,
             config,
             has_consistent_reads: false,

@@ -21,6 +21,9 @@ use crate::stream::scan::{NeedsRead, require_index_entry};
 use std::collections::BTreeMap;
 use trunkline_log::{Filter, Sequence, SubjectId};
 
+/// The memory for the count of one subject, in a B-tree whose nodes are half full.
+const SUBJECT_BYTES: usize = 2 * size_of::<(SubjectId, u64)>();
+
 #[derive(Debug)]
 pub(in crate::stream) struct DryRun {
     pub(in crate::stream) reply: Box<[u8]>,
@@ -184,9 +187,17 @@ impl DryRun {
         }
     }
 
+    /// Returns the approximate memory that grows with the stream.
+    pub(in crate::stream) fn bytes(&self) -> usize {
+        match &self.change {
+            Change::Update(update) => update.per_subject.len() * SUBJECT_BYTES,
+            _ => 0,
+        }
+    }
+
     pub(in crate::stream) fn run(&mut self, core: &mut Core) -> Result<SliceStatus, NeedsRead> {
         if let Change::Known(response) = self.change {
-            return Ok(self.respond(core, response));
+            return Ok(self.respond(core, Ok(response)));
         }
         // It is not known yet which messages never expire.
         if !core.is_ready() {
@@ -200,6 +211,7 @@ impl DryRun {
             return Ok(SliceStatus::from_search(&core.log));
         }
 
+        let accounted_bytes = self.bytes();
         let mut subject_name = Vec::new();
         let mut slice = core.removal_slice();
         while slice.try_continue(&core.log) {
@@ -225,6 +237,10 @@ impl DryRun {
                 self.visit(core, sequence);
             }
             self.end = sequence;
+
+            if let Err(error) = core.check_growth(accounted_bytes, self.bytes()) {
+                return Ok(self.respond(core, Err(error)));
+            }
         }
         Ok(SliceStatus::More)
     }
@@ -277,12 +293,18 @@ impl DryRun {
             unfinished,
             ..DryRunResponse::default()
         };
-        self.respond(core, response)
+        self.respond(core, Ok(response))
     }
 
-    fn respond(&self, core: &mut Core, mut response: DryRunResponse) -> SliceStatus {
-        response.messages = core.state().messages;
-        let payload = api::serialize_response(DRY_RUN_RESPONSE_TYPE, Ok(response));
+    fn respond(
+        &self,
+        core: &mut Core,
+        mut result: Result<DryRunResponse, ApiError>,
+    ) -> SliceStatus {
+        if let Ok(response) = &mut result {
+            response.messages = core.state().messages;
+        }
+        let payload = api::serialize_response(DRY_RUN_RESPONSE_TYPE, result);
         core.respond_informational(&self.reply, b"", &payload);
         SliceStatus::Idle
     }

@@ -12,6 +12,7 @@
 //! | `.work.origin` | the stream is a mirror, and has copied a message |
 //! | `.work.identity` | the stream is a mirror of a stream on nats-server |
 //! | `.work.restored` | restored consumers have had no client yet |
+//! | `.work.republished` | the deletion of a republished dead letter is not confirmed |
 //! | `.work.ids.…` | the IDs of removed messages are within the duplicate window |
 //!
 //! All but the last hold JSON. Releases up to 0.6 ignore and drop these states, which loses that
@@ -30,6 +31,7 @@ pub(in crate::stream) const WITNESSES: &[u8] = b".work.witnesses";
 pub(in crate::stream) const ORIGIN: &[u8] = b".work.origin";
 pub(in crate::stream) const IDENTITY: &[u8] = b".work.identity";
 pub(in crate::stream) const RESTORED: &[u8] = b".work.restored";
+pub(in crate::stream) const REPUBLISHED: &[u8] = b".work.republished";
 pub(in crate::stream) const MIRROR: &[u8] = trunkline_log::RECOPY_STATE;
 
 pub(in crate::stream) fn get<T: DeserializeOwned>(log: &Log, name: &[u8]) -> Option<T> {

@@ -4,6 +4,7 @@
 mod eviction;
 mod fast_path;
 mod held_deliveries;
+mod republishing;
 
 use super::*;
 use crate::api::Call;
@@ -259,6 +260,33 @@ fn a_new_limit_holds_for_all_subjects() {
     );
     assert!(info.contains(r#""total":2000,"offset":1999"#), "{info}");
     assert!(info.contains(r#""subjects":{"a.999":2}"#), "{info}");
+}
+
+#[test]
+fn the_counts_of_a_dry_run_come_from_the_memory_budget() {
+    let mut stream = stream("");
+    for number in 0..5000 {
+        publish(&mut stream, &format!("a.{number}"), "", "", 1);
+    }
+    let mut config = stream.config().clone();
+    config.max_msgs_per_subject = 1;
+    let body = serde_json::json!({"dry_run": {"update": config}}).to_string();
+    let request = Request {
+        call: Call::parse(b"$JS.API.STREAM.INFO.S").expect("a request"),
+        reply: b"r",
+        headers: b"",
+        body: body.as_bytes(),
+    };
+    let idle_bytes = stream.asset_bytes();
+
+    stream.handle_request(&request, at(1), &mut Everybody);
+    assert_eq!(stream.run(&Quota::UNLIMITED, at(1)), SliceStatus::More);
+    assert!(stream.asset_bytes() > idle_bytes);
+
+    stream.set_memory_allowance(0);
+    finish(&mut stream, 1);
+    assert!(answer(&mut stream).contains("insufficient resources"));
+    assert_eq!(stream.asset_bytes(), idle_bytes);
 }
 
 // -------------------------------------------------------------------------------------------------
