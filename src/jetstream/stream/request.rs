@@ -86,7 +86,7 @@ impl Request<'_> {
         }
     }
 
-    pub(super) fn parse_purge(&self, server: &Server) -> Result<PurgeRequest, ApiError> {
+    fn parse_purge(&self, server: &Server) -> Result<PurgeRequest, ApiError> {
         let options: PurgeRequest = self.optional_body(server)?;
         options.check()?;
         Ok(options)

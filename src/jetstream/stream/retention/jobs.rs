@@ -43,7 +43,7 @@ pub(in crate::stream) fn new_purge_job(
     core: &mut Core,
     request: &Request<'_>,
 ) -> Result<Purge, ApiError> {
-    let options = request.parse_purge(&core.server)?;
+    let options = request.optional_body(&core.server)?;
     let (filter, sequence) = check_purge(core, &options)?;
     let requester = (request.reply.into(), request.call.response_type);
     let event = core.new_event(Action::Purged);
