@@ -3,8 +3,8 @@
 //! A dead letter is any message on a subject that some consumer uses as its dead letter subject.
 //! Consumers that share a subject are not distinguished.
 //!
-//! Dead letters whose subject the stream transforms are not counted. After a restart, the count is
-//! an upper bound until the stream is first used.
+//! Dead letters that the stream transforms to a random subject are not counted. After a restart,
+//! the count is an upper bound until the stream is first used.
 
 use crate::reply::Rejection;
 use crate::surveyor::{AccountStreams, Scan};
@@ -12,8 +12,9 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::Meter;
 use trunkline_base::ids::{AccountId, ShardId};
-use trunkline_base::subject::matches;
+use trunkline_base::subject::{Transform, matches};
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
+use trunkline_jetstream::config::StreamConfig;
 use trunkline_jetstream::host::StoredSubject;
 use trunkline_jetstream::patterns::Patterns;
 
@@ -23,6 +24,8 @@ pub struct DeadLetters {
     pub account: String,
     pub(crate) stream: String,
     pub subject: String,
+    /// The subject after the stream's transform.
+    stored_as: String,
     #[serde(flatten)]
     pub stored: StoredSubject,
     /// Whether a durable consumer of their stream has acknowledged all of them.
@@ -41,19 +44,30 @@ pub(super) async fn count(
     consumers: &BTreeMap<String, Vec<ConsumerInfo>>,
 ) -> Result<BTreeMap<String, Vec<DeadLetters>>, Rejection> {
     let mut by_stream: BTreeMap<String, Vec<DeadLetters>> = BTreeMap::new();
-    for (shard, pairs) in candidates_by_shard(&subjects, account_streams, counted) {
+    for (shard, candidates) in candidates_by_shard(&subjects, account_streams, counted) {
+        let pairs: Vec<[String; 2]> = candidates
+            .iter()
+            .map(|candidate| [candidate.stream.clone(), candidate.stored_as.clone()])
+            .collect();
         let stored = scan.stored_subjects(shard, id, &pairs).await?;
-        for ([stream, subject], stored) in pairs.into_iter().zip(stored) {
+
+        for (candidate, stored) in candidates.into_iter().zip(stored) {
             let Some(stored) = stored else {
                 continue;
             };
+            let Candidate {
+                stream,
+                subject,
+                stored_as,
+            } = candidate;
             let mut stream_consumers = consumers.get(&stream).into_iter().flatten();
             let letters = DeadLetters {
                 is_handled: stream_consumers
-                    .any(|consumer| has_handled(consumer, &subject, stored.last_seq)),
+                    .any(|consumer| has_handled(consumer, &stored_as, stored.last_seq)),
                 account: account.to_owned(),
                 stream: stream.clone(),
                 subject,
+                stored_as,
                 stored,
             };
             by_stream.entry(stream).or_default().push(letters);
@@ -62,13 +76,20 @@ pub(super) async fn count(
     Ok(by_stream)
 }
 
-/// The `[stream, subject]` pairs that may hold dead letters, grouped by shard.
+/// A stream that may hold the dead letters of a subject.
+struct Candidate {
+    stream: String,
+    subject: String,
+    stored_as: String,
+}
+
+/// Finds the stream for each of `subjects`, and groups them by shard.
 fn candidates_by_shard(
     subjects: &BTreeSet<&str>,
     account_streams: &AccountStreams,
     counted: &[&StreamInfo],
-) -> BTreeMap<ShardId, Vec<[String; 2]>> {
-    let mut by_shard: BTreeMap<ShardId, Vec<[String; 2]>> = BTreeMap::new();
+) -> BTreeMap<ShardId, Vec<Candidate>> {
+    let mut by_shard: BTreeMap<ShardId, Vec<Candidate>> = BTreeMap::new();
     if subjects.is_empty() {
         return by_shard;
     }
@@ -83,13 +104,30 @@ fn candidates_by_shard(
         }
     }
     for subject in subjects {
-        if let Some(index) = patterns.matching(subject.as_bytes(), &meter).first() {
-            let name = &counted[*index as usize].config.name;
-            let pairs = by_shard.entry(account_streams.shards[name]).or_default();
-            pairs.push([name.clone(), (*subject).to_owned()]);
-        }
+        let Some(&index) = patterns.matching(subject.as_bytes(), &meter).first() else {
+            continue;
+        };
+        let config = &counted[index as usize].config;
+        let candidates = by_shard
+            .entry(account_streams.shards[&config.name])
+            .or_default();
+        candidates.push(Candidate {
+            stream: config.name.clone(),
+            subject: (*subject).to_owned(),
+            stored_as: transformed(config, subject).unwrap_or_else(|| (*subject).to_owned()),
+        });
     }
     by_shard
+}
+
+/// Returns the subject to which the stream's transform changes `subject`, if it does.
+fn transformed(config: &StreamConfig, subject: &str) -> Option<String> {
+    let rule = config.subject_transform.as_ref()?;
+    let transform = Transform::compile(&rule.source, &rule.destination).ok()?;
+    if transform.is_random() {
+        return None;
+    }
+    String::from_utf8(transform.apply(subject.as_bytes(), &mut |_| 0)?).ok()
 }
 
 fn has_handled(consumer: &ConsumerInfo, subject: &str, last_seq: u64) -> bool {

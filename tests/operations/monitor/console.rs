@@ -104,6 +104,43 @@ fn a_consumer_shows_its_messages_its_client_and_its_dead_letters() {
 }
 
 #[test]
+fn letters_are_counted_in_a_stream_that_transforms_their_subject() {
+    let server = StoringServer::start(Launch::trunkline(2));
+    let mut client = server.client();
+    client.add_stream("JOBS", r#""subjects":["jobs"]"#);
+    let transform = r#""subject_transform":{"src":"dead.>","dest":"kept.>"}"#;
+    client.add_stream("DEAD", &format!(r#""subjects":["dead.>"],{transform}"#));
+    let letters = r#""metadata":{"trunkline.dead_letter_subject":"dead.jobs"}"#;
+    client.add_consumer(
+        "JOBS",
+        "work",
+        &format!(r#""ack_policy":"explicit",{letters}"#),
+    );
+    client.store("jobs", b"1");
+    let jobs = client.fetch("JOBS", "work", 1, TEST_TIMEOUT);
+    client.ack(&jobs[0], "+TERM");
+
+    let first_row = |query: &str| {
+        let path = format!("/dashboard/list?fresh=1&of={query}");
+        let page = get(server.server().monitor(), &path).expect("the server replies");
+        page.json()["rows"][0].take()
+    };
+    assert!(wait_until(
+        TEST_TIMEOUT,
+        || first_row("letters")["messages"] == 1
+    ));
+    let row = first_row("letters");
+    assert_eq!(
+        [&row["subject"], &row["stored_as"]],
+        ["dead.jobs", "kept.jobs"]
+    );
+    assert_eq!(
+        first_row("troubles&search=letters_waiting")["stream"],
+        "DEAD"
+    );
+}
+
+#[test]
 fn one_trouble_of_a_stream_hides_no_other() {
     let server = StoringServer::start(Launch::trunkline(2));
     let mut client = server.client();
