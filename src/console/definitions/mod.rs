@@ -19,8 +19,10 @@
 //! |---|---|
 //! | `outcome` | the configuration that the server would store |
 //! | `diagnostics` | the keys that the server's parser rejects or ignores |
+//! | `durations` | the durations that were probably meant in another unit |
 
 mod diagnostics;
+mod durations;
 mod outcome;
 
 use data_encoding::BASE64URL_NOPAD;
@@ -149,6 +151,8 @@ fn check_definition<T: Definition>(
         Ok(stored) => (stored.settings(), None),
         Err(error) => (parsed.settings(), Some(error.description.into_owned())),
     };
+    hints.extend(durations::hints(&config));
+
     let differences = existing.map(|old| differences(&old.settings(), &config));
     Ok(DefinitionResult {
         config: Some(config),

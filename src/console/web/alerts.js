@@ -23,15 +23,17 @@ const HISTORY_KINDS = ["discarded", "consumer_expired"];
 export const countActive = ({ rows = [], total = 0 }) =>
   rows[0]?.level === "notice" ? 0 : total - rows.filter((/** @type {Row} */ row) => row.level === "notice").length;
 
+/** Follows a resource's name, unless its account is the default one. @type {(account?: string) => View} */
+export const inAccount = account => account && account !== "$G" && html` <span class="quiet">(${accountName(account)})</span>`;
+
 /** @type {(alert: Row) => View} */
 function resourceOf({ kind, about, account, stream, consumer, server, failure }) {
   if (kind.startsWith("slow_") && server) return link(about, "connections", { server });
-  const inAccount = account && account !== "$G" && html` <span class="quiet">(${accountName(account)})</span>`;
   if (stream) {
     const replica = about && !consumer && !failure && ` on ${plain(about)}`;
-    return html`<${Resource} account=${account} stream=${stream} consumer=${consumer} />${inAccount}${replica}`;
+    return html`<${Resource} account=${account} stream=${stream} consumer=${consumer} />${inAccount(account)}${replica}`;
   }
-  if (failure) return html`${plain(about)}${inAccount}`;
+  if (failure) return html`${plain(about)}${inAccount(account)}`;
   return account ? link(about, "account", { acc: account }) : link(about, "topology", {});
 }
 
@@ -117,12 +119,7 @@ const rowOf = alert => html`<${AlertRow} key=${keyOf(alert)} alert=${alert} />`;
 
 /** @type {(alerts: Row[], isTruncated: boolean) => View[]} */
 function groupedRows(alerts, isTruncated) {
-  /** @type {Map<string, Row[]>} */
-  const groups = new Map();
-  for (const alert of alerts) {
-    const key = [alert.level, alert.kind, alert.failure].join(" ");
-    groups.set(key, [...groups.get(key) ?? [], alert]);
-  }
+  const groups = Map.groupBy(alerts, alert => [alert.level, alert.kind, alert.failure].join(" "));
   return [...groups].flatMap(([key, similar]) => similar.length >= GROUP_MIN
     ? html`<${AlertGroup} key=${key} alerts=${similar} isTruncated=${isTruncated} />`
     : similar.map(rowOf));

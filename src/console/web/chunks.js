@@ -25,7 +25,7 @@ const CHUNK_WITHIN_MS = 30_000;
 const DIGEST = "SHA-256=";
 
 /** Base64 for URLs, with padding. @type {(data: Uint8Array) => string} */
-const encoded = data => btoa(Array.from(data, byte => String.fromCharCode(byte)).join("")).replaceAll("+", "-").replaceAll("/", "_");
+const encoded = data => data.toBase64({ alphabet: "base64url" });
 /** @type {(bucket: string, name: string) => string} */
 const infoSubject = (bucket, name) => `$O.${checkedName(bucket)}.M.${encoded(new TextEncoder().encode(name))}`;
 /** @type {(bucket: string, nuid: string) => string} */
@@ -92,7 +92,7 @@ export async function deleteObject(session, bucket, old) {
  */
 export async function putObject(session, config, old, object, file, { signal, report }) {
   const { bucket } = object;
-  const nuid = Array.from(crypto.getRandomValues(new Uint8Array(11)), byte => byte.toString(16).padStart(2, "0")).join("");
+  const nuid = crypto.getRandomValues(new Uint8Array(11)).toHex();
   const limits = [CHUNK_BYTES, session.connection.info?.max_payload, config.max_msg_size];
   const chunkBytes = Math.min(...limits.filter(limit => limit > 0));
   const hash = sha256.create();

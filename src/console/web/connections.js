@@ -6,10 +6,10 @@ import { Chart } from "./charts.js";
 import { Ask } from "./dialogs.js";
 import { bytes, count, endpoint, noAnswer, plain, some, time } from "./format.js";
 import { store } from "./jetstream.js";
-import { useSession } from "./login.js";
+import { useSessionIn } from "./login.js";
 import { TROUBLE } from "./overview.js";
 import { accountName, useList, useRow } from "./polling.js";
-import { Facts, isEmpty, List, number, Pending, Table, text } from "./table.js";
+import { Facts, List, ListStatus, number, Pending, Table, text } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./address.js").Place} Place */
@@ -61,8 +61,7 @@ function fitting(subjects) {
 /** The connections that get the messages of a consumer, which delivers to `inboxes`. @type {(props: {acc: string, inboxes: string[]}) => View} */
 export function ClientsOfConsumer({ acc, inboxes }) {
   const answer = useList("clients_of_consumer", { acc, inboxes: fitting(inboxes).join(" "), sort: "cid" });
-  return html`<${Pending} answer=${answer} />
-    ${isEmpty(answer) && html`<p class="quiet">No connection of this account in this cluster has subscribed to its messages.</p>`}
+  return html`<${ListStatus} answer=${answer} missing="clients" empty="No connection of this account in this cluster has subscribed to its messages." />
     <${Table} columns=${COLUMNS} rows=${answer.data?.rows ?? []} />`;
 }
 
@@ -102,9 +101,9 @@ function Subscriptions({ place: { server, cid } }) {
 
 /** Only a user of the system account may close a connection. @type {(props: {one: Row}) => View} */
 function Kick({ one }) {
-  const session = useSession();
+  const session = useSessionIn(one.system_account);
   if (one.stop || !one.system_account) return null;
-  if (!session || ![null, one.system_account].includes(session.account)) return html`<p class="quiet">Log in to the system account to close it.</p>`;
+  if (!session) return html`<p class="quiet">Log in to the system account to close it.</p>`;
   const kick = () => store(session, `$SYS.REQ.SERVER.${one.server_id}.KICK`, JSON.stringify({ cid: one.cid }));
   return html`<${Ask} danger label="Close" verb="Close connection" title="Close connection ${one.cid}?" run=${kick}>
     <p>Server ${plain(one.server)} disconnects ${plain(one.name) || "the client"} at ${endpoint(one)}. Most clients reconnect at once.</p>

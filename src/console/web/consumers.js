@@ -9,14 +9,14 @@ import { AlertTable } from "./alerts.js";
 import { Chart, lagsOf, Trend } from "./charts.js";
 import { ClientsOfConsumer } from "./connections.js";
 import { Ask, Editor, Field } from "./dialogs.js";
-import { count, limit, noAnswer, plain, some, span, time } from "./format.js";
+import { count, limit, plain, some, span, time } from "./format.js";
 import { Timeline } from "./history.js";
-import { ANSWER_WITHIN_MS, changeStream, checkedName, confirm, confirmNew, getMessage, hintsOf, subjectsIn } from "./jetstream.js";
+import { ANSWER_WITHIN_MS, api, changeStream, confirm, filtersOf, getMessage, hintsOf, saveConsumer, subjectsIn } from "./jetstream.js";
 import { ConsumerLedger, Rates } from "./ledger.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { ACCOUNT, TROUBLE } from "./overview.js";
 import { accountName, useRow } from "./polling.js";
-import { Facts, List, number, Pending, Table, text } from "./table.js";
+import { Absent, Facts, FirstRows, List, number, Pending, text } from "./table.js";
 import { amount, duration } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -45,9 +45,6 @@ export const CONSUMER_COLUMNS = [
   number("Waiting pulls", "waiting"),
   { title: "Lag", cell: row => html`<${Trend} points=${lagsOf(row)} />` },
 ];
-
-/** @type {(config: Row) => string[]} */
-const filtersOf = config => config.filter_subjects ?? (config.filter_subject ? [config.filter_subject] : []);
 
 /** @type {(config: Row) => string | undefined} */
 const deadLetterSubjectOf = config => config.metadata?.[DEAD_LETTER_KEY]?.replace(/^false$/i, "");
@@ -90,12 +87,8 @@ const SETTINGS = [
 
 /** @type {(session: Session, stream: Row, action: string) => (config: Row, confirmed: Doubt | null) => Promise<Row>} */
 const saver = (session, stream, action) => async (config, confirmed) => {
-  const call = `CONSUMER.CREATE.${stream.name}.${checkedName(config.durable_name || config.name)}`;
-  if (action === "create") await confirmNew({ kind: "consumer", config }, confirmed);
-  else await confirm(session, stream, { consumer: config }, confirmed, await hintsOf({ kind: "consumer", config }));
-  // As the client libraries do, so that permissions can name the filter.
-  const subject = config.filter_subject ? `${call}.${config.filter_subject}` : call;
-  return changeStream(session, stream, subject, { stream_name: stream.name, config, action });
+  await confirm(session, stream, { consumer: config }, confirmed, await hintsOf({ kind: "consumer", config }));
+  return saveConsumer(session, stream.name, config, action);
 };
 
 /** @type {(props: {session: Session, stream: Row}) => View} */
@@ -116,17 +109,14 @@ function millisecondsIn(label, text) {
 
 /** @type {(props: {session: Session, stream: Row, info: Row}) => View} */
 function Move({ session, stream, info }) {
-  /** The first message at or after a time. @type {(at: Date) => Promise<number | undefined>} */
-  async function sequenceAt(at) {
-    if (Number.isNaN(at.getTime())) throw new Error("This time is too far away.");
-    return (await getMessage(session, stream.name, { start_time: at.toISOString() }))?.seq;
-  }
   /** @type {(values: Row) => Promise<Row>} */
   async function move({ seq, at, ago }) {
     if ([seq, at, ago.trim()].filter(Boolean).length !== 1) throw new Error("Fill in one of the three fields.");
     const end = (await changeStream(session, stream, `STREAM.INFO.${stream.name}`)).state.last_seq + 1;
     if (Number(seq) > end) throw new Error(`The stream's next message will be #${end}. A later sequence would skip messages that are not published yet.`);
-    const next = seq ? Number(seq) : await sequenceAt(new Date(at || Date.now() - millisecondsIn("Time ago", ago))) ?? end;
+    const start_time = !seq && new Date(at || Date.now() - millisecondsIn("Time ago", ago)).toJSON();
+    if (start_time === null) throw new Error("This time is too far away.");
+    const next = seq ? Number(seq) : (await getMessage(session, stream.name, { start_time }))?.seq ?? end;
     return changeStream(session, stream, `CONSUMER.RESET.${stream.name}.${info.name}`, { seq: next });
   }
   return html`<${Ask} danger label="Move" verb="Move consumer" title="Move consumer ${plain(info.name)}" run=${move}>
@@ -165,12 +155,8 @@ function PendingMessages({ session, stream, acc, info }) {
     { title: "Waiting for", cell: row => `${AWAITED[row.awaits]}${row.awaits === "ack" && row.held_ms ? `, for ${span(row.held_ms / 1000)}` : ""}` },
   ];
   if (session && stream) columns.push({ title: "Actions", cell: row => html`<${Terminate} session=${session} stream=${stream} info=${info} message=${row} />` });
-  return html`<section aria-label="Pending acks">
-    <h2>Pending acks <span class="quiet">${count(info.num_ack_pending)}</span></h2>
-    <p class="quiet">${rows.length ? "These messages were delivered but not acknowledged. The first one blocks the ack floor." : "No pending acks."}
-      ${rows.length > 0 && info.num_ack_pending > rows.length && ` The first ${rows.length} are shown.`}</p>
-    <${Table} columns=${columns} rows=${rows} />
-  </section>`;
+  return html`<${FirstRows} title="Pending acks" total=${info.num_ack_pending} columns=${columns} rows=${rows}
+    note="These messages were delivered but not acknowledged. The first one blocks the ack floor." />`;
 }
 
 /** @type {(props: {acc: string, inboxes: string[]}) => View} */
@@ -189,7 +175,7 @@ function Actions({ session, stream, info }) {
   /** @type {(values: Row, confirmed: Doubt | null) => Promise<void>} */
   async function remove(_, confirmed) {
     await confirm(session, stream, { delete_consumer: info.name }, confirmed);
-    await changeStream(session, stream, `CONSUMER.DELETE.${names}`);
+    await api(session, `CONSUMER.DELETE.${names}`);
     location.assign(href("stream", { acc: stream.account, stream: stream.name }));
   }
   return html`
@@ -211,8 +197,6 @@ function Actions({ session, stream, info }) {
 
 /** The keys that are blocked longest, of a consumer with order by key. @type {(props: {acc: string, stream: string, order: Row}) => View} */
 function BlockedKeys({ acc, stream, order }) {
-  /** @type {Row[]} */
-  const rows = order.longest_blocked ?? [];
   /** @type {import("./table.js").Column[]} */
   const columns = [
     text("Key", "key"),
@@ -221,11 +205,8 @@ function BlockedKeys({ acc, stream, order }) {
     { title: "Since", cell: row => time(row.since) },
     number("Deferred", "num_deferred"),
   ];
-  return html`<section aria-label="Blocked keys">
-    <h2>Blocked keys <span class="quiet">${count(order.blocked_keys ?? 0)}</span></h2>
-    <p class="quiet">${rows.length ? "These keys have been blocked longest. A key's later messages wait until its in-flight message is finished." : "No blocked keys."}</p>
-    <${Table} columns=${columns} rows=${rows} />
-  </section>`;
+  return html`<${FirstRows} title="Blocked keys" total=${order.blocked_keys ?? 0} columns=${columns} rows=${order.longest_blocked ?? []}
+    note="These keys have been blocked longest. A key's later messages wait until its in-flight message is finished." />`;
 }
 
 /** @type {(props: {place: Place}) => View} */
@@ -236,15 +217,11 @@ export function Consumer({ place: { acc, stream, consumer } }) {
   const row = answer.data?.rows[0];
   const info = row?.detail;
   const timeline = html`<${Timeline} acc=${acc} stream=${stream} consumer=${consumer} />`;
-  if (!row && answer.data?.silent && !parent?.offline) {
-    return html`<${Pending} answer=${answer} /><p class="warning">${noAnswer(answer.data)}. Consumer ${plain(consumer)} of ${streamLink(acc, stream)} may be there.</p>${timeline}`;
-  }
   if (!info) {
-    const state = parent?.offline ? "is unavailable, because the stream is offline" : "does not exist";
+    const name = html`Consumer ${plain(consumer)} of ${streamLink(acc, stream)}`;
     // The consumer's details need a login on the console's own port, but its history does not.
-    return html`<${Pending} answer=${answer} />
-      ${answer.data && html`<p>Consumer ${plain(consumer)} of ${streamLink(acc, stream)} ${state}.</p>`}
-      ${(answer.data || answer.error) && timeline}`;
+    return html`${parent?.offline ? html`<${Pending} answer=${answer} /><p>${name} is unavailable, because the stream is offline.</p>`
+      : html`<${Absent} answer=${answer} verdict="does not exist">${name}<//>`}${(answer.data || answer.error) && timeline}`;
   }
   const { config } = info;
   const lags = lagsOf(row);

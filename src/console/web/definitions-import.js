@@ -4,12 +4,10 @@
 // judge each definition against what exists, and not against the others in the file.
 //
 // An import creates origins before their copies, creates sealed streams unsealed, and continues
-// after a rejected definition. A duration below 100 ms gets a hint, because its unit is probably
-// wrong.
+// after a rejected definition.
 
 import { reason } from "./format.js";
-import { api, checkedName, checkedSubject, effectOf, exceeds, readingsOf, store } from "./jetstream.js";
-import { shortDurations } from "./units.js";
+import { api, checkedName, effectOf, exceeds, readingsOf, saveConsumer, store } from "./jetstream.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./login.js").Session} Session */
@@ -29,16 +27,7 @@ const NO_CONSUMER = 10014;
 const NAME_MISMATCH = 10056;
 
 /** The definitions of each stream, with the stream's own first. @type {<T extends Definition>(definitions: T[]) => Map<string, T[]>} */
-function byStream(definitions) {
-  const groups = new Map();
-  for (const one of definitions) {
-    const group = groups.get(one.stream) ?? [];
-    groups.set(one.stream, group);
-    if (one.consumer) group.push(one);
-    else group.unshift(one);
-  }
-  return groups;
-}
+const byStream = definitions => Map.groupBy(definitions.toSorted((one, other) => Number(!other.consumer) - Number(!one.consumer)), one => one.stream);
 
 /** Each stream after its origins in this account, and directly before its consumers. @type {(steps: Step[]) => Step[]} */
 function ordered(steps) {
@@ -89,9 +78,9 @@ async function lookUp(session, definitions, work) {
 
 /** @type {(session: Session, found: Found, reading: import("./jetstream.js").Reading) => Promise<Step>} */
 async function stepOf(session, { stream, consumer, config, info, isOfNewStream, failure }, { config: stored, error, differences, hints }) {
-  const step = { stream, consumer, config, stored, hints: [...hints, ...shortDurations(stored ?? {})] };
+  const step = { stream, consumer, config, stored, hints };
   if (failure || !stored) return { ...step, state: "failed", note: failure ?? error };
-  if (info && !differences.length) return { ...step, state: "same", hints };
+  if (info && !differences.length) return { ...step, state: "same" };
   if (error) return { ...step, state: "failed", note: error };
 
   const saved = info || !stored.sealed ? stored : { ...stored, sealed: false };
@@ -133,12 +122,8 @@ export async function planImport(session, definitions, work) {
 }
 
 /** @type {(session: Session, step: Step, action: "create" | "update") => Promise<Row>} */
-function save(session, { stream, consumer, stored }, action) {
-  if (!consumer) return api(session, `STREAM.${action.toUpperCase()}.${stream}`, stored);
-  // As the client libraries do, so that permissions can name the filter.
-  const filter = stored?.filter_subject ? `.${checkedSubject(stored.filter_subject, true)}` : "";
-  return api(session, `CONSUMER.CREATE.${stream}.${checkedName(consumer)}${filter}`, { stream_name: stream, config: stored, action });
-}
+const save = (session, { stream, consumer, stored = {} }, action) =>
+  consumer ? saveConsumer(session, stream, stored, action) : api(session, `STREAM.${action.toUpperCase()}.${stream}`, stored);
 
 /** The user has agreed to the differences and the warning of the preview, and to no others. @type {(session: Session, step: Step) => Promise<Step>} */
 async function update(session, step) {

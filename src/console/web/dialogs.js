@@ -104,6 +104,12 @@ export function Ask(props) {
     ${open && html`<${Dialog} ...${open} close=${() => set(null)} />`}`;
 }
 
+/** A form that passes the texts of its fields to `run`. @type {(props: {run: (values: Record<string, string>) => unknown} & Row) => View} */
+export const Form = ({ run, ...rest }) => html`<form ...${rest} onSubmit=${(/** @type {SubmitEvent & {target: HTMLFormElement}} */ event) => {
+  event.preventDefault();
+  run(/** @type {Record<string, string>} */ (Object.fromEntries(new FormData(event.target, event.submitter))));
+}} />`;
+
 /** One field of a form. @type {(props: {label: string, name: string, value?: unknown, options?: string[], rows?: number} & Row) => View} */
 export function Field({ label, value = "", options, rows, ...rest }) {
   if (options) {

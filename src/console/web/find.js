@@ -1,7 +1,7 @@
 // Finds messages of a stream by their time, their id or a text.
 
 import { html, useEffect, useState } from "./vendor/views.js";
-import { Field } from "./dialogs.js";
+import { Field, Form } from "./dialogs.js";
 import { bytes, plain, reason, some } from "./format.js";
 import { checkedSubject } from "./jetstream.js";
 import { BYTES_MAX, MATCHES_MAX, MESSAGES_MAX, scan, START } from "./scan.js";
@@ -62,11 +62,10 @@ export function Find({ session, stream, subject, show }) {
     })().catch(error => note({ phase: "stopped", error: reason(error) }));
     return () => void (isWanted = false);
   }, [session, wanted, isRunning]);
-  /** @type {(event: SubmitEvent & {target: HTMLFormElement}) => void} */
-  function submit(event) {
-    event.preventDefault();
+  /** @type {(values: Record<string, string>) => void} */
+  function submit(values) {
     try {
-      set({ wanted: wantedOf(Object.fromEntries(new FormData(event.target))), progress: START, phase: "running" });
+      set({ wanted: wantedOf(values), progress: START, phase: "running" });
     } catch (error) {
       set({ ...NONE, error: reason(error) });
     }
@@ -79,7 +78,7 @@ export function Find({ session, stream, subject, show }) {
   }
   return html`<section aria-label="Find">
     <h3>Find messages</h3>
-    <form class="fields inline" onSubmit=${submit}>
+    <${Form} class="fields inline" run=${submit}>
       <${Field} label="Since (your local time)" name="since" type="datetime-local" step="1" min="1970-01-02T00:00" max="2200-01-01T00:00" />
       <${Field} label="Subject" name="about" placeholder="all" value=${subject} />
       <${Field} label="Nats-Msg-Id" name="msg_id" />
@@ -88,7 +87,7 @@ export function Find({ session, stream, subject, show }) {
         <button class="main">Find</button>
         ${wanted && !progress.isAtEnd && html`<button type="button" onClick=${toggle}>${isRunning ? "Stop" : "Continue"}</button>`}
       </div>
-    </form>
+    <//>
     ${error && html`<p class="critical" role="alert">${error}</p>`}
     ${wanted && html`<${Extent} progress=${progress} lastSeq=${Number(stream.last_seq) || 0} /><p role="status">${stateOf(search)}</p>`}
     ${progress.matches.map(({ message, excerpt }) => show(message, excerpt && marked(excerpt)))}

@@ -2,6 +2,7 @@
 
 import { html, useEffect, useState } from "./vendor/views.js";
 import { streamLink } from "./address.js";
+import { Form } from "./dialogs.js";
 import { PROGRAMS, STREAM, SUBJECT, SUBJECTS } from "./first-programs.js";
 import { reason } from "./format.js";
 import { api, getMessage, store } from "./jetstream.js";
@@ -30,11 +31,6 @@ function Steps({ session }) {
     const { stream, seq } = await store(session, SUBJECT, payload);
     setMessage(await getMessage(session, stream, { seq }));
   }
-  /** @type {(event: SubmitEvent & {target: HTMLFormElement}) => void} */
-  function submit(event) {
-    event.preventDefault();
-    attempt(publishAndRead(String(new FormData(event.target).get("payload"))));
-  }
   return html`
     <h3>1. Create a stream</h3>
     <div class="row">
@@ -44,10 +40,10 @@ function Steps({ session }) {
         : html`<button type="button" class="main" onClick=${() => attempt(create())}>Create stream</button>`}
     </div>
     <h3>2. Publish a message</h3>
-    <form class="row" onSubmit=${submit}>
+    <${Form} class="row" run=${(/** @type {Record<string, string>} */ { payload }) => attempt(publishAndRead(payload))}>
       <label>To <code>${SUBJECT}</code> <input name="payload" autocomplete="off" defaultValue="Hello, world" /></label>
       <button class=${isCreated && !message ? "main" : undefined} disabled=${!isCreated}>Publish</button>
-    </form>
+    <//>
     ${error && html`<p class="critical" role="alert">${error}</p>`}
     <h3>3. Read it from the stream</h3>
     ${message

@@ -2,9 +2,10 @@
 
 import { html } from "./vendor/views.js";
 import { change, link, Resource } from "./address.js";
+import { inAccount } from "./alerts.js";
 import { plain } from "./format.js";
 import { accountName, useList } from "./polling.js";
-import { isEmpty, List, Pending, Table, Timestamp, Unanswered } from "./table.js";
+import { List, ListStatus, Table, Timestamp } from "./table.js";
 import { withUnit } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -22,12 +23,6 @@ const ACCOUNTS_MAX = 1000;
 
 /** @type {(field: string, value: unknown) => string} */
 const settingOf = (field, value) => plain(withUnit(field.replace(/^consumer_limits\./, ""), value ?? null));
-
-/** @type {(event: Row) => View} */
-function resourceOf({ account, stream, consumer }) {
-  const inAccount = account !== "$G" && html` <span class="quiet">(${accountName(account)})</span>`;
-  return html`<${Resource} account=${account} stream=${stream} consumer=${consumer} />${inAccount}`;
-}
 
 /** The changed settings. Those of a new stream or consumer are many, so they start collapsed. @type {(event: Row) => View} */
 function changesOf({ action, changes = [] }) {
@@ -68,7 +63,7 @@ function unfinishedOf({ unfinished, discarded, intended }) {
 /** @type {Column[]} */
 const COLUMNS = [
   { title: "Time", kind: "when", cell: event => html`<${Timestamp} at=${event.time} />` },
-  { title: "Resource", kind: "resource", cell: resourceOf },
+  { title: "Resource", kind: "resource", cell: ({ account, stream, consumer }) => html`<${Resource} account=${account} stream=${stream} consumer=${consumer} />${inAccount(account)}` },
   { title: "Event", kind: "summary", cell: summaryOf },
   { title: "By", kind: "actor", cell: actorOf },
   { title: "Unfinished messages", kind: "number", cell: unfinishedOf },
@@ -90,9 +85,7 @@ function LatestEvents({ title, only, limit, empty }) {
       <h2>${title}</h2>
       ${total > 0 && html`<div class="row end">${link("View all events", "history", { acc, stream, consumer })}</div>`}
     </div>
-    <${Pending} answer=${answer} />
-    <${Unanswered} answer=${answer} missing="events" />
-    ${isEmpty(answer) && html`<p class="quiet">${empty}</p>`}
+    <${ListStatus} answer=${answer} missing="events" empty=${empty} />
     <${EventTable} columns=${COLUMNS} rows=${rows} />
   </section>`;
 }

@@ -4,7 +4,6 @@
 import { Doubt } from "./dialogs.js";
 import { reason, some } from "./format.js";
 import { askText } from "./polling.js";
-import { shortDurations } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./login.js").Session} Session */
@@ -42,6 +41,9 @@ export function checkedSubject(subject, mayHaveWildcards = false) {
 /** The subjects in a field. A comma may come before a space. @type {(text: string) => string[]} */
 export const subjectsIn = text => text.split(/,?\s+/).filter(Boolean);
 
+/** The filter subjects of a consumer's configuration. @type {(config: Row) => string[]} */
+export const filtersOf = config => config.filter_subjects ?? (config.filter_subject ? [config.filter_subject] : []);
+
 /** @type {(text?: string) => string} */
 export function checkedName(text) {
   if (!text || /[\s.*>/\\]/.test(text)) throw new Error("A name is needed, without spaces and without . * > / \\");
@@ -58,6 +60,15 @@ export function optionsOf({ nats }, headers) {
 /** @type {(message: import("./vendor/nats.js").Message) => Message} */
 export const received = ({ subject, reply, headers, data }) =>
   ({ subject, reply, data, headers: [...headers ?? []].flatMap(([key, values]) => values.map(value => [key, value])) });
+
+/** Publishes a message, and returns the server's refusal of it, if there is one. @type {(session: Session, subject: string, payload: string, options: object) => Promise<Error | undefined>} */
+export async function publish(session, subject, payload, options) {
+  session.refusal = undefined;
+  session.connection.publish(subject, payload, options);
+  // A refusal comes before the answer to the flush, and is noted a moment later.
+  await session.connection.flush();
+  return new Promise(resolve => setTimeout(() => resolve(session.refusal)));
+}
 
 /** A number of JavaScript has 53 bits. Larger ones keep their digits, to be sent back. @type {(key: string, value: unknown, context?: {source?: string}) => unknown} */
 export const exactly = (_, value, context) =>
@@ -78,10 +89,8 @@ export async function store(session, subject, data, headers = [], timeout = ANSW
 }
 
 /** Compressed with zlib, in base64 for URLs. @type {(text: Blob) => Promise<string>} */
-async function packedOf(text) {
-  const data = new Uint8Array(await new Response(text.stream().pipeThrough(new CompressionStream("deflate"))).arrayBuffer());
-  return btoa(Array.from(data, byte => String.fromCharCode(byte)).join("")).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
-}
+const packedOf = text => new Response(text.stream().pipeThrough(new CompressionStream("deflate"))).bytes()
+  .then(data => data.toBase64({ alphabet: "base64url", omitPadding: true }));
 
 /** Asks in one request, or by halves if that would be too long. @type {(questions: Question[]) => Promise<Reading[]>} */
 async function readTogether(questions) {
@@ -145,10 +154,15 @@ export async function effectOf(session, stream, change) {
 export const exceeds = (effect, agreed) => Boolean(effect.text && !agreed.text)
   || /** @type {const} */ (["removed", "unfinished"]).some(key => effect[key] > (agreed[key] && agreed[key] * 1.1 + 10));
 
+/** Creates or updates a consumer. As in the client libraries, the subject has the filter, so that permissions can name it. @type {(session: Session, stream: string, config: Row, action: string) => Promise<Row>} */
+export function saveConsumer(session, stream, config, action) {
+  const filter = config.filter_subject ? `.${checkedSubject(config.filter_subject, true)}` : "";
+  return api(session, `CONSUMER.CREATE.${stream}.${checkedName(config.durable_name || config.name)}${filter}`, { stream_name: stream, config, action });
+}
+
 /** Asks the user before a change removes messages, and again if it would remove many more by then. @type {(session: Session, stream: Row, change: Row, confirmed: Doubt | null, hints?: string[]) => Promise<void>} */
 export async function confirm(session, stream, change, confirmed, hints = []) {
-  await checkAccount(session, stream);
-  const effect = await effectOf(session, stream, change);
+  const effect = await effectOf(session, await checkAccount(session, stream), change);
   const text = [effect.text, ...hints].filter(Boolean).join(" ");
   if (confirmed ? exceeds(effect, /** @type {Effect} */ (confirmed.cause)) : text) throw new Doubt(text, { cause: effect });
 }
@@ -157,22 +171,11 @@ export async function confirm(session, stream, change, confirmed, hints = []) {
 export async function hintsOf(question) {
   const [{ config, error, isTooLarge, hints }] = await readingsOf([question]);
   if (!config && !isTooLarge) throw new Error(error);
-  return [...hints, ...shortDurations(config ?? {})];
-}
-
-/** Asks the user before something is created whose configuration has hints. @type {(question: Question, confirmed: Doubt | null) => Promise<void>} */
-export async function confirmNew(question, confirmed) {
-  const hints = await hintsOf(question);
-  if (hints.length && !confirmed) throw new Doubt(hints.join(" "));
+  return hints;
 }
 
 /** The bytes of base64, in either alphabet. @type {(text?: string) => Uint8Array<ArrayBuffer>} */
-export function decoded(text = "") {
-  const letters = atob(text.replaceAll("-", "+").replaceAll("_", "/"));
-  const data = new Uint8Array(letters.length);
-  for (let at = 0; at < data.length; at++) data[at] = letters.charCodeAt(at);
-  return data;
-}
+export const decoded = (text = "") => Uint8Array.fromBase64(text.replaceAll("-", "+").replaceAll("_", "/"));
 
 /** A stored message. Null if there is none. @type {(session: Session, stream: string, which: Row) => Promise<Message | null>} */
 export async function getMessage(session, stream, which) {
@@ -186,6 +189,12 @@ export async function getMessage(session, stream, which) {
   const lines = new TextDecoder().decode(decoded(message.hdrs)).split("\r\n").slice(1);
   const headers = lines.filter(line => line.includes(":")).map(line => line.split(/:\s*(.*)/s, 2));
   return { ...message, headers, data: decoded(message.data) };
+}
+
+/** At most `count` messages of a subject, from a sequence on. @type {(session: Session, stream: string, subject: string, seq: number, count: number) => Promise<Message[]>} */
+export async function getMessages(session, stream, subject, seq, count) {
+  const message = count > 0 && await getMessage(session, stream, { seq, next_by_subj: subject });
+  return message ? [message, ...await getMessages(session, stream, subject, Number(message.seq) + 1, count - 1)] : [];
 }
 
 /** @type {(message: Message, key: string) => string | undefined} */

@@ -3,10 +3,10 @@
 import { html, useState } from "./vendor/views.js";
 import { Ask, Field } from "./dialogs.js";
 import { plain, some, time } from "./format.js";
-import { changeStream, checkedSubject, getMessage, headerOf, store, WRONG_SEQUENCE } from "./jetstream.js";
+import { changeStream, checkedSubject, getMessage, getMessages, headerOf, store, WRONG_SEQUENCE } from "./jetstream.js";
 import { Payload, payloadText } from "./payload.js";
 import { accountName, useLoaded } from "./polling.js";
-import { Table } from "./table.js";
+import { Pending, Table } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./login.js").Session} Session */
@@ -41,15 +41,12 @@ const REVISIONS = [
 /** @type {(props: {session: Session, stream: Row, subject: string}) => View} */
 function History({ session, stream, subject }) {
   const [from, go] = useState(1);
-  const { data, error } = useLoaded(async () => {
-    const next = (/** @type {number} */ seq) => getMessage(session, stream.name, { seq, next_by_subj: subject });
-    const revisions = [];
-    let entry = await next(from);
-    for (; entry?.seq && revisions.length < PAGE_REVISIONS; entry = await next(entry.seq + 1)) revisions.unshift({ ...entry, key: entry.seq });
-    return { revisions, later: entry?.seq };
+  const answer = useLoaded(async () => {
+    const entries = await getMessages(session, stream.name, subject, from, PAGE_REVISIONS + 1);
+    return { revisions: entries.slice(0, PAGE_REVISIONS).map(entry => ({ ...entry, key: entry.seq })).reverse(), later: entries[PAGE_REVISIONS]?.seq };
   }, [session, from]);
-  if (error) return html`<p class="critical" role="alert">${error}</p>`;
-  if (!data) return html`<p class="quiet">Loading…</p>`;
+  const { data } = answer;
+  if (!data || answer.error) return html`<${Pending} answer=${answer} />`;
   const kept = stream.detail.config.max_msgs_per_subject;
   return html`
     <p class="quiet">${some(data.revisions.length, "revision")}, the newest first. The bucket keeps ${kept > 0 ? some(kept, "revision") : "all revisions"} of each key.</p>

@@ -9,7 +9,7 @@ import { LoginHint, useSessionIn } from "./login.js";
 import { Messages, OwnStream } from "./messages.js";
 import { ACCOUNT, TROUBLE } from "./overview.js";
 import { useList, useLoaded, useRow } from "./polling.js";
-import { isEmpty, List, Pending, Unanswered } from "./table.js";
+import { List, ListStatus, Pending } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./address.js").Place} Place */
@@ -53,10 +53,8 @@ function AllSubjects({ place }) {
   const total = stored.reduce((sum, one) => sum + one.messages, 0);
   return html`<section aria-label="Dead letters">
       <h2>Dead letters ${answer.data && html`<span class="quiet">${count(total)}</span>`}</h2>
-      <${Pending} answer=${answer} />
+      <${ListStatus} answer=${answer} missing="dead letters" empty="No consumer's dead-letter subject has letters. Those of a deleted consumer are on their stream's page." />
       <${AlertTable} rows=${troubles.filter(one => one.kind === "letters_waiting" && (!place.acc || one.account === place.acc))} />
-      <${Unanswered} answer=${answer} missing="dead letters" />
-      ${isEmpty(answer) && html`<p class="quiet">No consumer's dead-letter subject has letters. Those of a deleted consumer are on their stream's page.</p>`}
       ${answer.data?.total > stored.length && html`<p class="warning">Only the ${SUBJECTS_MAX} subjects with the most dead letters are counted.</p>`}
     </section>
     <${List} of="consumers" title="Consumers with a dead-letter subject" columns=${columnsFor(answer.data?.silent ? undefined : answer.data?.rows)} sort="trouble" place=${place}
@@ -67,9 +65,11 @@ function AllSubjects({ place }) {
 function OfStream({ session, acc, name, subject }) {
   const answer = useRow("streams", { acc: acc ?? session.account, stream: name });
   const stream = answer.data?.rows[0];
+  const letters = useList("letters", { acc: acc ?? session.account, limit: SUBJECTS_MAX }).data?.rows.find((/** @type {Row} */ one) => one.subject === subject);
+  const storedAs = letters?.stored_as ?? subject;
   return html`<${Pending} answer=${answer} />
     ${answer.data && !stream && html`<p class="warning">Your login's stream ${plain(name)} is in another account, or its server has not answered.</p>`}
-    ${stream && html`<${OwnStream} session=${session} stream=${stream}><${Messages} session=${session} stream=${stream} subject=${subject} /><//>`}`;
+    ${stream && html`<${OwnStream} session=${session} stream=${stream}><${Messages} key=${storedAs} session=${session} stream=${stream} subject=${storedAs} /><//>`}`;
 }
 
 /** @type {(props: {session: Session, acc: string, subject: string}) => View} */

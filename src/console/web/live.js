@@ -2,9 +2,9 @@
 
 import { html, useEffect, useState } from "./vendor/views.js";
 import { change, link } from "./address.js";
-import { Field } from "./dialogs.js";
+import { Field, Form } from "./dialogs.js";
 import { plain, reason, some, span } from "./format.js";
-import { checkedSubject, optionsOf, received } from "./jetstream.js";
+import { checkedSubject, optionsOf, publish, received } from "./jetstream.js";
 import { LoginHint, useSession } from "./login.js";
 import { MessageView } from "./messages.js";
 
@@ -53,21 +53,20 @@ function Follow({ session, subject }) {
       stop(error);
     }
   }, [session, followed]);
-  /** @type {(event: SubmitEvent & {target: HTMLFormElement}) => void} */
-  function submit(event) {
-    event.preventDefault();
-    const wanted = String(new FormData(event.target).get("subject")).trim();
+  /** @type {(values: Record<string, string>) => void} */
+  function submit(values) {
+    const wanted = values.subject.trim();
     change({ subject: wanted });
     follow(followed ? "" : wanted);
   }
   const isSubscribed = followed && followed === seen.subject;
   return html`<section aria-label="Subscribe">
     <h2>Subscribe to a subject</h2>
-    <form class="row" onSubmit=${submit}>
+    <${Form} class="row" run=${submit}>
       <label>Subject <input name="subject" placeholder="orders.>" required spellcheck="false" readonly=${Boolean(followed)} defaultValue=${subject} /></label>
       <button class="main">${followed ? "Stop" : "Subscribe"}</button>
       ${(isSubscribed || seen.total > 0) && html`<span class="quiet">${some(seen.total, "message")}, the newest first</span>`}
-    </form>
+    <//>
     ${seen.error && html`<p class="critical" role="alert">${seen.error}</p>`}
     ${seen.messages.map((message, age) => html`<${MessageView} key=${seen.total - age} message=${message} />`)}
   </section>`;
@@ -82,10 +81,8 @@ const headersOf = text => text.split("\n").filter(line => line.trim()).map(line 
 /** @type {(props: {session: Session}) => View} */
 function Publish({ session }) {
   const [outcome, tell] = useState(/** @type {View} */ (null));
-  /** @type {(event: SubmitEvent & {target: HTMLFormElement}) => Promise<void>} */
-  async function submit(event) {
-    event.preventDefault();
-    const values = /** @type {Record<string, string>} */ (Object.fromEntries(new FormData(event.target, event.submitter)));
+  /** @type {(values: Record<string, string>) => Promise<void>} */
+  async function submit(values) {
     tell(null);
     try {
       const [subject, options] = [checkedSubject(values.subject.trim()), optionsOf(session, headersOf(values.headers))];
@@ -94,12 +91,8 @@ function Publish({ session }) {
         const reply = { ...received(await session.connection.request(subject, values.payload, options)), time: new Date().toISOString() };
         return tell(html`<p class="good">Reply received after ${span((performance.now() - began) / 1000)}.</p><${MessageView} message=${reply} />`);
       }
-      session.refusal = undefined;
-      session.connection.publish(subject, values.payload, options);
-      // A refusal comes before the answer to the flush, and is noted a moment later.
-      await session.connection.flush();
-      await new Promise(resolve => setTimeout(resolve));
-      if (session.refusal) throw session.refusal;
+      const refusal = await publish(session, subject, values.payload, options);
+      if (refusal) throw refusal;
       tell(html`<p class="good">Published to ${plain(subject)}. Only a request shows whether a stream has stored it. ${link("Where did it go?", "trace", { subject })}</p>`);
     } catch (error) {
       tell(html`<p class="critical" role="alert">${reason(error)}</p>`);
@@ -107,12 +100,12 @@ function Publish({ session }) {
   }
   return html`<section aria-label="Publish">
     <h2>Publish or request</h2>
-    <form class="fields" onSubmit=${submit}>
+    <${Form} class="fields" run=${submit}>
       <${Field} label="Subject" name="subject" required />
       <${Field} label="Headers (one per line)" name="headers" rows=${2} placeholder="Name: value" />
       <${Field} label="Payload" name="payload" rows=${5} />
       <div class="row"><button class="main">Publish</button><button name="request" value="yes">Request</button></div>
-    </form>
+    <//>
     <div role="status">${outcome}</div>
   </section>`;
 }

@@ -1,10 +1,10 @@
 // Messages as text, and the messages of a stream, some at a time.
 
 import { html, useEffect, useRef, useState } from "./vendor/views.js";
-import { Ask } from "./dialogs.js";
+import { Ask, Form } from "./dialogs.js";
 import { Find } from "./find.js";
 import { bytes, plain, some, time } from "./format.js";
-import { api, checkAccount, checkedName, checkedSubject, getMessage, headerOf, LONG_REQUEST_MS, store } from "./jetstream.js";
+import { api, checkAccount, checkedName, checkedSubject, getMessage, getMessages, headerOf, LONG_REQUEST_MS, store } from "./jetstream.js";
 import { Payload } from "./payload.js";
 import { useLoaded } from "./polling.js";
 import { Pending } from "./table.js";
@@ -71,19 +71,12 @@ async function startBefore(next, end) {
 export function Messages({ session, stream, subject = "", first = 0 }) {
   const [wanted, want] = useState(/** @type {Row} */ ({ from: first || (subject ? 1 : undefined), filter: subject }));
   const answer = useLoaded(async () => {
-    const messages = [];
     const next_by_subj = checkedSubject(wanted.filter || ">", true);
     const next = (/** @type {number} */ seq) => getMessage(session, stream.name, { seq, next_by_subj });
     const end = async () => ((await getMessage(session, stream.name, { last_by_subj: next_by_subj }))?.seq ?? 0) + 1;
     // The page keeps its place while it is loaded again.
     const from = wanted.from ??= await startBefore(next, wanted.before ?? await end());
-    for (let seq = from; messages.length < PAGE_MESSAGES;) {
-      const message = await next(seq);
-      if (!message?.seq) break;
-      messages.push(message);
-      seq = message.seq + 1;
-    }
-    return { messages, from };
+    return { messages: await getMessages(session, stream.name, next_by_subj, from, PAGE_MESSAGES), from };
   }, [session, wanted], { version: `${stream.last_seq} ${stream.messages}` });
   const { data } = answer;
   const section = useRef(/** @type {HTMLElement | null} */ (null));
@@ -93,12 +86,8 @@ export function Messages({ session, stream, subject = "", first = 0 }) {
   /** @type {Message[]} */
   const messages = data?.messages ?? [];
   const letters = messages.filter(message => headerOf(message, `${LETTER}Subject`));
-  /** @type {(event: SubmitEvent & {target: HTMLFormElement}) => void} */
-  function submit(event) {
-    event.preventDefault();
-    const values = new FormData(event.target);
-    want({ from: Number(values.get("from")) || 1, filter: String(values.get("filter")).trim() });
-  }
+  /** @type {(values: Record<string, string>) => void} */
+  const submit = ({ from, filter }) => want({ from: Number(from) || 1, filter: filter.trim() });
   /** @type {(some: Message[], label: string) => View} */
   const resend = (some, label) => html`<${Ask} label=${label} verb="Republish" title="Republish ${some.length > 1 ? `${some.length} dead letters` : `dead letter #${some[0].seq}`}?" run=${async () => {
     for (const letter of some) await sendAgain(session, stream, letter);
@@ -120,12 +109,12 @@ export function Messages({ session, stream, subject = "", first = 0 }) {
   <//>`;
   return html`<${Find} session=${session} stream=${stream} subject=${subject} show=${found} />
   <section aria-label="Messages" ref=${section}>
-    <form class="row" key=${from} onSubmit=${submit}>
+    <${Form} class="row" key=${from} run=${submit}>
       <h3>Messages</h3>
       <label>From <input name="from" type="number" min="1" defaultValue=${from} /></label>
       <label>Subject <input name="filter" placeholder="all" spellcheck="false" defaultValue=${wanted.filter} /></label>
       <button>Show</button>
-    </form>
+    <//>
     <div class="row">
       <button type="button" onClick=${go({ from: 1 })}>Oldest</button>
       <button type="button" disabled=${from <= 1} onClick=${go({ before: from })}>Earlier</button>

@@ -8,7 +8,7 @@ import { FirstSteps } from "./first-steps.js";
 import { bytes, count, percent, plain, some } from "./format.js";
 import { RecentChanges } from "./history.js";
 import { accountName, needsLogin, useList } from "./polling.js";
-import { Facts, Pending, Unanswered } from "./table.js";
+import { Facts, ListStatus } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./address.js").Place} Place */
@@ -77,8 +77,7 @@ export function Overview({ place, troubles }) {
   const alerts = html`
     <section aria-label="Alerts">
       ${troubles.data && html`<h2>${active ? some(active, "alert") : troubles.error || silent ? "Alert status is incomplete" : calm}</h2>`}
-      <${Pending} answer=${troubles} />
-      <${Unanswered} answer=${troubles} missing="alerts" />
+      <${ListStatus} answer=${troubles} missing="alerts" />
       <${AlertTable} rows=${rows} isGrouped isTruncated=${total > rows.length} />
       ${total > rows.length && html`<p>${link(`All ${total} alerts`, "troubles", {})}</p>`}
     </section>`;

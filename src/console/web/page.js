@@ -47,11 +47,6 @@ const root = /** @type {HTMLElement} */ (document.getElementById("console"));
 const heading = plain(root.querySelector("h1")?.textContent);
 const main = () => /** @type {HTMLElement} */ (document.querySelector("main"));
 
-/** @type {(theme: string | null) => void} */
-function setTheme(theme) {
-  if (theme) document.documentElement.dataset.theme = theme;
-}
-
 /** A browser may forbid storage. Then the theme lasts as long as the page. @type {(use: (storage: Storage) => void) => void} */
 function withStorage(use) {
   try {
@@ -64,7 +59,7 @@ function withStorage(use) {
 function switchTheme() {
   const present = document.documentElement.dataset.theme ?? (matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light");
   const next = present === "dark" ? "light" : "dark";
-  setTheme(next);
+  document.documentElement.dataset.theme = next;
   withStorage(storage => storage.setItem("theme", next));
 }
 
@@ -120,6 +115,6 @@ addEventListener("keydown", event => {
   event.preventDefault();
   search.focus();
 });
-withStorage(storage => setTheme(storage.getItem("theme")));
+withStorage(({ theme }) => theme && (document.documentElement.dataset.theme = theme));
 root.replaceChildren();
 render(html`<${Console} />`, root);

@@ -1,6 +1,6 @@
 // A payload as text. JSON is formatted, and nothing but its white space changes.
 
-import { html, useState } from "./vendor/views.js";
+import { html, useRef, useState } from "./vendor/views.js";
 import { saveFile } from "./files.js";
 import { plain } from "./format.js";
 
@@ -53,23 +53,16 @@ function indented(json) {
   }).join("");
 }
 
-/** A followed subject draws its messages several times a second. @type {WeakMap<Uint8Array, {raw: string, formatted: string}>} */
-const known = new WeakMap();
-
-/** @type {(data: Uint8Array) => {raw: string, formatted: string}} */
-function textsOf(data) {
-  let texts = known.get(data);
-  if (!texts) {
-    const raw = payloadText(data);
-    known.set(data, texts = { raw, formatted: /^\s*[{[]/.test(raw) && isJson(data) ? indented(raw) : raw });
-  }
-  return texts;
-}
-
 /** `letters` shortens it, for a cell of a table. @type {(props: {data: Uint8Array, letters?: number}) => View} */
 export function Payload({ data, letters = Infinity }) {
   const [isRaw, setRaw] = useState(false);
-  const { raw, formatted } = textsOf(data);
+  // A followed subject draws its messages several times a second.
+  const known = useRef({ data: /** @type {Uint8Array | null} */ (null), raw: "", formatted: "" });
+  if (known.current.data !== data) {
+    const raw = payloadText(data);
+    known.current = { data, raw, formatted: /^\s*[{[]/.test(raw) && isJson(data) ? indented(raw) : raw };
+  }
+  const { raw, formatted } = known.current;
   const text = isRaw ? raw : formatted;
   return html`<div class="with-switch">
     <pre class="payload" tabindex="0">${text.length > letters ? `${text.slice(0, letters)}…` : text}</pre>

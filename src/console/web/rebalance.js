@@ -4,7 +4,7 @@ import { html } from "./vendor/views.js";
 import { Ask, NextStep } from "./dialogs.js";
 import { bytes, count, plain, some } from "./format.js";
 import { api } from "./jetstream.js";
-import { useSession } from "./login.js";
+import { useSessionIn } from "./login.js";
 import { number, Table, text } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -37,8 +37,8 @@ function Plan({ plan: { done, running, moving, waiting_for: awaited = [], paused
 
 /** Only a user of the system account may ask for it. @type {(props: {account: string}) => View} */
 export function Rebalance({ account }) {
-  const session = useSession();
-  if (!session || ![null, account].includes(session.account)) return html`<p class="quiet">Log in to the system account to rebalance the cluster.</p>`;
+  const session = useSessionIn(account);
+  if (!session) return html`<p class="quiet">Log in to the system account to rebalance the cluster.</p>`;
   const title = "Rebalance the cluster";
   const load = async () => {
     const plan = await api(session, "META.REBALANCE");

@@ -5,23 +5,22 @@ import { href, streamLink } from "./address.js";
 import { AlertTable } from "./alerts.js";
 import { CONSUMER_COLUMNS, NewConsumer } from "./consumers.js";
 import { Export, Import } from "./definitions.js";
-import { Ask, Editor, Field } from "./dialogs.js";
+import { Ask, Doubt, Editor, Field } from "./dialogs.js";
 import { Flow } from "./flow.js";
-import { bytes, count, limit, noAnswer, plain, some, span, time } from "./format.js";
+import { bytes, count, limit, plain, some, span, time } from "./format.js";
 import { Timeline } from "./history.js";
-import { api, changeStream, checkedName, checkedSubject, confirm, confirmNew, hintsOf, subjectsIn } from "./jetstream.js";
+import { api, changeStream, checkedName, checkedSubject, confirm, hintsOf, subjectsIn } from "./jetstream.js";
 import { StreamLedger } from "./ledger.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { Messages, OwnStream } from "./messages.js";
 import { ACCOUNT, TROUBLE } from "./overview.js";
 import { accountName, useRow } from "./polling.js";
 import { Entries, kindOf } from "./stores.js";
-import { Facts, LIMIT_USED, List, Measure, number, Pending, Table, text, whileOnline } from "./table.js";
+import { Absent, Facts, LIMIT_USED, List, Measure, number, Pending, Table, text, whileOnline } from "./table.js";
 import { amount, duration, size } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./address.js").Place} Place */
-/** @typedef {import("./dialogs.js").Doubt} Doubt */
 /** @typedef {import("./table.js").Column} Column */
 /** @typedef {import("./vendor/views.js").View} View */
 
@@ -91,7 +90,8 @@ export function Streams({ place }) {
   const session = useSessionIn(place.acc);
   /** @type {(config: Row, confirmed: Doubt | null) => Promise<unknown>} */
   async function create(config, confirmed) {
-    await confirmNew({ kind: "stream", config }, confirmed);
+    const hints = await hintsOf({ kind: "stream", config });
+    if (hints.length && !confirmed) throw new Doubt(hints.join(" "));
     return session && api(session, `STREAM.CREATE.${checkedName(config.name)}`, config);
   }
   const tools = session && html`<${Export} session=${session} /><${Import} session=${session} />
@@ -105,26 +105,18 @@ function Actions({ session, stream }) {
   const { config, state } = stream.detail;
   const shown = plain(stream.name);
   const whole = `stream ${shown} in account ${accountName(stream.account)}`;
-  /** @type {(call: string, body?: Row) => Promise<Row>} */
-  const act = (call, body) => changeStream(session, stream, `STREAM.${call}.${stream.name}`, body);
-  const latest = async () => (await act("INFO")).config;
-  /** @type {(update: Row, confirmed: Doubt | null) => Promise<Row>} */
-  async function save(update, confirmed) {
-    await confirm(session, stream, { update }, confirmed, await hintsOf({ kind: "stream", config: update, existing: await latest() }));
-    return act("UPDATE", update);
+  const latest = async () => (await changeStream(session, stream, `STREAM.INFO.${stream.name}`)).config;
+  /** Makes the change whose dry run the user has agreed to. @type {(kind: "update" | "purge" | "delete", body: Row | undefined, confirmed: Doubt | null, hints?: string[]) => Promise<Row>} */
+  async function perform(kind, body, confirmed, hints) {
+    await confirm(session, stream, { [kind]: body ?? true }, confirmed, hints);
+    return api(session, `STREAM.${kind.toUpperCase()}.${stream.name}`, body);
   }
+  /** @type {(config: Row, confirmed: Doubt | null) => Promise<Row>} */
+  const save = async (config, confirmed) => perform("update", config, confirmed, await hintsOf({ kind: "stream", config, existing: await latest() }));
   /** @type {(values: Row, confirmed: Doubt | null) => Promise<Row>} */
-  async function purge({ filter }, confirmed) {
-    const options = filter ? { filter: checkedSubject(filter.trim(), true) } : {};
-    await confirm(session, stream, { purge: options }, confirmed);
-    return act("PURGE", options);
-  }
+  const purge = ({ filter }, confirmed) => perform("purge", filter ? { filter: checkedSubject(filter.trim(), true) } : {}, confirmed);
   /** @type {(values: Row, confirmed: Doubt | null) => Promise<void>} */
-  async function remove(_, confirmed) {
-    await confirm(session, stream, { delete: true }, confirmed);
-    await act("DELETE");
-    location.assign(href("streams"));
-  }
+  const remove = (_, confirmed) => perform("delete", undefined, confirmed).then(() => location.assign(href("streams")));
   return html`
     <${Editor} label="Edit" title="Edit stream ${shown}" settings=${SETTINGS} config=${config} latest=${latest} save=${save} />
     <${Ask} danger label="Purge" verb="Purge stream" title="Purge stream ${shown}?" run=${purge}>
@@ -152,10 +144,7 @@ export function Stream({ place }) {
   const row = answer.data?.rows[0];
   const timeline = html`<${Timeline} acc=${acc} stream=${stream} />`;
   if (row?.offline) return html`<${OfflineStream} answer=${answer} row=${row} />${timeline}`;
-  if (!row && answer.data?.silent) {
-    return html`<${Pending} answer=${answer} /><p class="warning">${noAnswer(answer.data)}. Stream ${plain(stream)} of account ${accountName(acc)} may be there.</p>${timeline}`;
-  }
-  if (!row?.detail) return html`<${Pending} answer=${answer} />${answer.data && html`<p>Stream ${plain(stream)} does not exist in account ${accountName(acc)}, or is offline.</p>${timeline}`}`;
+  if (!row?.detail) return html`<${Absent} answer=${answer} verdict="does not exist in account ${accountName(acc)}, or is offline">Stream ${plain(stream)}<//>${answer.data && timeline}`;
   const { config, state, cluster, mirror, sources = [], archived } = row.detail;
   const replicas = cluster?.name ? [...cluster.leader ? [{ name: cluster.leader, leads: true }] : [], ...cluster.replicas ?? []] : [];
   const origins = mirror ? [mirror] : sources;

@@ -60,12 +60,27 @@ export function Pending({ answer }) {
 }
 
 /** Whether a list is known to have no rows. A failed request or a silent server proves nothing. @type {(answer: import("./polling.js").Answer) => boolean} */
-export const isEmpty = ({ data, error }) => data?.total === 0 && !data.silent && !error;
+const isEmpty = ({ data, error }) => data?.total === 0 && !data.silent && !error;
 
 /** Warns of the servers that have not answered, and says what the page lacks. @type {(props: {answer: import("./polling.js").Answer, missing: string}) => View} */
 export function Unanswered({ answer: { data }, missing }) {
   return data?.silent ? html`<p class="warning">${noAnswer(data)}, so some ${missing} may be missing.</p>` : null;
 }
+
+/** Says why a list lacks rows, or with `empty` that it has none. @type {(props: {answer: import("./polling.js").Answer, missing: string, empty?: string}) => View} */
+export const ListStatus = ({ answer, missing, empty }) =>
+  html`<${Pending} answer=${answer} /><${Unanswered} answer=${answer} missing=${missing} />${empty && isEmpty(answer) && html`<p class="quiet">${empty}</p>`}`;
+
+/** Stands in place of a resource that its list lacks. `verdict` ends the sentence if all servers have answered. @type {(props: {answer: import("./polling.js").Answer, verdict: string, children: View}) => View} */
+export const Absent = ({ answer, verdict, children }) => html`<${Pending} answer=${answer} />${answer.data && (answer.data.silent
+  ? html`<p class="warning">${noAnswer(answer.data)}. ${children} may be there.</p>` : html`<p>${children} ${verdict}.</p>`)}`;
+
+/** A table of the first few of `total` things, with a `note` on them. @type {(props: {title: string, total: number, note: string, columns: Column[], rows: Row[]}) => View} */
+export const FirstRows = ({ title, total, note, columns, rows }) => html`<section aria-label=${title}>
+  <h2>${title} <span class="quiet">${count(total)}</span></h2>
+  <p class="quiet">${rows.length ? note : `No ${title.toLowerCase()}.`}${rows.length > 0 && total > rows.length && ` The first ${rows.length} are shown.`}</p>
+  <${Table} columns=${columns} rows=${rows} />
+</section>`;
 
 /** The text of a view, without that of its components. @type {(view: any) => string} */
 const textOf = view => typeof view === "string" ? view : Array.isArray(view) ? view.map(textOf).join(" ") : view?.props ? textOf(view.props.children) : "";
@@ -147,9 +162,7 @@ export function List({ of, title, columns = [], sort, place, only = {}, filters 
       </select></label>`}
       <div class="row end">${tools}</div>
     </div>
-    <${Pending} answer=${answer} />
-    <${Unanswered} answer=${answer} missing="rows" />
-    ${isEmpty(answer) && html`<p class="quiet">${place.search ? "No matches." : empty}</p>`}
+    <${ListStatus} answer=${answer} missing="rows" empty=${place.search ? "No matches." : empty} />
     <${table} columns=${columns} rows=${rows} order=${order} />
     <${Pager} offset=${offset} size=${PAGE_ROWS} total=${total} go=${(/** @type {number} */ offset) => change({ offset })} />
     ${age >= 10 && html`<p class="quiet">Updated ${span(age)} ago. Servers with many streams update less often.</p>`}

@@ -7,7 +7,7 @@ import { FIGURES, figureOf } from "./overview.js";
 import { PAIRS_MAX, usePairs } from "./pairs.js";
 import { useList } from "./polling.js";
 import { Rebalance } from "./rebalance.js";
-import { List, Measure, Pending, Search, Table, text, Unanswered } from "./table.js";
+import { List, ListStatus, Measure, Pending, Search, Table, text, Unanswered } from "./table.js";
 import { Details, LINKS } from "./topology-details.js";
 import { TopologyPicture } from "./topology-picture.js";
 
@@ -84,8 +84,7 @@ function Drawing({ servers, place }) {
       ${(leaves.length > 0 || search) && html`<${Search} label="Find a leaf node" argument="leaf" place=${place} />
         <span class="quiet" role="status">${search && `${leaves.length - pairs.length + found.length} of `}${some(leaves.length, "leaf node")}</span>`}
     </div>
-    <${Pending} answer=${answer} />
-    <${Unanswered} answer=${answer} missing="links" />
+    <${ListStatus} answer=${answer} missing="links" />
     ${answer.data?.total > PAIRS_MAX && html`<p class="warning">${some(answer.data?.total - PAIRS_MAX, "leaf node")} did not fit into the diagram. See the list of all links.</p>`}
     ${answer.data && servers.length > 0 && html`<${TopologyPicture} servers=${servers} pairs=${found} silent=${answer.data.silent_servers ?? []} isSearched=${Boolean(search)} />`}
     ${pairs.length > 0 && html`<p class="quiet legend">Each line shows the messages per second in both directions. Select a box or a route's rate to see its links.</p>`}

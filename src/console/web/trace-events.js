@@ -10,7 +10,7 @@
 // - ends at a stream, so it shows no mirrors, sources or `republish`.
 
 import { reason } from "./format.js";
-import { checkedSubject, optionsOf } from "./jetstream.js";
+import { checkedSubject, optionsOf, publish } from "./jetstream.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./login.js").Session} Session */
@@ -64,7 +64,7 @@ export async function trace(session, subject, id) {
   checkedSubject(subject);
   if (!info) throw new Error("No trace was sent, because the login has lost its connection.");
   if (!canTrace(info.version)) throw new Error(`No trace was sent: the server of your login has version ${info.version}, and would deliver the message. Tracing needs 2.11.`);
-  const token = Array.from(crypto.getRandomValues(new Uint8Array(12)), byte => byte.toString(16).padStart(2, "0")).join("");
+  const token = crypto.getRandomValues(new Uint8Array(12)).toHex();
   const prefix = options.inboxPrefix ?? "_INBOX";
   const inbox = `${prefix}.${token}.trace`;
   const headers = optionsOf(session, [["Nats-Trace-Dest", inbox], ["Nats-Trace-Only", "true"], ...id ? [["Nats-Msg-Id", id]] : []]);
@@ -72,38 +72,28 @@ export async function trace(session, subject, id) {
   const refusal = verb => new Error(`The trace itself is not permitted, so this says nothing about ${subject}. Your user needs permission to ${verb} to ${prefix}.>, where the servers report.`);
   /** @type {Report[]} */
   const reports = [];
-  /** @type {(() => void)[]} */
-  const cleanUps = [];
-  try {
-    await new Promise((resolve, reject) => {
-      const timer = setTimeout(resolve, REPORTS_WITHIN_MS);
-      let isOver = false;
-      cleanUps.push(() => clearTimeout(timer), () => isOver = true);
-      const subscription = connection.subscribe(inbox, {
-        callback(error, message) {
-          if (error) return reject(refusal("subscribe"));
-          try {
-            reports.push(reportOf(message.json()));
-            if (joined(reports)?.silent === 0) resolve(null);
-          } catch (error) {
-            reject(new Error(`An answer to the trace cannot be read: ${reason(error)}`));
-          }
-        },
-      });
-      cleanUps.push(() => subscription.unsubscribe());
-      (async () => {
-        await connection.flush();
-        if (isOver) return;
-        connection.publish(subject, "", headers);
-        // A refusal comes before the answer to the flush, and is noted a moment later.
-        await connection.flush();
-        await new Promise(resolve => setTimeout(resolve));
-        if (session.refusal?.message.includes(inbox)) throw refusal("publish");
-      })().catch(reject);
-    });
-  } finally {
-    for (const cleanUp of cleanUps) cleanUp();
-  }
+  const { promise: answered, resolve, reject } = Promise.withResolvers();
+  const timer = setTimeout(resolve, REPORTS_WITHIN_MS);
+  const subscription = connection.subscribe(inbox, {
+    callback(error, message) {
+      if (error) return reject(refusal("subscribe"));
+      try {
+        reports.push(reportOf(message.json()));
+        if (joined(reports)?.silent === 0) resolve(null);
+      } catch (error) {
+        reject(new Error(`An answer to the trace cannot be read: ${reason(error)}`));
+      }
+    },
+  });
+  let isOver = false;
+  connection.flush().then(async () => {
+    if (!isOver && (await publish(session, subject, "", headers))?.message.includes(inbox)) throw refusal("publish");
+  }).catch(reject);
+  await answered.finally(() => {
+    isOver = true;
+    clearTimeout(timer);
+    subscription.unsubscribe();
+  });
   const result = joined(reports);
   if (!result) throw new Error(`Server ${info.server_name} has not answered the trace within ${REPORTS_WITHIN_MS / 1000} s, so it is not known where the message would go.`);
   return result;

@@ -8,7 +8,7 @@
 import { html } from "./vendor/views.js";
 import { consumerLink, streamLink } from "./address.js";
 import { bytes, plain, some } from "./format.js";
-import { store } from "./jetstream.js";
+import { filtersOf, store } from "./jetstream.js";
 import { accountName, useList, useLoaded } from "./polling.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -31,9 +31,6 @@ function matches(filter, subject) {
   const fits = wanted.at(-1) === ">" ? tokens.length >= wanted.length : tokens.length === wanted.length;
   return fits && wanted.every((token, index) => ["*", ">", tokens[index]].includes(token));
 }
-
-/** @type {(consumer: Row) => string[]} */
-const filtersOf = ({ config }) => config.filter_subjects ?? (config.filter_subject ? [config.filter_subject] : []);
 
 /** The subject after the server's mappings. @type {(report: Report) => string} */
 const mappedSubjectOf = ({ steps, ingress }) => steps.find(step => step.type === "sm")?.to ?? ingress.subj;
@@ -67,12 +64,12 @@ async function consumersOf(way, report, stream) {
 
 /** @type {(props: {step: Row, account?: string, consumers: Row[], total: number}) => View} */
 function Consumers({ step, account, consumers, total }) {
-  const takes = (/** @type {Row} */ one) => !filtersOf(one).length || filtersOf(one).some(filter => matches(filter, step.subject));
+  const takes = (/** @type {Row} */ one) => !filtersOf(one.config).length || filtersOf(one.config).some(filter => matches(filter, step.subject));
   const [takers, others] = [consumers.filter(takes), consumers.filter(one => !takes(one))];
   /** @type {(all: Row[]) => View} */
   const lines = all => html`${all.slice(0, CONSUMERS_SHOWN).map(one => html`<li>
       Consumer ${account ? consumerLink(account, step.stream, one.name) : plain(one.name)}${" "}
-      <span class="quiet">${filtersOf(one).length ? html`with the filter <code>${plain(filtersOf(one).join(" "))}</code>` : "without a filter"}</span>
+      <span class="quiet">${filtersOf(one.config).length ? html`with the filter <code>${plain(filtersOf(one.config).join(" "))}</code>` : "without a filter"}</span>
       ${one.paused && html` <span class="warning">is paused</span>`}
     </li>`)}
     ${all.length > CONSUMERS_SHOWN && html`<li class="quiet">And ${all.length - CONSUMERS_SHOWN} more.</li>`}`;

@@ -2,7 +2,7 @@
 
 import { html, useState } from "./vendor/views.js";
 import { change, link } from "./address.js";
-import { Field } from "./dialogs.js";
+import { Field, Form } from "./dialogs.js";
 import { plain, reason, some } from "./format.js";
 import { LoginHint, useSession } from "./login.js";
 import { accountName } from "./polling.js";
@@ -126,11 +126,9 @@ function Result({ session, result }) {
 /** An address alone traces nothing: it only fills in the subject. @type {(props: {session: Session, subject: string}) => View} */
 function Tracer({ session, subject }) {
   const [{ isBusy, result, error }, set] = useState(/** @type {{isBusy?: boolean, result?: Trace, error?: string}} */ ({}));
-  /** @type {(event: SubmitEvent & {target: HTMLFormElement}) => Promise<void>} */
-  async function submit(event) {
-    event.preventDefault();
-    const values = new FormData(event.target);
-    const [wanted, id] = ["subject", "msg_id"].map(name => String(values.get(name)).trim());
+  /** @type {(values: Record<string, string>) => Promise<void>} */
+  async function submit(values) {
+    const [wanted, id] = [values.subject.trim(), values.msg_id.trim()];
     change({ subject: wanted });
     set({ isBusy: true });
     set(await trace(session, wanted, id).then(result => ({ result }), error => ({ error: reason(error) })));
@@ -138,11 +136,11 @@ function Tracer({ session, subject }) {
   return html`<section aria-label="Trace">
     <h2>Where did my message go?</h2>
     <p class="quiet">See where a message would go if you published it now, with the permissions of user ${plain(session.user)}. Nothing is delivered or stored.</p>
-    <form class="fields inline" onSubmit=${submit}>
+    <${Form} class="fields inline" run=${submit}>
       <${Field} label="Subject" name="subject" placeholder="orders.new.7" value=${subject} required />
       <${Field} label="Nats-Msg-Id (optional)" name="msg_id" placeholder="to check for a duplicate" />
       <div class="row"><button class="main" disabled=${isBusy}>Trace</button></div>
-    </form>
+    <//>
     ${isBusy && html`<p class="quiet" role="status">Waiting for the servers…</p>`}
     ${error && html`<p class="critical" role="alert">${error}</p>`}
   </section>

@@ -25,8 +25,6 @@ const NANOSECONDS = { ...Object.fromEntries(DURATIONS), "": 1e9, w: 604800e9, mi
 const LARGEST = 2 ** 63;
 const DURATION_KEYS = ["max_age", "duplicate_window", "subject_delete_marker_ttl", "ack_wait", "backoff", "inactive_threshold", "idle_heartbeat", "max_expires", "priority_timeout"];
 const SIZE_KEYS = ["max_bytes", "max_msg_size"];
-/** A duration of fewer nanoseconds was probably meant in seconds or milliseconds. */
-const SHORT = 100e6;
 
 /** The value of a number with one of these units, or NaN. @type {(text: string, units: Record<string, number>) => number} */
 function read(text, units) {
@@ -85,11 +83,3 @@ export function withUnit(key, value) {
   if (DURATION_KEYS.includes(key)) return number < 1000 ? `${text}\u00a0ns` : span(number / 1e9);
   return SIZE_KEYS.includes(key) ? bytes(number) : text;
 }
-
-/** A sentence for each duration that was probably not meant in nanoseconds. `config` is as the server has read it. @type {(config: Row) => string[]} */
-export const shortDurations = config => [config, config.consumer_limits ?? {}].flatMap(part => DURATION_KEYS.flatMap(key => {
-  const short = [part[key]].flat().find(value => typeof value === "number" && value > 0 && value < SHORT);
-  // The server has copied the first backoff there.
-  if (!short || key === "ack_wait" && part.backoff) return [];
-  return [`${key} is ${withUnit(key, short)}, because durations are in nanoseconds. For ${short}\u00a0s, write ${short}000000000.`];
-}));
