@@ -1,22 +1,25 @@
 """Pages show what is true, and dialogs say what they delete. Most tests run on one server and on three."""
 
+import asyncio
 import functools
 import json
 import re
+import time
 
-from actions import region, state
+from actions import CONFIG, logged_in, region, state
 from playwright.async_api import expect
 from stage import PATIENCE_S, act, add_consumer, add_stream, api, go, must, until
 from troubles import shows, trouble
 
 DEAD_LETTER_KEY = "trunkline.dead_letter_subject"
+OPEN_CONFIG = 'jetstream { store_dir: STORE }\nconsole { listen: "127.0.0.1:-1" }'
 
 
 class Site:
     """One server, or three on which every stream has three replicas."""
 
     @classmethod
-    async def start(cls, stage, size):
+    async def start(cls, stage, size, config=OPEN_CONFIG, **login):
         site = cls()
         site.stage, site.size = stage, size
         addresses = [stage.address() for _ in range(size)]
@@ -24,8 +27,8 @@ class Site:
         site.brokers = []
         for name, address in zip("abc", addresses, strict=False):
             cluster = f'cluster {{ name: C, listen: "{address}", routes: {routes} }}' if size > 1 else ""
-            site.brokers.append(await stage.broker(name, f'jetstream {{ store_dir: STORE }}\nconsole {{ listen: "127.0.0.1:-1" }}\n{cluster}'))
-        site.client = await stage.client(site.brokers[0])
+            site.brokers.append(await stage.broker(name, f"{config}\n{cluster}"))
+        site.client = await stage.client(site.brokers[0], **login)
         return site
 
     async def add_stream(self, name, subject, **config):
@@ -63,10 +66,10 @@ class Site:
         await self.client.request((await pulled.next_msg(timeout=PATIENCE_S)).reply, b"+TERM")
 
 
-def alone_and_replicated(test):
+def alone_and_replicated(test, **options):
     def on(size, suffix):
         async def run(stage):
-            await test(await Site.start(stage, size))
+            await test(await Site.start(stage, size, **options))
 
         functools.update_wrapper(run, test).__name__ += suffix
         return run
@@ -126,6 +129,47 @@ async def of_removals(site):
     await page.get_by_role("button", name="Preview").click()
     await expect(page.get_by_role("dialog")).to_contain_text(re.compile("2 failed, 1 new.*overlap", re.DOTALL))
     assert await state(site.client, "FINE") is None
+
+
+async def of_a_lower_age(site):
+    await site.add_stream("KV_b", "$KV.b.>", max_msgs_per_subject=1)
+    for key in range(500):
+        await site.client.request(f"$KV.b.{key}", b"old")
+    old_until = time.monotonic()
+    await site.change_leader("KV_b")
+    page = await site.page("stream?acc=$G&stream=KV_b")
+    # The busy key stays younger than the new limit for this long.
+    await asyncio.sleep(20)
+    await site.fill("$KV.b.busy", 2000)
+    await act(page, "Edit", "Save", {"max_age": f"{int(time.monotonic() - old_until)}s"}, warns="deletes 500 of the stream's 501 messages")
+    await site.has("KV_b", 1)
+
+
+async def of_a_stream_in_another_account(site):
+    other = await site.stage.client(site.brokers[0], user="other", password="p")
+    await add_stream(other, "S", "s", 1, num_replicas=site.size)
+    await site.add_stream("S", "s")
+    await site.fill("s", 2)
+    await site.change_leader("S")
+
+    page = await logged_in(site.stage, site.brokers[-1], "unknown", "stream?acc=SHOP&stream=S")
+    await expect(page.get_by_role("alert").filter(has_text="another account")).to_be_visible()
+    await expect(page.locator("article")).to_have_count(0)
+    await act(page, "Delete", "Delete stream", fails="another account")
+    assert [(await state(client, "S"))["messages"] for client in [site.client, other]] == [2, 1]
+
+
+async def of_transformed_letters(site):
+    await site.add_stream("JOBS", "jobs.*", retention="workqueue")
+    await site.add_stream("DEAD", "dead.*", subject_transform={"src": "dead.>", "dest": "kept.>"})
+    await add_consumer(site.client, "JOBS", "a", metadata={DEAD_LETTER_KEY: "dead.a"})
+    await site.fail_job("jobs.a")
+    await site.has("DEAD", 1)
+    await site.change_leader("DEAD")
+
+    await act(await site.page("letters?acc=$G&subject=dead.a"), "Republish")
+    await site.has("DEAD", 0)
+    await site.has("JOBS", 1)
 
 
 async def of_dead_letters(site):
@@ -221,24 +265,23 @@ async def of_a_planned_stop(stage):
     await shows(page, rf"stopped on purpose, with {leaders.count(stopped)} streams? offline", "^1 alert(?!s)")
 
 
-async def of_a_subscriber_that_does_not_read(stage):
-    site = await Site.start(stage, 1)
-    stuck = await stage.client(site.brokers[0], name="stuck")
+async def of_a_subscriber_that_does_not_read(site):
+    stuck, feeder = [await site.stage.client(site.brokers[-1], name=name) for name in ["stuck", "feeder"]]
     await stuck.subscribe("feed")
     await stuck.flush()
     transport = stuck._transport._io_writer.transport
     transport.pause_reading()
-    stage.callback(transport.resume_reading)
+    site.stage.callback(transport.resume_reading)
     for _ in range(50):
-        await site.client.publish("feed", b"x" * 20_000)
+        await feeder.publish("feed", b"x" * 20_000)
     page = await site.page("connections?search=stuck")
     await expect(page.locator("td[data-title=Note]")).to_contain_text("in the send queue")
 
 
-async def of_an_upload_whose_server_ends(stage):
-    site = await Site.start(stage, 1)
-    await site.client.jetstream().create_object_store("files")
-    file = stage.folder / "large"
+async def of_an_upload_whose_server_ends(site):
+    await site.add_stream("OBJ_files", "$O.files.>", allow_rollup_hdrs=True)
+    await site.change_leader("OBJ_files")
+    file = site.stage.folder / "large"
     file.write_bytes(bytes(256 << 20))
     page = await site.page("stream?acc=$G&stream=OBJ_files")
     await page.get_by_role("button", name="Upload").click()
@@ -256,6 +299,18 @@ async def of_an_upload_whose_server_ends(stage):
 
 
 ROWS = [
-    [*alone_and_replicated(of_removals), *alone_and_replicated(of_keys), of_an_upload_whose_server_ends],
-    [*alone_and_replicated(of_dead_letters), *alone_and_replicated(of_silences_and_searches), of_a_planned_stop, of_a_subscriber_that_does_not_read],
+    [
+        *alone_and_replicated(of_removals),
+        *alone_and_replicated(of_a_lower_age),
+        *alone_and_replicated(of_keys),
+        *alone_and_replicated(of_an_upload_whose_server_ends),
+    ],
+    [
+        *alone_and_replicated(of_dead_letters),
+        *alone_and_replicated(of_transformed_letters),
+        *alone_and_replicated(of_silences_and_searches),
+        *alone_and_replicated(of_a_subscriber_that_does_not_read),
+        *alone_and_replicated(of_a_stream_in_another_account, config=CONFIG, user="admin", password="p"),
+        of_a_planned_stop,
+    ],
 ]
