@@ -205,17 +205,40 @@ fn dead_letters_are_listed_republished_and_deleted(setup: &mut Setup) {
     assert_eq!([setup.messages("JOBS"), setup.messages("DEAD")], [3, 1]);
 
     setup.client.must("STREAM.PURGE.DEAD", EMPTY);
+    fail_jobs(&mut setup.client, 1);
+    setup.client.await_messages("DEAD", 1);
+
+    // One letter is older than the transform, and one is newer.
     let transform = json!({"src": "DEAD.>", "dest": "kept.>"});
     setup
         .client
         .update("DEAD", json!({ "subject_transform": transform }));
     fail_jobs(&mut setup.client, 1);
+    setup.client.await_messages("DEAD", 2);
+    await_rows(&setup.cluster, "dead-letters", |rows| {
+        rows.len() == 1 && rows[0]["messages"] == 2
+    });
+    succeed(&setup.cluster, "dead-letters DEAD.jobs --republish all");
+    assert_eq!(setup.messages("DEAD"), 0);
+
+    let transform = json!({"src": "DEAD.>", "dest": "kept.{{random(9)}}.>"});
+    setup
+        .client
+        .update("DEAD", json!({ "subject_transform": transform }));
+    fail_jobs(&mut setup.client, 1);
     setup.client.await_messages("DEAD", 1);
-    let renamed = run(&setup.cluster, "dead-letters DEAD.jobs --republish all");
-    assert!(renamed.code == 2 && renamed.errors.contains("--stream DEAD"));
+    let mixed = run(
+        &setup.cluster,
+        "dead-letters DEAD.jobs --stream DEAD --delete all",
+    );
+    assert!(
+        mixed.code == 2 && mixed.errors.contains("kept.*.jobs"),
+        "{}",
+        mixed.errors
+    );
     succeed(
         &setup.cluster,
-        "dead-letters kept.jobs --stream DEAD --republish all",
+        "dead-letters kept.*.jobs --stream DEAD --delete all",
     );
     assert_eq!(setup.messages("DEAD"), 0);
 }

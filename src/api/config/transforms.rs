@@ -8,7 +8,7 @@ use crate::errors::{
 };
 use crate::json::is_default;
 use serde::{Deserialize, Serialize};
-use trunkline_base::subject::Transform;
+use trunkline_base::subject::{Transform, tokens};
 
 /// A subject transform. It has no effect if the destination is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +18,35 @@ pub struct SubjectTransform {
     pub source: String,
     #[serde(rename = "dest")]
     pub destination: String,
+}
+
+impl SubjectTransform {
+    /// Returns a filter for the subjects that `subject` can become, if the transform applies to it.
+    pub fn result_filter(&self, subject: &str) -> Option<String> {
+        let transform = self.compile()?;
+        let lowest = transform.apply(subject.as_bytes(), &mut |_| 0)?;
+        let highest = transform.apply(subject.as_bytes(), &mut |bound| bound.saturating_sub(1))?;
+
+        // Only the random tokens differ.
+        let pairs = tokens(&lowest).zip(tokens(&highest));
+        let filter: Vec<&[u8]> = pairs
+            .map(|(low, high)| if low == high { low } else { b"*" })
+            .collect();
+        String::from_utf8(filter.join(&b'.')).ok()
+    }
+
+    /// Whether different subjects certainly stay different.
+    pub fn is_reversible(&self) -> bool {
+        self.compile()
+            .is_some_and(|transform| transform.reverse().is_some())
+    }
+
+    fn compile(&self) -> Option<Transform> {
+        if self.destination.is_empty() {
+            return None;
+        }
+        Transform::compile(&self.source, &self.destination).ok()
+    }
 }
 
 /// Where stored messages are republished. An empty destination disables republishing.

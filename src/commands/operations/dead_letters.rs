@@ -8,7 +8,7 @@ use clap::{Arg, value_parser};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use trunkline_configuration::config::Identity;
-use trunkline_jetstream::config::is_asset_name;
+use trunkline_jetstream::config::{SubjectTransform, is_asset_name};
 use trunkline_jetstream::errors::NO_MESSAGE_FOUND;
 use trunkline_jetstream::json::Base64Bytes;
 use trunkline_protocols::protocol::headers;
@@ -151,36 +151,35 @@ fn letter_count(row: &Value) -> String {
 struct Letters<'a> {
     session: &'a Session,
     stream: String,
+    /// That subject, and what the stream's transform makes of it.
+    filters: Vec<String>,
 }
 
 impl Letters<'_> {
     fn find(session: &Session) -> Result<Letters<'_>> {
-        let stream = session.argument("stream").to_owned();
-        if is_asset_name(&stream) {
-            return Ok(Letters { session, stream });
-        }
-        if !stream.is_empty() {
-            return Err(format!("{stream:?} is not the name of a stream"));
-        }
-
         let subject = session.argument("subject");
-        let response = session.api("STREAM.NAMES", &json!({ "subject": subject }))?;
-        let stream = match response["streams"].as_array().map(Vec::as_slice) {
-            Some([stream]) => text(stream),
-            Some([_, _, ..]) => return Err(format!("several streams store {subject:?}")),
-            _ => return Err(format!("no stream stores {subject:?}")),
+        let stream = find_stream(session, subject)?;
+
+        let info = session.api(&format!("STREAM.INFO.{stream}"), &json!({}))?;
+        let transform = SubjectTransform::deserialize(&info["config"]["subject_transform"]);
+        let transform = transform.unwrap_or_default();
+        let mut letters = Letters {
+            session,
+            stream,
+            filters: vec![subject.to_owned()],
         };
 
-        let letters = Letters { session, stream };
-        if letters.next(1)?.is_none() {
-            let info = letters.request("INFO", &json!({}))?;
-            let transform = &info["config"]["subject_transform"];
-            if !transform.is_null() {
-                return Err(format!(
-                    "the stream renames subjects to {}: name that subject, with --stream {}",
-                    transform["dest"], letters.stream
-                ));
-            }
+        let Some(filter) = transform.result_filter(subject) else {
+            return Ok(letters);
+        };
+        if transform.is_reversible() {
+            letters.filters.push(filter);
+        } else if filter != subject && letters.next_matching(&filter, 1)?.is_some() {
+            return Err(format!(
+                "the stream stores these letters as {filter:?}, possibly with those of other \
+                 subjects: name that subject, with --stream {}",
+                letters.stream
+            ));
         }
         Ok(letters)
     }
@@ -192,7 +191,15 @@ impl Letters<'_> {
 
     /// The first letter from `sequence` on, with its dead-letter headers under `origin`.
     fn next(&self, sequence: u64) -> Result<Option<(u64, Value)>> {
-        let body = json!({"seq": sequence, "next_by_subj": self.session.argument("subject")});
+        let mut found = Vec::new();
+        for filter in &self.filters {
+            found.extend(self.next_matching(filter, sequence)?);
+        }
+        Ok(found.into_iter().min_by_key(|(sequence, _)| *sequence))
+    }
+
+    fn next_matching(&self, filter: &str, sequence: u64) -> Result<Option<(u64, Value)>> {
+        let body = json!({"seq": sequence, "next_by_subj": filter});
         let response = self.request("MSG.GET", &body)?;
         if response["error"]["err_code"] == NO_MESSAGE_FOUND.err_code {
             return Ok(None);
@@ -293,6 +300,24 @@ impl Letters<'_> {
         origin_of(letter)?;
         accepted(self.request("MSG.DELETE", &json!({"seq": letter["seq"]}))?)?;
         Ok("deleted".to_owned())
+    }
+}
+
+/// The stream that the user has named, or else the one that stores `subject`.
+fn find_stream(session: &Session, subject: &str) -> Result<String> {
+    let named = session.argument("stream");
+    if is_asset_name(named) {
+        return Ok(named.to_owned());
+    }
+    if !named.is_empty() {
+        return Err(format!("{named:?} is not the name of a stream"));
+    }
+
+    let response = session.api("STREAM.NAMES", &json!({ "subject": subject }))?;
+    match response["streams"].as_array().map(Vec::as_slice) {
+        Some([stream]) => Ok(text(stream)),
+        Some([_, _, ..]) => Err(format!("several streams store {subject:?}")),
+        _ => Err(format!("no stream stores {subject:?}")),
     }
 }
 

@@ -12,9 +12,8 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::Meter;
 use trunkline_base::ids::{AccountId, ShardId};
-use trunkline_base::subject::{Transform, matches};
+use trunkline_base::subject::matches;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
-use trunkline_jetstream::config::StreamConfig;
 use trunkline_jetstream::host::StoredSubject;
 use trunkline_jetstream::patterns::Patterns;
 
@@ -24,12 +23,30 @@ pub struct DeadLetters {
     pub account: String,
     pub(crate) stream: String,
     pub subject: String,
-    /// The subject after the stream's transform.
+    /// The subject under which some of them are stored. It is `subject` while any letter is older
+    /// than the stream's transform.
     stored_as: String,
     #[serde(flatten)]
     pub stored: StoredSubject,
     /// Whether a durable consumer of their stream has acknowledged all of them.
     pub(super) is_handled: bool,
+}
+
+impl DeadLetters {
+    /// Adds the letters that are stored under another subject.
+    fn add(&mut self, other: &DeadLetters) {
+        // The stream is not loaded, so both have the totals of all its subjects.
+        if !self.stored.is_exact || !other.stored.is_exact {
+            return;
+        }
+
+        let stored = &mut self.stored;
+        stored.messages += other.stored.messages;
+        stored.last_seq = stored.last_seq.max(other.stored.last_seq);
+        stored.oldest = stored.oldest.min(other.stored.oldest);
+        stored.newest = stored.newest.max(other.stored.newest);
+        self.is_handled &= other.is_handled;
+    }
 }
 
 /// Counts the dead letters on `subjects` in one account, keyed by stream. Only the streams in
@@ -70,7 +87,12 @@ pub(super) async fn count(
                 stored_as,
                 stored,
             };
-            by_stream.entry(stream).or_default().push(letters);
+
+            let rows = by_stream.entry(stream).or_default();
+            match rows.last_mut() {
+                Some(row) if row.subject == letters.subject => row.add(&letters),
+                _ => rows.push(letters),
+            }
         }
     }
     Ok(by_stream)
@@ -111,23 +133,22 @@ fn candidates_by_shard(
         let candidates = by_shard
             .entry(account_streams.shards[&config.name])
             .or_default();
-        candidates.push(Candidate {
-            stream: config.name.clone(),
-            subject: (*subject).to_owned(),
-            stored_as: transformed(config, subject).unwrap_or_else(|| (*subject).to_owned()),
-        });
+
+        // Letters that are older than a transform have kept their subject.
+        let transform = config.subject_transform.as_ref();
+        let transformed = transform.and_then(|rule| rule.result_filter(subject));
+        let mut stored_subjects = vec![(*subject).to_owned()];
+        stored_subjects.extend(transformed);
+        stored_subjects.dedup();
+        for stored_as in stored_subjects {
+            candidates.push(Candidate {
+                stream: config.name.clone(),
+                subject: (*subject).to_owned(),
+                stored_as,
+            });
+        }
     }
     by_shard
-}
-
-/// Returns the subject to which the stream's transform changes `subject`, if it does.
-fn transformed(config: &StreamConfig, subject: &str) -> Option<String> {
-    let rule = config.subject_transform.as_ref()?;
-    let transform = Transform::compile(&rule.source, &rule.destination).ok()?;
-    if transform.is_random() {
-        return None;
-    }
-    String::from_utf8(transform.apply(subject.as_bytes(), &mut |_| 0)?).ok()
 }
 
 fn has_handled(consumer: &ConsumerInfo, subject: &str, last_seq: u64) -> bool {
