@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 on_1_2_and_4_shards!(
+    #[ignore = "needs root"]
     a_full_disk_costs_publishes_only,
     overwritten_messages_free_their_space
 );
@@ -75,6 +76,7 @@ fn a_store_of_nats_server_is_not_touched() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_directory_without_rights_is_named() {
     let store = Folder::create().expect("a folder");
     let rejected = rejection(launch(1, &store).read_only());

@@ -107,11 +107,13 @@ fn joins_after(delay: Duration) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_slow_answer_leads_to_a_route() {
     joins_after(Duration::from_millis(2500));
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_answer_that_is_too_late_for_one_dial_serves_the_next() {
     joins_after(Duration::from_secs(6));
 }

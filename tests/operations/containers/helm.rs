@@ -246,11 +246,13 @@ fn a_renewed_certificate_is_used_by_clients_probes_and_websocket() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn pods_form_a_cluster_when_their_names_appear() {
     form_a_cluster("nats");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn pods_form_a_cluster_with_tls() {
     form_a_cluster("tls");
 }
