@@ -41,7 +41,8 @@ fn all_that_a_killed_leader_has_got_is_answered_once() {
     let mut cluster = Cluster::start(trunkline(), 3);
     let (leader, mut client) = begin(&cluster);
     let mut reader = cluster[cluster.others(leader)[0]].client();
-    let job = client.fetch("S", "C", 1).remove(0);
+    // The next leader may end this pull once more, if the followers still have it as waiting.
+    let job = cluster[leader].client().fetch("S", "C", 1).remove(0);
     cluster[leader].signal("STOP");
     let mut replies = vec![client.begin(&job.reply, &[], "+ACK")];
     replies.extend((0..1000).map(|_| client.begin("S.b", &[], "doubtful")));
