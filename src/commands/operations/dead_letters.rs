@@ -151,7 +151,7 @@ fn letter_count(row: &Value) -> String {
 struct Letters<'a> {
     session: &'a Session,
     stream: String,
-    /// That subject, and what the stream's transform makes of it.
+    /// The named subject, and its result under the stream's subject transform.
     filters: Vec<String>,
 }
 

@@ -9,8 +9,8 @@ use crate::stream::saved::work;
 use serde::{Deserialize, Serialize};
 use trunkline_log::Sequence;
 
-/// Maximum number of records. That of a letter which an operator deletes after a failure stays
-/// until it is the oldest of so many.
+/// Maximum number of records. Beyond it, the oldest is evicted. Nothing else removes the record of
+/// a letter that an operator deletes after a failed move.
 const RECORDS_MAX: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
