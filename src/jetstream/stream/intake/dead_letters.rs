@@ -29,7 +29,7 @@ impl Intake<'_> {
             .admission
             .check(&context, message, &headers, MessageOrigin::Client);
         let result = verdict.and_then(|verdict| match verdict {
-            Verdict::Duplicate(_) => unreachable!("a republished message has no ID"),
+            Verdict::Duplicate(_) => Err(refusal("the message is a duplicate")),
             Verdict::Store(checked) if !checked.has_interest => Err(refusal(
                 "no consumer wants this subject, so the stream would not keep the message",
             )),
