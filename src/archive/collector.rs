@@ -25,6 +25,7 @@
 //! - A collection may be interrupted at any step, and may run concurrently with another.
 
 use crate::bucket::Error;
+use crate::checkpoint_scan::CheckpointScan;
 use crate::claims::{Claim, forked_stores};
 use crate::deployment::{Deployment, StreamObjects, tolerate_object_error};
 use crate::format::names::{
@@ -34,7 +35,6 @@ use crate::format::points::PointPosition;
 use crate::host::Settings;
 use crate::losses::{self, ArchivedLoss};
 use crate::reader::Reader;
-use crate::survey::CheckpointScan;
 use crate::upload::write_end_marker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;

@@ -10,7 +10,7 @@
 //! | [`archiver`] | schedules a server's archive work |
 //! | `upload` | creates a stream's restore points |
 //! | [`collector`] | deletes objects that no retained point needs |
-//! | [`survey`] | derives from the checkpoints how current each stream's archive is |
+//! | [`checkpoint_scan`] | derives from the checkpoints how current each stream's archive is |
 //! | [`verify`], [`reader`] | check all objects; find a stream's point at a given time |
 //! | [`losses`] | finds the last point before a stream lost messages |
 //! | [`claims`] | detects two copies of one store |
@@ -29,6 +29,7 @@
 
 pub mod archiver;
 mod bucket;
+pub mod checkpoint_scan;
 pub mod claims;
 pub mod collector;
 pub mod deployment;
@@ -36,7 +37,6 @@ pub mod format;
 mod host;
 pub mod losses;
 pub mod reader;
-pub mod survey;
 mod upload;
 pub mod verify;
 

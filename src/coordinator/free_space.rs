@@ -2,7 +2,7 @@
 //! *Control path.*
 //!
 //! A report contains a server's free bytes, and the total size of the streams that it shares with
-//! each other server (`trunkline_jetstream::room`). A follower's effective free space is its free
+//! each other server (`trunkline_jetstream::free_space`). A follower's effective free space is its free
 //! bytes minus everything that its leaders have stored and it has not. Two sums are compared only
 //! if they cover the same streams, which is briefly not the case after a leader change.
 //!
@@ -16,7 +16,7 @@ use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_consensus::{Peer, Peers, majority};
 use trunkline_jetstream::capacity::{Capacity, Pool};
-use trunkline_jetstream::room::{FILES, PeerFreeSpace, SizeTotal, UNLIMITED, to_signed};
+use trunkline_jetstream::free_space::{FILES, PeerFreeSpace, SizeTotal, UNLIMITED, to_signed};
 
 /// A server's free space, as sent in its heartbeat. Arrays are indexed by storage type.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -289,7 +289,7 @@ impl FreeSpaceReports {
 mod tests {
     use super::*;
     use trunkline_consensus::{Member, Members, PeerInfo};
-    use trunkline_jetstream::room::SpaceClaim;
+    use trunkline_jetstream::free_space::SpaceClaim;
 
     const MB: u64 = 1 << 20;
     const PEERS: [Peer; 3] = [Peer(1), Peer(2), Peer(3)];

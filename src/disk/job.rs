@@ -7,9 +7,9 @@
 )]
 
 use super::directory::StoreDirectory;
-use super::figures::{JobKind, StoreStats};
 use super::raft_logs;
 use super::reserve::{Reserve, is_out_of_space};
+use super::stats::{JobKind, StoreStats};
 use super::work::{self, SyncMode};
 use bytes::Bytes;
 use std::io;

@@ -23,7 +23,7 @@
 //! | [`wal`] | the files of the write-ahead logs |
 //! | [`replay`] | replays the WALs of earlier runs, and the journal of earlier formats |
 //! | `unsynced` | files whose fsync is deferred by `sync_interval` |
-//! | [`figures`] | statistics of the threads, for the monitor |
+//! | [`stats`] | statistics of the threads, for the monitor |
 //! | [`recovery`] | opens the logs of all streams at startup |
 //! | `stream_files` | the file system interface that recovery uses |
 //! | `raft_logs` | the Raft logs of earlier formats |
@@ -41,7 +41,6 @@ mod accounts;
 pub mod archive_files;
 pub mod directory;
 pub mod faults;
-pub mod figures;
 mod foreign_stores;
 mod format;
 pub mod history_file;
@@ -61,6 +60,7 @@ pub mod replay;
 mod reserve;
 mod server_name;
 pub mod silences_file;
+pub mod stats;
 mod stream_files;
 pub mod streaming_files;
 mod unsynced;

@@ -23,8 +23,8 @@
 #![allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
 
 use super::directory::StoreDirectory;
-use super::figures::StoreStats;
 use super::raft_logs;
+use super::stats::StoreStats;
 use rustix::fs::{AtFlags, CWD, FallocateFlags, fallocate, linkat, statvfs};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};

@@ -17,10 +17,10 @@
 )]
 
 use super::directory::StoreDirectory;
-use super::figures::{JobKind, StoreStats};
 use super::job::{Disk, FileJob};
 use super::linked::ChainBuilder;
 use super::reserve::{LOW_BYTES, Reserve};
+use super::stats::{JobKind, StoreStats};
 use super::unsynced::UnsyncedFiles;
 use super::wal::directory::WalDirectory;
 use super::wal::jobs::{WalJobDone, WalJobRequest};

@@ -10,7 +10,7 @@ use super::message::{self, Content, ProtocolWord};
 use super::reader::ReadSpec;
 use super::response::{Failure, JSON, Response, empty, set_header, with_bytes};
 use super::session::{ReplyOptions, Session};
-use super::{HttpClient, events, keys, refusals, replay};
+use super::{HttpClient, events, keys, replay, statuses};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderName};
 use hyper::http::request::Parts;
@@ -157,10 +157,10 @@ impl Call {
                 let reply = reply.ok_or_else(|| {
                     Failure::new(StatusCode::SERVICE_UNAVAILABLE, "no responders").already_counted()
                 })?;
-                refusals::check_status(&reply)?;
+                statuses::check_status(&reply)?;
                 let status = match message::header(&reply, "Nats-Service-Error") {
                     Some(_) => StatusCode::BAD_GATEWAY,
-                    None => refusals::ack_status(&reply.body).unwrap_or(StatusCode::OK),
+                    None => statuses::ack_status(&reply.body).unwrap_or(StatusCode::OK),
                 };
                 Ok(message::to_response(status, reply))
             }

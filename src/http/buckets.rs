@@ -5,9 +5,9 @@
 
 use super::api::header_text;
 use super::message::{self, Content, ProtocolWord, has_status};
-use super::refusals;
 use super::response::{Failure, JSON, Response, set_header, with_bytes};
 use super::session::{ReplyOptions, Session};
+use super::statuses;
 use data_encoding::BASE64;
 use hyper::header::{ETAG, IF_MATCH, IF_NONE_MATCH};
 use hyper::http::request::Parts;
@@ -138,11 +138,11 @@ impl Key {
             Some(message) if has_status(&message, "429") || has_status(&message, "500") => {
                 Err(Failure::new(
                     StatusCode::SERVICE_UNAVAILABLE,
-                    refusals::status_description(&message),
+                    statuses::status_description(&message),
                 ))
             }
             Some(message) => {
-                refusals::check_status(&message)?;
+                statuses::check_status(&message)?;
                 // A publisher may have stored its own `Nats-Sequence` header. The stream's comes
                 // last, and `header` returns the last value.
                 let revision =
@@ -218,7 +218,7 @@ pub(super) fn parse_response(
     let status = match response["error"]["err_code"].as_u64() {
         None | Some(NO_MESSAGE) => return Ok(response),
         Some(NO_STREAM) => return Err(missing()),
-        Some(_) => refusals::error_status(&response["error"]),
+        Some(_) => statuses::error_status(&response["error"]),
     };
     Err(Failure::new(
         status,

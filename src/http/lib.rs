@@ -23,7 +23,7 @@
 //! | `logins`, `session` | authentication and session pooling; the NATS client session |
 //! | `message`, `response` | conversion between HTTP and messages; bodies and errors |
 //! | `failures` | reports rejected requests and connections to the monitor |
-//! | `refusals` | maps JetStream errors to HTTP statuses |
+//! | `statuses` | maps JetStream errors to HTTP statuses |
 //!
 //! This crate is internal to the Trunkline broker. Any release may change its API.
 #![forbid(unsafe_code)]
@@ -40,10 +40,10 @@ mod keys;
 mod logins;
 mod message;
 mod reader;
-mod refusals;
 mod replay;
 mod response;
 mod session;
+mod statuses;
 mod unread;
 mod websocket;
 

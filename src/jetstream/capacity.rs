@@ -13,7 +13,7 @@
 //! that is too much. If so, the host frees its cache, or rejects requests that would need more.
 
 use super::config::Storage;
-use super::room::{ClusterFreeSpace, to_signed};
+use super::free_space::{ClusterFreeSpace, to_signed};
 use std::cell::Cell;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -12,8 +12,8 @@
 //! | `account_directory` | the name of an account's directory |
 //! | `owners` | whether a consumer's owner still has the grants for it |
 //! | `capacity` | the storage limits of all accounts together |
-//! | `room` | the free space that other cluster servers have for this server's streams |
-//! | `answers` | responses that wait until the log is durable |
+//! | `free_space` | the free space that other cluster servers have for this server's streams |
+//! | `responses` | responses that wait until the log is durable |
 //! | `api` | the server's identity and settings, as API requests need them |
 //! | `recovery`, `restored` | how startup reads the store's streams, and what it finds |
 //! | `interest` | subscription changes |
@@ -25,21 +25,21 @@
 #![forbid(unsafe_code)]
 
 pub mod account_directory;
-pub mod answers;
 pub mod api;
 pub mod capacity;
 pub mod catalog;
 pub mod cluster;
 pub mod consumer;
 pub mod file_work;
+pub mod free_space;
 pub mod host;
 pub mod ids;
 pub mod interest;
 mod interest_waiters;
 pub mod owners;
 pub mod recovery;
+pub mod responses;
 pub mod restored;
-pub mod room;
 pub mod stream;
 
 pub use trunkline_api::{

@@ -1,12 +1,12 @@
 //! The context through which pages query the server. *Control path.*
 
+use super::alerts::AlertState;
+use super::alerts::rules::Alert;
 use super::events::History;
 use super::reply::Rejection;
 use super::server_state::ServerState;
 use super::site::{RequestCounts, Site};
 use super::surveyor::{Collector, Overview};
-use super::troubles::AlertState;
-use super::troubles::rules::Alert;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_os::machine::usage;
 use trunkline_routing::links::LinkFamily;
 use trunkline_shards::session::route::RouteRecord;
-use trunkline_shards::shard::survey::{EdgeFilter, StatsQuery};
+use trunkline_shards::shard::stats::{EdgeFilter, StatsQuery};
 
 /// Everything that a page needs to query the server. A page that is being rendered during a reload
 /// keeps the state that it started with.

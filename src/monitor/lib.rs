@@ -7,7 +7,7 @@
 //!
 //! Invariants
 //! - No message passes through the monitor or waits for a page. A shard answers queries from its
-//!   event loop, in bounded chunks (`shard::survey`). Only one page at a time may run a scan that
+//!   event loop, in bounded chunks (`shard::stats`). Only one page at a time may run a scan that
 //!   needs many chunks.
 //! - Connections, response bytes in flight, and time without progress are all limited. An invalid
 //!   request gets a 400, and an unresponsive shard results in a 503. No request causes a panic.
@@ -31,7 +31,7 @@
 //! | `system_api` | provides the pages to the services of the system account |
 //! | `totals`, `dials`, `slow_consumers` | statistics shared by several pages |
 //! | `health` | the rules of `/healthz` |
-//! | `troubles` | alerts, and the history from which they are derived |
+//! | `alerts` | alerts, and the history from which they are derived |
 //! | `events` | the history of streams |
 //! | `go_json` | times, numbers and durations in Go's formats |
 //! | `own_fields` | the fields that `strict_compatibility` omits |
@@ -40,6 +40,7 @@
 //! This crate is internal to the Trunkline broker. Any release may change its API.
 #![forbid(unsafe_code)]
 
+pub mod alerts;
 pub mod archive_status;
 pub mod context;
 pub mod dials;
@@ -63,7 +64,6 @@ pub mod surveyor;
 mod system_api;
 pub mod targets;
 pub mod totals;
-pub mod troubles;
 
 use rustls::ServerConfig;
 use std::collections::BTreeSet;

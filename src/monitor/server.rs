@@ -104,7 +104,7 @@ async fn open_when_started(site: Rc<Site>, has_port: bool, started: oneshot::Rec
     // Record alerts only if something can display them. In a cluster, that may be another server's
     // console.
     if has_port || started.relayed.is_some() || context.server_state.options.cluster.is_some() {
-        tokio::task::spawn_local(super::troubles::record(Rc::clone(&context)));
+        tokio::task::spawn_local(super::alerts::record(Rc::clone(&context)));
     }
     if let Some(relayed) = started.relayed {
         tokio::task::spawn_local(relayed.serve(Rc::clone(&context)));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::{Io, Options};
-use trunkline_disk::figures::StoreStats;
+use trunkline_disk::stats::StoreStats;
 use trunkline_jetstream::capacity::Capacity;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;

@@ -75,7 +75,7 @@ impl Site {
         let context = match context {
             Some(context) => context,
             None if path == pages::HEALTH_PATH => {
-                return pages::health_at_start(&self.logger, query);
+                return pages::startup_page(&self.logger, query);
             }
             None => self.wait_for_start().await.ok_or_else(|| {
                 Rejection::Unavailable("the server is starting; try again".to_owned())

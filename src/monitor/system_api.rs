@@ -20,7 +20,7 @@ use trunkline_jetstream::host::PurgeProgress;
 use trunkline_routing::links::{LinkFamily, LinkKind};
 use trunkline_shards::session::session_move::{MoveError, MoveTarget};
 use trunkline_shards::shard::command::{Command, CommandResponse};
-use trunkline_shards::shard::survey::{EdgeDetail, EdgeFilter, EdgeRecord, SubscriptionFilter};
+use trunkline_shards::shard::stats::{EdgeDetail, EdgeFilter, EdgeRecord, SubscriptionFilter};
 
 /// A monitoring page that is also available in the system account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

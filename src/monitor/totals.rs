@@ -5,7 +5,7 @@ use crate::surveyor::ShardCounts;
 use serde::Serialize;
 use trunkline_routing::links::LinkFamily;
 use trunkline_routing::router::Traffic;
-use trunkline_shards::shard::survey::Counts;
+use trunkline_shards::shard::stats::Counts;
 
 /// The counters of the whole server.
 #[derive(Clone, Copy, Debug, Default)]

@@ -20,7 +20,7 @@ use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::Failure;
 use trunkline_base::ids::{ShardId, ShardSet};
-use trunkline_shards::shard::survey::StatsQuery;
+use trunkline_shards::shard::stats::StatsQuery;
 
 /// The capacity of a shard's mailbox. Only a burst of new connections comes close to it.
 const MAILBOX_CAPACITY: usize = 4096;

@@ -14,7 +14,7 @@ use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ConnectionId;
 use trunkline_shards::session::route::SendQueue;
 use trunkline_shards::shard::Shard;
-use trunkline_shards::shard::survey::{IdleStats, StatsPage, StatsQuery, StreamListing};
+use trunkline_shards::shard::stats::{IdleStats, StatsPage, StatsQuery, StreamListing};
 
 /// Maximum number of pages in a response. It bounds the memory of a response, and the work that a
 /// shard does for a request that was cancelled.

@@ -53,7 +53,7 @@ mod wal;
 mod write_behind;
 
 pub use deferred_stream::DEFERRED_MESSAGES_MAX;
-pub use early_log::NORMAL_HALF_BYTES as EARLY_LOG_USUAL_HALF_BYTES;
+pub use early_log::NORMAL_HALF_BYTES as EARLY_LOG_NORMAL_HALF_BYTES;
 pub use file_name::{DIRECTORY, FileName};
 pub use format::BLANK_FILE_HEAD;
 pub use outputs::{

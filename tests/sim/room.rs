@@ -12,7 +12,7 @@ use trunkline::base::secrets::Secrets;
 use trunkline::lanes;
 use trunkline::session::settings::Settings;
 use trunkline::shard::Shard;
-use trunkline::shard::survey::{StatsPage, StatsQuery};
+use trunkline::shard::stats::{StatsPage, StatsQuery};
 
 pub(crate) struct Room {
     pub(crate) shards: Vec<Shard>,

@@ -51,8 +51,8 @@ const ORDERS: &[(&str, &[&str])] = &[
     (
         "jetstream",
         &[
-            "account_directory answers ids interest interest_waiters",
-            "file_work room",
+            "account_directory ids interest interest_waiters responses",
+            "file_work free_space",
             "capacity consumer",
             "owners",
             "api",

@@ -18,7 +18,7 @@ use trunkline::lanes;
 use trunkline::protocol::info::ServerInfo;
 use trunkline::session::settings::Settings;
 use trunkline::shard::Shard;
-use trunkline::shard::survey::{
+use trunkline::shard::stats::{
     ConnectionFilter, StatsPage, StatsQuery, SubjectLevel, SubscriptionFilter,
 };
 

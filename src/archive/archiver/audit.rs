@@ -6,10 +6,10 @@
 //! deployment's size. A check that costs more is skipped in the following audits.
 
 use crate::bucket::Error;
+use crate::checkpoint_scan::CheckpointScan;
 use crate::deployment::{BLOCK_BUNDLES, Deployment, tolerate_object_error};
 use crate::format::checkpoints::Upload;
 use crate::format::names::{CheckpointName, ManifestKind, bundle_pattern};
-use crate::survey::CheckpointScan;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of objects returned by one list request.

@@ -3,13 +3,13 @@
 use super::audit::Audit;
 use super::recorder::PendingCheckpoint;
 use crate::bucket::{Bucket, Error};
+use crate::checkpoint_scan;
 use crate::claims::{self, Claim};
 use crate::collector::{GcReport, collect};
 use crate::deployment::Deployment;
 use crate::format::checkpoints::Checkpoint;
 use crate::format::names::CheckpointName;
 use crate::host::{Host, Settings};
-use crate::survey;
 use crate::upload::{Bundle, JobContext, Uploader};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -111,7 +111,7 @@ impl Job {
                 *last_name = deployment.checkpoints(store, 1)?.pop().unwrap_or_default();
                 last_name.store = store;
                 if last_name.number > 0 {
-                    *last_readable = survey::checkpoints_around(
+                    *last_readable = checkpoint_scan::checkpoints_around(
                         deployment,
                         store,
                         u64::MAX,

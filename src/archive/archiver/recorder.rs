@@ -7,10 +7,10 @@
 //!   writer's restore points.
 //! - An upload is recorded only after all of its objects are stored.
 
+use crate::checkpoint_scan::HEARTBEAT_INTERVALS;
 use crate::format::checkpoints::{Checkpoint, EncodedRecords, StreamRecord, Upload};
 use crate::format::names::CheckpointName;
 use crate::host::Settings;
-use crate::survey::HEARTBEAT_INTERVALS;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;

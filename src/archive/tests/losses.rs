@@ -4,8 +4,8 @@ use super::bucket::{HOUR, SECOND};
 use super::busy_world;
 use super::store::Stream;
 use super::world::{World, reader_of};
+use crate::checkpoint_scan::{ArchiveStatus, complete_until};
 use crate::losses::{ArchivedLoss, dismiss};
-use crate::survey::{ArchiveStatus, complete_until};
 use crate::verify::verify;
 use trunkline_log::{LOSSES_STATE, Loss, LossCause, Losses, SavedState};
 

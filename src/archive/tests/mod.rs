@@ -9,9 +9,9 @@ mod losses;
 mod store;
 mod world;
 
+use crate::checkpoint_scan::{ArchiveStatus, complete_until};
 use crate::format::frames::{open, seal};
 use crate::format::keys::MasterKey;
-use crate::survey::{ArchiveStatus, complete_until};
 use crate::verify::verify;
 use bucket::{HOUR, SECOND};
 use store::Stream;

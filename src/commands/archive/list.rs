@@ -4,9 +4,9 @@
 use super::{Views, create_spool, format_time, verdict};
 use crate::output::show_line;
 use std::collections::BTreeMap;
+use trunkline_archive::checkpoint_scan::{ArchiveStatus, CheckpointScan};
 use trunkline_archive::claims::Claim;
 use trunkline_archive::reader::Reader;
-use trunkline_archive::survey::{ArchiveStatus, CheckpointScan};
 use trunkline_base::cold::SortCold;
 
 /// Prints the table and the verdict. Returns whether every stream is complete.

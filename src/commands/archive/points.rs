@@ -6,10 +6,10 @@
 use super::export::matches_name;
 use super::{Views, create_spool, format_time, verdict};
 use crate::output::show_line;
+use trunkline_archive::checkpoint_scan::{ArchiveStatus, CheckpointScan, StreamReport};
 use trunkline_archive::format::names::{ManifestKind, ManifestName};
 use trunkline_archive::format::points::Point;
 use trunkline_archive::reader::Reader;
-use trunkline_archive::survey::{ArchiveStatus, CheckpointScan, StreamReport};
 
 /// The number of newest manifests (full descriptions of a stream) for which the incremental points
 /// that follow them are read too.

@@ -6,9 +6,11 @@
 use super::{Views, format_time, list, shell_quote};
 use crate::output::show_line;
 use std::collections::BTreeSet;
+use trunkline_archive::checkpoint_scan::{
+    ArchiveStatus, CheckpointScan, StreamReport, complete_until,
+};
 use trunkline_archive::claims;
 use trunkline_archive::losses::ArchivedLoss;
-use trunkline_archive::survey::{ArchiveStatus, CheckpointScan, StreamReport, complete_until};
 
 /// Prints the streams that a restore intentionally omits.
 pub(super) fn show_omitted(stream_reports: &[StreamReport]) {

@@ -12,7 +12,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use trunkline_base::cold::SortCold;
-use trunkline_disk::figures::STALL_THRESHOLD;
+use trunkline_disk::stats::STALL_THRESHOLD;
 use trunkline_disk::wal::WalFile;
 use trunkline_runtime::probe::{Diagnosis, Finding};
 

@@ -5,11 +5,11 @@ use super::listing::{ListQuery, Part};
 use super::parts::matches_filter;
 use serde_json::json;
 use std::collections::BTreeMap;
+use trunkline_monitor::alerts::account_limits::{self, Limit};
+use trunkline_monitor::alerts::snapshot::Snapshot;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::Rejection;
-use trunkline_monitor::troubles::account_limits::{self, Limit};
-use trunkline_monitor::troubles::census::Snapshot;
 
 /// Returns all matching rows, unsorted and with a sort value of 0, because their order is known
 /// only after the servers' numbers have been summed.

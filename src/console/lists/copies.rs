@@ -7,10 +7,10 @@
 use super::listing::{ListQuery, Part, largest_first};
 use super::parts::severity_key;
 use serde_json::json;
+use trunkline_monitor::alerts::snapshot::{Snapshot, local_origins};
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::Rejection;
-use trunkline_monitor::troubles::census::{Snapshot, local_origins};
 
 /// Returns this server's part of the cluster-wide list: the mirrors and sourcing streams of the
 /// stream that the query parameters `acc` and `stream` name, those with alerts first. Each row's

@@ -8,10 +8,10 @@
 use super::listing::{ListQuery, Part, largest_first};
 use super::parts::matches_filter;
 use serde_json::json;
+use trunkline_monitor::alerts::failures::{self, FailureRow};
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::Rejection;
-use trunkline_monitor::troubles::failures::{self, FailureRow};
 
 pub(super) async fn part(
     context: &MonitorContext,

@@ -9,8 +9,8 @@ use serde_json::json;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
+use trunkline_monitor::alerts::snapshot::{Consumer, Snapshot};
 use trunkline_monitor::query::Query;
-use trunkline_monitor::troubles::census::{Consumer, Snapshot};
 
 /// Maximum numbers of consumers and of dead letter subjects that the row lists individually.
 const CONSUMERS_LISTED_MAX: usize = 6;

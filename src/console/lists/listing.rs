@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::cold::SortCold;
 use trunkline_base::subject::{Pattern, intersection, matches};
+use trunkline_monitor::alerts::rules::Alert;
 use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::Rejection;
-use trunkline_monitor::troubles::rules::Alert;
 
 const LIMIT_DEFAULT: usize = 50;
 const LIMIT_MAX: usize = 1000;

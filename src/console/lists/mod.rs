@@ -30,11 +30,11 @@ use listing::{ListKind, ListQuery};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use trunkline_monitor::alerts::silences::AlertName;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
 use trunkline_monitor::relay::Audience;
 use trunkline_monitor::reply::{JSON, Rejection, Reply};
-use trunkline_monitor::troubles::silences::AlertName;
 
 pub use peers::SUBJECT;
 

@@ -11,18 +11,18 @@ use serde_json::{Value, json};
 use std::collections::{HashMap, HashSet};
 use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::cluster::report::StrandedReport;
+use trunkline_monitor::alerts::history::{self, Sample};
+use trunkline_monitor::alerts::link_rules::{stalled_disk_alert, stranded_alert};
+use trunkline_monitor::alerts::rules::{self, Alert, Level};
+use trunkline_monitor::alerts::snapshot::{self, Freshness, Snapshot};
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::go_json::uptime;
 use trunkline_monitor::pages::connz;
 use trunkline_monitor::pages::gatewayz::remote_cluster;
 use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::Rejection;
-use trunkline_monitor::troubles::census::{self, Freshness, Snapshot};
-use trunkline_monitor::troubles::history::{self, Sample};
-use trunkline_monitor::troubles::link_rules::{stalled_disk_alert, stranded_alert};
-use trunkline_monitor::troubles::rules::{self, Alert, Level};
 use trunkline_os::machine::usage;
-use trunkline_shards::shard::survey::Inboxes;
+use trunkline_shards::shard::stats::Inboxes;
 
 /// How many alerts of each kind are moved to the front if the query has `varied`. The console needs
 /// this many to fold them into an expandable row.
@@ -53,7 +53,7 @@ pub(super) async fn local_part(
     } else {
         Freshness::Normal
     };
-    let snapshot = census::get_or_refresh(context, freshness).await?;
+    let snapshot = snapshot::get_or_refresh(context, freshness).await?;
     let mut part = match list_query.list {
         ListKind::Alerts => alerts(
             rules::evaluate(context, &snapshot).await?,
@@ -104,7 +104,7 @@ pub(super) async fn offline_streams(
         let text = format!("{key} {}", item.subjects.join(" ")).to_lowercase();
         matches_filter(query, "acc", &item.account)
             && matches_filter(query, "stream", &item.stream)
-            && (list_query.list == ListKind::Streams || census::is_store(&item.stream))
+            && (list_query.list == ListKind::Streams || snapshot::is_store(&item.stream))
             && (list_query.matches_with_alert(&text, Some(&stranded_alert(item)))
                 || list_query.matches_subject(item.subjects.iter()))
     });
@@ -247,7 +247,8 @@ async fn streams(
         .meta_report()
         .await?
         .and_then(|report| report.disk_stuck_for);
-    let disk_alert_for = |item: &census::Stream| stalled_disk_alert(item, server_name, stuck_for?);
+    let disk_alert_for =
+        |item: &snapshot::Stream| stalled_disk_alert(item, server_name, stuck_for?);
     let rows = snapshot.streams.iter().filter(|row| {
         let item = &row.data;
         let matches_filters = matches_filter(query, "acc", &item.account)
@@ -257,7 +258,7 @@ async fn streams(
             && (list_query.matches_with_alert(&row.search_text, item.trouble.as_ref())
                 || list_query.matches_subject(item.subjects()))
     });
-    let sort_value = |item: &census::Stream| match list_query.sort {
+    let sort_value = |item: &snapshot::Stream| match list_query.sort {
         "trouble" => severity_key(
             disk_alert_for(item).as_ref().or(item.trouble.as_ref()),
             item.bytes,
@@ -321,7 +322,7 @@ fn consumers<'a>(
     snapshot: &'a Snapshot,
     list_query: &ListQuery,
     query: &Query,
-    is_selected: impl Fn(&'a census::Consumer) -> bool,
+    is_selected: impl Fn(&'a snapshot::Consumer) -> bool,
 ) -> Part {
     let wants_dead_letters = !query.text("dead_letters").is_empty();
     let rows = snapshot.consumers.iter().filter(|row| {
@@ -339,7 +340,7 @@ fn consumers<'a>(
             && (!wants_dead_letters || item.dead_letter_subject.is_some())
             && list_query.matches_with_alert(&row.search_text, item.trouble.as_ref())
     });
-    let sort_value = |item: &census::Consumer| match list_query.sort {
+    let sort_value = |item: &snapshot::Consumer| match list_query.sort {
         "trouble" => severity_key(item.trouble.as_ref(), item.lag()),
         "pending" => item.pending,
         "ack_pending" => item.ack_pending,

@@ -11,7 +11,7 @@ use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::{JSON, Rejection, Reply};
 use trunkline_monitor::slow_consumers::newest_slow_consumers;
 use trunkline_shards::session::slow_consumer::SlowConsumer;
-use trunkline_shards::shard::survey::{Branch, SubjectLevel};
+use trunkline_shards::shard::stats::{Branch, SubjectLevel};
 
 /// Maximum lengths of the lists. Users would not read more on one page.
 const BRANCHES_MAX: usize = 200;

@@ -19,7 +19,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use trunkline_os::progress;
-use trunkline_wal::{BLANK_FILE_HEAD, BLOCK, EARLY_LOG_USUAL_HALF_BYTES};
+use trunkline_wal::{BLANK_FILE_HEAD, BLOCK, EARLY_LOG_NORMAL_HALF_BYTES};
 
 /// Size of each write of zeros. It is limited because WAL batches may queue in the disk behind such
 /// a write.
@@ -119,9 +119,9 @@ impl WalFile {
             // The file has two halves. Populate the page cache in advance only for the start of
             // each half, which is always in use.
             let half = bytes / 2;
-            let usual_half_bytes = half.min(EARLY_LOG_USUAL_HALF_BYTES as u64);
-            zero_by_blocks(file, 0..usual_half_bytes)?;
-            zero_by_blocks(file, half..half + usual_half_bytes)
+            let normal_half_bytes = half.min(EARLY_LOG_NORMAL_HALF_BYTES as u64);
+            zero_by_blocks(file, 0..normal_half_bytes)?;
+            zero_by_blocks(file, half..half + normal_half_bytes)
         };
         let file = replace(path, fill).inspect_err(|_| drop(remove_file(path)))?;
         Ok(WalFile {

@@ -10,7 +10,7 @@
 use super::WalFile;
 use super::jobs::{WalJobDone, WalJobRequest};
 use super::thread::{self, WriteJob, WriterQueue};
-use crate::figures::JobKind;
+use crate::stats::JobKind;
 use crate::workers::{Completion, Shared, Task};
 use std::collections::BTreeMap;
 use std::os::fd::BorrowedFd;

@@ -11,7 +11,7 @@ use super::deletions::Deletions;
 use super::interests::{Interests, SubscriptionRole};
 use super::messages::ToFrontend;
 use super::open_stream::OpenStream;
-use super::refusals::Rejections;
+use super::rejections::Rejections;
 use super::replica::ClusterContext;
 use super::responder::Responder;
 use super::scheduler::Scheduler;

@@ -13,9 +13,9 @@ use super::slot::{SlotState, StreamSlot};
 use super::stream_host::StreamHost;
 use super::table::StreamTable;
 use super::view::StreamView;
-use crate::answers::ResponseQueue;
 use crate::consumer::Status;
 use crate::ids::StreamId;
+use crate::responses::ResponseQueue;
 use trunkline_base::clock::MonoTime;
 use trunkline_log::{FileResult, Log, Storage, Ticket};
 

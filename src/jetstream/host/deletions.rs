@@ -2,7 +2,7 @@
 //! *Control path.*
 
 use super::responder::Responder;
-use crate::answers::ResponseQueue;
+use crate::responses::ResponseQueue;
 use crate::stream::{Consumers, MAX_STALL_CHECKS, replace_with_error, write_failure_error};
 use std::collections::BTreeSet;
 use std::time::Duration;

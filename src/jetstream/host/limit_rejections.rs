@@ -3,7 +3,7 @@
 use super::context::HostContext;
 use super::failed::reject_message;
 use super::interests::SubscriptionRole;
-use super::refusals::Limit;
+use super::rejections::Limit;
 use super::stream_host::StreamHost;
 use super::view::StreamView;
 use crate::api::Call;

@@ -56,7 +56,7 @@
 //! |---|---|
 //! | `usage` | the bytes that the streams hold, and the account's and server's limits |
 //! | `cache` | the account's part of the server's cache |
-//! | `limit_rejections`, `refusals` | logs and counts rejections at a limit |
+//! | `limit_rejections`, `rejections` | logs and counts rejections at a limit |
 //! | `stats` | the stats of streams and consumers, for lists and the monitor |
 //! | `archive_tap` | lists and reads streams for the archive |
 //! | `diagnosis` | pending messages, inboxes and dead letters, for the console |
@@ -117,7 +117,7 @@ mod outputs;
 mod pipelines;
 mod publishes;
 mod ready_queue;
-mod refusals;
+mod rejections;
 mod replica;
 mod requests;
 mod responder;
@@ -164,7 +164,7 @@ pub use crate::catalog::StreamShards;
 pub use diagnosis::{InFlight, StoredSubject};
 pub use messages::HostMessage;
 pub use outputs::{Output, PendingMessages};
-pub use refusals::Limit;
+pub use rejections::Limit;
 pub use replica::frame_subject;
 pub use startup::{RecoveredPart, distribute, superseded};
 pub use stats::{StreamSummary, StreamTotals, Unhealthy};

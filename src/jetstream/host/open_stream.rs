@@ -2,8 +2,8 @@
 //! it runs, when its log is written, and its resource usage. *Hot path.*
 
 use crate::consumer::{Interest, Moment};
+use crate::free_space::SpaceClaim;
 use crate::host::late_flush::{self, FlushRateLimiter};
-use crate::room::SpaceClaim;
 use crate::stream::{Quota, SliceStatus, Stream};
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;

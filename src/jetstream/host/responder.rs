@@ -4,13 +4,13 @@
 
 use super::audit::{self, AuditedRequest, PendingAudits, TICKET_DIGITS, TICKET_PREFIX};
 use crate::advisory::{AUDIT_SUBJECT, Advisory, ClusterEvent, Origin};
-use crate::answers::{Response, ResponseQueue};
 use crate::api::{ApiCounts, Call, Kind, Server, may_add_history};
 use crate::consumer::{Interest, Moment};
 use crate::errors::ApiError;
 use crate::failures::{self, Failures};
 use crate::history::{Actor, Event};
 use crate::json::Time;
+use crate::responses::{Response, ResponseQueue};
 use crate::stream::{Outlet, Publication, error_response};
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! The incoming and outgoing messages of a stream. *Hot path.*
 
-use crate::answers::Response;
+use crate::responses::Response;
 use bytes::Bytes;
 use std::fmt::Debug;
 use trunkline_base::subject::Subject;

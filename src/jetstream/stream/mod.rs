@@ -78,7 +78,6 @@ mod transfers;
 mod update;
 
 use self::core::Core;
-use crate::answers::ResponseQueue;
 use crate::api::{Cluster, Server};
 use crate::capacity::Allowance;
 use crate::capacity::Shortages;
@@ -86,6 +85,7 @@ use crate::config::extensions::STREAM_EXTENSIONS;
 use crate::config::{AccountLimits, PersistMode, StreamConfig};
 use crate::consumer::{Consumer, Moment, Output, ReplySubject};
 use crate::json::Time;
+use crate::responses::ResponseQueue;
 use admission::Admission;
 use backup::TransferState;
 use consumer_api::DefinitionWatch;

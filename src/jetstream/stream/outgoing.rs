@@ -6,8 +6,8 @@
 
 use super::messages::Outgoing;
 use super::{Outlet, Stream, StreamEffect};
-use crate::answers::ResponseKind;
 use crate::consumer::Event;
+use crate::responses::ResponseKind;
 use std::sync::Arc;
 use trunkline_log::Filter;
 use trunkline_log::Losses;

@@ -13,10 +13,10 @@ use super::Stream;
 use super::admission::publish_error_ack;
 use super::replies::{confirms_request, outcome_unknown, replace_with_error};
 use super::request::NO_RESPONDERS;
-use crate::answers::{HeldResponse, Response, ResponseKind, ResponseQueue};
 use crate::consumer::ReplySubject;
 use crate::errors::CLUSTER_NOT_AVAILABLE;
 use crate::failures::API_RESPONSE_PREFIX;
+use crate::responses::{HeldResponse, Response, ResponseKind, ResponseQueue};
 use trunkline_log::Position;
 
 /// The responses that a stream was holding when it lost leadership.

@@ -6,10 +6,10 @@
 //! are never replaced, because clients treat any response as a confirmation.
 
 use super::request::NO_RESPONDERS;
-use crate::answers::{AckWriter, HeldResponse, Response, ResponseKind, ResponseQueue};
 use crate::errors::{ApiError, STREAM_GENERAL};
 use crate::failures::{self, API_RESPONSE_PREFIX, Failures};
 use crate::json;
+use crate::responses::{AckWriter, HeldResponse, Response, ResponseKind, ResponseQueue};
 use trunkline_base::failures::Outcome;
 use trunkline_log::{Log, Position, Sequence};
 

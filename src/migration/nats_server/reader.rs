@@ -4,9 +4,9 @@
 //! Invariant: an I/O error is always fatal. Only corrupt bytes or a missing file count as damage,
 //! which the operator may accept.
 
+use crate::nats_server::live_scan::LiveScan;
 use crate::nats_server::sealing::{Owner, Seed};
 use crate::nats_server::sources;
-use crate::nats_server::survey::LiveScan;
 use crate::{CopyError, Findings, MessageVisitor, Reader, StreamEntry, path_error};
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -1,9 +1,9 @@
 //! Tests the formats that only a migration needs. `tests/migration` has files from a real
 //! nats-server.
 
+use super::live_scan::LiveScan;
 use super::sealing::{Owner, Seed};
 use super::sources;
-use super::survey::LiveScan;
 use proptest::prelude::*;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::{StoreCipher, StoreKeys};

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use trunkline_configuration::config::listening_host;
 use trunkline_routing::links::{LinkFamily, LinkKind};
 use trunkline_shards::session::route::RouteRecord;
-use trunkline_shards::shard::survey::{EdgeDetail, EdgeFilter, EdgeRecord};
+use trunkline_shards::shard::stats::{EdgeDetail, EdgeFilter, EdgeRecord};
 
 /// The only interest mode that Trunkline has. `INTEREST_ONLY_THRESHOLD` is shown only because
 /// nats-server reports its threshold for switching to this mode, even once it has switched.

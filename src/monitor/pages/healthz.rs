@@ -5,19 +5,19 @@
 //! it also checks that the disk is making progress, and that the meta group and the replicas are
 //! current.
 
+use crate::alerts::disk_error;
 use crate::context::MonitorContext;
 use crate::health::{AccountHealth, Failure, HealthError, Scope, check_meta_group, check_streams};
 use crate::query::Query;
 use crate::reply::{JSON, Rejection, Reply};
 use crate::surveyor::{Overview, streams_query};
-use crate::troubles::disk_error;
 use hyper::StatusCode;
 use serde::Serialize;
 use std::ops::ControlFlow;
 use trunkline_base::go_text::go_quote;
 use trunkline_base::log::{Level, Record};
 use trunkline_os::logger::Logger;
-use trunkline_shards::shard::survey::{StatsQuery, StreamListing};
+use trunkline_shards::shard::stats::{StatsQuery, StreamListing};
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     run_checks(context, query).await.map(reply)

@@ -2,14 +2,14 @@
 //! (`monitor.go`).
 
 use super::meta::Meta;
+use crate::alerts::ledger_rules;
+use crate::alerts::rules::Alert;
+use crate::alerts::stream_rules::{consumer_alert, stream_alerts};
 use crate::context::MonitorContext;
 use crate::go_json::{Time, nanos, pretty};
 use crate::query::{Page, Query};
 use crate::reply::{JSON, Rejection, Reply};
 use crate::surveyor::{AccountStreams, Overview, Scan, streams_query};
-use crate::troubles::ledger_rules;
-use crate::troubles::rules::Alert;
-use crate::troubles::stream_rules::{consumer_alert, stream_alerts};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use trunkline_jetstream::json;
 use trunkline_jetstream::ledger::{ConsumerLedger, StreamLedger};
 use trunkline_log::{Loss, Losses};
 use trunkline_protocols::events::server_hash;
-use trunkline_shards::shard::survey::{StreamListing, StreamSums};
+use trunkline_shards::shard::stats::{StreamListing, StreamSums};
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     let page = Jsz::new(context, &JszQuery::parse(query)?).await?;

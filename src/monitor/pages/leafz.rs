@@ -9,7 +9,7 @@ use serde::Serialize;
 use std::net::IpAddr;
 use std::ops::Not;
 use trunkline_routing::links::{LinkFamily, LinkKind};
-use trunkline_shards::shard::survey::{EdgeDetail, EdgeFilter, EdgeRecord};
+use trunkline_shards::shard::stats::{EdgeDetail, EdgeFilter, EdgeRecord};
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     let detail = if query.boolean("subs")? {

@@ -44,7 +44,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 pub(super) use connz::subject_filter;
-pub(super) use healthz::startup_page as health_at_start;
+pub(super) use healthz::startup_page;
 pub(super) use statistics::statistics;
 
 pub(super) const HEALTH_PATH: &str = "/healthz";

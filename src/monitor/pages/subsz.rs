@@ -12,7 +12,7 @@ use trunkline_base::ids::ClientNumber;
 use trunkline_base::subject;
 use trunkline_shards::session::record::SubscriptionRecord;
 use trunkline_shards::session::route::RemoteSubscription;
-use trunkline_shards::shard::survey::SubscriptionFilter;
+use trunkline_shards::shard::stats::SubscriptionFilter;
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     let with_list = query.boolean("subs")?;

@@ -9,7 +9,7 @@ use trunkline_base::limits::MONITOR_STREAMS_PER_TURN;
 use trunkline_jetstream::api::ApiCounts;
 use trunkline_jetstream::cluster::report::AccountUsage;
 use trunkline_jetstream::host::{InFlight, StoredSubject};
-use trunkline_shards::shard::survey::{Inboxes, StatsPage, StatsQuery};
+use trunkline_shards::shard::stats::{Inboxes, StatsPage, StatsQuery};
 
 impl Scan<'_> {
     /// The in-flight messages of a consumer. Empty if its stream is not loaded.

@@ -11,7 +11,7 @@ use trunkline_base::ids::ClientNumber;
 use trunkline_routing::links::Link;
 use trunkline_shards::session::route::{RemoteSubscription, RouteRecord};
 use trunkline_shards::shard::command::{Command, CommandResponse};
-use trunkline_shards::shard::survey::{EdgeCursor, EdgeFilter, EdgeRecord, StatsPage, StatsQuery};
+use trunkline_shards::shard::stats::{EdgeCursor, EdgeFilter, EdgeRecord, StatsPage, StatsQuery};
 
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 

@@ -46,7 +46,7 @@ use trunkline_shards::session::session_move::{MoveError, MoveTarget};
 use trunkline_shards::session::slow_consumer::SlowConsumer;
 use trunkline_shards::shard::command::{Command, CommandResponse};
 use trunkline_shards::shard::ended::ClosedTraffic;
-use trunkline_shards::shard::survey::{
+use trunkline_shards::shard::stats::{
     AccountCounts, ConnectionFilter, ConnectionTotals, Counts, RankedConnection, StatsPage,
     StatsQuery, SubscriptionFilter,
 };

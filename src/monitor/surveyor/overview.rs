@@ -9,7 +9,7 @@ use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_jetstream::api::StreamInfo;
 use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_jetstream::host::StreamTotals;
-use trunkline_shards::shard::survey::{StatsPage, StatsQuery};
+use trunkline_shards::shard::stats::{StatsPage, StatsQuery};
 
 /// Maximum number of attempts at a scan. A scan is retried if streams migrate between shards
 /// meanwhile, because they could be missed or counted twice. The last attempt is used regardless.

@@ -5,7 +5,7 @@ use crate::reply::Rejection;
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
-use trunkline_shards::shard::survey::{StatsPage, StatsQuery, StreamCursor};
+use trunkline_shards::shard::stats::{StatsPage, StatsQuery, StreamCursor};
 
 impl Collector {
     /// This server's view of the meta group, which runs on shard 0.

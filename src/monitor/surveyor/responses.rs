@@ -7,7 +7,7 @@ use trunkline_base::ids::ShardId;
 use trunkline_runtime::directive::Directive;
 use trunkline_runtime::pulse::PumpStats;
 use trunkline_runtime::stats_request::{StatsRequest, StatsResponse};
-use trunkline_shards::shard::survey::{StatsPage, StatsQuery};
+use trunkline_shards::shard::stats::{StatsPage, StatsQuery};
 
 /// All pages for some queries: shard by shard, and for each shard in the order of the queries.
 /// Empty pages may be omitted.

@@ -5,7 +5,7 @@ use crate::reply::Rejection;
 use std::ops::ControlFlow;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::limits::MONITOR_RECORDS_PER_TURN;
-use trunkline_shards::shard::survey::{StatsPage, StatsQuery};
+use trunkline_shards::shard::stats::{StatsPage, StatsQuery};
 use trunkline_stan::report::{ClientReport, Counts};
 
 /// The location and counters of the adapter, which is the part of the server that serves NATS

@@ -11,7 +11,7 @@ use trunkline_jetstream::api::{ApiCounts, ConsumerInfo, StreamInfo};
 use trunkline_jetstream::host::{PurgeProgress, StreamTotals, Unhealthy};
 use trunkline_runtime::directive::Directive;
 use trunkline_shards::shard::frontend_shard;
-use trunkline_shards::shard::survey::{
+use trunkline_shards::shard::stats::{
     self, StatsPage, StatsQuery, StreamCursor, StreamListing, StreamSums, UnservedStreams,
 };
 
@@ -33,7 +33,7 @@ pub struct AccountStreams {
 }
 
 impl AccountStreams {
-    pub(super) fn add(&mut self, shard: ShardId, report: survey::AccountStreams) {
+    pub(super) fn add(&mut self, shard: ShardId, report: stats::AccountStreams) {
         self.requests.total += report.requests.total;
         self.requests.errors += report.requests.errors;
         self.is_unserved |= report.is_unserved;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use trunkline_base::cold::SortCold;
 use trunkline_base::limits::MONITOR_SUBSCRIBERS_PER_SUBJECT;
 use trunkline_shards::session::record::SubscriptionRecord;
-use trunkline_shards::shard::survey::{Branch, StatsPage, StatsQuery, SubjectLevel};
+use trunkline_shards::shard::stats::{Branch, StatsPage, StatsQuery, SubjectLevel};
 
 /// Maximum number of tokens listed for one level. A level may have a million, but users look only
 /// at the first ones.

@@ -1,9 +1,9 @@
-//! The *ledger*: the interest that this server announces to other servers. It is the sum of client
-//! subscriptions over all shards and both client layers (an account's own clients, and those that
-//! import its streams). *Off the hot path.*
+//! The interest that this server announces to other servers. It is the sum of client subscriptions
+//! over all shards and both client layers (an account's own clients, and those that import its
+//! streams). *Off the hot path.*
 //!
-//! A shard with links to other servers already knows the interest of all shards, so the ledger is
-//! only a view and takes no memory.
+//! A shard with links to other servers already knows the interest of all shards, so this is only a
+//! view and takes no memory.
 
 use super::groups::total_weight;
 use super::{Interest, Layer, NONE, PatternId};
@@ -12,16 +12,16 @@ use trunkline_base::subject::Pattern;
 
 /// A pattern, with an optional queue group, in an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LedgerEntry<'a> {
+pub struct AnnouncedPattern<'a> {
     pub account: AccountId,
     pub pattern: &'a [u8],
     /// Empty for plain subscriptions.
     pub queue: &'a [u8],
 }
 
-/// The position of a walk over the ledger. An entry added during the walk may be missed.
+/// The position of a walk over the announced interest. A pattern added meanwhile may be missed.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LedgerCursor {
+pub struct AnnouncedCursor {
     response_index: usize,
     pattern: PatternId,
     /// The queue groups of `pattern` below this index are still to be visited. The walk goes
@@ -29,7 +29,7 @@ pub struct LedgerCursor {
     groups_left: Option<usize>,
 }
 
-/// Maximum bytes of names that one call of `walk_ledger` reports. Each entry is charged
+/// Maximum bytes of names that one call of `walk_announced` reports. Each entry is charged
 /// `ENTRY_BYTES` on top of its names.
 const STEP_BYTES: usize = 64 * 1024;
 const ENTRY_BYTES: usize = 256;
@@ -37,7 +37,7 @@ const ENTRY_BYTES: usize = 256;
 impl Interest {
     /// For a queue group, its member count. For plain subscriptions, the number of shards and
     /// layers that have any.
-    pub fn ledger_weight(&self, entry: LedgerEntry<'_>) -> u32 {
+    pub fn announced_weight(&self, entry: AnnouncedPattern<'_>) -> u32 {
         let Interest {
             patterns, local, ..
         } = self;
@@ -63,10 +63,10 @@ impl Interest {
     }
 
     /// Whether `entry` is the pattern for the responses that this shard expects. It has no
-    /// [`ledger_weight`].
+    /// [`announced_weight`].
     ///
-    /// [`ledger_weight`]: Interest::ledger_weight
-    pub fn is_response_pattern(&self, entry: LedgerEntry<'_>) -> bool {
+    /// [`announced_weight`]: Interest::announced_weight
+    pub fn is_response_pattern(&self, entry: AnnouncedPattern<'_>) -> bool {
         entry.pattern.strip_suffix(b">") == Some(&*self.response_prefix)
             && entry.queue.is_empty()
             && self.response_accounts.contains(&entry.account)
@@ -74,15 +74,15 @@ impl Interest {
 
     /// Calls `on_entry` with the next entries, all of one pattern, and their weights. Returns
     /// `false` at the end.
-    pub fn walk_ledger(
+    pub fn walk_announced(
         &self,
-        cursor: &mut LedgerCursor,
-        mut on_entry: impl FnMut(LedgerEntry<'_>, u32),
+        cursor: &mut AnnouncedCursor,
+        mut on_entry: impl FnMut(AnnouncedPattern<'_>, u32),
     ) -> bool {
         debug_assert!(self.hashed.is_none(), "a shard with links keeps all names");
         if let Some(account) = self.response_accounts.get(cursor.response_index) {
             cursor.response_index += 1;
-            let entry = LedgerEntry {
+            let entry = AnnouncedPattern {
                 account: *account,
                 pattern: &[&self.response_prefix, &b">"[..]].concat(),
                 queue: b"",
@@ -100,7 +100,7 @@ impl Interest {
         if let Some(pattern_entry) =
             pattern_entry.filter(|pattern_entry| !pattern_entry.layer().is_links())
         {
-            let plain = LedgerEntry {
+            let plain = AnnouncedPattern {
                 account: pattern_entry.layer().account(),
                 pattern: pattern_entry.text(),
                 queue: b"",
@@ -121,8 +121,8 @@ impl Interest {
                 }
                 let queue = &*self.local.groups.get(*group).name;
                 bytes += ENTRY_BYTES + plain.pattern.len() + queue.len();
-                let entry = LedgerEntry { queue, ..plain };
-                on_entry(entry, self.ledger_weight(entry));
+                let entry = AnnouncedPattern { queue, ..plain };
+                on_entry(entry, self.announced_weight(entry));
             }
         }
         true

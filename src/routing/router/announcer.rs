@@ -12,7 +12,7 @@
 
 use super::links::Links;
 use super::{LinkPolicy, Router};
-use crate::interest::{InterestUpdate, LedgerCursor, LedgerEntry};
+use crate::interest::{AnnouncedCursor, AnnouncedPattern, InterestUpdate};
 use crate::router::relay::interest_updates;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::cost;
@@ -57,8 +57,8 @@ impl Change {
         }
     }
 
-    fn entry(&self) -> LedgerEntry<'_> {
-        LedgerEntry {
+    fn entry(&self) -> AnnouncedPattern<'_> {
+        AnnouncedPattern {
             account: self.account,
             pattern: &self.pattern,
             queue: &self.queue,
@@ -103,7 +103,7 @@ impl Links {
         self.announcer.has_sent_list = true;
     }
 
-    pub(super) fn is_withdrawal_deferred(&self, entry: LedgerEntry<'_>) -> bool {
+    pub(super) fn is_withdrawal_deferred(&self, entry: AnnouncedPattern<'_>) -> bool {
         self.announcer.deferred_withdrawals.contains_key(&Change {
             account: entry.account,
             pattern: entry.pattern.into(),
@@ -112,7 +112,7 @@ impl Links {
     }
 
     /// The interest whose withdrawal has not been sent to the links yet.
-    pub(super) fn deferred_withdrawals(&self) -> impl Iterator<Item = LedgerEntry<'_>> {
+    pub(super) fn deferred_withdrawals(&self) -> impl Iterator<Item = AnnouncedPattern<'_>> {
         self.announcer
             .deferred_withdrawals
             .keys()
@@ -156,9 +156,9 @@ impl Links {
 pub fn send_next_interest(
     router: &mut Router,
     slot: Slot,
-    cursor: &mut LedgerCursor,
+    cursor: &mut AnnouncedCursor,
     old_policy: Option<&LinkPolicy>,
-    mut is_skipped: impl FnMut(LedgerEntry<'_>) -> bool,
+    mut is_skipped: impl FnMut(AnnouncedPattern<'_>) -> bool,
 ) -> bool {
     let Router {
         interest,
@@ -170,7 +170,7 @@ pub fn send_next_interest(
         return false;
     };
     let mut steps = cost::OPERATION;
-    let has_more = interest.walk_ledger(cursor, |entry, weight| {
+    let has_more = interest.walk_announced(cursor, |entry, weight| {
         steps += cost::LOOKUP + entry.pattern.len() / cost::COPIED_BYTES_PER_STEP;
         if link.policy.imports(entry.account, entry.pattern) {
             if !is_skipped(entry) {
@@ -213,7 +213,7 @@ pub(super) fn flush_interest_to_links(router: &mut Router) {
 fn propagate_local_change(router: &mut Router, change: &Change, has_ended: bool) {
     let entry = change.entry();
     router.links.moving.record_client_change(entry);
-    let total_weight = router.interest.ledger_weight(entry);
+    let total_weight = router.interest.announced_weight(entry);
     router.interest.budget.charge(cost::SUBSCRIPTION);
     let weight = to_link_weight(entry, total_weight);
     let should_send = match router.links.take_deferred_withdrawal(change) {
@@ -231,7 +231,7 @@ fn propagate_local_change(router: &mut Router, change: &Change, has_ended: bool)
 /// affected.
 #[inline]
 pub(super) fn weight_before(router: &mut Router, update: &InterestUpdate<'_>) -> Option<u32> {
-    let entry = LedgerEntry {
+    let entry = AnnouncedPattern {
         account: update.layer.account(),
         pattern: update.pattern,
         queue: update.queue,
@@ -271,13 +271,17 @@ pub(super) fn propagate_peer_change(
 }
 
 #[inline(never)]
-pub(super) fn weight_on_links(router: &mut Router, entry: LedgerEntry<'_>) -> u32 {
+pub(super) fn weight_on_links(router: &mut Router, entry: AnnouncedPattern<'_>) -> u32 {
     router.interest.budget.charge(cost::SUBSCRIPTION / 2);
-    to_link_weight(entry, router.interest.ledger_weight(entry))
+    to_link_weight(entry, router.interest.announced_weight(entry))
 }
 
 /// Writes one interest line to each link that carries the account.
-pub(super) fn send_interest_to_links(router: &mut Router, entry: LedgerEntry<'_>, weight: u32) {
+pub(super) fn send_interest_to_links(
+    router: &mut Router,
+    entry: AnnouncedPattern<'_>,
+    weight: u32,
+) {
     let Router {
         interest,
         links,
@@ -297,11 +301,11 @@ pub(super) fn send_interest_to_links(router: &mut Router, entry: LedgerEntry<'_>
     }
 }
 
-/// Converts an [`Interest::ledger_weight`] to the weight sent on links, where any number of plain
+/// Converts an [`Interest::announced_weight`] to the weight sent on links, where any number of plain
 /// subscriptions is 1.
 ///
-/// [`Interest::ledger_weight`]: crate::interest::Interest::ledger_weight
-fn to_link_weight(entry: LedgerEntry<'_>, weight: u32) -> u32 {
+/// [`Interest::announced_weight`]: crate::interest::Interest::announced_weight
+fn to_link_weight(entry: AnnouncedPattern<'_>, weight: u32) -> u32 {
     match entry.queue {
         b"" => weight.min(1),
         _ => weight,

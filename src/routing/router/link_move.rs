@@ -22,7 +22,7 @@ use super::outbox::GateVerdict;
 use super::relay::{InterestName, interest_name};
 use super::{LinkControl, Links, OpenLink, Router, Watch, link_directory, link_mail, relay};
 use crate::interest::{
-    Answer, Interest, InterestUpdate, LedgerEntry, LinkInterest, LinkLayer, LinkLocation,
+    AnnouncedPattern, Answer, Interest, InterestUpdate, LinkInterest, LinkLayer, LinkLocation,
     OwnedSubscription,
 };
 use crate::lanes::Migration;
@@ -132,7 +132,7 @@ impl MovingLinks {
 
     /// Records a change in this server's client subscriptions for `entry`.
     #[inline]
-    pub(super) fn record_client_change(&mut self, entry: LedgerEntry<'_>) {
+    pub(super) fn record_client_change(&mut self, entry: AnnouncedPattern<'_>) {
         for moving in &mut self.entries {
             if moving.receives_client_interest(entry.account) {
                 moving.dirty.add(client_key(entry), !moving.has_left);
@@ -209,7 +209,7 @@ impl Links {
     }
 }
 
-fn client_key(entry: LedgerEntry<'_>) -> ChangedInterestKey {
+fn client_key(entry: AnnouncedPattern<'_>) -> ChangedInterestKey {
     (
         entry.account,
         interest_name(entry.pattern, entry.queue),

@@ -19,7 +19,7 @@
 //! Invariant: a prepared shard stays prepared.
 
 use super::{LinkControl, Links, Router, link_mail, relay, standby};
-use crate::interest::LedgerCursor;
+use crate::interest::AnnouncedCursor;
 use crate::links::FIRST_LINK_SHARD;
 use trunkline_base::ids::{ShardId, ShardSet};
 
@@ -40,7 +40,7 @@ enum Stage {
     /// Waiting for these shards to resend their patterns.
     Collecting(ShardSet),
     /// Adding the client subscriptions to the interest tables.
-    Filling(LedgerCursor),
+    Filling(AnnouncedCursor),
     Prepared,
 }
 
@@ -171,7 +171,7 @@ pub fn handle_patterns_sent(router: &mut Router, shard: ShardId) {
     };
     pending.remove(shard);
     if pending.is_empty() {
-        *stage = Stage::Filling(LedgerCursor::default());
+        *stage = Stage::Filling(AnnouncedCursor::default());
         router.interest.finish_full_patterns();
     }
 }

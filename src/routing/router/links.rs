@@ -10,7 +10,7 @@ use super::relay::{Edge, Relay};
 use super::remote_backpressure::RemoteThrottles;
 use super::{LinkPolicy, Outboxes, Router, Traffic};
 use crate::account::Accounts;
-use crate::interest::{LedgerEntry, marker_subject};
+use crate::interest::{AnnouncedPattern, marker_subject};
 use crate::links::{AccountShare, LinkFamily, LinkKey, LinkKind};
 use std::collections::BTreeMap;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
@@ -277,13 +277,13 @@ impl OpenLink {
     /// of the leaf node that subscribed, and is otherwise empty.
     pub(super) fn send_interest(
         &self,
-        entry: LedgerEntry<'_>,
+        entry: AnnouncedPattern<'_>,
         origin: &[u8],
         weight: u32,
         accounts: &Accounts,
         outboxes: &mut Outboxes,
     ) {
-        let LedgerEntry {
+        let AnnouncedPattern {
             account,
             pattern,
             queue,

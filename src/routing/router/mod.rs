@@ -84,7 +84,8 @@ mod tests;
 
 use crate::account::Accounts;
 use crate::interest::{
-    Interest, InterestUpdate, Layer, LedgerEntry, LimitExceeded, NewSubscription, SubscriptionId,
+    AnnouncedPattern, Interest, InterestUpdate, Layer, LimitExceeded, NewSubscription,
+    SubscriptionId,
 };
 use crate::lanes::Lanes;
 use crate::router::relay::{remote_subscriptions, reply_routes};
@@ -383,7 +384,7 @@ impl Router {
             queue,
             1,
         ));
-        let entry = LedgerEntry {
+        let entry = AnnouncedPattern {
             account,
             pattern,
             queue,

@@ -10,7 +10,7 @@
 use super::delivery::{Delivering, Envelope};
 use super::link_delivery::{TRUNKLINE_ONLY_HOPS, links_from_member};
 use super::{OpenLink, Origin, Watch};
-use crate::interest::{Fanout, GroupFanout, LinkLocation, sum_of_weights};
+use crate::interest::{Fanout, GroupFanout, LinkLocation, total_weight};
 use crate::links::LinkKind;
 use std::time::Duration;
 use trunkline_base::ids::{ShardId, Slot};
@@ -93,8 +93,8 @@ impl<W: Watch> Delivering<'_, W> {
         if local.is_empty() && peers.is_empty() {
             return None;
         }
-        let local_weight = sum_of_weights(local);
-        let member_index = (self.rng).below(local_weight.saturating_add(sum_of_weights(peers)));
+        let local_weight = total_weight(local);
+        let member_index = (self.rng).below(local_weight.saturating_add(total_weight(peers)));
         let local = links_from_member(local, member_index).map(|slot| {
             (
                 RemoteMember::Link(slot),
@@ -147,7 +147,7 @@ fn first_or_nearest<'l>(
 
 /// Picks a shard at random, in proportion to `weights`.
 pub(super) fn pick_weighted(weights: &[(ShardId, u32)], rng: &mut Rng) -> Option<ShardId> {
-    let sum = sum_of_weights(weights);
+    let sum = total_weight(weights);
     if sum == 0 {
         return None;
     }

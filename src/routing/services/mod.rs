@@ -17,7 +17,7 @@
 //! | `import_path` | the accounts that a message has passed through |
 //! | `replies` | a shard's pending responses |
 //! | `expired_replies` | recognises a response that arrives too late |
-//! | `refusals` | "no responders" for JetStream requests |
+//! | `rejections` | "no responders" for JetStream requests |
 //! | `latency` | service latency tracking |
 //! | `remote_latency`, `recent` | latency tracking with a responder on another server |
 //! | `server_quota` | rate limits on requests to the server's own services |
@@ -47,7 +47,7 @@ mod latency;
 mod moved_pulls;
 mod named_accounts;
 mod recent;
-mod refusals;
+mod rejections;
 mod remote_latency;
 mod replies;
 mod requesters;
@@ -71,7 +71,7 @@ use latency::{Failure, Measurement, Outcome};
 use moved_pulls::MovedPulls;
 pub use named_accounts::NamedAccount;
 use recent::Recent;
-use refusals::Rejections;
+use rejections::Rejections;
 use remote_latency::RemoteLatency;
 pub use replies::is_measured;
 use replies::{PendingResponse, Replies};

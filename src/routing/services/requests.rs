@@ -2,7 +2,7 @@
 
 use super::import_path::ImportPath;
 use super::latency::{self, Failure, Outcome};
-use super::refusals::RequestOrigin;
+use super::rejections::RequestOrigin;
 use super::replies::PendingResponse;
 use super::{Services, to_u32};
 use crate::account::ServiceImport;

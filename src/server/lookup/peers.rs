@@ -15,7 +15,7 @@ use trunkline_base::ids::ShardId;
 use trunkline_configuration::model::TrustedAccount;
 use trunkline_runtime::directive::Directive;
 use trunkline_runtime::stats_request::StatsRequest;
-use trunkline_shards::shard::survey::{StatsPage, StatsQuery};
+use trunkline_shards::shard::stats::{StatsPage, StatsQuery};
 
 /// Maximum number of concurrent requests to peers.
 pub(super) const MAX_PEER_REQUESTS: usize = 64;

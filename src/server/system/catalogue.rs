@@ -155,7 +155,7 @@ pub(super) fn cluster_subscriptions(
         ),
         (format!("{LATENCY_PREFIX}{hash}"), PeerEvent::Measurement),
         (
-            super::trouble_notes::SUBJECT.to_owned(),
+            super::alert_notes::SUBJECT.to_owned(),
             PeerEvent::AlertNotes,
         ),
     ];
@@ -169,7 +169,7 @@ pub(super) fn cluster_subscriptions(
 pub(super) fn is_peer_event(subject: &str) -> bool {
     subject.starts_with("$SYS.SERVER.")
         || subject.starts_with("$SYS.ACCOUNT.")
-        || subject == super::trouble_notes::SUBJECT
+        || subject == super::alert_notes::SUBJECT
 }
 
 const SERVER_SERVICES: &[(&str, Service)] = &[

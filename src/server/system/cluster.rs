@@ -9,7 +9,7 @@ use super::envelope::{EnvelopeWriter, json};
 use super::handler::{Publication, RequestHandler, SubscriberQuery, account_from_subject};
 use super::peers::{Counts, Peers};
 use super::sums::{Sum, Sums};
-use super::{UNAVAILABLE, publish, trouble_notes};
+use super::{UNAVAILABLE, alert_notes, publish};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -99,7 +99,7 @@ impl Cluster {
                     client,
                 );
             }
-            PeerEvent::AlertNotes => trouble_notes::handle_notes(&message.body, context, client),
+            PeerEvent::AlertNotes => alert_notes::handle_notes(&message.body, context, client),
             PeerEvent::Measurement => {}
         }
         self.apply_counts(context);

@@ -2,13 +2,13 @@
 //!
 //! The responses' contents, and which requests get none, match nats-server (`events.go`).
 
+use super::alert_notes::AlertNotes;
 use super::catalogue::{self, AccountService, Service};
 use super::claims::{self, ClaimsSender};
 use super::envelope::{Content, EnvelopeWriter, SystemRejection, json, json_object};
 use super::options::{OptionType, Options, RequestSchema};
 use super::reload::ReloadSender;
 use super::token_sync::TOKENS_INBOX;
-use super::trouble_notes::AlertNotes;
 use super::user::{UserInfo, nanos_until};
 use data_encoding::BASE64;
 use serde::Serialize;
@@ -31,7 +31,7 @@ use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::Operation;
 use trunkline_shards::session::session_move::MoveTarget;
 use trunkline_shards::shard::command::{Command, CommandResponse};
-use trunkline_shards::shard::survey::SubscriptionFilter;
+use trunkline_shards::shard::stats::SubscriptionFilter;
 
 /// Handles requests to the system services.
 #[derive(Clone, Debug)]

@@ -5,9 +5,9 @@
 //! events, periodically and when a server joins. `monitor::events::repair` describes the exchange
 //! that follows if they differ.
 
+use super::alert_notes::AlertNotes;
 use super::envelope::Content;
 use super::handler::{Publication, RequestHandler, requester};
-use super::trouble_notes::AlertNotes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::sync::Arc;

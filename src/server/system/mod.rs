@@ -26,7 +26,7 @@
 //! | `options` | parses the options in a request's body |
 //! | `request_queues` | the queues of pending requests |
 //! | `user` | the response about a user's own permissions |
-//! | `silences`, `trouble_notes` | silenced alerts; sharing alert state with other servers |
+//! | `silences`, `alert_notes` | silenced alerts; sharing alert state with other servers |
 //! | `lists` | serves the lists of alerts, silences and dead letters |
 //! | `history` | serves the history of streams, and exchanges it with other servers |
 //! | `purge` | deletes all streams of an account |
@@ -35,6 +35,7 @@
 //! | `cluster`, `peers`, `sums` | the exchange with other servers, and its state |
 //! | `cadence`, `heartbeat` | the schedules of periodic events |
 
+mod alert_notes;
 mod cadence;
 mod catalogue;
 mod claims;
@@ -53,7 +54,6 @@ mod silences;
 mod storage;
 mod sums;
 mod token_sync;
-mod trouble_notes;
 mod user;
 
 use cadence::StatsSchedule;
@@ -649,7 +649,7 @@ impl SystemService {
     ) -> io::Result<()> {
         // A shutdown is not necessarily planned: it also follows a fatal error.
         if announcement.stop_kind != StopKind::Shutdown {
-            trouble_notes::announce_planned_stop(&self.handler.context, client);
+            alert_notes::announce_planned_stop(&self.handler.context, client);
         }
         let context = Rc::clone(&self.handler.context);
         context.log_lost_work();
@@ -692,7 +692,7 @@ impl SystemService {
         let now = self.handler.context.clock();
         let due = self.cluster.run_due_work(&self.handler, client).await;
         if due.has_new_peer {
-            trouble_notes::send_initial_state(&self.handler.context, client);
+            alert_notes::send_initial_state(&self.handler.context, client);
             self.token_sync.request_soon();
         }
         // No separate timer is needed: this function runs for the statistics at least every ten

@@ -1,8 +1,8 @@
 //! Executes a user's request to silence an alert, and persists the silences in the store.
 
+use super::alert_notes::AlertNotes;
 use super::envelope::Content;
 use super::handler::{Publication, RequestHandler, requester};
-use super::trouble_notes::AlertNotes;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use trunkline_base::ids::ClientNumber;
 use trunkline_base::log::{Level, Record};
 use trunkline_disk::silences_file;
 use trunkline_monitor::MonitorContext;
-use trunkline_monitor::troubles::silences::{AlertName, Author, Silence, SilenceRequest};
+use trunkline_monitor::alerts::silences::{AlertName, Author, Silence, SilenceRequest};
 use trunkline_net::conversation::ReceivedMessage;
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_routing::auth::Operation;

@@ -17,7 +17,7 @@
 //! | `passes` | a connection's cache of authorized subjects. *Hot path.* |
 //! | `asset_info` | stream and consumer metadata from JetStream, and each shard's cache of it |
 //! | `listing` | lists filtered to what the user may use |
-//! | `refusals` | the errors that clients receive |
+//! | `rejections` | the errors that clients receive |
 //! | `explanation` | `trunkline explain` for such users |
 //!
 //! Invariants
@@ -39,7 +39,7 @@ mod outlets;
 mod owners;
 mod passes;
 mod publishes;
-mod refusals;
+mod rejections;
 mod requests;
 mod stored_reads;
 mod streams;
@@ -70,7 +70,7 @@ pub use outlets::DestinationKind;
 pub use owners::ConfiguredOwners;
 pub use passes::{Pass, PassCache};
 pub use publishes::{has_rollup_or_schedule, is_plain_envelope};
-pub use refusals::Rejection;
+pub use rejections::Rejection;
 
 /// A client's message, with its subject after the account's mappings.
 #[derive(Clone, Copy, Debug, Default)]

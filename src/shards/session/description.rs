@@ -31,8 +31,8 @@ pub struct ClientView<'a> {
 
 impl<'a> ClientView<'a> {
     /// The cached routing result for the subject of the client's last message.
-    pub fn match_cache(self) -> CacheHint {
-        self.user.member.match_cache
+    pub fn cache_hint(self) -> CacheHint {
+        self.user.member.cache_hint
     }
 
     pub fn id(self) -> ConnectionId {

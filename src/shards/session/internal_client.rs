@@ -117,13 +117,13 @@ impl InternalClient {
                 .services
                 .announce_responder(context.router, account, subject, &describe);
         }
-        let mut match_cache = CacheHint::default();
+        let mut cache_hint = CacheHint::default();
         // `false` disables echo.
         let publisher = publisher(
             &self.endpoint,
             account,
             false,
-            &mut match_cache,
+            &mut cache_hint,
             context.router,
         );
         let shared = shared_buf.map(|shared_buf| shared_buf.slice_ref(message.tail));

@@ -20,7 +20,7 @@ pub(super) struct Member {
     pub(super) is_leaf: bool,
     pub(super) subscriptions: Subscriptions,
     /// The cached routing result for the last subject.
-    pub(super) match_cache: CacheHint,
+    pub(super) cache_hint: CacheHint,
     /// Messages that the session has published.
     pub(super) published: Traffic,
 }
@@ -49,7 +49,7 @@ impl Member {
             is_counted: false,
             is_leaf: false,
             subscriptions: Subscriptions::new(),
-            match_cache: CacheHint::default(),
+            cache_hint: CacheHint::default(),
             published: Traffic::default(),
         }
     }
@@ -139,13 +139,13 @@ pub(super) fn publisher<'m>(
     endpoint: &Endpoint,
     account: AccountId,
     echo: bool,
-    match_cache: &'m mut CacheHint,
+    cache_hint: &'m mut CacheHint,
     router: &Router,
 ) -> Publisher<'m> {
     Publisher {
         sender: Sender::new(router.lanes.shard(), endpoint.id),
         scope: Scope::published(account),
         echo,
-        hint: match_cache,
+        hint: cache_hint,
     }
 }

@@ -177,8 +177,8 @@ impl Shard {
     /// hint, and may be stale.
     pub fn last_recipient(&self, id: ConnectionId) -> Option<ConnectionId> {
         let slots = &self.sessions.slots;
-        let match_cache = slots.client(id)?.match_cache();
-        let slot = self.sessions.router.interest.sole_recipient(match_cache)?;
+        let cache_hint = slots.client(id)?.cache_hint();
+        let slot = self.sessions.router.interest.sole_recipient(cache_hint)?;
         slots.client_in(slot).map(|_| slots.id_of(slot))
     }
 

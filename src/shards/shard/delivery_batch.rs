@@ -19,7 +19,7 @@ impl Sessions {
         &mut self,
         first: (Option<&'p [u8]>, ForwardedMessages<'p>),
         mut items: Items<'p>,
-        match_cache: &mut CacheHint,
+        cache_hint: &mut CacheHint,
     ) -> Items<'p> {
         let router = &mut self.router;
         let services = &mut self.services;
@@ -32,9 +32,9 @@ impl Sessions {
                 &mut batch,
                 stored_subject,
                 &item.uniform.first,
-                match_cache,
+                cache_hint,
             ) {
-                receive_unbatched(router, services, stored_subject, &item, match_cache);
+                receive_unbatched(router, services, stored_subject, &item, cache_hint);
             }
             if router.is_spent() {
                 return items;
@@ -55,11 +55,11 @@ impl Sessions {
     pub(super) fn receive_by_reference(
         &mut self,
         message: &ReferencedMessage<'_>,
-        match_cache: &mut CacheHint,
+        cache_hint: &mut CacheHint,
     ) {
         let router = &mut self.router;
         router.charge(message.payload.len() / cost::COPIED_BYTES_PER_STEP);
-        if router.receive_by_reference(message, match_cache) {
+        if router.receive_by_reference(message, cache_hint) {
             return;
         }
 
@@ -71,7 +71,7 @@ impl Sessions {
             services,
             message.shown_subject,
             &forwarded,
-            match_cache,
+            cache_hint,
         );
     }
 }
@@ -82,11 +82,11 @@ fn receive_unbatched(
     services: &mut Services,
     stored_subject: Option<&[u8]>,
     message: &ForwardedMessages<'_>,
-    match_cache: &mut CacheHint,
+    cache_hint: &mut CacheHint,
 ) {
     if let Some(stored_subject) = stored_subject {
-        services.receive_shown(router, stored_subject, message, match_cache);
-    } else if router.receive(message, match_cache).is_none() {
-        services.receive(router, message, match_cache);
+        services.receive_shown(router, stored_subject, message, cache_hint);
+    } else if router.receive(message, cache_hint).is_none() {
+        services.receive(router, message, cache_hint);
     }
 }

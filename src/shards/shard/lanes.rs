@@ -134,7 +134,7 @@ impl Shard {
             mut delivered,
         } = unpacking;
         let mut items = parcel.resume_items(remaining);
-        let mut match_cache = self.lane_match_caches[peer.index()];
+        let mut cache_hint = self.lane_cache_hints[peer.index()];
         let mut lookahead = Lookahead::default();
         let mut batch_count = 0;
         self.sessions.router.outboxes.set_source(peer);
@@ -150,13 +150,13 @@ impl Shard {
                         forwarded = forwarded.skip(delivered);
                     }
                     identify_publisher(&self.sessions, &mut forwarded);
-                    lookahead.next_hint(&mut match_cache);
+                    lookahead.next_hint(&mut cache_hint);
                     let Sessions {
                         router, services, ..
                     } = &mut self.sessions;
-                    let count = match router.receive(&forwarded, &mut match_cache) {
+                    let count = match router.receive(&forwarded, &mut cache_hint) {
                         Some(count) => count,
-                        None => services.receive(router, &forwarded, &mut match_cache),
+                        None => services.receive(router, &forwarded, &mut cache_hint),
                     };
                     if count < forwarded.uniform.count {
                         delivered += count;
@@ -164,13 +164,13 @@ impl Shard {
                     }
                     delivered = 0;
                     batch_count += 1;
-                    lookahead.prefetch(&self.sessions.router.interest, match_cache, || {
+                    lookahead.prefetch(&self.sessions.router.interest, cache_hint, || {
                         items.subjects()
                     });
                 }
                 Item::PublishBatch(forwarded) => {
                     let rest = forwarded.skip(delivered);
-                    let count = self.sessions.receive_publish_batch(rest, &mut match_cache);
+                    let count = self.sessions.receive_publish_batch(rest, &mut cache_hint);
                     batch_count += count as u64;
                     if count < rest.batch.offset_table.len() {
                         delivered += count;
@@ -193,17 +193,17 @@ impl Shard {
                     let Sessions {
                         router, services, ..
                     } = &mut self.sessions;
-                    services.receive_shown(router, stored_subject, &forwarded, &mut match_cache);
+                    services.receive_shown(router, stored_subject, &forwarded, &mut cache_hint);
                 }
                 Item::InDeliveryBatch(stored_subject, forwarded) => {
                     let first = (stored_subject, forwarded);
                     items = self
                         .sessions
-                        .receive_delivery_batch(first, items, &mut match_cache);
+                        .receive_delivery_batch(first, items, &mut cache_hint);
                 }
                 Item::ByReference(message) => {
                     self.sessions
-                        .receive_by_reference(&message, &mut match_cache);
+                        .receive_by_reference(&message, &mut cache_hint);
                 }
                 Item::TraceReport(report) => self.sessions.handle_trace_report(report),
                 Item::Responder {
@@ -247,7 +247,7 @@ impl Shard {
         let this_shard = self.id();
         self.sessions.router.outboxes.set_source(this_shard);
         message_origin::use_context_of(&mut self.sessions.router, this_shard);
-        self.lane_match_caches[peer.index()] = match_cache;
+        self.lane_cache_hints[peer.index()] = cache_hint;
         self.sessions.history.counters.batches_from_lanes += batch_count;
         self.sessions.settle();
         if remaining.is_empty() {

@@ -40,7 +40,7 @@
 //! | `routes` | links to other servers |
 //! | `background_jobs` | long-running work in slices: `reload`, `lame_duck`, `surplus` |
 //! | `history`, `closed`, `ended`, `slow` | records of past connections |
-//! | `survey`, `command` | monitoring queries, and commands from the system services |
+//! | `stats`, `command` | monitoring queries, and commands from the system services |
 //! | `internal_client` | the server's internal connections to this shard |
 
 mod agents;
@@ -65,9 +65,9 @@ mod sends;
 mod sessions;
 mod slots;
 mod slow;
+pub mod stats;
 mod subscription_memory;
 mod surplus;
-pub mod survey;
 mod timers;
 mod waiting;
 
@@ -175,7 +175,7 @@ pub struct Shard {
     /// The transit times of received parcels.
     lane_times: Histogram,
     /// The cached routing result for each peer shard's last message.
-    lane_match_caches: Vec<CacheHint>,
+    lane_cache_hints: Vec<CacheHint>,
     /// A parcel that was interrupted when the budget ran out.
     unpacking: Option<Unpacking>,
     /// When to check for stuck sends next. `None` while nothing is in flight.
@@ -235,7 +235,7 @@ impl Shard {
         Shard {
             sessions,
             lane_times: Histogram::default(),
-            lane_match_caches: vec![CacheHint::default(); shards],
+            lane_cache_hints: vec![CacheHint::default(); shards],
             unpacking: None,
             stuck_check_at: None,
             counted_subscription_bytes: 0,

@@ -14,7 +14,7 @@ impl Sessions {
     pub(super) fn receive_publish_batch(
         &mut self,
         batch: ForwardedPublishBatch<'_>,
-        match_cache: &mut CacheHint,
+        cache_hint: &mut CacheHint,
     ) -> usize {
         let Sessions {
             router, services, ..
@@ -22,7 +22,7 @@ impl Sessions {
         let mut backoff = PublishBatchBackoff::default();
         let mut delivered = 0;
         loop {
-            let batched = router.receive_publish_batch(&batch.skip(delivered), match_cache);
+            let batched = router.receive_publish_batch(&batch.skip(delivered), cache_hint);
             delivered += batched;
             // Deliver some messages singly before trying to batch again. The backoff decides how
             // many.
@@ -34,8 +34,8 @@ impl Sessions {
                 if delivered > 0 && router.is_spent() {
                     break;
                 }
-                if router.receive(&single, match_cache).is_none() {
-                    services.receive(router, &single, match_cache);
+                if router.receive(&single, cache_hint).is_none() {
+                    services.receive(router, &single, cache_hint);
                 }
                 router.charge(cost::OPERATION);
                 delivered += 1;

@@ -163,7 +163,7 @@ fn each_kind_of_trouble_has_an_alert_and_a_row_in_the_guide() {
     let read = |file: &str| {
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).expect("the file")
     };
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/monitor/troubles");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/monitor/alerts");
     let files = fs::read_dir(folder).expect("the folder");
     let code: String = files
         .map(|file| read(&file.expect("a file").path().to_string_lossy()))

@@ -9,7 +9,7 @@ use trunkline::model::builtin_accounts;
 use trunkline::session::route::RemoteSubscription;
 use trunkline::shard::Shard;
 use trunkline::shard::command::{Command, CommandResponse};
-use trunkline::shard::survey::{EdgeCursor, EdgeDetail, EdgeFilter, StatsPage, StatsQuery};
+use trunkline::shard::stats::{EdgeCursor, EdgeDetail, EdgeFilter, StatsPage, StatsQuery};
 
 /// Without origins and weights, and without the subscriptions of the servers themselves.
 pub(super) fn known_on(shard: &mut Shard, family: LinkFamily, link: ClientNumber) -> Wishes {

@@ -15,12 +15,10 @@ use std::ops::ControlFlow;
 use trunkline::jetstream::api::StreamInfo;
 use trunkline::jetstream::cluster::report::CatalogReport;
 use trunkline::jetstream::json::Time;
+use trunkline::monitor::alerts::rules::Alert;
+use trunkline::monitor::alerts::{link_rules, stream_rules};
 use trunkline::monitor::health::{AccountHealth, Scope, check_meta_group, check_streams};
-use trunkline::monitor::troubles::rules::Alert;
-use trunkline::monitor::troubles::{link_rules, stream_rules};
-use trunkline::shard::survey::{
-    AccountStreams, StatsPage, StatsQuery, StreamCursor, StreamListing,
-};
+use trunkline::shard::stats::{AccountStreams, StatsPage, StatsQuery, StreamCursor, StreamListing};
 
 #[derive(Debug, Default)]
 pub(super) struct Verdicts {

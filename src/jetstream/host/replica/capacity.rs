@@ -17,9 +17,9 @@ use super::StreamReplica;
 use crate::cluster::messages::HostEvent;
 use crate::cluster::storage_index;
 use crate::config::Storage;
+use crate::free_space::SpaceClaim;
 use crate::host::slot::SlotState;
 use crate::host::view::StreamView;
-use crate::room::SpaceClaim;
 use trunkline_consensus::Members;
 
 impl StreamReplica {

@@ -1,8 +1,8 @@
 //! Applies a stream's subject transforms, for storing and for republishing. *Hot path.*
 
-use crate::answers::Response;
 use crate::config::StreamConfig;
 use crate::json::Time;
+use crate::responses::Response;
 use crate::stream::headers;
 use crate::stream::replies::Replies;
 use trunkline_base::budget::Meter;

@@ -2,8 +2,8 @@
 //! the stream loses leadership. *Control path.*
 
 use super::Consumers;
-use crate::answers::{ResponseKind, ResponseQueue};
 use crate::consumer::{Action, ReplySubject, Status};
+use crate::responses::{ResponseKind, ResponseQueue};
 use std::collections::BTreeSet;
 use trunkline_log::Log;
 

@@ -20,10 +20,10 @@ use trunkline_base::ids::{AccountId, ClientNumber, ShardId, Slot};
 use trunkline_base::subject::intersection;
 use trunkline_routing::links::LinkFamily;
 use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
-use trunkline_shards::shard::survey::{
+use trunkline_shards::shard::stats::{
     ConnectionFilter, RankedConnection, SortKey, SubscriptionFilter,
 };
-use trunkline_shards::shard::survey::{EdgeDetail, EdgeFilter, Inboxes};
+use trunkline_shards::shard::stats::{EdgeDetail, EdgeFilter, Inboxes};
 
 /// Maximum number of subscriptions on one page. With details, that is about 100 MB of JSON.
 const SUBSCRIPTIONS_MAX: usize = 1_000_000;

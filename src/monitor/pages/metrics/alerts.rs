@@ -2,12 +2,12 @@
 
 use super::family::{Families, Value};
 use super::jetstream::{STREAMS_MAX, add_omitted};
+use crate::alerts::account_limits;
+use crate::alerts::rules::{self, Level};
+use crate::alerts::snapshot::{self, Freshness};
 use crate::context::MonitorContext;
 use crate::reply::Rejection;
 use crate::surveyor::ShardCounts;
-use crate::troubles::account_limits;
-use crate::troubles::census::{self, Freshness};
-use crate::troubles::rules::{self, Level};
 use std::collections::BTreeMap;
 
 pub(super) async fn add(
@@ -16,7 +16,7 @@ pub(super) async fn add(
     shards: &[ShardCounts],
 ) -> Result<(), Rejection> {
     let server = || ("server_name", context.server_state.info.server_name.clone());
-    let snapshot = census::get_or_refresh(context, Freshness::Normal).await?;
+    let snapshot = snapshot::get_or_refresh(context, Freshness::Normal).await?;
     let alerts = rules::evaluate(context, &snapshot).await?;
     let omitted = alerts.len().saturating_sub(STREAMS_MAX);
     add_omitted(families, &context.server_state.info, "trouble", omitted);

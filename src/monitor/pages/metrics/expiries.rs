@@ -1,8 +1,8 @@
 //! When certificates and JWTs expire.
 
 use super::family::{Families, Value};
+use crate::alerts::expiry_rules::tokens;
 use crate::context::MonitorContext;
-use crate::troubles::expiry_rules::tokens;
 
 pub(super) fn add(families: &mut Families, context: &MonitorContext) {
     let state = &context.server_state;

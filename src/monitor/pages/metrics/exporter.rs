@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
-use trunkline_shards::shard::survey::ConnectionTotals;
+use trunkline_shards::shard::stats::ConnectionTotals;
 
 const PREFIX: &str = "gnatsd";
 /// The string fields that are exported. Other strings are omitted.

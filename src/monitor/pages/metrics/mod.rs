@@ -39,7 +39,7 @@ use crate::surveyor::streams_query;
 use crate::totals::Totals;
 use exporter::Exporter;
 use family::Families;
-use trunkline_shards::shard::survey::StreamListing;
+use trunkline_shards::shard::stats::StreamListing;
 
 /// Maximum number of recent slow consumers that get their own series.
 const SLOW_CONSUMERS_MAX: usize = 16;

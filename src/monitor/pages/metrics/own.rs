@@ -5,12 +5,12 @@ use crate::surveyor::ShardCounts;
 use trunkline_base::histogram::Histogram;
 use trunkline_configuration::config::memory::MemoryBudget;
 use trunkline_configuration::config::{Io, Jetstream};
-use trunkline_disk::figures::{COMMIT_BATCH_BUCKETS, StoreMetrics};
+use trunkline_disk::stats::{COMMIT_BATCH_BUCKETS, StoreMetrics};
 use trunkline_jetstream::host::{Limit, StreamTotals};
 use trunkline_os::machine::cores::ThreadId;
 use trunkline_shards::session::close::CloseReason;
 use trunkline_shards::session::slow_consumer::SlowConsumer;
-use trunkline_shards::shard::survey::{ConnectionTotals, PENDING_BUCKETS};
+use trunkline_shards::shard::stats::{ConnectionTotals, PENDING_BUCKETS};
 
 /// Adds the metrics of all shards.
 pub(super) fn add(

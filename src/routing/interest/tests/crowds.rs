@@ -331,11 +331,11 @@ fn the_groups_of_a_pattern_are_listed_in_parts_while_others_go() {
         .map(|number| ask(&mut interest, "a", &number.to_string()).expect("few"))
         .collect();
     ids.reverse();
-    let mut cursor = LedgerCursor::default();
+    let mut cursor = AnnouncedCursor::default();
     let mut listed = BTreeSet::new();
     let mut steps = 0;
-    let mut note = |entry: LedgerEntry<'_>, _| _ = listed.insert(entry.queue.to_vec());
-    while interest.walk_ledger(&mut cursor, &mut note) {
+    let mut note = |entry: AnnouncedPattern<'_>, _| _ = listed.insert(entry.queue.to_vec());
+    while interest.walk_announced(&mut cursor, &mut note) {
         steps += 1;
         interest.unsubscribe(ids.pop().expect("more"), &mut |_| {});
     }

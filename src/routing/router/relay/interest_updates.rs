@@ -8,7 +8,7 @@
 use super::interest_table::{self, InterestName, InterestTable, TableCursor, WeightChange};
 use super::{Links, OpenLink, Router};
 use crate::account::{Accounts, ServiceImports};
-use crate::interest::LedgerEntry;
+use crate::interest::AnnouncedPattern;
 use crate::links::{InterestSource, LinkKind};
 use crate::router::{LinkPolicy, Outboxes, announcer};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,9 +32,9 @@ pub(super) struct ImplicitInterest {
     compiled_from: Option<(Arc<ServiceImports>, Arc<Mappings>)>,
 }
 
-pub(super) fn entry_of(account: AccountId, name: &[u8]) -> LedgerEntry<'_> {
+pub(super) fn entry_of(account: AccountId, name: &[u8]) -> AnnouncedPattern<'_> {
     let (pattern, queue) = interest_table::split_name(name);
-    LedgerEntry {
+    AnnouncedPattern {
         account,
         pattern,
         queue,
@@ -44,7 +44,7 @@ pub(super) fn entry_of(account: AccountId, name: &[u8]) -> LedgerEntry<'_> {
 /// Sets the weight of this server's clients for `entry`.
 pub(in crate::router) fn relay_client_entry(
     router: &mut Router,
-    entry: LedgerEntry<'_>,
+    entry: AnnouncedPattern<'_>,
     weight: u32,
 ) {
     let name = interest_table::interest_name(entry.pattern, entry.queue);
@@ -354,7 +354,7 @@ impl Links {
 /// weights.
 fn should_send(
     kind: LinkKind,
-    entry: LedgerEntry<'_>,
+    entry: AnnouncedPattern<'_>,
     change: &WeightChange<'_>,
     weight: u64,
 ) -> bool {
@@ -420,7 +420,7 @@ impl InterestWriter<'_> {
     }
 
     /// Sends a weight to a leaf node or gateway.
-    fn send_to_edge(&mut self, link: &mut OpenLink, entry: LedgerEntry<'_>, weight: u64) {
+    fn send_to_edge(&mut self, link: &mut OpenLink, entry: AnnouncedPattern<'_>, weight: u64) {
         self.steps += cost::LOOKUP + entry.pattern.len() / cost::COPIED_BYTES_PER_STEP;
         if !link.policy.should_announce(entry.account, entry.pattern) {
             return;
@@ -446,7 +446,7 @@ impl InterestWriter<'_> {
     fn send_to_route(
         &mut self,
         route: &OpenLink,
-        entry: LedgerEntry<'_>,
+        entry: AnnouncedPattern<'_>,
         origin: &[u8],
         weight: u64,
     ) {

@@ -32,7 +32,7 @@ pub mod remote_subscriptions;
 pub mod reply_routes;
 
 use super::{LinkKey, Links, OpenLink, Router};
-use crate::interest::LedgerCursor;
+use crate::interest::AnnouncedCursor;
 use crate::links::LinkKind;
 use interest_table::{InterestRecipient, InterestTable};
 use interest_updates::ImplicitInterest;
@@ -271,15 +271,15 @@ pub fn start_relaying(router: &mut Router, gateway: Option<(&str, &str)>, may_ha
         may_have_leafs,
         ..Relay::default()
     }));
-    let mut cursor = LedgerCursor::default();
+    let mut cursor = AnnouncedCursor::default();
     while router.links.accepts_links() && index_next_pattern(router, &mut cursor) {}
 }
 
 /// Adds the client subscriptions of the next pattern to the interest tables. Returns `false` at the
 /// end.
-pub(super) fn index_next_pattern(router: &mut Router, cursor: &mut LedgerCursor) -> bool {
+pub(super) fn index_next_pattern(router: &mut Router, cursor: &mut AnnouncedCursor) -> bool {
     let mut found = Vec::new();
-    let has_more = router.interest.walk_ledger(cursor, |entry, weight| {
+    let has_more = router.interest.walk_announced(cursor, |entry, weight| {
         found.push((
             entry.account,
             interest_name(entry.pattern, entry.queue),

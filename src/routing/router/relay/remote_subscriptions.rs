@@ -13,7 +13,7 @@
 use super::interest_table::{self, InterestName, WeightChange};
 use super::interest_updates::entry_of;
 use super::{Links, Router, interest_updates};
-use crate::interest::{InterestUpdate, Layer, LedgerEntry, LinkInterest, RemoteSubscription};
+use crate::interest::{AnnouncedPattern, InterestUpdate, Layer, LinkInterest, RemoteSubscription};
 use crate::links::{InterestSource, LinkKind};
 use crate::router::LimitExceeded;
 use std::collections::BTreeMap;
@@ -65,7 +65,7 @@ impl RelayedInterest {
     }
 
     /// Iterates over all entries, with their tags and weights.
-    pub fn iter(&self) -> impl Iterator<Item = (LedgerEntry<'_>, &[u8], u32)> {
+    pub fn iter(&self) -> impl Iterator<Item = (AnnouncedPattern<'_>, &[u8], u32)> {
         let entries = self.weights.iter();
         entries.map(|((account, name, tag), weight)| (entry_of(*account, name), &**tag, *weight))
     }
@@ -73,8 +73,8 @@ impl RelayedInterest {
     /// Iterates over the entries from `first` on, sorted by account and name.
     pub fn iter_from(
         &self,
-        first: LedgerEntry<'_>,
-    ) -> impl Iterator<Item = LedgerEntry<'_>> + use<'_> {
+        first: AnnouncedPattern<'_>,
+    ) -> impl Iterator<Item = AnnouncedPattern<'_>> + use<'_> {
         let name = interest_table::interest_name(first.pattern, first.queue);
         let rest = self.weights.range((first.account, name, Box::default())..);
         rest.map(|((account, name, _), _)| entry_of(*account, name))
@@ -128,7 +128,7 @@ impl Links {
 pub fn relay(
     router: &mut Router,
     relayed: &mut RelayedInterest,
-    entry: LedgerEntry<'_>,
+    entry: AnnouncedPattern<'_>,
     tag: &[u8],
     weight: u32,
 ) {

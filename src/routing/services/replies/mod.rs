@@ -15,7 +15,7 @@
 
 use super::expired_replies::ExpiredReplies;
 use super::latency::Measurement;
-use super::refusals::RequestOrigin;
+use super::rejections::RequestOrigin;
 use crate::account::ExportId;
 use crate::router::PULL_SUFFIX;
 use std::hash::BuildHasher;

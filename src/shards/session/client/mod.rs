@@ -209,7 +209,7 @@ impl Client {
                     trace::publish(&self.user.endpoint, "PUB", &uniform.first, context);
                 }
                 published.count_many(uniform.count, uniform.first.size());
-                lookahead.next_hint(&mut self.user.member.match_cache);
+                lookahead.next_hint(&mut self.user.member.cache_hint);
                 self.user.publish(&uniform, shared.as_ref(), context);
                 consumed += len;
                 context.router.charge(uniform.count * cost::OPERATION);
@@ -223,7 +223,7 @@ impl Client {
                 };
                 lookahead.prefetch(
                     &context.router.interest,
-                    self.user.member.match_cache,
+                    self.user.member.cache_hint,
                     subjects,
                 );
                 continue;

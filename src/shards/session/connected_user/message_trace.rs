@@ -135,8 +135,8 @@ impl ConnectedUser {
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> bool {
-        let mut match_cache = self.member.match_cache;
-        let publisher = self.publisher(&mut match_cache, context.router);
+        let mut cache_hint = self.member.cache_hint;
+        let publisher = self.publisher(&mut cache_hint, context.router);
         let settings = context.settings;
         let status = context.status;
         let describe = |detail| self.info(detail, settings, status);

@@ -257,7 +257,7 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) {
         self.endpoint.id = id;
-        self.member.match_cache = CacheHint::default();
+        self.member.cache_hint = CacheHint::default();
         let interest = &context.router.interest;
         self.member.subscriptions.renumber(subscriptions, interest);
         if let Some(granted) = &self.granted {

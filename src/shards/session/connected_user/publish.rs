@@ -198,7 +198,7 @@ impl ConnectedUser {
             &self.endpoint,
             self.member.rules.account,
             self.profile.options.echo,
-            &mut self.member.match_cache,
+            &mut self.member.cache_hint,
             context.router,
         );
         match context.router.publish(publisher, uniform, shared) {
@@ -211,12 +211,12 @@ impl ConnectedUser {
     /// Describes this user to the router, with a temporary match cache.
     pub(super) fn publisher<'m>(
         &self,
-        match_cache: &'m mut CacheHint,
+        cache_hint: &'m mut CacheHint,
         router: &Router,
     ) -> Publisher<'m> {
         let account = self.member.rules.account;
         let echo = self.profile.options.echo;
-        publisher(&self.endpoint, account, echo, match_cache, router)
+        publisher(&self.endpoint, account, echo, cache_hint, router)
     }
 
     /// Publishes through the account's service imports. Returns whether a subscription was reached.
@@ -227,8 +227,8 @@ impl ConnectedUser {
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> bool {
-        let mut match_cache = self.member.match_cache;
-        let publisher = self.publisher(&mut match_cache, context.router);
+        let mut cache_hint = self.member.cache_hint;
+        let publisher = self.publisher(&mut cache_hint, context.router);
         let settings = context.settings;
         let status = context.status;
         let describe = |detail| self.info(detail, settings, status);

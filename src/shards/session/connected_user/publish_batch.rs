@@ -83,12 +83,12 @@ impl ConnectedUser {
                 && (!needs_rule_checks || passes_rules(message, budget))
         };
         let router = &mut *context.router;
-        let match_cache = &mut self.member.match_cache;
+        let cache_hint = &mut self.member.cache_hint;
         let publisher = publisher(
             &self.endpoint,
             rules.account,
             options.echo,
-            match_cache,
+            cache_hint,
             router,
         );
         let reader = PublishBatchReader::new(bytes, ClientVerbs, limits);

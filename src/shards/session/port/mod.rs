@@ -59,7 +59,7 @@ pub(super) struct Port {
     messages_read: u64,
     throttles: Throttles,
     /// The cached routing result for the last subject.
-    match_cache: CacheHint,
+    cache_hint: CacheHint,
     /// A scratch buffer for encoding a message.
     tail: Vec<u8>,
 }
@@ -136,7 +136,7 @@ impl Port {
             partial_batch: None,
             messages_read: 0,
             throttles: Throttles::default(),
-            match_cache: CacheHint::default(),
+            cache_hint: CacheHint::default(),
             tail: Vec::new(),
         }
     }

@@ -74,7 +74,7 @@ impl Outlet for PortOutlet<'_, '_> {
                 headers: message.headers,
                 payload,
             };
-            if router.send_by_reference(&mut self.batch, &referenced, &mut port.match_cache) {
+            if router.send_by_reference(&mut self.batch, &referenced, &mut port.cache_hint) {
                 router.charge(cost::LOOKUP);
                 return true;
             }
@@ -96,7 +96,7 @@ impl Outlet for PortOutlet<'_, '_> {
             &mut self.batch,
             subjects,
             &tail,
-            &mut port.match_cache,
+            &mut port.cache_hint,
         ) {
             Some(is_delivered) => is_delivered,
             None => self.publish_unbatched(message),
@@ -139,7 +139,7 @@ impl PortOutlet<'_, '_> {
             sender,
             scope: Scope::published(port.account),
             echo: true,
-            hint: &mut port.match_cache,
+            hint: &mut port.cache_hint,
         };
         match router.publish_for_stream(publisher, message, display_subject) {
             Published::Delivered => true,

@@ -37,7 +37,7 @@ impl Route {
         let batch = self
             .delivery_batch
             .get_or_insert_with(|| DeliveryBatch::new(scope, sender));
-        router.publish_in_delivery_batch(batch, subjects, tail, &mut self.match_cache) == Some(true)
+        router.publish_in_delivery_batch(batch, subjects, tail, &mut self.cache_hint) == Some(true)
     }
 }
 

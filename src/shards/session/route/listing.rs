@@ -8,14 +8,14 @@ use trunkline_base::subject::Pattern;
 use trunkline_configuration::model::{self, SubjectRules};
 use trunkline_protocols::protocol::route::greeting::Rules;
 use trunkline_routing::auth::Permissions;
-use trunkline_routing::interest::{LedgerCursor, LedgerEntry};
+use trunkline_routing::interest::{AnnouncedCursor, AnnouncedPattern};
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::relay::interest_updates;
 use trunkline_routing::router::{LinkPolicy, RelayCursor, Router, announcer};
 
 #[derive(Debug, Default)]
 pub(super) struct Listing {
-    cursor: LedgerCursor,
+    cursor: AnnouncedCursor,
     /// The cursor over the subscriptions that this server relays for other links. On a route, it is
     /// `None` until the subscriptions of this server's own clients have been sent.
     relayed: Option<RelayCursor>,
@@ -86,7 +86,7 @@ impl Listing {
         }
         let old = self.old_policy.as_ref();
         let mut steps = 0;
-        let is_skipped = |entry: LedgerEntry<'_>| match &self.scope {
+        let is_skipped = |entry: AnnouncedPattern<'_>| match &self.scope {
             ListingScope::All => false,
             ListingScope::NewlyImported => {
                 old.is_some_and(|old| old.imports(entry.account, entry.pattern))

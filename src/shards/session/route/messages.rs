@@ -321,7 +321,7 @@ impl Route {
     ) {
         let (reply, stored_subject) = delivery::split_reply(message.reply()).unzip();
         let mut tail = Vec::new();
-        let mut match_cache = CacheHint::default();
+        let mut cache_hint = CacheHint::default();
         let headers = message.headers();
         let payload = message.payload();
         let message = reply.map_or(*message, |it| {
@@ -333,11 +333,11 @@ impl Route {
             Some(_) => Sender::link(router.lanes.shard(), self.endpoint.id),
             None => Sender::server(router.lanes.shard()),
         };
-        let publisher = |match_cache| Publisher {
+        let publisher = |cache_hint| Publisher {
             sender,
             scope: Scope::published(account),
             echo: true,
-            hint: match_cache,
+            hint: cache_hint,
         };
         if let Some(journal) = context.traces.journal() {
             let describe = |detail| {
@@ -345,22 +345,22 @@ impl Route {
                 let info = user.map(|it| it.info(detail, context.settings, context.status));
                 info.unwrap_or_default()
             };
-            let publisher = publisher(&mut match_cache);
+            let publisher = publisher(&mut cache_hint);
             services.publish_traced(router, Some(journal), publisher, &message, None, &describe);
             return;
         }
-        if router.publish_for_stream(publisher(&mut match_cache), message, stored_subject)
+        if router.publish_for_stream(publisher(&mut cache_hint), message, stored_subject)
             != Published::Imported
         {
             return;
         }
-        let mut match_cache = CacheHint::default();
+        let mut cache_hint = CacheHint::default();
         match self.leaf.as_ref().filter(|_| stored_subject.is_none()) {
             Some(leaf) => {
                 let describe = |detail| leaf.user().info(detail, context.settings, context.status);
                 services.publish(
                     router,
-                    publisher(&mut match_cache),
+                    publisher(&mut cache_hint),
                     &UniformBatch::single(message),
                     None,
                     &describe,
@@ -561,7 +561,7 @@ impl Route {
             sender: Sender::link(router.lanes.shard(), self.endpoint.id),
             scope: Scope::new(account, audience),
             echo: true,
-            hint: &mut self.match_cache,
+            hint: &mut self.cache_hint,
         }
     }
 

@@ -128,7 +128,7 @@ pub struct Route {
     pongs_owed: u64,
     /// The account name in the last control line, and the account that it resolved to.
     cached_account: Option<(Vec<u8>, AccountId)>,
-    match_cache: CacheHint,
+    cache_hint: CacheHint,
     /// The destination of the last delivery or reply in the input being handled.
     delivery_batch: Option<DeliveryBatch>,
     /// A scratch buffer for rewriting the tail (everything after the subject) of a non-canonical

@@ -5,7 +5,7 @@ use super::Route;
 use crate::session::description::ClientView;
 use std::time::Duration;
 use trunkline_base::ids::ConnectionId;
-use trunkline_routing::interest::LedgerEntry;
+use trunkline_routing::interest::AnnouncedPattern;
 use trunkline_routing::router::{LinkKey, Traffic};
 
 impl Route {
@@ -30,8 +30,8 @@ impl Route {
     /// leaf node's subscriptions in other accounts come from stream imports.
     pub fn subscriptions_from(
         &self,
-        first: LedgerEntry<'_>,
-    ) -> impl Iterator<Item = LedgerEntry<'_>> + use<'_> {
+        first: AnnouncedPattern<'_>,
+    ) -> impl Iterator<Item = AnnouncedPattern<'_>> + use<'_> {
         self.remote_interest.relayed().iter_from(first)
     }
 

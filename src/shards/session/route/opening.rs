@@ -91,7 +91,7 @@ impl Route {
             monitor: PeerMonitor::new(&info, context.settings, now),
             pongs_owed: 0,
             cached_account: None,
-            match_cache: CacheHint::default(),
+            cache_hint: CacheHint::default(),
             delivery_batch: None,
             tail_buffer: Vec::new(),
             received: Traffic::default(),

@@ -21,7 +21,7 @@ use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::route::{InterestOp, WEIGHT_MAX};
 use trunkline_routing::interest::{
-    FAR, Interest, LedgerEntry, LinkInterest, RemoteSubscription, marker_subject,
+    AnnouncedPattern, FAR, Interest, LinkInterest, RemoteSubscription, marker_subject,
 };
 use trunkline_routing::lanes::Migration;
 use trunkline_routing::links::LinkKind;
@@ -474,8 +474,8 @@ impl DepartedInterest {
     }
 }
 
-fn entry_of<'a>(subscription: &RemoteSubscription<'a>) -> LedgerEntry<'a> {
-    LedgerEntry {
+fn entry_of<'a>(subscription: &RemoteSubscription<'a>) -> AnnouncedPattern<'a> {
+    AnnouncedPattern {
         account: subscription.account,
         pattern: subscription.pattern.as_bytes(),
         queue: subscription.queue,

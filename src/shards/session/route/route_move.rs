@@ -63,7 +63,7 @@ impl Route {
             self.remote_interest.applied(),
         );
         self.state = LinkState::Arriving;
-        self.match_cache = CacheHint::default();
+        self.cache_hint = CacheHint::default();
         self.delivery_batch = None;
         (moved, DepartedLink(self.remote_interest.leave()), record)
     }

@@ -276,7 +276,7 @@ impl Shard {
             sessions,
             // No invariants for these fields.
             lane_times: _,
-            lane_match_caches: _,
+            lane_cache_hints: _,
             unpacking: _,
             stuck_check_at: _,
             counted_subscription_bytes: _,

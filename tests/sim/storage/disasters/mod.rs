@@ -35,7 +35,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use trunkline::consensus::ABSENT_WAIT;
 use trunkline::jetstream::api::StreamInfo;
-use trunkline::monitor::troubles::stream_rules::stream_alerts;
+use trunkline::monitor::alerts::stream_rules::stream_alerts;
 
 /// What a run's servers suffer, beside crashes and partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

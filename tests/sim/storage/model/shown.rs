@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use std::ops::RangeBounds;
 use trunkline::base::ids::AccountId;
 use trunkline::jetstream::ledger::{ConsumerLedger, LostWork, StreamLedger};
-use trunkline::shard::survey::{StatsPage, StatsQuery};
+use trunkline::shard::stats::{StatsPage, StatsQuery};
 
 #[derive(Clone, Debug)]
 pub(in crate::storage) struct Shown {

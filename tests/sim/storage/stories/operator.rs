@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use trunkline::base::clock::MonoTime;
 use trunkline::jetstream::cluster::report::ReplicaReport;
-use trunkline::shard::survey::{StatsPage, StatsQuery, StreamCursor};
+use trunkline::shard::stats::{StatsPage, StatsQuery, StreamCursor};
 
 pub(super) fn name(place: usize) -> String {
     format!("n{place}")

@@ -82,7 +82,7 @@ pub(super) fn publish_privately(
     account: AccountId,
     subject: &[u8],
     payload: &[u8],
-    match_cache: &mut CacheHint,
+    cache_hint: &mut CacheHint,
     router: &mut Router,
 ) -> bool {
     let mut tail = Vec::with_capacity(payload.len() + 16);
@@ -92,7 +92,7 @@ pub(super) fn publish_privately(
         sender: Sender::server(router.lanes.shard()),
         scope: Scope::published(account),
         echo: true,
-        hint: match_cache,
+        hint: cache_hint,
     };
     router.publish_in_account(publisher, message, None, Unwatched)
 }
@@ -205,7 +205,7 @@ impl Agent {
                 account,
                 store_subject,
                 frame,
-                &mut store.match_cache,
+                &mut store.cache_hint,
                 context.router,
             );
             store.bytes_since_heartbeats += frame.len() as u64;
@@ -247,7 +247,7 @@ impl Agent {
             self.account,
             store.subject.as_bytes(),
             frame,
-            &mut store.match_cache,
+            &mut store.cache_hint,
             context.router,
         )
     }

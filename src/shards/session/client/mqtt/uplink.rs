@@ -57,7 +57,7 @@ pub(crate) struct Uplink {
     pub(crate) lease: Lease,
     /// Caches the router's last lookup of the lease's liveness subject. A subscriber there shows
     /// that the granting store is running.
-    lease_match_cache: CacheHint,
+    lease_cache_hint: CacheHint,
     pub(crate) outage: Outage,
     pub(crate) is_due: bool,
     /// A cursor over the connections that must be notified of a new generation, a rejection or a
@@ -94,7 +94,7 @@ pub(crate) struct StoreChannel {
     pub(super) may_create_at: MonoTime,
     /// The store's subject. Empty until the first frame is sent.
     pub(super) subject: String,
-    pub(super) match_cache: CacheHint,
+    pub(super) cache_hint: CacheHint,
     /// The unconfirmed `Leave` requests, each with the channel offset at which it ends.
     pub(super) leave_requests: VecDeque<(u64, Box<[u8]>)>,
     /// While the server is cut off, the number of leave requests whose wills have been handled.
@@ -153,7 +153,7 @@ impl Default for Uplink {
             stores: vec![StoreChannel::default()],
             generation: 0,
             lease: Lease::default(),
-            lease_match_cache: CacheHint::default(),
+            lease_cache_hint: CacheHint::default(),
             outage: Outage::default(),
             is_due: false,
             notify_cursor: None,
@@ -389,10 +389,10 @@ impl Uplink {
     #[inline]
     pub(super) fn has_lease(&mut self, account: AccountId, router: &mut Router) -> bool {
         let scope = Scope::published(account);
-        let match_cache = &mut self.lease_match_cache;
+        let cache_hint = &mut self.lease_cache_hint;
         let lease_subject = self.lease.liveness_subject_at(router.now());
         lease_subject
-            .is_some_and(|subject| router.interest.has_recipients(scope, subject, match_cache))
+            .is_some_and(|subject| router.interest.has_recipients(scope, subject, cache_hint))
     }
 
     /// Whether a non-retained QoS 1 or 2 message must go to the session store.

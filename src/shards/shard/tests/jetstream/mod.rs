@@ -3,7 +3,7 @@
 mod stream_moves;
 
 use crate::session::settings::Settings;
-use crate::shard::survey::{
+use crate::shard::stats::{
     AccountStreams, StatsPage, StatsQuery, StreamCursor, StreamListing, StreamSums,
 };
 use crate::shard::tests::{Driven, QUIET};

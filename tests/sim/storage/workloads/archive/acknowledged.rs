@@ -9,8 +9,8 @@ use crate::storage::app::App;
 use crate::storage::rules::{Checked, Rule};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline::archive::Error;
+use trunkline::archive::checkpoint_scan::CheckpointScan;
 use trunkline::archive::format::names::ManifestKind;
-use trunkline::archive::survey::CheckpointScan;
 
 /// By stream: its last sequence, and the messages that the archive has and no verdict leads to.
 type Hidden = BTreeMap<String, (u64, BTreeSet<u64>)>;

@@ -11,7 +11,7 @@ use crate::storage::rules::{Checked, Rule};
 use crate::storage::server::EPOCH;
 use std::collections::BTreeMap;
 use trunkline::archive::Error;
-use trunkline::archive::survey::{ArchiveStatus, CheckpointScan, complete_until};
+use trunkline::archive::checkpoint_scan::{ArchiveStatus, CheckpointScan, complete_until};
 
 const ROUNDS: usize = 4;
 

@@ -3,7 +3,7 @@
 //!
 //! The samples are taken every 5 s, and are kept only in memory.
 
-use super::flushes::WriteLatency;
+use super::fsyncs::WriteLatency;
 use crate::context::MonitorContext;
 use crate::reply::Rejection;
 use crate::surveyor::ShardCounts;

@@ -3,8 +3,8 @@
 //! The time comes from stored data where that has one. Otherwise it is when this server first saw
 //! the alert, which is only an upper bound if it has just begun to watch the alert's subject.
 
-use super::census::Snapshot;
 use super::rules::Alert;
+use super::snapshot::Snapshot;
 use crate::context::MonitorContext;
 use crate::go_json::Time;
 use std::cell::LazyCell;

@@ -3,9 +3,9 @@
 //! A missing server causes many alerts. Each names it in `cause`, so that the console can group
 //! them.
 
-use super::census::Stream;
 use super::history::record_servers;
 use super::rules::Alert;
+use super::snapshot::Stream;
 use crate::context::MonitorContext;
 use crate::dials;
 use crate::events::pluralize;

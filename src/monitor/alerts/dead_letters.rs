@@ -1,4 +1,4 @@
-//! Counts the dead letters in the streams that this server reports on (see `census`).
+//! Counts the dead letters in the streams that this server reports on (see `snapshot`).
 //!
 //! A dead letter is any message on a subject that some consumer uses as its dead letter subject.
 //! Consumers that share a subject are not distinguished.

@@ -2,11 +2,11 @@
 //! metric and `trunkline top` all use these rules. docs/reference/troubles.md lists them.
 
 use super::archive_rules::archive_alerts;
-use super::census::Snapshot;
 use super::disk_error;
 use super::history::RECENT_MINUTES;
 use super::link_rules::link_alerts;
 use super::restarts::RESTART;
+use super::snapshot::Snapshot;
 use super::{account_limits, failures};
 use crate::context::MonitorContext;
 use crate::events::pluralize;

@@ -10,7 +10,7 @@ use trunkline_base::limits::{
     MONITOR_CONNECTIONS_PER_TURN, MONITOR_RECORDS_PER_TURN, MONITOR_SUBSCRIPTION_BYTES,
     MONITOR_SUBSCRIPTIONS_PER_TURN,
 };
-use trunkline_routing::interest::LedgerEntry;
+use trunkline_routing::interest::AnnouncedPattern;
 use trunkline_routing::links::LinkFamily;
 use trunkline_routing::router::OpenLink;
 
@@ -111,12 +111,12 @@ impl EdgeRecord {
     fn add_subscriptions(
         &mut self,
         route: &Route,
-        first: LedgerEntry<'_>,
+        first: AnnouncedPattern<'_>,
         filter: (Option<AccountId>, EdgeDetail),
         cost: &mut usize,
     ) -> Option<RemoteSubscription> {
         let (account, detail) = filter;
-        let is_match = |entry: &LedgerEntry<'_>| account.is_none_or(|id| id == entry.account);
+        let is_match = |entry: &AnnouncedPattern<'_>| account.is_none_or(|id| id == entry.account);
         for entry in route.subscriptions_from(first).take_while(is_match) {
             let owned = || RemoteSubscription {
                 account: entry.account,
@@ -188,7 +188,7 @@ impl StatsView<'_> {
                 let account = account_of(link).or(filter.account);
                 let resume_at = from.resume_at.as_ref().filter(|(it, _)| *it == link.number);
                 let first = resume_at.map(|(_, first)| first);
-                let first = LedgerEntry {
+                let first = AnnouncedPattern {
                     account: first.map(|it| it.account).or(account).unwrap_or_default(),
                     pattern: first.map_or(b"", |it| &it.pattern),
                     queue: first.map_or(b"", |it| &it.queue),

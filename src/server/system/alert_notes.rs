@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::rc::Rc;
 use trunkline_monitor::MonitorContext;
-use trunkline_monitor::troubles::silences::Silence;
+use trunkline_monitor::alerts::silences::Silence;
 use trunkline_net::conversation::LocalClient;
 
 pub(super) const SUBJECT: &str = "$SYS._CONSOLE.NOTES";

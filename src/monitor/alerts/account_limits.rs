@@ -3,8 +3,8 @@
 //! Connections and leaf nodes are counted across all servers. For streams, a clustered server sees
 //! only those in its own snapshot, so the console sums the usage of all servers.
 
-use super::census::Snapshot;
 use super::rules::{Alert, near_limit_alert, percent};
+use super::snapshot::Snapshot;
 use crate::context::MonitorContext;
 use std::collections::BTreeMap;
 use trunkline_base::ids::AccountId;

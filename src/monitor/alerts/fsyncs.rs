@@ -6,7 +6,7 @@ use serde::Serialize;
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
-use trunkline_disk::figures::{STALL_THRESHOLD, StoreMetrics};
+use trunkline_disk::stats::{STALL_THRESHOLD, StoreMetrics};
 
 /// The number of recent samples with a stall that raises an alert. A single stall raises none.
 const STALLS_MIN: usize = 2;

@@ -15,20 +15,19 @@
 //! | `restarts`, `silences` | suppression of alerts that are planned or acknowledged |
 //! | `start_times` | when each alert started |
 //! | `account_limits` | each account's usage of its limits |
-//! | `backlog`, `flushes` | a growing backlog, and a stalling disk |
-//! | `census` | a snapshot of streams and consumers, with their lag trends |
+//! | `backlog`, `fsyncs` | a growing backlog, and a stalling disk |
+//! | `snapshot` | a snapshot of streams and consumers, with their lag trends |
 //! | `dead_letters` | the dead letters in those streams |
 //! | `history` | the last hour of counters, and the servers that have left |
 
 pub mod account_limits;
 mod archive_rules;
 mod backlog;
-pub mod census;
 pub(crate) mod dead_letters;
 mod event_rules;
 pub(crate) mod expiry_rules;
 pub mod failures;
-pub mod flushes;
+pub mod fsyncs;
 pub mod history;
 pub(crate) mod ledger_rules;
 pub mod link_rules;
@@ -36,6 +35,7 @@ mod ratios;
 pub mod restarts;
 pub mod rules;
 pub mod silences;
+pub mod snapshot;
 mod start_times;
 pub mod stream_rules;
 
@@ -54,7 +54,7 @@ const STEPS_PER_EVALUATION: u64 = 6;
 /// The state that is kept between requests.
 #[derive(Debug, Default)]
 pub struct AlertState {
-    snapshot: Mutex<Rc<census::Snapshot>>,
+    snapshot: Mutex<Rc<snapshot::Snapshot>>,
     pub history: RefCell<history::History>,
     pub restarts: RefCell<restarts::Restarts>,
     pub silences: RefCell<silences::Silences>,
@@ -69,7 +69,8 @@ pub(super) async fn record(context: Rc<MonitorContext>) {
         // Ignore errors: an unresponsive shard just leaves a gap.
         let context = context.current();
         let _ = history::record(&context).await;
-        if let Ok(snapshot) = census::get_or_refresh(&context, census::Freshness::Background).await
+        if let Ok(snapshot) =
+            snapshot::get_or_refresh(&context, snapshot::Freshness::Background).await
             && round % STEPS_PER_EVALUATION == STEPS_PER_EVALUATION - 1
         {
             let _ = rules::evaluate(&context, &snapshot).await;
