@@ -26,7 +26,7 @@ fn main() -> ExitCode {
     memory::disable_huge_pages();
     memory::limit_malloc_arenas();
     if let Some(function) = checksum::crc32c() {
-        trunkline_log::install_crc32c(function);
+        trunkline::log::install_crc32c(function);
     }
     let args: Vec<OsString> = std::env::args_os().collect();
     let (identity, arguments) = Identity::from_command_line(&args);

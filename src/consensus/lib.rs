@@ -82,10 +82,6 @@ pub use suspects::ABSENT_WAIT;
 pub use trunkline_wal::Suspicion;
 pub use witnesses::{Testimony, Witnesses};
 
-// An alternative path to the module, for code outside this repository.
-#[doc(hidden)]
-pub use legacy_logs as old_logs;
-
 /// The size of a majority of `count` members.
 pub fn majority(count: usize) -> usize {
     count / 2 + 1

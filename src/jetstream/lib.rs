@@ -47,12 +47,5 @@ pub use trunkline_api::{
     patterns, portable, schedule,
 };
 
-// Re-exports under the former paths in this crate, for code outside this repository.
-#[doc(hidden)]
-pub use {
-    backup as archive, backup as snapshot, trunkline_consensus as consensus,
-    trunkline_consensus::replica, trunkline_log as store,
-};
-
 #[cfg(test)]
 mod tests;

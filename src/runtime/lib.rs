@@ -58,12 +58,6 @@ pub mod thread;
 mod trimming;
 pub mod unix_listener;
 
-// Re-exports at these items' former paths in this crate, for code outside this repository.
-#[doc(hidden)]
-pub use {
-    trunkline_disk as store, trunkline_os::clock, trunkline_os::machine, trunkline_os::progress,
-};
-
 // `sleep_state` imports its atomics under this name, so that `tests/atomics` can substitute loom's.
 use std::sync::atomic;
 

@@ -29,10 +29,6 @@ pub use pattern_set::{PatternSet, SHARE_PREFIX};
 pub use relation::{covers, intersection, matches};
 pub use transform::{Reason, Transform, TransformError, number_wildcards, unnumber_wildcards};
 
-// An alternative path to the module, for code outside this repository.
-#[doc(hidden)]
-pub use orphans as strays;
-
 /// The default prefix of the official clients' reply subjects.
 pub const INBOX_PREFIX: &[u8] = b"_INBOX.";
 

@@ -103,10 +103,7 @@ use trunkline_base::budget::cost;
 use trunkline_base::clock::MonoTime;
 use trunkline_log::Log;
 
-#[doc(hidden)]
 pub use self::core::Role;
-#[doc(hidden)]
-pub use crate::portable::{PortableConsumer, PortableStream, SourcePositions};
 pub(crate) use admission::publish_error_ack;
 pub use admission::{BATCHES_BYTES_MAX, Quota};
 pub use backup::{Transfers, mark_restored};

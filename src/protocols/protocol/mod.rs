@@ -33,6 +33,3 @@ pub mod route;
 pub mod sender;
 pub mod tail;
 
-// An alias of the module, for code outside this repository.
-#[doc(hidden)]
-pub use publish_batch as train;

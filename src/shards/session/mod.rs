@@ -96,10 +96,6 @@ use trunkline_jetstream::host::JetStreamAccount;
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::links::{LinkInfo, ReplicaLinkInfo};
 
-// An alias of the module, for code outside this repository.
-#[doc(hidden)]
-pub use session_move as moving;
-
 /// The protocol state of one peer.
 #[derive(Debug)]
 pub enum Session {

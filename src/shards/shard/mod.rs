@@ -118,10 +118,6 @@ use trunkline_routing::router::standby::{self, SharedInterest};
 use trunkline_routing::router::{Counters, Outboxes, Router, link_preparation};
 use trunkline_routing::services::{ServiceCounters, Services};
 
-// An alias of the module, for code outside this repository.
-#[doc(hidden)]
-pub use connection_move as moving;
-
 /// A request from the shard to its driver.
 #[derive(Debug)]
 pub enum Effect {

@@ -6,16 +6,17 @@
 use libfuzzer_sys::fuzz_target;
 use std::io::Cursor;
 use trunkline::config::{StoreCipher, StoreKeys};
+use trunkline::jetstream::backup::nats_files::block::{self, Content, Records};
+use trunkline::jetstream::backup::nats_files::index::Index;
+use trunkline::jetstream::backup::nats_files::{Checksum, meta, progress};
+use trunkline::jetstream::backup::{self, Next};
 use trunkline::jetstream::config::StreamConfig;
 use trunkline::jetstream::consumer::config::ConsumerConfig;
-use trunkline::jetstream::foreign::block::{self, Content, Records};
-use trunkline::jetstream::foreign::index::Index;
-use trunkline::jetstream::foreign::sealing::{Owner, Seed};
-use trunkline::jetstream::foreign::survey::LiveScan;
-use trunkline::jetstream::foreign::{Checksum, meta, progress, sources};
 use trunkline::jetstream::json::Time;
-use trunkline::jetstream::snapshot::{self, Next};
-use trunkline::jetstream::stream::SourcePositions;
+use trunkline::jetstream::portable::SourcePositions;
+use trunkline::migration::nats_server::live_scan::LiveScan;
+use trunkline::migration::nats_server::sealing::{Owner, Seed};
+use trunkline::migration::nats_server::sources;
 use trunkline::migration::streaming_server::ServerInfo;
 use trunkline::migration::streaming_server::durables::Durables;
 use trunkline::migration::streaming_server::records::{Crc, VERSION};
@@ -169,7 +170,7 @@ fn read_durables(records: &[u8]) {
 
 /// The entries and files of an archive that comes in pieces, and whether it is whole.
 fn entries(archive: &[u8], piece: usize) -> (Vec<String>, bool) {
-    let mut reader = snapshot::Reader::default();
+    let mut reader = backup::Reader::default();
     let mut pieces = archive.chunks(piece);
     let mut all = Vec::new();
     loop {
