@@ -22,8 +22,8 @@ mod absent_replies;
 mod colliding_subjects;
 #[path = "hostile/connection_storms.rs"]
 mod connection_storms;
-#[path = "hostile/crowds_speak_at_once.rs"]
-mod crowds_speak_at_once;
+#[path = "hostile/crowds_publish_at_once.rs"]
+mod crowds_publish_at_once;
 #[path = "hostile/deep_subjects.rs"]
 mod deep_subjects;
 #[path = "hostile/endless_consumers.rs"]

@@ -75,6 +75,7 @@ mod cases {
     mod features;
     mod files;
     mod founders;
+    mod free_space;
     mod groups;
     mod history;
     mod imports;
@@ -107,7 +108,6 @@ mod cases {
     mod republishing;
     mod requests;
     mod rollback;
-    mod room;
     mod samples;
     mod scaling;
     mod servers;

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_draft_that_is_dropped_leaves_nothing() {
+    fn a_builder_that_is_dropped_leaves_nothing() {
         let directory = tempdir().unwrap();
         let mut draft = AtomicFile::open(&directory.path().join("result.json")).unwrap();
         draft.write(b"half").unwrap();
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_cannot_be_written_is_refused_at_once() {
+    fn a_place_that_cannot_be_written_is_rejected_at_once() {
         let directory = tempdir().unwrap();
         assert!(AtomicFile::open(&directory.path().join("missing/result.json")).is_err());
         assert!(AtomicFile::open(directory.path()).is_err());

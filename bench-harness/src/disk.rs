@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flush_takes_time_and_leaves_no_file() {
+    fn an_fsync_takes_time_and_leaves_no_file() {
         let directory = tempfile::tempdir().unwrap();
         let disk = measure(directory.path()).unwrap();
         assert!(0 < disk.flush_ns && disk.flush_ns <= disk.flush_slowest_ns);
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_that_never_flushes_has_no_count() {
+    fn a_device_that_never_fsyncs_has_no_count() {
         let before = "1 2 3 4 5 6 7 8 9 10 11 12 13 14 15";
         assert_eq!(parse_flush_count(&format!("{before} 16 17")), Some(16));
         assert_eq!(parse_flush_count(&format!("{before} 0 0")), None);

@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_difference_is_found_at_each_place_of_each_length() {
+    fn a_difference_is_found_at_each_position_of_each_length() {
         for length in 0..40 {
             let same = vec![b'a'; length];
             assert!(equal(&same, &same.clone()));

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_begin_while_steps_are_left() {
+    fn chunks_begin_while_steps_are_left() {
         let mut budget = Budget::with_steps(100);
         let affordable_count = |budget: Budget| {
             (

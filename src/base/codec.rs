@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_exact_number_refuses_bits_beyond_the_64th() {
+    fn only_an_exact_number_rejects_bits_beyond_the_64th() {
         let mut bytes = Vec::new();
         bytes.put_varint(u64::MAX);
         assert_eq!((&bytes[..]).take_varint_exact(), Some(u64::MAX));

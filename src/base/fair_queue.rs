@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn each_flood_leaves_room_for_the_next_account() {
+    fn each_flood_leaves_space_for_the_next_account() {
         let mut queue = FairQueue::default();
         let taken = ["A", "B", "C", "D"].map(|account| {
             let pushed = (0..).take_while(|_| queue.push((account, 1), LIMIT).is_ok());

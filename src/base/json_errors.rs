@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn any_bytes_are_parsed_or_refused() {
+    fn any_bytes_are_parsed_or_rejected() {
         for body in [
             &b"\"\\u00\xc3\xa9\""[..],
             b"\"\\\xc3\xa9",

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_is_unreachable_only_if_no_link_hears_it() {
+    fn a_machine_is_unreachable_only_if_no_link_receives_from_it() {
         let servers = Liveness::default();
         let one = servers.handle_for("a");
         let other = servers.handle_for("a");

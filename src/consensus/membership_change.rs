@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_is_known_only_when_followers_have_heard_of_its_commit() {
+    fn a_removal_is_known_only_when_followers_have_learned_of_its_commit() {
         let voter = |id| Member {
             id,
             peer: Peer(id),

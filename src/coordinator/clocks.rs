@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn late_beats_are_no_skew() {
+    fn late_heartbeats_are_no_skew() {
         let servers = &mut <[Clocks; 3]>::default();
         agreed(servers, &[NOON; 3]);
         let reading = servers[1].reading(MonoTime::ZERO);

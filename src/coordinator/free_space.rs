@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn the_room_is_the_same_however_far_the_followers_are() {
+    fn the_space_is_the_same_however_far_the_followers_are() {
         let mut servers = cluster([100, 8, 8]);
         let mut bytes = stream(&servers, 1, 0);
         assert_eq!(peer_space(&bytes[0]), u64::MAX / MB, "nothing is reported");
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn two_leaders_share_the_room_of_a_follower() {
+    fn two_leaders_share_the_space_of_a_follower() {
         let mut servers = cluster([100, 100, 8]);
         let mut bytes = stream(&servers, 1, 0);
         let mut other = stream(&servers, 2, 1);

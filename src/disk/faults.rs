@@ -80,7 +80,7 @@ mod tests {
     use futures_lite::future::{block_on, poll_once};
 
     #[test]
-    fn a_full_disk_is_told_once_until_all_streams_have_room() {
+    fn a_full_disk_is_reported_once_until_all_streams_have_space() {
         let [a, b] = [1, 2].map(|number| {
             Arc::new(StreamDirectory {
                 account: "A".to_owned(),

@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_feature_is_refused_by_its_name() {
+    fn an_unknown_feature_is_rejected_by_its_name() {
         let rejected = parse(&(newest_header() + "+wal\n+tiers\n")).unwrap_err();
         assert!(rejected.contains("the feature \"tiers\""), "{rejected}");
         assert_eq!(parse(&(newest_header() + "+wal\n-tiers\n")), Ok(named(3)));

@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_refused_at_the_limit() {
+    fn pages_are_rejected_at_the_limit() {
         const LARGE: usize = SMALL_BYTES_MAX + 1;
         let in_flight = ResponsesInFlight::default();
         let first = in_flight.send(page(BYTES_MAX - LARGE));

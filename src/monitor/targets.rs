@@ -93,7 +93,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn text_without_refused_characters_stays_as_it_is(text in "[A-Za-z0-9 :/?=&\r\n]{0,200}") {
+        fn text_without_rejected_characters_stays_as_it_is(text in "[A-Za-z0-9 :/?=&\r\n]{0,200}") {
             prop_assert_eq!(escaped(&text), text);
         }
     }

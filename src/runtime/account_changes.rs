@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_for_every_account() {
+    fn there_is_space_for_every_account() {
         let changes = AccountChanges::default();
         let accounts = 0..u32::try_from(3 * ACCOUNT_CHANGES_MAX).expect("a small number");
         for account in accounts.clone().chain(accounts.clone()) {

@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_queue_makes_room_and_checks_without_client_are_left_out() {
+    fn the_longest_queue_makes_space_and_checks_without_client_are_left_out() {
         let mut arrivals = Arrivals::new();
         let max = u32::try_from(PASSWORD_CHECKS_MAX).expect("a small number");
         for slot in 0..max {

@@ -341,7 +341,7 @@ mod tests {
 
 
         #[test]
-        fn no_window_is_exceeded_and_no_room_is_lost(
+        fn no_window_is_exceeded_and_no_space_is_lost(
             steps in prop::collection::vec((0..7_u8, 0..4_u64, 1..12_u64), 1..300),
         ) {
             let mut windows = Windows::default();

@@ -170,7 +170,7 @@ fn help_goes_to_standard_output() {
 }
 
 #[test]
-fn refusals_are_those_of_nats_server() {
+fn rejections_are_those_of_nats_server() {
     let directory = Directory::new("refusals");
     let link = directory.link("nats-server");
     let cases: [&[&str]; 8] = [

@@ -162,7 +162,7 @@ fn a_time_with_an_offset_of_a_day_comes_back_in_utc() {
 }
 
 #[test]
-fn a_creation_without_a_majority_speaks_of_no_stream() {
+fn a_creation_without_a_majority_mentions_no_stream() {
     let mut cluster = Cluster::start(Launch::trunkline(1), 3);
     let leader = cluster.catalog_leader();
     let mut client = ApiClient::join(cluster[leader].server(), "");

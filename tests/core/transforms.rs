@@ -65,7 +65,7 @@ fn accepted_mappings_agree_with_nats_server() {
 }
 
 #[test]
-fn refused_mappings_have_nats_servers_errors() {
+fn rejected_mappings_have_nats_servers_errors() {
     let mut rng = Rng::from_seed(16);
     let mut samples = numbered_samples(&mut rng, 1500);
     samples.extend(mistakes());

@@ -101,7 +101,7 @@ fn a_create_keeps_the_settings_and_an_update_that_drops_them_is_shown() {
 }
 
 #[test]
-fn a_misspelt_setting_is_named_in_the_log_the_info_and_the_troubles() {
+fn a_misspelt_setting_is_named_in_the_log_the_info_and_the_alerts() {
     let (node, mut client) = start(json!({"metadata": {"trunkline.keeplast": "true"}}));
     node.await_log("did you mean trunkline.keep_last?");
     define(
@@ -120,7 +120,7 @@ fn a_misspelt_setting_is_named_in_the_log_the_info_and_the_troubles() {
 }
 
 #[test]
-fn an_order_that_matches_no_message_is_a_trouble() {
+fn an_order_that_matches_no_message_raises_an_alert() {
     let (node, mut client) = start(json!({}));
     for (pattern, filter, lack) in [
         ("s.*.>", "s.a.b", None),
@@ -145,7 +145,7 @@ fn an_order_that_matches_no_message_is_a_trouble() {
 }
 
 #[test]
-fn a_setting_that_cannot_work_is_refused_by_its_name() {
+fn a_setting_that_cannot_work_is_rejected_by_its_name() {
     let (_node, mut client) = start(json!({}));
     for (key, value, start) in [
         ("trunkline.nak_backoff", "true", ""),

@@ -294,7 +294,7 @@ fn tokens_are_read_as_providers_and_files_give_them() {
 }
 
 #[test]
-fn the_log_says_why_a_token_is_refused_and_does_not_show_it() {
+fn the_log_says_why_a_token_is_rejected_and_does_not_show_it() {
     let key = Key::new("1");
     let Provider { issuer, .. } = Provider::start(Some(key.set()));
     let traced = config(&issuer, "", "") + "trace: true";

@@ -154,7 +154,7 @@ fn a_denied_subject_is_not_read_from_a_stream_in_a_cluster() {
 }
 
 #[test]
-fn a_subscriber_is_told_of_a_withheld_delivery() {
+fn a_subscriber_is_notified_of_a_withheld_delivery() {
     let server = start();
     let mut admin = server.client_of("admin");
     admin.add_stream("S", r#""subjects":["s.>"]"#);

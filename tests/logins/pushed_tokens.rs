@@ -9,7 +9,7 @@ use serde_json::json;
 on_both_servers!(
     updates_and_deletions_need_no_reply_subject,
     a_lower_limit_closes_the_newest_clients,
-    invalid_mappings_are_refused,
+    invalid_mappings_are_rejected,
     an_account_imports_its_own_connz,
     user_info_says_when_the_token_ends,
     accstatz_shows_the_name_of_an_account,
@@ -75,7 +75,7 @@ fn a_lower_limit_closes_the_newest_clients(launch: Launch) {
     }
 }
 
-fn invalid_mappings_are_refused(launch: Launch) {
+fn invalid_mappings_are_rejected(launch: Launch) {
     let realm = Realm::new();
     let account = realm.account(json!({"mappings": {"a": [{"subject": "b"}]}}));
     let server = realm.start(launch);

@@ -20,7 +20,7 @@ fn await_messages(node: &Node, wanted: u64) {
 }
 
 #[test]
-fn a_store_that_is_full_of_expired_messages_has_room_again() {
+fn a_store_that_is_full_of_expired_messages_has_space_again() {
     let config = config("", "").replace("@store", "@store, max_file_store: 4MB");
     let node = Node::start(OURS[0], "one", &config);
     Hello::persistent("away")

@@ -63,7 +63,7 @@ fn a_retained_will_replaces_its_message_in_a_full_store() {
 }
 
 #[test]
-fn a_refused_will_reaches_a_connected_persistent_session() {
+fn a_rejected_will_reaches_a_connected_persistent_session() {
     let node = small_server();
     let will = "x".repeat(1000);
     let socket = with_will(&node, "state", &will, 0);

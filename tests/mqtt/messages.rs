@@ -36,7 +36,7 @@ fn topics_and_subjects_map_both_ways() {
 }
 
 #[test]
-fn topics_that_nats_server_refuses_arrive_unchanged() {
+fn topics_that_nats_server_rejects_arrive_unchanged() {
     let node = plain(OURS[1]);
     let mut subscriber = Hello::persistent("s").at(&node).subscribed("#", 1);
     let mut publisher = Hello::clean("p").at(&node);
@@ -263,7 +263,7 @@ fn a_birth_of_sparkplug_is_retained_as_a_certificate() {
 }
 
 #[test]
-fn a_tab_is_refused_in_filters_and_topics() {
+fn a_tab_is_rejected_in_filters_and_topics() {
     each(&BOTH, |brand| {
         let node = plain(brand);
         let mut device = Hello::clean("d").at(&node);

@@ -17,7 +17,7 @@ mod messages;
 mod missing_copies;
 mod narrow_links;
 mod passed_on;
-mod refusals;
+mod rejections;
 mod reloads;
 mod resuming;
 mod saved_wills;

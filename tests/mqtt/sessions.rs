@@ -238,7 +238,7 @@ fn devices_go_on_when_the_stream_is_purged_or_deleted() {
 }
 
 #[test]
-fn an_account_without_jetstream_is_told_so() {
+fn an_account_without_jetstream_gets_an_error() {
     let account = "accounts { A { users: [{ user: a, password: p }] } }, no_auth_user: a";
     let node = server(OURS[0], "", account);
     assert_eq!(Hello::clean("d").try_at(&node).err(), Some(3));

@@ -176,7 +176,7 @@ fn an_offer_whose_receipt_is_late_is_stored_once() {
 }
 
 #[test]
-fn a_stream_cannot_speak_for_a_session_store() {
+fn a_stream_cannot_act_for_a_session_store() {
     let nodes = hub_and_leaf();
     let mut device = member(&Hello::persistent("m"), &nodes[1], FILTER, 1);
     settle_session_stores(&nodes);

@@ -211,7 +211,7 @@ fn a_session_that_one_store_has_lost_is_not_present() {
 }
 
 #[test]
-fn an_account_without_room_for_more_streams_goes_on_with_one_store() {
+fn an_account_without_space_for_more_streams_goes_on_with_one_store() {
     let account = "accounts { A { jetstream { max_streams: 3 }, users: [{ user: a, password: p }] } }, no_auth_user: a";
     let node = Node::start(OURS[0], "one", &with_stores(4, account));
     let mut device = Hello::persistent("s").at(&node).subscribed("t/+", 1);

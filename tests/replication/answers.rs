@@ -174,7 +174,7 @@ fn the_next_leader_ends_the_pulls_of_a_killed_one() {
 }
 
 #[test]
-fn twenty_thousand_pulls_hear_of_a_killed_leader() {
+fn twenty_thousand_pulls_learn_of_a_killed_leader() {
     const EACH: usize = 10_000;
     let (mut cluster, leader, follower) = begin();
     let mut client = cluster[follower].client();

@@ -65,7 +65,7 @@ fn go_on(cluster: &mut Cluster, last: u64) -> (u64, Option<u64>) {
 }
 
 #[test]
-fn a_burst_outlives_a_kill_before_its_flush_and_a_power_cut_is_reported() {
+fn a_burst_outlives_a_kill_before_its_fsync_and_a_power_cut_is_reported() {
     for has_power in [true, false] {
         let is_stalled = AtomicBool::new(false);
         let must_wait = |call: &Call| is_flush(call) && is_stalled.load(SeqCst);
@@ -85,7 +85,7 @@ fn a_burst_outlives_a_kill_before_its_flush_and_a_power_cut_is_reported() {
 }
 
 #[test]
-fn bursts_wait_once_a_flush_has_stalled_for_a_second() {
+fn bursts_wait_once_an_fsync_has_stalled_for_a_second() {
     let is_stalled = AtomicBool::new(false);
     let must_wait = |call: &Call| is_flush(call) && is_stalled.load(SeqCst);
     calls::stall(must_wait, || {
@@ -177,7 +177,7 @@ fn a_downgrade_after_a_kill_marks_unsynced_batches_as_durable() {
 }
 
 #[test]
-fn the_info_of_a_stream_waits_for_the_flush_of_a_burst() {
+fn the_info_of_a_stream_waits_for_the_fsync_of_a_burst() {
     let is_stalled = AtomicBool::new(false);
     let must_wait = |call: &Call| is_flush(call) && is_stalled.load(SeqCst);
     calls::stall(must_wait, || {
@@ -233,19 +233,19 @@ fn after_failed_flushes(failures: u32) -> ((u64, Option<u64>), u64) {
 }
 
 #[test]
-fn a_burst_whose_flush_fails_is_written_again() {
+fn a_burst_whose_fsync_fails_is_written_again() {
     let (found, last) = after_failed_flushes(1);
     assert_eq!(found, (last + 1, None));
 }
 
 #[test]
-fn a_burst_that_cannot_be_flushed_is_kept_and_its_sequence_is_not_given_again() {
+fn a_burst_that_cannot_be_fsynced_is_kept_and_its_sequence_is_not_given_again() {
     let (found, last) = after_failed_flushes(u32::MAX);
     assert_eq!(found, (last + 1 + 65_536, Some(last + 1)));
 }
 
 #[test]
-fn a_flush_that_fails_during_a_kill_is_noticed_by_the_next_start() {
+fn an_fsync_that_fails_during_a_kill_is_noticed_by_the_next_start() {
     let has_old_error = AtomicBool::new(false);
     let decide = |call: &Call| {
         let is_of_all = call.kind == Kind::Flush && call.path.ends_with("jetstream");

@@ -39,7 +39,7 @@ fn new_streams_avoid_a_server_whose_disk_stands_still() {
 }
 
 #[test]
-fn the_fault_of_the_write_ahead_log_is_shown_without_an_internal_name() {
+fn the_error_of_the_write_ahead_log_is_shown_without_an_internal_name() {
     let store = OnceLock::new();
     let decide = |call: &Call| {
         let is_of_stream = call.path.to_string_lossy().contains("$G");

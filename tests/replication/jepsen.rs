@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// #7564. The disks of both followers stand still.
 #[test]
-fn no_acknowledgement_comes_before_a_majority_has_flushed() {
+fn no_acknowledgement_comes_before_a_majority_has_fsynced() {
     let stalled: Mutex<Vec<PathBuf>> = Mutex::default();
     let must_wait = |call: &Call| {
         // A write to the WAL is a flush too.

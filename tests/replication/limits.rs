@@ -110,7 +110,7 @@ fn tiered_accounts(keys: &[KeyPair; 3], tiers: serde_json::Value) -> (String, se
 }
 
 #[test]
-fn a_stream_or_consumer_needs_room_in_the_tier_of_its_own_replicas() {
+fn a_stream_or_consumer_needs_space_in_the_tier_of_its_own_replicas() {
     let tiers = json!({
         "R1": {"disk_storage": 100_000, "mem_storage": 100_000, "streams": -1, "consumer": 5},
         "R3": {"disk_storage": 0, "mem_storage": 100_000, "streams": -1, "consumer": 1},

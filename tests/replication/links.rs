@@ -6,7 +6,7 @@ use crate::support::{Folder, Launch, http, wait_until};
 use std::net::TcpListener;
 
 #[test]
-fn other_fronts_are_ignored_and_permissions_let_replication_pass() {
+fn other_frontends_are_ignored_and_permissions_let_replication_pass() {
     let store = Folder::create().expect("a folder");
     let silent = TcpListener::bind("127.0.0.1:0");
     let silent = silent.expect("a port");

@@ -93,7 +93,7 @@ fn start_and_await_skipped(mut cluster: Cluster) {
 }
 
 #[test]
-fn an_empty_mirror_tells_what_it_has_missed_during_a_restart() {
+fn an_empty_mirror_reports_what_it_has_missed_during_a_restart() {
     let _repeats = Repeats::allow();
     start_and_await_skipped(outrun_an_empty_mirror());
 }

@@ -177,7 +177,7 @@ fn consumers_that_were_admitted_work_in_full_after_a_failover() {
 }
 
 #[test]
-fn a_server_without_room_for_new_streams_takes_its_replicas_back() {
+fn a_server_without_space_for_new_streams_takes_its_replicas_back() {
     let mut cluster = Cluster::start(trunkline(), 3);
     let mut client = cluster.client();
     client.add_stream("M", json!({"storage": "memory"}));

@@ -57,7 +57,7 @@ fn an_evacuation_without_a_replacement_leaves_fewer_replicas(launch: Launch) {
 }
 
 #[test]
-fn an_evacuation_is_refused_if_an_only_replica_would_stay() {
+fn an_evacuation_is_rejected_if_an_only_replica_would_stay() {
     let cluster = tagged(trunkline());
     let placed = json!({"num_replicas": 1, "placement": {"tags": ["t2"]}});
     cluster.client().add_stream("BOUND", placed);

@@ -5,7 +5,7 @@ use crate::support::cluster::Cluster;
 use crate::trunkline;
 
 #[test]
-fn a_user_of_the_system_account_cannot_speak_for_a_server() {
+fn a_user_of_the_system_account_cannot_act_for_a_server() {
     let cluster = Cluster::start(trunkline(), 3);
     let mut user = RawClient::join(
         cluster[0].address(),

@@ -162,7 +162,7 @@ fn a_plan_obeys_placement_and_zones() {
 }
 
 #[test]
-fn a_plan_leaves_room_for_what_streams_have_reserved() {
+fn a_plan_leaves_space_for_what_streams_have_reserved() {
     let fields = json!({"max_bytes": 1_000_000});
     let tags = ["any", "any", "any", "any", "last"];
     let (cluster, _) = grown("max_file_store: 30000000", tags, &fields);
@@ -179,7 +179,7 @@ fn a_plan_leaves_room_for_what_streams_have_reserved() {
 }
 
 #[test]
-fn a_plan_leaves_room_in_the_memory_of_a_server() {
+fn a_plan_leaves_space_in_the_memory_of_a_server() {
     let (mut cluster, _) = grown("", ["any"; 5], &json!({}));
     cluster[4].jetstream = Some("max_asset_memory: 1".to_owned());
     cluster[4].stop("INT");

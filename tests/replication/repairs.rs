@@ -151,7 +151,7 @@ fn a_message_that_is_damaged_everywhere_is_listed_as_lost() {
 }
 
 #[test]
-fn a_repair_waits_for_the_server_with_the_only_sound_copy() {
+fn a_repair_waits_for_the_server_with_the_only_intact_copy() {
     let _repeats = Repeats::allow();
     let mut cluster = filled(20, 10, "");
     cluster.stop_all("TERM");
@@ -183,7 +183,7 @@ fn segment_with(member: &Member, number: u64) -> PathBuf {
 }
 
 #[test]
-fn expensive_a_replica_without_its_configuration_gives_its_only_sound_copy() {
+fn expensive_a_replica_without_its_configuration_gives_its_only_intact_copy() {
     let _repeats = Repeats::allow();
     let mut cluster = filled_with(120, 50_000, "", json!({"max_bytes": 16 << 20}));
     cluster.stop_all("TERM");

@@ -327,7 +327,7 @@ fn a_turn_has_one_event_of_a_trace_for_many_subscribers() {
 }
 
 #[test]
-fn the_price_of_a_deep_wildcard_depends_on_its_tokens() {
+fn the_cost_of_a_deep_wildcard_depends_on_its_tokens() {
     const COUNT: usize = 20;
     let deep = ".*".repeat(1_500);
     let wishes: String = (0..COUNT)

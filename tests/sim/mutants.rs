@@ -138,12 +138,12 @@ fn announcements_drained_after_messages_are_caught() {
 }
 
 #[test]
-fn messages_noted_after_the_announcements_are_caught() {
+fn messages_recorded_after_the_announcements_are_caught() {
     assert_caught(Mutant::MessagesNotedLast, &[Promise::OneCopyPerGroup]);
 }
 
 #[test]
-fn a_lane_drained_beyond_its_noted_count_is_caught() {
+fn a_lane_drained_beyond_its_recorded_count_is_caught() {
     assert_caught(Mutant::DrainBeyondNoted, &[Promise::OneCopyPerGroup]);
 }
 

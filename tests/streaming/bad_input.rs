@@ -268,7 +268,7 @@ fn the_server_sends_nothing_to_its_own_subjects() {
 }
 
 #[test]
-fn huge_names_are_refused() {
+fn huge_names_are_rejected() {
     let server = StanServer::start(trunkline(), "");
     let huge = "x".repeat(500_000);
     let is_rejection = |error: String| error.starts_with("stan: invalid") && error.len() < 200;

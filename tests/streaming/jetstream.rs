@@ -219,7 +219,7 @@ fn a_purged_message_leaves_the_window_after_its_ack_wait() {
 }
 
 #[test]
-fn the_refusal_of_a_stream_reaches_the_publisher() {
+fn the_rejection_of_a_stream_reaches_the_publisher() {
     let (_server, mut client, mut api) = start();
     client.publish("a", "1");
     let mut config = api.must("STREAM.INFO.STAN_a", "")["config"].take();

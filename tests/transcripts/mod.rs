@@ -307,7 +307,7 @@ mod the_runner {
     }
 
     #[test]
-    fn unknown_steps_are_refused() {
+    fn unknown_steps_are_rejected() {
         for script in [
             "",
             "# nothing",

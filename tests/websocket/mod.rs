@@ -143,7 +143,7 @@ fn expensive_large_messages_arrive_whole_with_compression() {
 }
 
 #[test]
-fn requests_are_refused_with_the_same_status() {
+fn requests_are_rejected_with_the_same_status() {
     on_each(PLAIN, "", |server, is_ours| {
         let address = server.websocket();
         let usual = request(address, "");
@@ -276,7 +276,7 @@ fn cookies_and_users_of_the_listener_log_in() {
 }
 
 #[test]
-fn only_pages_from_allowed_places_may_connect() {
+fn only_pages_from_allowed_origins_may_connect() {
     let block = format!("{PLAIN}, allowed_origins: [\"https://a.example\"]");
     on_each(&block, "", |server, _| {
         let address = server.websocket();

@@ -264,7 +264,7 @@ fn a_server_that_fails_is_left_out_from_then_on() {
 }
 
 #[test]
-fn when_the_first_server_fails_the_case_ends_and_the_comparison_is_not_sound() {
+fn when_the_first_server_fails_the_case_ends_and_the_comparison_is_invalid() {
     let mut fake = Fake::new(&PAIR);
     fake.failing = Some(("trunkline", 2));
     let plan = plan(

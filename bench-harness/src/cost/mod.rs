@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_process_is_refused() {
+    fn a_missing_process_is_rejected() {
         // Above the maximum PID of Linux.
         assert!(ProcessMonitor::new(1 << 30).is_err());
     }

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_fault_is_found() {
+    fn every_kind_of_error_is_found() {
         let found = |stored: &[(u64, u32)]| verdict(&mut ledger(), stored);
         assert_eq!(found(&[(1, 0), (3, 2)]).lost, 1);
         assert_eq!(found(&[(1, 0), (2, 1)]).lost, 1);

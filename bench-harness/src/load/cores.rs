@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_core_is_refused() {
+    fn a_missing_core_is_rejected() {
         let error = check(&[usize::MAX]).unwrap_err();
         assert!(error.to_string().contains("does not exist"), "{error}");
         assert!(check(&[]).is_ok());

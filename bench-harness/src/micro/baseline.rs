@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn other_circumstances_begin_anew() {
+    fn other_circumstances_start_again() {
         let mut old = baseline(&[("a", 1.0)]);
         old.circumstances.compiler = "rustc 1.0.0".to_owned();
         let again = update(&old, &[("a", 9.0)], true, None).expect("nothing to compare with");

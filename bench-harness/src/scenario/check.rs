@@ -731,7 +731,7 @@ mod tests {
     }
 
     #[test]
-    fn contradicting_fields_are_refused() {
+    fn contradicting_fields_are_rejected() {
         let request = Exchange::Request { in_flight: 1 };
         assert_eq!(
             blamed(|s| (s.exchange, s.subscribers) = (request, 0)),
@@ -768,7 +768,7 @@ mod tests {
     }
 
     #[test]
-    fn short_payloads_are_fine_when_nothing_is_looked_at() {
+    fn short_payloads_are_fine_when_nothing_is_checked() {
         let scenario = Scenario {
             size: Size::Fixed(0),
             verify: false,

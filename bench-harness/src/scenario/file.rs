@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_and_reply_subjects_are_refused_for_other_work() {
+    fn headers_and_reply_subjects_are_rejected_for_other_work() {
         for (work, name) in [
             ("request = true", "requests"),
             ("jetstream = 'publish'", "streams"),
@@ -598,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_file_is_refused() {
+    fn an_empty_file_is_rejected() {
         assert!(error("# nothing\n").contains("names no scenario"));
     }
 

@@ -597,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn contradicting_options_are_refused() {
+    fn contradicting_options_are_rejected() {
         for text in [
             "sharing = 'all'\nqueue-groups = 1",
             "subject = 'a'\nsubjects = 2",
@@ -667,7 +667,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_beyond_32_bits_is_refused() {
+    fn a_count_beyond_32_bits_is_rejected() {
         let error = form("publishers = '5G'").apply(&mut Scenario::default());
         assert_eq!(error, Err("publishers: 5000000000 is too many".to_owned()));
     }

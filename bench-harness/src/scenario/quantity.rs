@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_take_suffixes_and_refuse_fractions() {
+    fn counts_take_suffixes_and_reject_fractions() {
         assert_eq!(read("4"), Ok(Count(4)));
         assert_eq!(read("100k"), Ok(Count(100_000)));
         assert_eq!(read("1.5M"), Ok(Count(1_500_000)));

@@ -9,7 +9,7 @@ fn mqtt() -> Mqtt {
 const ACCEPTED: &[u8] = b"\x20\x02\0\0";
 
 #[test]
-fn shakes_hands_in_pieces_of_any_length() {
+fn shakes_hands_in_chunks_of_any_length() {
     let said = [
         ACCEPTED,
         b"\x31\x2d\0\x13$SYS/broker/versionmosquitto version 2.0.11",
@@ -89,7 +89,7 @@ fn connect_has_the_credentials() {
 }
 
 #[test]
-fn says_in_words_why_a_server_refuses() {
+fn says_in_words_why_a_server_rejects() {
     for (code, words) in [
         (1, "MQTT 3.1.1"),
         (2, "without a client identifier"),
@@ -107,7 +107,7 @@ fn says_in_words_why_a_server_refuses() {
 }
 
 #[test]
-fn tells_another_kind_of_server_from_its_first_bytes() {
+fn distinguishes_another_kind_of_server_from_its_first_bytes() {
     for said in [
         &b"HTTP/1.1 400 Bad Request\r\n"[..],
         b"INFO {\"server_id\":",
@@ -148,7 +148,7 @@ fn parses_each_kind_of_packet() {
 }
 
 #[test]
-fn invalid_packets_are_refused() {
+fn invalid_packets_are_rejected() {
     let broken: [&[u8]; 9] = [
         b"\x30\x02\0\x01",
         b"\x30\x01\0",
@@ -281,7 +281,7 @@ fn each_step_of_qos_1_and_2_is_answered_or_counted() {
 }
 
 #[test]
-fn a_refusal_or_a_lower_qos_is_an_error() {
+fn a_rejection_or_a_lower_qos_is_an_error() {
     for packet in [
         &b"\x50\x03\0\x01\x97"[..],
         b"\x90\x04\0\x01\0\x01",

@@ -10,7 +10,7 @@ fn nats() -> Nats {
 }
 
 #[test]
-fn shakes_hands_in_pieces_of_any_length() {
+fn shakes_hands_in_chunks_of_any_length() {
     let said = b"INFO {\"version\":\"2.15.1\",\"max_payload\":100}\r\n+OK\r\nPONG\r\n";
     for chunk in 1..said.len() {
         let mut driver = nats();
@@ -35,7 +35,7 @@ fn shakes_hands_in_pieces_of_any_length() {
 }
 
 #[test]
-fn tells_another_kind_of_server_from_its_first_bytes() {
+fn distinguishes_another_kind_of_server_from_its_first_bytes() {
     for said in [
         &b"HTTP/1.1 400 Bad Request\r\n"[..],
         b"-DENIED",
@@ -48,7 +48,7 @@ fn tells_another_kind_of_server_from_its_first_bytes() {
 }
 
 #[test]
-fn a_refusal_has_the_text_of_the_server() {
+fn a_rejection_has_the_text_of_the_server() {
     let said = b"INFO {}\r\n-ERR 'Authorization Violation'\r\n";
     let (_, state) = nats().handshake(said, &mut Vec::new());
     assert_eq!(
@@ -135,7 +135,7 @@ fn parses_each_kind_of_frame() {
 }
 
 #[test]
-fn invalid_frames_are_refused() {
+fn invalid_frames_are_rejected() {
     let broken: [&[u8]; 9] = [
         b"MSG a 1 3\r\nxyzXX",
         b"MSG a 1 3\nxyz\r\n",

@@ -19,7 +19,7 @@ fn credentials(user: &str, password: &str, token: &str) -> Credentials {
 }
 
 #[test]
-fn shakes_hands_in_pieces_of_any_length() {
+fn shakes_hands_in_chunks_of_any_length() {
     let said = b"+OK\r\n$46\r\n# Server\r\nredis_version:7.0.15\r\nredis_mode:x\r\n\r\n*";
     for chunk in 1..said.len() {
         let mut driver = Resp::new(&credentials("", "word", ""), "test");
@@ -75,7 +75,7 @@ fn sends_the_credentials_it_was_given_and_no_others() {
 }
 
 #[test]
-fn a_refusal_has_the_text_of_the_server() {
+fn a_rejection_has_the_text_of_the_server() {
     for said in [
         "-NOAUTH Authentication required.",
         "-WRONGPASS invalid username-password pair or user is disabled.",
@@ -108,7 +108,7 @@ fn a_server_without_a_version_is_accepted() {
 }
 
 #[test]
-fn tells_another_kind_of_server_from_its_first_bytes() {
+fn distinguishes_another_kind_of_server_from_its_first_bytes() {
     for said in [
         &b"HTTP/1.1 400 Bad Request\r\n"[..],
         b"INFO {\"server_id\":",
@@ -171,7 +171,7 @@ fn parses_each_kind_of_answer() {
 }
 
 #[test]
-fn invalid_answers_are_refused() {
+fn invalid_answers_are_rejected() {
     let broken: [&[u8]; 14] = [
         b"*3\r\n$7\r\nmessage\r\n$1\r\na\r\n$3\r\nxyzXX",
         b"*3\r\n$7\r\nmessage\r\n$1\r\naXX",

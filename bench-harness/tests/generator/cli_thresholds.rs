@@ -177,7 +177,7 @@ fn an_interrupted_run_has_neither_failed_its_thresholds_nor_passed() {
 }
 
 #[test]
-fn a_figure_that_the_run_cannot_have_is_refused_before_it() {
+fn a_figure_that_the_run_cannot_have_is_rejected_before_it() {
     let soon = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + 3600;
     let file = tempfile::NamedTempFile::new().unwrap();
     let hlog = format!("--hlog {}", file.path().display());

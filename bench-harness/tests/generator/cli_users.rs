@@ -201,7 +201,7 @@ fn the_user_of_a_credentials_file_signs_in() {
 }
 
 #[test]
-fn files_and_options_that_do_not_fit_are_refused() {
+fn files_and_options_that_do_not_fit_are_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let empty = write(&folder, "empty", "");
     let seed = write(&folder, "ann.nk", &KeyPair::new_user().seed().unwrap());

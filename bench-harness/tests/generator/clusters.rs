@@ -105,7 +105,7 @@ fn a_running_cluster_is_loaded_and_all_its_processes_are_measured() {
 }
 
 #[test]
-fn servers_without_routes_are_refused() {
+fn servers_without_routes_are_rejected() {
     let table = ServerTable::built_in();
     let server = table.named("nats-server").unwrap();
     let servers = [(); 2].map(|()| RunningServer::start(server, &[]).unwrap());
@@ -114,7 +114,7 @@ fn servers_without_routes_are_refused() {
 }
 
 #[test]
-fn impossible_clusters_are_refused() {
+fn impossible_clusters_are_rejected() {
     for (line, reason) in [
         (
             "failover --against redis",

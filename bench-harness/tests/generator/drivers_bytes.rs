@@ -208,7 +208,7 @@ fn garbage() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn frames_are_read_the_same_from_any_pieces(frames in frames(), chunks in prop::collection::vec(1_usize..300, 1..20)) {
+    fn frames_are_read_the_same_from_any_chunks(frames in frames(), chunks in prop::collection::vec(1_usize..300, 1..20)) {
         reads_the_same_from_any_chunks::<Resp>(&frames, &chunks);
         reads_the_same_from_any_chunks::<Mqtt>(&frames, &chunks);
         reads_the_same_from_any_chunks::<Nats>(&frames, &chunks);

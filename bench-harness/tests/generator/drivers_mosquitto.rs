@@ -82,7 +82,7 @@ fn payloads_of_all_lengths_arrive() {
 }
 
 #[test]
-fn a_refused_client_is_reported() {
+fn a_rejected_client_is_reported() {
     // With `-p`, Mosquitto accepts all local clients, so it gets a configuration file instead.
     let mut mosquitto = server("mosquitto");
     let script = "printf 'listener {port} 127.0.0.1\\nallow_anonymous false\\n' >mosquitto.conf; \
@@ -118,7 +118,7 @@ fn another_kind_of_server_is_noticed() {
 }
 
 #[test]
-fn features_that_mqtt_lacks_are_refused_before_the_run() {
+fn features_that_mqtt_lacks_are_rejected_before_the_run() {
     let mosquitto = mosquitto();
     let target = target(Protocol::Mqtt, mosquitto.address);
     let groups = Scenario {

@@ -145,7 +145,7 @@ fn a_missing_or_wrong_password_is_reported() {
 }
 
 #[test]
-fn redis_refuses_a_password_that_it_does_not_have() {
+fn redis_rejects_a_password_that_it_does_not_have() {
     let redis = redis();
     let text = complaint(
         &gentle(100),
@@ -168,7 +168,7 @@ fn another_kind_of_server_is_noticed() {
 }
 
 #[test]
-fn features_that_redis_lacks_are_refused_before_the_run() {
+fn features_that_redis_lacks_are_rejected_before_the_run() {
     let redis = redis();
     let target = target(Protocol::Resp, redis.address);
     let groups = Scenario {

@@ -53,7 +53,7 @@ fn every_message_arrives(servers: [&str; 3]) {
 }
 
 #[test]
-fn without_tls_a_tls_server_is_refused() {
+fn without_tls_a_tls_server_is_rejected() {
     let started = start("trunkline-tls");
     let text = run_on(&few(10), &target(started.address), 1)
         .unwrap_err()
@@ -62,7 +62,7 @@ fn without_tls_a_tls_server_is_refused() {
 }
 
 #[test]
-fn a_server_with_another_certificate_is_refused() {
+fn a_server_with_another_certificate_is_rejected() {
     let started = start("trunkline-tls");
     let other = start("trunkline-tls");
     let target = Target {

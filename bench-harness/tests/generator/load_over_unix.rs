@@ -49,7 +49,7 @@ fn a_running_server_is_reached_and_its_cost_is_known() {
 }
 
 #[test]
-fn a_missing_unix_socket_is_refused() {
+fn a_missing_unix_socket_is_rejected() {
     let gone = ran(&["run", "--server", "unix:/nowhere/socket"]);
     assert_eq!(gone.code, Some(2), "{gone:?}");
     assert!(

@@ -9,7 +9,7 @@ mod engine;
 mod markup;
 
 mod cli_listing;
-mod cli_refusals;
+mod cli_rejections;
 mod cli_run;
 mod cli_sweep;
 mod cli_thresholds;
@@ -24,7 +24,7 @@ mod load_finds_mistakes;
 mod load_on_a_server_that_stalls;
 mod load_over_tls;
 mod load_over_unix;
-mod load_refusals;
+mod load_rejections;
 mod load_whole_scenarios;
 mod micro_command;
 mod mqtt;

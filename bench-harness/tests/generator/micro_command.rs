@@ -243,7 +243,7 @@ fn missing_programs_are_named_with_their_remedy() {
 }
 
 #[test]
-fn a_run_that_fails_or_finds_nothing_is_no_good_news() {
+fn a_run_that_fails_or_finds_nothing_is_no_success() {
     let clone = Clone::new();
     clone.program("cargo", "exit 101");
     let error = clone.micro(&judge()).expect_err("cargo failed");

@@ -85,7 +85,7 @@ fn a_server_that_changes_retained_messages_has_no_result() {
 }
 
 #[test]
-fn wrong_options_are_refused() {
+fn wrong_options_are_rejected() {
     for (line, words) in [
         ("run --qos 3 --start trunkline-mqtt", "`qos` is 3"),
         (

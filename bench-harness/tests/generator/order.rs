@@ -20,6 +20,6 @@ fn a_server_without_order_by_key_gets_partitions_and_no_figures_of_the_processor
 }
 
 #[test]
-fn a_run_without_a_duration_is_refused() {
+fn a_run_without_a_duration_is_rejected() {
     assert!(rejection("order --duration 0s").contains("--duration"));
 }

@@ -24,7 +24,7 @@ fn rejected(text: &str) -> String {
 }
 
 #[test]
-fn broken_json_is_refused_with_its_place() {
+fn broken_json_is_rejected_with_its_position() {
     let cut: String = text("report-run.json")
         .lines()
         .take(10)
@@ -37,7 +37,7 @@ fn broken_json_is_refused_with_its_place() {
 }
 
 #[test]
-fn a_field_of_the_wrong_kind_is_refused_with_its_place() {
+fn a_field_of_the_wrong_kind_is_rejected_with_its_position() {
     let wrong = text("report-run.json").replacen(
         "\"measured_s\": ",
         "\"measured_s\": \"long\", \"x\": ",
@@ -64,7 +64,7 @@ fn a_missing_field_is_named() {
 }
 
 #[test]
-fn another_schema_is_refused_also_within_a_comparison() {
+fn another_schema_is_rejected_also_within_a_comparison() {
     let newer = text("report-run.json").replacen("\"schema\": 1", "\"schema\": 2", 1);
     let sentence = rejected(&newer);
     assert!(sentence.contains("some.json has schema 2"), "{sentence}");
@@ -75,7 +75,7 @@ fn another_schema_is_refused_also_within_a_comparison() {
 }
 
 #[test]
-fn foreign_json_is_refused() {
+fn foreign_json_is_rejected() {
     for foreign in ["{}", "[]", "null", "17", "{\"benchmarks\": []}"] {
         let sentence = rejected(foreign);
         assert!(sentence.contains("neither a run"), "{foreign}: {sentence}");
@@ -83,7 +83,7 @@ fn foreign_json_is_refused() {
 }
 
 #[test]
-fn a_damaged_histogram_is_refused_and_an_empty_one_goes_without_its_curve() {
+fn a_damaged_histogram_is_rejected_and_an_empty_one_goes_without_its_curve() {
     let whole = text("report-run.json");
     let begin = whole.find("\"histogram\": \"").unwrap() + "\"histogram\": \"".len();
     let end = begin + whole[begin..].find('"').unwrap();
@@ -184,7 +184,7 @@ fn when_one_place_cannot_be_written_nothing_is() {
 }
 
 #[test]
-fn a_folder_and_the_same_file_twice_are_refused() {
+fn a_folder_and_the_same_file_twice_are_rejected() {
     let folder = TempDir::new().unwrap();
     let inputs = [data("report-run.json")];
     let error = run(&inputs, Some(folder.path()), None, None).unwrap_err();

@@ -125,7 +125,7 @@ fn the_lines_of_a_table_are_equally_long() {
 }
 
 #[test]
-fn two_runs_of_one_server_are_told_apart_by_their_files() {
+fn two_runs_of_one_server_are_distinguished_by_their_files() {
     let mut again = input("report-run.json");
     again.path = Path::new("elsewhere/after.json").to_owned();
     let page = markdown(&[input("report-run.json"), again]).unwrap();

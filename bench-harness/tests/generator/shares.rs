@@ -48,7 +48,7 @@ fn a_server_that_delivers_nothing_has_no_share() {
 }
 
 #[test]
-fn wrong_options_are_refused() {
+fn wrong_options_are_rejected() {
     for (line, words) in [
         ("shares --shards 65", "1..=64"),
         ("shares --config old:mqtt=a:1", "not a server of this run"),

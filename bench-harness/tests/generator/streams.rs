@@ -206,7 +206,7 @@ fn a_run_says_what_it_verified() {
 }
 
 #[test]
-fn a_server_without_streams_is_told_how_to_start() {
+fn a_server_without_streams_learns_how_to_start() {
     let table = ServerTable::built_in();
     let server = RunningServer::start(table.named("nats-server").unwrap(), &[]).unwrap();
     let address = server.address.to_string();

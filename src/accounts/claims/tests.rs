@@ -51,7 +51,7 @@ fn a_token_is_valid_only_with_the_signature_of_its_issuer() {
 }
 
 #[test]
-fn other_algorithms_versions_and_issuers_are_refused() {
+fn other_algorithms_versions_and_issuers_are_rejected() {
     let operator = KeyPair::new_operator();
     let user = KeyPair::new_user();
     let account = KeyPair::new_account();
@@ -349,7 +349,7 @@ fn expanded(rules: Value, user: Value) -> Result<Rights, String> {
 }
 
 #[test]
-fn templates_stand_for_facts_about_the_user() {
+fn templates_stand_for_attributes_about_the_user() {
     let bob = json!({"name": "bob", "tags": ["team:red", "team:blue"]});
     let allow = |subjects: Value| {
         let rights = expanded(json!({"pub": {"allow": subjects}}), bob.clone());
@@ -387,7 +387,7 @@ fn templates_stand_for_facts_about_the_user() {
 }
 
 #[test]
-fn invalid_templates_refuse_the_user() {
+fn invalid_templates_reject_the_user() {
     let spaced = json!({"name": "a b", "tags": []});
     for rules in [
         json!({"pub": {"allow": ["{{age()}}"]}}),

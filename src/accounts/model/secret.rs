@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn bcrypt_is_told_from_a_password() {
+    fn bcrypt_is_distinguished_from_a_password() {
         assert!(Secret::new("$2a$11$abcdefghijkl").looks_like_bcrypt());
         assert!(!Secret::new("$2a$1x$abc").looks_like_bcrypt());
         assert!(!Secret::new("$ecret").looks_like_bcrypt());

@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_back_in_pieces_of_any_size() {
+    fn entries_come_back_in_chunks_of_any_size() {
         let payload = |length: u32| (0..length).map(|at| (at % 251) as u8).collect();
         let all = [
             (1, payload(0)),
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_above_the_limit_is_refused_before_its_bytes_come() {
+    fn a_length_above_the_limit_is_rejected_before_its_bytes_come() {
         let mut writer = Writer::default();
         writer.uncompressed.put_varints(&[1, 0, 9, u64::MAX, 2]);
         writer.compress(writer.uncompressed.len());

@@ -70,7 +70,7 @@ fn missing_fields_are_filled_in() {
 }
 
 #[test]
-fn the_first_mistake_is_told() {
+fn the_first_mistake_is_reported() {
     for (text, expected) in [
         (
             r#"{"num_replicas":-1}"#,

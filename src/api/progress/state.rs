@@ -491,7 +491,7 @@ mod tests {
     proptest! {
         /// Tries arbitrary bytes, and valid records with one corrupt byte.
         #[test]
-        fn wrong_records_are_refused_or_read(bytes: Vec<u8>, at: prop::sample::Index, wrong: u8, has_keys: bool) {
+        fn wrong_records_are_rejected_or_read(bytes: Vec<u8>, at: prop::sample::Index, wrong: u8, has_keys: bool) {
             let _ = ConsumerState::read(&bytes);
             let key = SavedKey { first_deferred: 8, lingering: 4 };
             let keys = SavedKeys { lasts_end: 2, keys: BTreeMap::from([(b"7"[..].into(), key)]) };

@@ -101,7 +101,7 @@ fn a_clock_that_is_years_ahead_costs_no_history() {
 }
 
 #[test]
-fn a_started_copy_is_a_trouble_until_it_is_resolved() {
+fn a_started_copy_raises_an_alert_until_it_is_resolved() {
     let mut world = busy_world();
     world.start_copy();
     world.live(32, 10 * SECOND);

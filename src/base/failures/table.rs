@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn expected_failures_leave_room_for_the_others() {
+    fn expected_failures_leave_space_for_the_others() {
         let mut table = FailureTable::default();
         for number in 0..5000 {
             let mut failure = Failure::new(FULL.expected_if(true), "");

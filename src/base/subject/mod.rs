@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_token_is_found_in_any_place() {
+    fn an_empty_token_is_found_in_any_position() {
         for len in 1..70 {
             for (first, second) in (0..len).flat_map(|i| (i..len).map(move |to| (i, to))) {
                 let mut bytes = vec![b'x'; len];

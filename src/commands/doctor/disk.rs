@@ -318,7 +318,7 @@ mod tests {
 ";
 
     #[test]
-    fn one_stall_among_many_flushes_is_a_warning() {
+    fn one_stall_among_many_fsyncs_is_a_warning() {
         let mut fsync_times = vec![Duration::from_millis(200); 1000];
         assert_eq!(stall_advice(&fsync_times), None);
         fsync_times[7] = Duration::from_millis(3036);

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_does_not_answer_is_reported_and_its_figures_stay() {
+    fn a_server_that_does_not_answer_is_reported_and_its_stats_stay() {
         let mut state = state();
         state.set_error("Connection refused (os error 111)".to_owned());
         let lines = drawn(&state, &Input::default(), 100, 12);
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_and_consumers_take_the_place_of_connections() {
+    fn streams_and_consumers_replace_connections() {
         let mut state = state();
         state.options.with_streams = true;
         let lines = drawn(&state, &Input::default(), 80, 24);

@@ -467,7 +467,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_last_figures_stay_while_the_server_does_not_answer() {
+    fn the_last_stats_stay_while_the_server_does_not_answer() {
         let mut state = state();
         state.set_error("connection refused".to_owned());
         assert_eq!(

@@ -353,7 +353,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn troubles_come_first_and_show_in_80_columns() {
+    fn alerts_come_first_and_show_in_80_columns() {
         let page = r#"{"account_details":[{"name":"A_LONG_ACCOUNT","stream_detail":[{"name":"A"},
   {"name":"B","troubles":{"":{"level":"warning","kind":"stream_full"}}},
   {"name":"ORDERS_OF_ALL_THE_SHOPS","consumer_detail":[{"name":"a"},{"name":"billing_of_all_the_shops","num_pending":7}],

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_duration_is_refused() {
+    fn what_is_not_a_duration_is_rejected() {
         for text in [
             "",
             "s",

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_decides_whose_version_is_told() {
+    fn a_link_decides_whose_version_is_reported() {
         assert_eq!(
             identity("./bin/nats-server").version_line(),
             "nats-server: v2.15.1"

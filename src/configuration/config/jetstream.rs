@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_tells_limits_directory_and_domain() {
+    fn the_log_reports_limits_directory_and_domain() {
         let jetstream = Jetstream {
             max_file_store: Some(1024),
             detected: DetectedStoreLimits {

@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_size_is_refused() {
+    fn what_is_not_a_size_is_rejected() {
         for text in [
             "",
             "k",

@@ -297,7 +297,7 @@ fn damaged_bytes_end_the_link_or_are_passed_over() {
 }
 
 #[test]
-fn a_very_narrow_link_is_heard_each_second() {
+fn a_very_narrow_link_is_seen_alive_each_second() {
     let mut sender = Channel::new(MILLI, MonoTime::ZERO);
     let mut sent = Vec::new();
     let frame = append(1, &[data(60_000)]);

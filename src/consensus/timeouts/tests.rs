@@ -139,7 +139,7 @@ fn no_pause_of_servers_that_are_up_costs_an_election() {
 }
 
 #[test]
-fn a_leader_whose_thread_hangs_is_replaced_although_beats_come() {
+fn a_leader_whose_thread_hangs_is_replaced_although_heartbeats_come() {
     let mut net = Net::led();
     net.nodes[0].runs = false;
     net.run(3500);
@@ -149,7 +149,7 @@ fn a_leader_whose_thread_hangs_is_replaced_although_beats_come() {
 }
 
 #[test]
-fn a_leader_that_hears_no_frames_steps_down() {
+fn a_leader_that_receives_no_frames_steps_down() {
     let mut net = Net::led();
     net.nodes[0].is_deaf = true;
     net.run(12_000);
@@ -157,7 +157,7 @@ fn a_leader_that_hears_no_frames_steps_down() {
 }
 
 #[test]
-fn a_follower_that_hears_no_frames_disturbs_nothing() {
+fn a_follower_that_receives_no_frames_disturbs_nothing() {
     let mut net = Net::led();
     net.nodes[1].is_deaf = true;
     net.run(20_000);

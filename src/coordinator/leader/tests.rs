@@ -205,7 +205,7 @@ fn all_replicas_are_in_one_cluster() {
 }
 
 #[test]
-fn a_placement_that_fails_tells_the_reasons() {
+fn a_placement_that_fails_reports_the_reasons() {
     #[track_caller]
     fn case(reasons: &str, change: fn(&mut Placing)) {
         let wanted = format!("no suitable peers for placement{reasons}");
@@ -646,7 +646,7 @@ fn a_report_changes_the_phase_only_if_it_is_current() {
 }
 
 #[test]
-fn a_refused_update_goes_back_with_its_scaling() {
+fn a_rejected_update_goes_back_with_its_scaling() {
     let before = ready(&[1, 2, 3]);
     let mut updated = moved(before.clone(), &[1, 2, 3, 4, 5]);
     updated.previous = Some(before.config.clone());
@@ -667,7 +667,7 @@ fn a_refused_update_goes_back_with_its_scaling() {
 }
 
 #[test]
-fn a_refused_scaling_goes_back_to_one_that_is_not_over() {
+fn a_rejected_scaling_goes_back_to_one_that_is_not_over() {
     let scaled = |stream: &Assignment, wanted: &[u64]| {
         let mut new = moved(stream.clone(), wanted);
         new.previous = Some(stream.config.clone());

@@ -46,7 +46,7 @@ fn a_store_is_for_one_server_and_one_user() {
 }
 
 #[test]
-fn stores_of_others_are_refused_and_stay() {
+fn stores_of_others_are_rejected_and_stay() {
     let scratch = Scratch::new("others");
     let stream = scratch.0.join("jetstream/$G/streams/ORDERS");
     fs::create_dir_all(&stream).unwrap();

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn eight_waiting_clients_share_one_flush() {
+    fn eight_waiting_clients_share_one_fsync() {
         let wait = |has_delay| mean_wait((0..8).collect(), Some(5), SLOW, has_delay);
         assert!(wait(false) > 1.9 && wait(true) < 1.1, "{}", wait(true));
     }

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_that_rests_every_second_flushes_once_in_ten() {
+    fn a_group_that_rests_every_second_fsyncs_once_in_ten() {
         let mut flushes = FlushRateLimiter::FULL;
         let mut count = |seconds: std::ops::Range<u64>| {
             let times = seconds.map(|second| MonoTime::ZERO.after(Duration::from_secs(second)));

@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_unused_pieces_go() {
+    fn the_oldest_unused_chunks_go() {
         let mut cache = with_chunks(4);
         let mut gone = Vec::new();
         let is_sweep_done = cache.sweep(CHUNK + 1, |file, _| {
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_visits_all_pieces() {
+    fn a_round_visits_all_chunks() {
         let mut cache = with_chunks(4);
         assert!(!cache.sweep(CHUNK, |file, _| file.0 == 3));
         assert!(cache.sweep(u64::MAX, |_, _| true));

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_message_stays_damaged_in_its_own_place() {
+    fn a_lost_message_stays_damaged_in_its_own_position() {
         let replacements = [Replacement::Lost, Replacement::Message(vec![2; 40])];
         let place = std::iter::once(100..172).collect();
         let [lost, found] = &hole(place)

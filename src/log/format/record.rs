@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_tells_its_salt_and_what_it_was_before_one_bit_changed() {
+    fn a_record_reports_its_salt_and_what_it_was_before_one_bit_changed() {
         let mut record = Vec::new();
         let salt = Salt(0x8765_4321);
         let offset = 4711;

@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_has_its_full_size_only_behind_a_long_piece() {
+    fn a_tail_has_its_full_size_only_behind_a_long_chunk() {
         let mut content = SegmentContent::new(0);
         for _ in 0..=CHUNK_BYTES / 1024 {
             content.reserve(1024, None, &mut None).extend([0; 1024]);

@@ -188,7 +188,7 @@ fn a_copy_has_no_value_of_a_removed_state() {
 }
 
 #[test]
-fn a_state_whose_changes_fill_a_file_is_not_written_anew_without_end() {
+fn a_state_whose_changes_fill_a_file_is_not_rewritten_without_end() {
     let mut run = Harness::new(1);
     run.log.set_segment_bytes_max(1000);
     run.log.put_state(b"a", b"");

@@ -132,7 +132,7 @@ fn batches_behind_a_sync_in_flight_outlive_the_process() {
 }
 
 #[test]
-fn expensive_damage_is_told_and_costs_what_it_hits() {
+fn expensive_damage_is_reported_and_costs_what_it_hits() {
     for seed in seeds(300) {
         eprintln!("seed {seed}");
         let mut run = Harness::new(seed);

@@ -34,7 +34,7 @@ fn read(sequences: impl Iterator<Item = u64>) -> (usize, u64) {
 }
 
 #[test]
-fn little_is_read_at_random_places() {
+fn little_is_read_at_random_offsets() {
     let (reads, bytes) = read([900, 100, 1500, 500].into_iter());
     assert!(
         reads == 4 && bytes <= 17 << 10,
@@ -57,7 +57,7 @@ fn a_lent_buffer_is_cached_without_a_copy() {
 }
 
 #[test]
-fn whole_pieces_are_read_for_consumers() {
+fn whole_chunks_are_read_for_consumers() {
     assert!(read(1..1000).0 <= 6);
     assert!(read((1..1000).step_by(20)).0 <= 6, "with a filter");
     assert!(
@@ -67,7 +67,7 @@ fn whole_pieces_are_read_for_consumers() {
 }
 
 #[test]
-fn a_reader_that_does_not_come_back_leaves_one_piece() {
+fn a_reader_that_does_not_come_back_leaves_one_chunk() {
     let mut run = on_disk();
     let mut awaited = None;
     for sequence in 1..=2000 {

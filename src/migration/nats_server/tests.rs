@@ -22,7 +22,7 @@ fn message(subject: &str) -> NewMessage<'_> {
 }
 
 #[test]
-fn a_survey_applies_tombstones_and_limits() {
+fn a_scan_applies_tombstones_and_limits() {
     let config = StreamConfig {
         max_msgs: 3,
         max_bytes: -1,

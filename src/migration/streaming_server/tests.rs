@@ -89,7 +89,7 @@ fn the_index_passes_over_what_a_crash_has_left() {
 }
 
 #[test]
-fn a_cut_file_is_told_from_an_unfinished_write() {
+fn a_cut_file_is_distinguished_from_an_unfinished_write() {
     let mut files = Files::with(&["a", "b"]);
     files.0.pop();
     assert_eq!(files.read(), "a 2:Truncated");

@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_a_trouble_while_it_goes_on() {
+    fn a_rejection_raises_an_alert_while_it_goes_on() {
         let full = Reason::new(Outcome::RejectedPublish, "full");
         assert_eq!(after(full, &[("a", 0, 3), ("a", 40, 3)], 41), []);
         let text = "has rejected 80 publishes in the last 5 minutes, 7 per second: why";
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn one_refused_subscription_is_a_trouble() {
+    fn one_rejected_subscription_raises_an_alert() {
         let denied = Reason::new(Outcome::RejectedSubscription, "permissions_violation");
         let text = "has rejected 1 subscription in the last 5 minutes, most recently 2m0s ago: why";
         assert_eq!(
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_work_stays_a_trouble_for_five_minutes() {
+    fn lost_work_stays_an_alert_for_five_minutes() {
         let lost = Reason::new(Outcome::Abandoned, "max_deliver");
         let text =
             "has given up on 126 messages in the last 5 minutes, most recently 2m0s ago: why";

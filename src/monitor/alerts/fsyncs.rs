@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_a_trouble_if_it_stalls_again_or_stands_still() {
+    fn a_disk_raises_an_alert_if_it_stalls_again_or_stands_still() {
         assert!(after(&[2, 3000, 2, 0, 2]).alert().is_none());
         let alert = after(&[2, 3000, 2, 3100]).alert().expect("two stalls");
         assert!(alert.text.ends_with("the longest took 3.1 s"), "{alert:?}");

@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_planned_stop_excuses_only_its_own_troubles_and_only_for_a_while() {
+    fn a_planned_stop_excuses_only_its_own_alerts_and_only_for_a_while() {
         let mut restarts = Restarts::default();
         restarts.record_stop("b", "old", at(100));
         restarts.record_running("b", "old", at(100));

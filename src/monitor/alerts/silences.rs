@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_at_its_limit_leaves_room_for_others() {
+    fn a_user_at_its_limit_leaves_space_for_others() {
         let mut silences = Silences::default();
         let first = silences
             .handle_request(&order(&paused("A", 0), Some(9)), Author::User("ann"), 0)

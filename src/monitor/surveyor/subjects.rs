@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_token_of_several_pieces_is_one_branch() {
+    fn the_same_token_of_several_chunks_is_one_branch() {
         let mut level = Level::default();
         for a in [branch(1, 1, 0), branch(2, 2, 0), branch(1, 0, 3)] {
             level.add(a);

@@ -315,7 +315,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_told_from_other_endings() {
+    fn moments_are_distinguished_from_other_endings() {
         for text in [
             "2026.01.02.15.04.05.123456789",
             "2026.01.02.15.04.05",

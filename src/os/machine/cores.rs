@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_to_pin_has_its_reason() {
+    fn a_rejection_to_pin_has_its_reason() {
         let absent = Core(CpuSet::MAX_CPU - 1);
         if !allowed().contains(&absent) {
             let error = pin_this_thread(absent).unwrap_err();

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn this_kernel_tells() {
+    fn this_kernel_reports_it() {
         assert_eq!(IdleTimes::read().0.len(), cores::process_cores().len());
     }
 }

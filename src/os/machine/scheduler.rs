@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_attempt_is_allowed_refused_or_fatal() {
+    fn an_attempt_is_allowed_rejected_or_fatal() {
         assert_eq!(run_in_child(|| 0), Ok(()));
         assert_eq!(
             run_in_child(|| libc::EPERM),

@@ -32,4 +32,3 @@ pub mod reply;
 pub mod route;
 pub mod sender;
 pub mod tail;
-

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn the_refused_line_is_traced() {
+    fn the_rejected_line_is_traced() {
         let traced_of = |text: &str| {
             let error = parse(text.as_bytes(), &LIMITS).expect_err("invalid bytes");
             trace_line(error, text.as_bytes())

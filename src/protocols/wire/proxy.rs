@@ -468,7 +468,7 @@ mod tests {
     proptest! {
         /// A header that arrives in chunks is reported as partial until it is complete.
         #[test]
-        fn a_header_may_arrive_in_pieces(port: u16, kind in 0usize..3, tail in prop::collection::vec(any::<u8>(), 0..40)) {
+        fn a_header_may_arrive_in_chunks(port: u16, kind in 0usize..3, tail in prop::collection::vec(any::<u8>(), 0..40)) {
             let header = match kind {
                 0 => format!("PROXY TCP4 192.0.2.7 192.0.2.8 {port} 4222\r\n").into_bytes(),
                 1 => binary(0x21, 0x11, &[&[1, 2, 3, 4, 5, 6, 7, 8][..], &port.to_be_bytes(), &[0, 1], &tail].concat()),

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn how_a_user_is_found_is_told_in_the_words_of_nats_server() {
+    fn how_a_user_is_found_is_reported_in_the_words_of_nats_server() {
         let info = CertificateNames {
             emails: vec!["a@x".to_owned()],
             dns_names: vec!["x.org".to_owned()],

@@ -388,7 +388,7 @@ fn no_secret_is_printed() {
 }
 
 #[test]
-fn a_certificate_takes_the_place_of_a_name() {
+fn a_certificate_replaces_a_name() {
     let users = directory(|options| {
         let mqtt = User {
             connection_types: Some(vec![ConnectionType::Mqtt]),
@@ -575,7 +575,7 @@ fn processes_are_users_by_the_kernels_word() {
 }
 
 #[test]
-fn a_refusal_takes_as_long_whoever_is_named() {
+fn a_rejection_takes_as_long_whoever_is_named() {
     let hash =
         |cost: u32| format!("$2b${cost:02}$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW");
     let work = |auth: Auth, user: &str| {

@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_of_peers_look_into_the_layers_of_the_links_that_may_get_them() {
+    fn messages_of_peers_search_the_layers_of_the_links_that_may_get_them() {
         let layers = |audience: Audience| LinkLayer::ALL.map(|layer| audience.includes(layer));
         assert_eq!(layers(Audience::ALL), [true; 3]);
         assert_eq!(layers(Audience::SERVED), [true; 3]);

@@ -245,7 +245,7 @@ fn parcels_of_several_shards_are_taken_in_the_order_of_their_pushes() {
 }
 
 #[test]
-fn a_parcel_that_waits_for_room_holds_back_its_effects() {
+fn a_parcel_that_waits_for_space_holds_back_its_effects() {
     let mut ends = build(3, 1);
     let [left, middle, right] = &mut ends[..] else {
         panic!("three")

@@ -591,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusing_server_beside_an_absent_one_gets_long_pauses_until_it_is_gone() {
+    fn a_rejecting_server_beside_an_absent_one_gets_long_pauses_until_it_is_gone() {
         let mut hubs = hubs(&["nats://absent", "nats://refusing"]);
         outage(&mut hubs, Duration::ZERO);
         let mut delay = Duration::ZERO;
@@ -616,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn a_near_server_that_refuses_does_not_keep_a_far_one_from_being_tried() {
+    fn a_near_server_that_rejects_does_not_keep_a_far_one_from_being_tried() {
         let mut hubs = hubs(&["nats://near", "nats://far"]);
         outage(&mut hubs, Duration::ZERO);
         let (mut dial, at) = next(&mut hubs);
@@ -659,7 +659,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lasting_refusal_delays_the_next_dial() {
+    fn a_lasting_rejection_delays_the_next_dial() {
         let mut hubs = hubs(&["nats://a"]);
         let (dial, at) = next(&mut hubs);
         hubs.handle_dial_failure(&dial, "remote leafnode has same cluster name", at);
@@ -681,7 +681,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reload_closes_a_link_only_for_other_terms() {
+    fn a_reload_closes_a_link_only_for_other_settings() {
         let mut hubs = hubs(&["nats://a"]);
         let (_, at) = link(&mut hubs, RouteInfo::default());
         hubs.configure(&block(&["nats://a"], |entry| entry.dial_timeout *= 2), at);

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_hears_of_these_subscriptions() {
+    fn each_kind_learns_of_these_subscriptions() {
         for (source, told) in [
             (InterestSource::Clients, "xxxx."),
             (InterestSource::Account, ".xx.."),

@@ -100,7 +100,7 @@ fn a_route_is_an_error_only_when_its_server_stays_away() {
 }
 
 #[test]
-fn a_refusal_is_an_error_at_once_and_a_lost_server_soon() {
+fn a_rejection_is_an_error_at_once_and_a_lost_server_soon() {
     let mut ours = server("a", &["b"]);
     let dial = ours.next_dial(MonoTime::ZERO).unwrap().id;
     ours.handle_dial_failure(

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_are_noted_for_clients_that_may_answer() {
+    fn replies_are_recorded_for_clients_that_may_answer() {
         let mut observed = DeliveryObserver::if_logging(false);
         DeliveryObserver::watch_replies(&mut observed, Slot(3), false);
         assert!(observed.is_none());

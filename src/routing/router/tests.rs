@@ -118,7 +118,7 @@ fn about(count: u64, part: u64, whole: u64) -> std::ops::Range<u64> {
 }
 
 #[test]
-fn what_is_refused_beside_a_delivery_is_counted() {
+fn what_is_rejected_beside_a_delivery_is_counted() {
     const CLOSING: Slot = Slot(2);
     let mut router = routers(1, 1 << 30).swap_remove(0);
     router.outboxes.open(CLOSING);
@@ -240,7 +240,7 @@ fn members_of_a_group_too_large_to_be_listed_all_get_their_share() {
 /// Each of two other shards gets one copy of a uniform batch, with the groups that were picked
 /// there.
 #[test]
-fn each_shard_hears_of_the_groups_picked_on_it_and_of_no_other() {
+fn each_shard_learns_of_the_groups_picked_on_it_and_of_no_other() {
     let mut all = routers(3, 1 << 30);
     let router = &mut all[0];
     let layer = Layer::clients(AccountId::GLOBAL);
@@ -407,7 +407,7 @@ fn a_run_stops_where_an_outbox_is_full() {
 
 /// One message exhausts many limited subscriptions, some of which their client then removes itself.
 #[test]
-fn spent_subscriptions_are_told_once_and_only_while_they_live() {
+fn spent_subscriptions_are_reported_once_and_only_while_they_live() {
     let mut router = routers(1, 1 << 30).swap_remove(0);
     let ids: Vec<SubscriptionId> = (0..1000).map(|_| join(&mut router, "a", "")).collect();
     for id in &ids {

@@ -266,7 +266,7 @@ fn the_event_waits_for_every_shard() {
 }
 
 #[test]
-fn what_is_told_only_is_delivered_nowhere() {
+fn what_is_reported_only_is_delivered_nowhere() {
     let mut routers = Routers::new(2);
     for shard in 0..2 {
         routers.subscribe(shard, OTHER, "a", "");

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn newcomers_go_to_the_first_shard_with_room() {
+    fn newcomers_go_to_the_first_shard_with_space() {
         let loads = Loads::new(3, 3);
         let now = MonoTime::ZERO.after(WINDOW);
         let place = |now| ConnectionPlacer::new(loads.clone()).choose_shard(false, now);

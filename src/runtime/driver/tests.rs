@@ -117,7 +117,7 @@ fn a_receive_without_a_buffer_ends_and_loses_nothing() {
 }
 
 #[test]
-fn room_is_reported_once_for_each_wish() {
+fn space_is_reported_once_for_each_request() {
     for mut driver in drivers() {
         let (near, far) = pair();
         while send(&near, &[0; 4096], SendFlags::empty()).is_ok() {}

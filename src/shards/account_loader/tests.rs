@@ -258,7 +258,7 @@ fn a_resolver_that_has_failed_is_asked_again_at_once() {
 }
 
 #[test]
-fn expensive_logins_beyond_the_limits_are_refused_at_once() {
+fn expensive_logins_beyond_the_limits_are_rejected_at_once() {
     let keys: Vec<String> = (0..=LOADS_MAX).map(key).collect();
     for (accounts, limit) in [(1, WAITERS_MAX), (keys.len(), LOADS_MAX)] {
         let mut world = World::new();

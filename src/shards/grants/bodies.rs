@@ -110,7 +110,7 @@ mod tests {
     use trunkline_jetstream::config::StreamConfig;
 
     #[test]
-    fn a_body_with_two_readings_is_refused() {
+    fn a_body_with_two_readings_is_rejected() {
         for (body, is_read) in [
             (
                 r#"{"Name":"a","metadata":{"é":"","É":""},"x":[null,1.5,-1,true]}"#,

@@ -172,7 +172,7 @@ fn a_failing_segment_keeps_its_bytes_and_stops_no_other_stream() {
 }
 
 #[test]
-fn a_failing_wal_tells_members_and_lets_commit_batches_go_to_their_segments() {
+fn a_failing_wal_notifies_members_and_lets_commit_batches_go_to_their_segments() {
     let mut world = busy();
     let files = std::mem::take(&mut world.disk.files);
     world.disk.bytes_max = Some(0);
@@ -216,7 +216,7 @@ fn entries_that_nearly_fill_the_files_are_not_written_again_for_ever() {
 }
 
 #[test]
-fn a_full_disk_gives_a_short_file_when_it_has_no_room_for_a_long_one() {
+fn a_full_disk_gives_a_short_file_when_it_has_no_space_for_a_long_one() {
     let mut world = World::new(1, 1, |_| {});
     world.disk.bytes_max = Some(64 << 10);
     // Entries of this size require a second file of 64 KiB, and the third entry does not fit in the
@@ -455,7 +455,7 @@ fn files_grow_with_the_count_of_streams_that_they_hurry() {
 }
 
 #[test]
-fn files_do_not_grow_into_the_last_room_of_a_disk() {
+fn files_do_not_grow_into_the_last_space_of_a_disk() {
     let mut world = World::new(1, 1, |settings| {
         settings.bytes_max = 128 << 20;
         settings.wal_count = 16;

@@ -41,7 +41,7 @@ fn a_disk_that_stands_still_stops_the_acknowledgements_after_a_second() {
 }
 
 #[test]
-fn a_full_early_log_overwrites_nothing_that_is_not_flushed() {
+fn a_full_early_log_overwrites_nothing_that_is_not_fsynced() {
     let mut world = marked();
     let done = (0..100).take_while(|_| {
         world.commit(PLAIN, 1000);
@@ -109,7 +109,7 @@ fn suspicions(world: &mut World) -> [bool; 2] {
 }
 
 #[test]
-fn a_burst_keeps_its_mark_until_it_is_flushed() {
+fn a_burst_keeps_its_mark_until_it_is_fsynced() {
     let mut world = marked();
     let [write, flush] = begin_burst(&mut world);
     assert!(write.reports_early);
@@ -128,7 +128,7 @@ fn a_burst_keeps_its_mark_until_it_is_flushed() {
 }
 
 #[test]
-fn after_the_failed_flush_of_a_burst_even_a_clean_stop_leaves_the_stream_suspect() {
+fn after_the_failed_fsync_of_a_burst_even_a_clean_stop_leaves_the_stream_suspect() {
     let mut world = marked();
     let [write, flush] = begin_burst(&mut world);
     assert_eq!(
@@ -144,7 +144,7 @@ fn after_the_failed_flush_of_a_burst_even_a_clean_stop_leaves_the_stream_suspect
 }
 
 #[test]
-fn a_burst_waits_for_its_flush_without_a_mark() {
+fn a_burst_waits_for_its_fsync_without_a_mark() {
     let mut world = marked();
     world.wait(Duration::from_secs(120));
     let [write, _] = begin_burst(&mut world);
@@ -156,7 +156,7 @@ fn a_burst_waits_for_its_flush_without_a_mark() {
 }
 
 #[test]
-fn a_burst_waits_for_its_flush_if_the_marks_go_during_its_write() {
+fn a_burst_waits_for_its_fsync_if_the_marks_go_during_its_write() {
     let mut world = marked();
     let [write, _] = begin_burst(&mut world);
     world.wait(Duration::from_secs(120));

@@ -7,7 +7,7 @@ use crate::support::{Launch, http};
 use std::time::Duration;
 
 #[test]
-fn a_bad_bucket_is_a_trouble_that_holds_up_nothing() {
+fn a_bad_bucket_raises_an_alert_that_holds_up_nothing() {
     let mock = Mock::start();
     let archive = Archive::at(mock.address, KEY);
     let stall = mock.state();
@@ -107,7 +107,7 @@ fn credentials_come_from_the_named_source_alone() {
 }
 
 #[test]
-fn a_wrong_block_is_refused_by_name() {
+fn a_wrong_block_is_rejected_by_name() {
     let mock = Mock::start();
     for (line, text) in [
         (

@@ -66,7 +66,7 @@ fn the_stream_of_a_server_that_has_never_reached_the_bucket_is_missing() {
 }
 
 #[test]
-fn expensive_a_leader_without_the_block_is_a_trouble_and_a_gap() {
+fn expensive_a_leader_without_the_block_raises_an_alert_and_a_gap() {
     let mock = Mock::start();
     let archive = Archive::at(mock.address, "");
     let mut cluster = cluster_for(&archive);

@@ -97,7 +97,7 @@ fn a_limit_spares_other_users_and_a_reload_lifts_it() {
 }
 
 #[test]
-fn a_limit_that_cannot_work_is_refused() {
+fn a_limit_that_cannot_work_is_rejected() {
     for (limits, reason) in [
         ("connection {}", "needs msgs or bytes"),
         ("connection { msgs: 0 }", "msgs"),

@@ -69,7 +69,7 @@ fn one_flag_gives_the_pages_and_the_login_to_this_machine() {
 }
 
 #[test]
-fn other_sites_are_refused_until_a_reload_lists_them() {
+fn other_sites_are_rejected_until_a_reload_lists_them() {
     let (server, address) = with_console("console: -1\nhttp: '127.0.0.1:-1'");
     let own = format!("Host: {address}\r\nOrigin: http://{address}");
     assert_eq!(statuses(address, &own), (200, 101));
@@ -178,7 +178,7 @@ fn a_certificate_logs_in() {
 }
 
 #[test]
-fn lame_duck_mode_closes_the_port_and_tells_the_login() {
+fn lame_duck_mode_closes_the_port_and_reports_the_login() {
     let (server, address) = with_console("console: -1");
     let mut browser = WebSocket::join(address, "", r#"{"verbose":false,"protocol":1}"#);
     server.signal("USR2").expect("the server runs");

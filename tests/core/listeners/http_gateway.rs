@@ -411,7 +411,7 @@ fn bad_requests_have_no_effect() {
 }
 
 #[test]
-fn a_connection_outlasts_a_refusal_that_comes_before_the_body() {
+fn a_connection_outlasts_a_rejection_that_comes_before_the_body() {
     let server = start(1, "max_payload: 100");
     let mut http = Http::to(&server, "");
     for (path, bytes, status) in [
@@ -436,7 +436,7 @@ fn a_connection_outlasts_a_refusal_that_comes_before_the_body() {
 }
 
 #[test]
-fn a_refusal_ends_the_connection_of_a_client_that_may_withhold_its_body() {
+fn a_rejection_ends_the_connection_of_a_client_that_may_withhold_its_body() {
     let server = start(1, "max_payload: 100");
     let mut http = Http::to(&server, "");
     let head = "POST /v1/publish/a HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 101\r\n\r\n";

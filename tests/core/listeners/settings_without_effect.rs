@@ -91,7 +91,7 @@ fn a_server_starts_and_warns() {
 }
 
 #[test]
-fn a_wish_for_a_missing_feature_is_still_refused() {
+fn a_request_for_a_missing_feature_is_still_rejected() {
     for config in ["ocsp { mode: always }", "ocsp: true"] {
         let (is_valid, text) = check(config.as_bytes(), &[]);
         assert!(

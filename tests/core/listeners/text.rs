@@ -38,7 +38,7 @@ fn a_peer_or_a_token_cannot_forge_a_line_of_the_log() {
 }
 
 #[test]
-fn the_faults_of_a_reload_are_one_line_of_the_log() {
+fn the_errors_of_a_reload_are_one_line_of_the_log() {
     let server = start(Launch::trunkline(1), "debug: false");
     assert_eq!(server.reload("debgu: true\ntrace: 5\n"), Ok(false));
     let log = server.log();

@@ -145,7 +145,7 @@ fn a_watched_list_closes_the_clients_of_every_listener() {
 }
 
 #[test]
-fn the_ports_for_http_word_a_refusal_as_the_client_port_does() {
+fn the_ports_for_http_word_a_rejection_as_the_client_port_does() {
     let certificates = authority();
     revoke(&certificates, "crl", &[ALICE]);
     let tls = block(&certificates, "");
@@ -270,7 +270,7 @@ fn a_revoked_authority_does_not_lock_out_its_successor() {
 }
 
 #[test]
-fn a_faulty_list_is_refused_and_the_old_one_stays() {
+fn a_faulty_list_is_rejected_and_the_old_one_stays() {
     let certificates = authority();
     revoke(&certificates, "crl", &[ALICE]);
     let config = block(&certificates, "");

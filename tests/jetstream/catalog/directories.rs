@@ -100,7 +100,7 @@ fn accounts_keep_the_directories_that_they_have() {
 }
 
 #[test]
-fn an_account_whose_name_is_too_long_for_a_directory_is_told() {
+fn an_account_whose_name_is_too_long_for_a_directory_is_reported() {
     let names = ["a".repeat(255), "b".repeat(256), "%".repeat(86)];
     let launch = Launch::trunkline(1).config_line(&accounts(&names.each_ref().map(|name| &**name)));
     let server = StoringServer::start(launch);

@@ -11,7 +11,7 @@ use std::fs;
 on_both_servers!(a_token_gets_no_more_than_the_server_has);
 
 #[test]
-fn refusals_at_a_limit_are_logged_and_counted() {
+fn rejections_at_a_limit_are_logged_and_counted() {
     let accounts = "accounts {
         SMALL { jetstream { max_file: 10KB, max_memory: 10KB }, users: [{ user: small, password: p }] }
         LARGE { jetstream: enabled, users: [{ user: large, password: p }] }
@@ -60,7 +60,7 @@ fn the_metrics_say_which_accounts_have_jetstream() {
 }
 
 #[test]
-fn a_check_and_a_reload_refuse_limits_with_which_a_start_fails() {
+fn a_check_and_a_reload_reject_limits_with_which_a_start_fails() {
     let store = Folder::create().expect("a folder");
     let config = |server: u32, second: u32| {
         format!(

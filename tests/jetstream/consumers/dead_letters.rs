@@ -122,7 +122,7 @@ fn a_message_stays_until_its_letter_is_stored(shards: u32) {
 }
 
 #[test]
-fn a_subject_that_cannot_work_is_refused() {
+fn a_subject_that_cannot_work_is_rejected() {
     let server = StoringServer::start(Launch::trunkline(1));
     let mut client = server.client();
     client.add_stream("S", r#""subjects":["s.>"]"#);

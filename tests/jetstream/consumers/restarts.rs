@@ -33,7 +33,7 @@ fn the_delay_of_a_nak_outlasts_a_restart(launch: Launch) {
 }
 
 #[test]
-fn the_wait_for_an_ack_does_not_begin_anew() {
+fn the_wait_for_an_ack_does_not_start_again() {
     let mut server = StoringServer::start(Launch::trunkline(1));
     let mut client = server.client();
     client.add_stream("S", r#""subjects":["s"]"#);

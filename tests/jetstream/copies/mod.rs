@@ -9,7 +9,7 @@ mod limits_of_origins;
 mod mirrors;
 mod namesakes;
 mod narrow_backups;
-mod refusals;
+mod rejections;
 mod restores;
 mod reused_sequences;
 mod snapshot_contents;

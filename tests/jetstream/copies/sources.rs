@@ -161,7 +161,7 @@ fn expensive_kills_leave_no_gap_and_no_duplicate() {
 }
 
 #[test]
-fn a_source_starts_over_when_its_origin_is_made_anew() {
+fn a_source_starts_over_when_its_origin_is_recreated() {
     let (mut server, mut client) = start(Launch::trunkline(2), json!({}));
     store_numbers(&mut client, "o.a", 0..3, 0);
     add(&mut client, "S", from_o());

@@ -50,7 +50,7 @@ fn damaged(signal: &str) -> StoringServer {
 }
 
 #[test]
-fn damage_before_a_checkpoint_is_told_when_it_is_read_and_from_then_on() {
+fn damage_before_a_checkpoint_is_reported_when_it_is_read_and_from_then_on() {
     for signal in ["INT", "KILL"] {
         let mut server = damaged(signal);
         assert_eq!(store_check(server.store()).0, Some(1));

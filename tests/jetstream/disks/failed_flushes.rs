@@ -38,7 +38,7 @@ impl Sequel {
 
 /// Linux reports the error once, and takes the pages for written.
 #[test]
-fn a_file_is_written_again_after_a_late_flush_has_failed() {
+fn a_file_is_written_again_after_a_late_fsync_has_failed() {
     let sequel = Sequel::default();
     let is_armed = AtomicBool::new(false);
     let decide = |call: &Call| {
@@ -59,7 +59,7 @@ fn a_file_is_written_again_after_a_late_flush_has_failed() {
 }
 
 #[test]
-fn a_stream_refuses_messages_while_late_flushes_fail() {
+fn a_stream_rejects_messages_while_late_fsyncs_fail() {
     let is_failing = AtomicBool::new(false);
     let decide = |call: &Call| {
         let is_flush = call.kind == Kind::Flush && call.is_on_segment();

@@ -72,7 +72,7 @@ fn assert_whole(client: &mut ApiClient, deleted: &[u64]) {
 }
 
 #[test]
-fn index_files_that_are_missing_damaged_or_of_another_segment_are_made_anew() {
+fn index_files_that_are_missing_damaged_or_of_another_segment_are_recreated() {
     let mut server = filled();
     server.stop("INT");
     let all = index_files(&server);

@@ -40,7 +40,7 @@ fn a_plain_stream_that_is_copied_in_is_encrypted_at_the_start() {
 }
 
 #[test]
-fn an_empty_key_is_a_warning_and_a_trouble() {
+fn an_empty_key_is_a_warning_and_an_alert() {
     const WARNING: &str = "does NOT encrypt the store";
     let launch = Launch::trunkline(1).prelude("export JS_KEY=");
     let server = StoringServer::start_with(launch.clone(), "key: $JS_KEY");

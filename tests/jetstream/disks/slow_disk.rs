@@ -208,7 +208,7 @@ fn a_publisher_that_leaves_while_it_waits_loses_nothing(shards: u32) {
 
 /// None can be paused before its message has come, and together they send more than 64 MiB.
 #[test]
-fn a_crowd_with_one_large_message_each_is_not_refused() {
+fn a_crowd_with_one_large_message_each_is_not_rejected() {
     Disk::with(|disk| {
         let server = start(2, "memory_limit: 2GB");
         server.client().add_stream("S", r#""subjects":["s"]"#);
@@ -224,7 +224,7 @@ fn a_crowd_with_one_large_message_each_is_not_refused() {
 }
 
 #[test]
-fn messages_of_another_stream_are_refused_counted_and_logged() {
+fn messages_of_another_stream_are_rejected_counted_and_logged() {
     Disk::with(|disk| {
         let server = start(2, LITTLE_MEMORY);
         let mut client = server.client();

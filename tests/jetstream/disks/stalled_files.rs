@@ -114,7 +114,7 @@ fn expensive_a_stalled_keys_file_is_reported() {
 }
 
 #[test]
-fn a_subscription_over_http_hears_of_the_shutdown() {
+fn a_subscription_over_http_learns_of_the_shutdown() {
     with_mount(|is_stalled| {
         let gateway = format!("http_gateway {{ {LISTEN}, no_tls: true }}");
         let server = StoringServer::start(Launch::trunkline(1).config_line(&gateway));

@@ -4,7 +4,7 @@ use crate::support::jetstream::StoringServer;
 use crate::support::{Launch, RawClient};
 
 #[test]
-fn streams_work_on_while_connections_are_refused() {
+fn streams_work_on_while_connections_are_rejected() {
     let server = StoringServer::start(Launch::trunkline(12).prelude("ulimit -n 512"));
     let mut client = server.client();
     let names: Vec<String> = (0..24).map(|number| format!("S{number}")).collect();

@@ -68,7 +68,7 @@ fn full_server(fields: &str) -> (StoringServer, ApiClient) {
 }
 
 #[test]
-fn a_message_that_displaces_too_little_is_refused() {
+fn a_message_that_displaces_too_little_is_rejected() {
     let (_server, mut client) = full_server(r#""max_msgs_per_subject":1,"max_msgs":11"#);
     // The oldest message is also the one of its subject, and counts once.
     assert_stored(&client.store("s.small", b""));
@@ -103,7 +103,7 @@ fn batches_overwrite_keys_of_a_full_server() {
 }
 
 #[test]
-fn a_single_schedule_makes_room_for_its_message() {
+fn a_single_schedule_makes_space_for_its_message() {
     let (_server, mut client) = full_server(r#""allow_msg_schedules":true"#);
     let schedule = [
         "Nats-Schedule: @at 2020-01-01T00:00:00Z",

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::net::TcpStream;
 
 #[test]
-fn the_gateway_answers_a_refused_message_with_an_error() {
+fn the_gateway_answers_a_rejected_message_with_an_error() {
     let gateway = r#"http_gateway { listen: "127.0.0.1:-1", no_tls: true }"#;
     let server = StoringServer::start(Launch::trunkline(1).config_line(gateway));
     let fields = r#""max_msgs":1,"discard":"new","max_msg_size":100"#;

@@ -299,7 +299,7 @@ fn a_silent_peer_is_closed() {
 }
 
 #[test]
-fn a_gateway_that_sends_all_interest_or_none_is_refused() {
+fn a_gateway_that_sends_all_interest_or_none_is_rejected() {
     let far = Dialled::open();
     let node = Node::start(Trunkline(1), "near", &far.gateway_block());
     let old = gateway_info(far.address(), "").replace("2.15.1", "2.8.4");
@@ -347,7 +347,7 @@ fn wrong_ports(kinds: &[Port]) -> Vec<(Port, Port)> {
 }
 
 #[test]
-fn each_port_refuses_the_connect_of_each_other_kind() {
+fn each_port_rejects_the_connect_of_each_other_kind() {
     let back = ClosedPort::take();
     let connect = |kind| match kind {
         Port::Route => connect_line("other").replace("\"C\"", "\"near\""),

@@ -72,7 +72,7 @@ fn a_leaf_node_with_an_empty_store_gives_way_to_the_hub() {
 }
 
 #[test]
-fn a_leaf_node_with_streams_keeps_them_and_has_a_trouble() {
+fn a_leaf_node_with_streams_keeps_them_and_has_an_alert() {
     let config = format!("{ACCOUNTS}{JETSTREAM}");
     let hub = Node::hub(Trunkline(1), &config);
     let mut leaf = Node::start(Trunkline(1), "leaf", &config).used_by("a");

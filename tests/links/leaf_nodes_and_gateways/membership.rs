@@ -36,7 +36,7 @@ fn two_servers_that_dial_each_other_are_a_loop() {
 }
 
 #[test]
-fn a_leaf_node_in_a_cluster_of_the_hubs_name_is_refused() {
+fn a_leaf_node_in_a_cluster_of_the_hubs_name_is_rejected() {
     const CLUSTER: &str = "cluster { name: same, @route }\n";
     each(&PAIRS, |[hub, leaf]| {
         let hub = Node::hub(hub, CLUSTER);
@@ -110,7 +110,7 @@ fn expensive_subscriptions_are_back_after_a_restart_of_either_side() {
 }
 
 #[test]
-fn a_leaf_node_fails_over_to_a_server_that_it_has_been_told_of() {
+fn a_leaf_node_fails_over_to_a_server_that_it_has_learned_of() {
     each(&PAIRS, |[hub, leaf]| {
         let mut hubs = ["h0", "h1"].map(|name| Node::plan(hub, name));
         let config = cluster("hub", &hubs) + "leafnodes { @leaf }";
@@ -125,7 +125,7 @@ fn a_leaf_node_fails_over_to_a_server_that_it_has_been_told_of() {
 }
 
 #[test]
-fn a_gateway_fails_over_to_a_server_that_it_has_been_told_of() {
+fn a_gateway_fails_over_to_a_server_that_it_has_learned_of() {
     each(&PAIRS, |[east, west]| {
         let mut east = ["e0", "e1"].map(|name| Node::plan(east, name));
         let config = cluster("east", &east) + &gateway("east", &[], "");

@@ -7,7 +7,7 @@ use crate::support::Certificates;
 use crate::support::peer::{Peer, greeted};
 
 #[test]
-fn a_new_link_hears_of_each_subject_once_as_from_nats_server() {
+fn a_new_link_learns_of_each_subject_once_as_from_nats_server() {
     each(&[Trunkline(1), NatsServer], |brand| {
         let hub = Node::hub(brand, "mappings { old: new }");
         let mut peer = Peer(greeted(hub.address(Port::Leaf)));
@@ -37,7 +37,7 @@ fn a_name_is_reported_that_comes_to_a_cluster_after_its_gateway_has_it() {
 }
 
 #[test]
-fn a_certificate_for_another_host_is_refused_in_the_words_of_nats_server() {
+fn a_certificate_for_another_host_is_rejected_in_the_words_of_nats_server() {
     let certificates = Certificates::create();
     certificates.issue_server("server", "elsewhere.example");
     let tls = certificates.block("timeout: 20");

@@ -93,7 +93,7 @@ fn the_server_that_dials_can_be_the_hub() {
 }
 
 #[test]
-fn expensive_isolated_leaf_nodes_hear_only_of_the_hub() {
+fn expensive_isolated_leaf_nodes_learn_only_of_the_hub() {
     let cases = [
         ("isolate_leafnode_interest: true", ""),
         ("", "request_isolation: true"),

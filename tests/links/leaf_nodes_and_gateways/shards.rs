@@ -135,7 +135,7 @@ fn a_request_between_the_leaf_nodes_of_two_regions_is_answered() {
 }
 
 #[test]
-fn the_first_link_of_a_shard_hears_of_earlier_subscriptions() {
+fn the_first_link_of_a_shard_learns_of_earlier_subscriptions() {
     const CLIENTS: usize = 8;
     let (hub, operator) = hub(4, ACCOUNTS);
     let join = |number| hub.subscriber(&[&format!("client.{number}"), "wild.*", "work q"]);
@@ -238,7 +238,7 @@ fn a_reload_closes_only_the_leaf_nodes_beyond_the_limit_of_all_shards() {
 }
 
 #[test]
-fn the_newest_leaf_nodes_of_all_shards_make_room_for_those_of_another_server() {
+fn the_newest_leaf_nodes_of_all_shards_make_space_for_those_of_another_server() {
     let (hub, mut operator) = hub(4, &with_leaf_limit(4));
     let mut peers: [Peer; 4] = shops(&hub, &mut operator);
     // The oldest and the newest are neither on the first shard nor on the last one.

@@ -222,7 +222,7 @@ fn expensive_a_cluster_without_jetstream_uses_the_streams_of_another_one() {
 }
 
 #[test]
-fn the_log_tells_of_the_other_brand_with_jetstream_behind_a_gateway() {
+fn the_log_reports_the_other_brand_with_jetstream_behind_a_gateway() {
     let mut east = planned::<2>(Trunkline(1), "e");
     let mut west = planned::<2>(NatsServer, "w");
     run("east", &mut east, ("west", &west[0]), "");

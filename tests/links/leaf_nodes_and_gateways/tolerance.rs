@@ -31,7 +31,7 @@ fn a_subscription_beyond_the_limit_of_nats_server_leaves_the_link() {
 }
 
 #[test]
-fn nats_server_hears_of_no_subscription_for_which_it_closes_the_link() {
+fn nats_server_learns_of_no_subscription_for_which_it_closes_the_link() {
     let users = r#"authorization { users: [{ user: a, password: p }, { user: shop, password: p
         permissions { subscribe: ["jobs workers", "settle.>"] } }] }"#;
     each(&[NatsServer, Trunkline(1)], |brand| {

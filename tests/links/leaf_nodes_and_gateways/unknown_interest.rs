@@ -9,7 +9,7 @@ use crate::support::narrow_link::NarrowLink;
 use std::time::Duration;
 
 #[test]
-fn a_gateway_speaks_for_accounts_without_a_client_as_in_nats_server() {
+fn a_gateway_acts_for_accounts_without_a_client_as_in_nats_server() {
     each(&[Trunkline(2), NatsServer], |brand| {
         let keys = Keys::new();
         let rules = Rules {

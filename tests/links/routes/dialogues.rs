@@ -147,7 +147,7 @@ fn interest_of_leaf_nodes_lasts_until_its_last_origin_ends() {
 }
 
 #[test]
-fn a_client_on_the_route_port_is_told_so() {
+fn a_client_on_the_route_port_gets_an_error() {
     on_each(|mesh| {
         let mut socket = greeted(mesh.servers[0].route_port());
         say(

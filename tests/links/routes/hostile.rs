@@ -101,7 +101,7 @@ fn a_line_that_makes_no_sense_ends_its_link_and_nothing_else() {
 }
 
 #[test]
-fn a_request_for_an_impossible_slot_is_refused() {
+fn a_request_for_an_impossible_slot_is_rejected() {
     let mesh = alone(Config::default());
     for (fields, text) in [
         (
@@ -161,7 +161,7 @@ fn huge_queue_weights_cost_nothing() {
 }
 
 #[test]
-fn interest_above_max_interest_is_ignored_until_there_is_room() {
+fn interest_above_max_interest_is_ignored_until_there_is_space() {
     let mesh = alone(Config::cluster("max_interest: 1MB"));
     let mut peer = Peer::new(mesh.servers[0].route_port(), "P");
     // Each takes 128 bytes and the 128 of its subject.
@@ -196,7 +196,7 @@ fn interest_above_max_interest_is_ignored_until_there_is_room() {
 }
 
 #[test]
-fn an_account_that_fills_a_link_leaves_room_for_the_others() {
+fn an_account_that_fills_a_link_leaves_space_for_the_others() {
     let mesh = alone(Config {
         more: "accounts { A {}, B {} }",
         ..Config::cluster("max_interest: 1MB")

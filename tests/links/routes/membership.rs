@@ -430,7 +430,7 @@ fn s2_auto_follows_the_round_trip() {
 }
 
 #[test]
-fn a_reload_that_the_other_servers_could_not_follow_is_refused() {
+fn a_reload_that_the_other_servers_could_not_follow_is_rejected() {
     let server = Trunkline(1).start("s0", Config::default(), &[]);
     for line in ["name: D", "listen: \"127.0.0.1:1\""] {
         assert_eq!(

@@ -21,7 +21,7 @@ fn keys(object: &Value) -> BTreeSet<String> {
 }
 
 #[test]
-fn routez_and_varz_have_the_fields_and_figures_of_nats_server() {
+fn routez_and_varz_have_the_fields_and_values_of_nats_server() {
     let mesh = Mesh::new(&[Trunkline(3), NatsServer], Config::default());
     let subscribers = [0, 1].map(|index| mesh.subscriber(index, QUIET, &["a.*", "b q"]));
     let carrier = |server| {
@@ -280,7 +280,7 @@ fn expensive_the_subjects_of_other_servers_have_a_limit_on_a_page() {
 /// The subscriber to `$SYS.>` lets the request reach a server on which the number of the client is
 /// that of another one.
 #[test]
-fn only_the_server_of_a_client_tells_its_permissions() {
+fn only_the_server_of_a_client_reports_its_permissions() {
     let mesh = Mesh::new(&[Trunkline(1), Trunkline(1)], Config::more(SYSTEM));
     let mut listener = mesh.subscriber(1, &user("sys"), &["$SYS.REQ.USER.>"]);
     mesh.settle(&user("sys"));

@@ -128,7 +128,7 @@ fn the_newest_client_above_the_limit_is_closed() {
 }
 
 #[test]
-fn servers_hear_of_each_other_and_sum_their_subscribers() {
+fn servers_learn_of_each_other_and_sum_their_subscribers() {
     for kinds in [TRIOS[0], TRIOS[1], TRIOS[4]] {
         let mesh = Mesh::new(&kinds, Config::more(ACCOUNTS));
         mesh.settle(&user("sys"));

@@ -93,7 +93,7 @@ fn a_stalled_cut_over_says_so_and_can_be_undone() {
 }
 
 #[test]
-fn a_follower_waits_for_room() {
+fn a_follower_waits_for_space() {
     let (pair, mut old) = Pair::start_with(LATEST, "max_memory_store: 2MB");
     let mut new = pair.new.client();
     let reserving = json!({"storage": "memory", "max_bytes": 1_900_000});

@@ -211,7 +211,7 @@ fn late_terminations_naks_and_progress_reports_are_passed_on_as_they_are() {
 }
 
 #[test]
-fn the_watch_tells_a_purge_of_a_queue_from_its_acks() {
+fn the_watch_distinguishes_a_purge_of_a_queue_from_its_acks() {
     let (pair, mut old) = start("workqueue", EXPLICIT);
     let jobs = old.fetch("S", "C", 2, PATIENCE);
     let mut run = pair.begin(&["--cut-over", "--ack-wait", "0s", "--watch", "5m"]);

@@ -180,7 +180,7 @@ fn a_stream_that_has_served_cannot_be_filled() {
 }
 
 #[test]
-fn a_wrong_chunk_is_refused_and_the_next_session_goes_on() {
+fn a_wrong_chunk_is_rejected_and_the_next_session_goes_on() {
     let (_server, mut client) = start();
     fill(&mut client, &[(0, &append(5, "S"))]);
     let mut state = Vec::new();

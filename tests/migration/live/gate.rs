@@ -199,7 +199,7 @@ fn a_consumer_that_is_not_durable_waits_for_its_client() {
 }
 
 #[test]
-fn repeats_are_announced_and_can_be_refused() {
+fn repeats_are_announced_and_can_be_rejected() {
     let (pair, mut old) = Pair::start();
     add(&mut old, "S", json!({}));
     old.add_consumer(

@@ -35,7 +35,7 @@ fn assert_serves(client: &mut ApiClient, expected: &Value) {
 }
 
 #[test]
-fn a_stream_of_the_new_side_is_refused_by_name() {
+fn a_stream_of_the_new_side_is_rejected_by_name() {
     let (pair, mut old) = start();
     add(&mut old, "OTHER", json!({}));
     let mut new = pair.new.client();
@@ -121,7 +121,7 @@ fn an_abort_puts_back_what_a_killed_cut_over_has_changed() {
 }
 
 #[test]
-fn an_abort_ends_the_follower_and_is_refused_after_the_cut_over() {
+fn an_abort_ends_the_follower_and_is_rejected_after_the_cut_over() {
     let (pair, mut old) = start();
     let follower = pair.follow();
     pair.begin(&["--abort"]).end(0);
@@ -229,7 +229,7 @@ fn no_cut_over_begins_while_an_old_source_would_drain_a_queue() {
 }
 
 #[test]
-fn the_messages_of_a_stream_that_is_created_anew_are_named() {
+fn the_messages_of_a_stream_that_is_recreated_are_named() {
     let (pair, mut old) = start();
     let mut run = pair.begin(&["--cut-over", "--watch", "5m"]);
     await_fence_with_its_sequence(&mut old);

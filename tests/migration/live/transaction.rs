@@ -94,7 +94,7 @@ fn a_cut_over_has_the_streams_that_the_follower_has_chosen() {
 }
 
 #[test]
-fn a_switch_with_the_line_ends_of_windows_is_refused_before_the_fence() {
+fn a_switch_with_the_line_ends_of_windows_is_rejected_before_the_fence() {
     let (pair, mut old) = with_pending();
     let folder = Folder::create().unwrap();
     let path = folder.path().join("switch.sh");
@@ -422,7 +422,7 @@ fn a_fence_that_goes_before_the_decision_undoes_the_cut_over() {
 }
 
 #[test]
-fn the_watch_names_a_consumer_that_is_made_anew_and_a_purge() {
+fn the_watch_names_a_consumer_that_is_recreated_and_a_purge() {
     let (pair, mut old) = Pair::start();
     add(&mut old, "S", json!({"max_age": 86_400_000_000_000_u64}));
     old.add_consumer("S", "C", r#""ack_policy":"explicit""#);

@@ -231,7 +231,7 @@ fn damage_must_be_accepted_and_takes_only_its_message() {
 }
 
 #[test]
-fn a_wrong_key_or_limit_is_refused() {
+fn a_wrong_key_or_limit_is_rejected() {
     let site = Site::new();
     for (lines, cause) in [
         (LIMITS.to_owned(), "name the old server's encryption_key"),

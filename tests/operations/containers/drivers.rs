@@ -43,7 +43,7 @@ fn io_uring_is_the_default_where_it_works() {
 }
 
 #[test]
-fn each_refused_call_leads_to_epoll_with_one_warning() {
+fn each_rejected_call_leads_to_epoll_with_one_warning() {
     for call in IO_URING {
         for number in [libc::EPERM, libc::ENOSYS] {
             let launch = Launch::trunkline(4).reject(&[call], Answer::Error(number));

@@ -114,7 +114,7 @@ fn health_checks_are_answered_over_https_below_the_base_path() {
 }
 
 #[test]
-fn other_pages_are_refused_during_a_long_start_and_leave_room_for_health_checks() {
+fn other_pages_are_rejected_during_a_long_start_and_leave_space_for_health_checks() {
     let start = SlowStart::new(Launch::trunkline(1), "");
     let monitor = start.monitor();
     thread::scope(|scope| {

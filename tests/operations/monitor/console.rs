@@ -141,7 +141,7 @@ fn letters_are_counted_in_a_stream_that_transforms_their_subject() {
 }
 
 #[test]
-fn one_trouble_of_a_stream_hides_no_other() {
+fn one_alert_of_a_stream_hides_no_other() {
     let server = StoringServer::start(Launch::trunkline(2));
     let mut client = server.client();
     client.add_stream(
@@ -159,7 +159,7 @@ fn one_trouble_of_a_stream_hides_no_other() {
 }
 
 #[test]
-fn each_kind_of_trouble_has_an_alert_and_a_row_in_the_guide() {
+fn each_kind_of_alert_has_a_prometheus_rule_and_a_row_in_the_guide() {
     let read = |file: &str| {
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).expect("the file")
     };

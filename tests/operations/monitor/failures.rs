@@ -27,7 +27,7 @@ fn assert_failures(server: &StoringServer, query: &str, wanted: &[&str]) {
 }
 
 #[test]
-fn any_refusal_that_goes_on_is_a_trouble() {
+fn any_rejection_that_goes_on_raises_an_alert() {
     let users = r#"accounts { A { jetstream { max_streams: 3 }, users: [{user: a, password: p}] }
                               B { users: [{user: b, password: p}] } }
                    max_payload: 4096"#;
@@ -99,7 +99,7 @@ fn any_refusal_that_goes_on_is_a_trouble() {
 }
 
 #[test]
-fn expensive_a_consumer_that_refuses_all_pulls_says_so_and_an_abandoned_ephemeral_one_is_quiet() {
+fn expensive_a_consumer_that_rejects_all_pulls_says_so_and_an_abandoned_ephemeral_one_is_quiet() {
     let server = StoringServer::start(Launch::trunkline(2));
     let mut client = server.client();
     client.add_stream("S", r#""subjects":["s"]"#);
@@ -124,7 +124,7 @@ fn expensive_a_consumer_that_refuses_all_pulls_says_so_and_an_abandoned_ephemera
 }
 
 #[test]
-fn expected_refusals_are_counted_and_stay_quiet() {
+fn expected_rejections_are_counted_and_stay_quiet() {
     let server = StoringServer::start(Launch::trunkline(2));
     let mut client = server.client();
     client.add_stream("KV_a", r#""subjects":["a.>"],"allow_direct":true"#);

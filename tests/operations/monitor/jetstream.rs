@@ -359,7 +359,7 @@ fn an_account_that_a_reload_has_removed_is_not_counted() {
 }
 
 #[test]
-fn streams_whose_account_has_no_jetstream_are_a_trouble() {
+fn streams_whose_account_has_no_jetstream_raise_an_alert() {
     let store = Folder::create().expect("a folder");
     let without = format!("jetstream {{ store_dir: {:?} }}", store.path());
     let with = format!("{without}\naccounts {{ A {{ users: [{{user: u, password: p}}] }} }}");

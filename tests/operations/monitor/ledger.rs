@@ -70,7 +70,7 @@ fn finish(client: &mut ApiClient, stream: &str, consumer: &str, count: usize) {
 }
 
 #[test]
-fn a_work_queue_tells_of_jobs_that_newer_ones_of_their_subject_have_displaced() {
+fn a_work_queue_reports_jobs_that_newer_ones_of_their_subject_have_displaced() {
     let (mut server, mut client) = start();
     let config = r#""subjects":["jobs"],"retention":"workqueue","max_msgs_per_subject":5"#;
     client.add_stream("JOBS", config);
@@ -99,7 +99,7 @@ fn a_work_queue_tells_of_jobs_that_newer_ones_of_their_subject_have_displaced() 
 }
 
 #[test]
-fn a_burst_over_max_msgs_is_told_after_the_rest_is_drained_and_after_a_kill() {
+fn a_burst_over_max_msgs_is_reported_after_the_rest_is_drained_and_after_a_kill() {
     let (mut server, mut client) = start();
     let config = r#""subjects":["jobs"],"retention":"workqueue","max_msgs":100"#;
     client.add_stream("JOBS", config);
@@ -192,7 +192,7 @@ fn a_purge_counts_what_a_consumer_amid_the_messages_had_yet_to_get() {
 }
 
 #[test]
-fn a_source_tells_of_messages_that_its_origin_has_removed_during_an_outage() {
+fn a_source_reports_messages_that_its_origin_has_removed_during_an_outage() {
     let (server, mut client) = start();
     let origin = r#""subjects":["origin"],"max_msgs":50"#;
     client.add_stream("ORIGIN", origin);
@@ -246,7 +246,7 @@ fn a_stream_that_keeps_none_of_its_messages_says_why() {
 }
 
 #[test]
-fn one_payment_that_reaches_max_deliver_is_a_trouble() {
+fn one_payment_that_reaches_max_deliver_raises_an_alert() {
     let (server, mut client) = start();
     client.add_stream("PAY", r#""subjects":["pay"]"#);
     client.add_consumer("PAY", "bank", r#""ack_policy":"explicit","max_deliver":1"#);
@@ -261,7 +261,7 @@ fn one_payment_that_reaches_max_deliver_is_a_trouble() {
 }
 
 #[test]
-fn jobs_that_outlast_ack_wait_are_a_trouble_although_all_are_acknowledged() {
+fn jobs_that_outlast_ack_wait_raise_an_alert_although_all_are_acknowledged() {
     let (server, mut client) = start();
     client.add_stream("SLOW", r#""subjects":["slow"]"#);
     client.add_consumer(
@@ -280,7 +280,7 @@ fn jobs_that_outlast_ack_wait_are_a_trouble_although_all_are_acknowledged() {
 }
 
 #[test]
-fn logins_that_all_fail_are_a_trouble_although_each_user_tries_once() {
+fn logins_that_all_fail_raise_an_alert_although_each_user_tries_once() {
     let users = "authorization { users: [{user: a, password: p}] }";
     let server = Launch::trunkline(2).flags(["-m", "-1"]).config_line(users);
     let server = server.start().expect("the server starts");
@@ -295,7 +295,7 @@ fn logins_that_all_fail_are_a_trouble_although_each_user_tries_once() {
 }
 
 #[test]
-fn a_refused_reload_is_a_trouble_until_one_succeeds() {
+fn a_rejected_reload_raises_an_alert_until_one_succeeds() {
     let server = Launch::trunkline(2)
         .flags(["-m", "-1"])
         .config_line("max_payload: 100");
@@ -308,7 +308,7 @@ fn a_refused_reload_is_a_trouble_until_one_succeeds() {
 }
 
 #[test]
-fn expected_failures_are_a_trouble_only_if_nearly_all_attempts_fail() {
+fn expected_failures_raise_an_alert_only_if_nearly_all_attempts_fail() {
     let (server, mut client) = start();
     for stream in ["BROKEN", "BUSY"] {
         client.add_stream(stream, r#""allow_direct":true"#);
@@ -349,7 +349,7 @@ fn a_term_under_the_ack_policy_all_ends_the_earlier_messages_as_acknowledged() {
 }
 
 #[test]
-fn workers_that_terminate_all_their_jobs_are_a_trouble() {
+fn workers_that_terminate_all_their_jobs_raise_an_alert() {
     let (server, mut client) = start();
     client.add_stream("S", r#""subjects":["s"]"#);
     // The trouble of a misspelt setting must not hide it.
@@ -391,7 +391,7 @@ fn a_durable_consumer_without_acks_loses_what_it_has_not_read() {
 }
 
 #[test]
-fn an_interest_stream_tells_the_jobs_of_an_inactive_consumer_from_those_of_a_deleted_one() {
+fn an_interest_stream_distinguishes_the_jobs_of_an_inactive_consumer_from_those_of_a_deleted_one() {
     let (server, mut client) = start();
     client.add_stream("S", r#""subjects":["s"],"retention":"interest""#);
     client.add_consumer("S", "c", EXPLICIT);
@@ -437,7 +437,7 @@ fn a_delete_marker_does_not_hide_that_a_job_has_expired() {
 }
 
 #[test]
-fn a_job_that_its_worker_acknowledges_after_its_removal_is_no_trouble() {
+fn a_job_that_its_worker_acknowledges_after_its_removal_raises_no_alert() {
     let (server, mut client) = start();
     client.add_stream("S", r#""retention":"workqueue","max_msgs_per_subject":12"#);
     client.add_consumer("S", "c", EXPLICIT);
@@ -458,7 +458,7 @@ fn a_job_that_its_worker_acknowledges_after_its_removal_is_no_trouble() {
 }
 
 #[test]
-fn a_mirror_tells_of_an_origin_that_was_made_anew_but_not_of_old_gaps() {
+fn a_mirror_reports_an_origin_that_was_recreated_but_not_of_old_gaps() {
     let (mut server, mut client) = start();
     client.add_stream("O", r#""subjects":["o"]"#);
     store_many(&mut client, "o", 6);
@@ -523,7 +523,7 @@ fn a_gap_that_a_fast_clock_has_dated_hides_no_reused_sequences() {
 }
 
 #[test]
-fn a_pull_through_a_singleton_export_is_a_trouble() {
+fn a_pull_through_a_singleton_export_raises_an_alert() {
     let accounts = r#"accounts {
         A { jetstream: true, users: [{user: a, password: p}], exports: [{service: "$JS.API.>"}] }
         B { users: [{user: b, password: p}], imports: [{service: {account: A, subject: "$JS.API.>"}}] }
@@ -540,7 +540,7 @@ fn a_pull_through_a_singleton_export_is_a_trouble() {
 }
 
 #[test]
-fn expensive_unclaimed_jobs_and_unanswered_flow_control_are_troubles() {
+fn expensive_unclaimed_jobs_and_unanswered_flow_control_raise_alerts() {
     let (server, mut client) = start();
     client.add_stream("JOBS", r#""subjects":["jobs.*"],"retention":"workqueue""#);
     client.add_consumer(
@@ -589,7 +589,7 @@ fn a_source_counts_the_duplicates_that_it_drops() {
 }
 
 #[test]
-fn consumers_that_get_none_or_few_of_their_messages_are_a_trouble() {
+fn consumers_that_get_none_or_few_of_their_messages_raise_an_alert() {
     let (server, mut client) = start();
     client.add_stream("S", r#""max_msgs_per_subject":5"#);
     client.add_consumer("S", "slow", EXPLICIT);

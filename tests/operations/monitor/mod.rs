@@ -18,7 +18,7 @@ mod ledger;
 mod lists;
 mod metrics;
 mod parity;
-mod refusals;
+mod rejections;
 mod reload;
 mod replicas;
 mod rude_clients;

@@ -103,7 +103,7 @@ fn pages_show_the_new_configuration() {
 }
 
 #[test]
-fn a_refused_reload_changes_nothing_on_the_pages() {
+fn a_rejected_reload_changes_nothing_on_the_pages() {
     for launch in both() {
         let server = launch
             .flags(["-m", "-1"])

@@ -68,7 +68,7 @@ fn expensive_a_client_that_does_not_read_is_closed() {
 }
 
 #[test]
-fn silent_connections_make_room_for_requests() {
+fn silent_connections_make_space_for_requests() {
     let server = monitored();
     let bystanders = Bystanders::start(server.address());
     // Four times as many as the server accepts at a time. Each has a permit until later ones need
@@ -124,7 +124,7 @@ fn a_connection_stays_while_it_gets_an_answer() {
 }
 
 #[test]
-fn missing_and_endless_heads_are_refused() {
+fn missing_and_endless_heads_are_rejected() {
     let server = monitored();
     let mut silent = connect(&server);
     let mut nothing = Vec::new();
@@ -227,7 +227,7 @@ fn expensive_pages_are_answered_while_publishers_flood() {
 }
 
 #[test]
-fn expensive_too_many_watchers_are_refused() {
+fn expensive_too_many_watchers_are_rejected() {
     let server = monitored();
     let bystanders = Bystanders::start(server.address());
     let mut watchers = Vec::new();
@@ -313,7 +313,7 @@ fn offsets_beyond_the_list_give_empty_pages() {
 }
 
 #[test]
-fn requests_during_the_shutdown_are_answered_or_refused() {
+fn requests_during_the_shutdown_are_answered_or_rejected() {
     for signal in ["TERM", "INT"] {
         let mut server = monitored();
         let _clients: Vec<_> = (0..20).map(|_| join(server.address())).collect();

@@ -79,7 +79,7 @@ fn a_dismissed_loss_stays_away_after_a_kill_and_a_further_one_shows() {
 }
 
 #[test]
-fn a_silenced_trouble_is_a_notice_without_an_alert() {
+fn a_silenced_alert_is_only_a_notice() {
     let server = StoringServer::start(Launch::trunkline(2));
     let mut client = server.client();
     let lost = lose_a_job(&server, &mut client);
@@ -125,7 +125,7 @@ fn the_metrics_name_the_release() {
 }
 
 #[test]
-fn the_answer_tells_of_a_silence_that_is_not_stored() {
+fn the_answer_reports_a_silence_that_is_not_stored() {
     let server = StoringServer::start(Launch::trunkline(2));
     let mut client = server.client();
     let lost = lose_a_job(&server, &mut client).to_string();
@@ -140,7 +140,7 @@ fn the_answer_tells_of_a_silence_that_is_not_stored() {
 }
 
 #[test]
-fn a_damaged_file_shows_the_troubles_again() {
+fn a_damaged_file_shows_the_alerts_again() {
     let mut server = StoringServer::start(Launch::trunkline(2));
     lose_a_job(&server, &mut server.client());
     server.stop("TERM");
@@ -157,7 +157,7 @@ fn a_damaged_file_shows_the_troubles_again() {
 }
 
 #[test]
-fn only_a_user_who_may_act_silences_a_trouble() {
+fn only_a_user_who_may_act_silences_an_alert() {
     let accounts = r#"system_account: SYS
         accounts {
           SYS { users: [{user: operator, password: p}] }

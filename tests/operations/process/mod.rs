@@ -6,5 +6,5 @@ pub(crate) mod ordinary_user;
 mod reports_to_the_service_manager;
 mod restricted_systems;
 mod signals_during_the_start;
-mod start_refusals;
+mod start_rejections;
 mod stop_signals;

@@ -120,7 +120,7 @@ fn the_server_itself_cannot_be_kicked() {
 
 /// Bodies of maximum length, and deeply nested ones.
 #[test]
-fn huge_and_deep_bodies_are_refused() {
+fn huge_and_deep_bodies_are_rejected() {
     let mut stage = Stage::set(Launch::trunkline(2));
     let mut other = stage.join("a2");
     let huge = format!(r#"{{"server_name":"{}"}}"#, "x".repeat(1_000_000));

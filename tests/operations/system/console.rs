@@ -6,7 +6,7 @@ use crate::support::Launch;
 const SUBJECT: &str = "$SYS.REQ.SERVER.PING.CONSOLE";
 
 #[test]
-fn a_request_without_a_query_is_told_what_the_subject_is_for() {
+fn a_request_without_a_query_learns_what_the_subject_is_for() {
     let server = start(Launch::trunkline(1), "a", "");
     let mut admin = join(&server, "sys");
     for body in ["", "{}"] {

@@ -89,7 +89,7 @@ fn clients_without_a_connect_cause_events() {
 
 /// The event about a refused login also goes to the account that the client wanted to join.
 #[test]
-fn an_account_gets_events_of_refused_logins() {
+fn an_account_gets_events_of_rejected_logins() {
     let run = |launch: Launch| {
         let launch = launch
             .config_line("authorization { users: [ {user: u, password: p} ] }")

@@ -193,7 +193,7 @@ fn wrong_bodies_have_nats_servers_errors() {
 
 /// nats-server answers these requests later than others.
 #[test]
-fn profiles_are_refused() {
+fn profiles_are_rejected() {
     let run = |launch: Launch| {
         let mut stage = Stage::set(launch);
         let request = b"SUB i 1\r\nPUB $SYS.REQ.SERVER.PING.PROFILEZ i 0\r\n\r\n";

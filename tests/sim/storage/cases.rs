@@ -62,7 +62,7 @@ fn reads_find_the_damage_that_a_start_passes() {
 
 /// Publishers are held while the disk stands still, and refused when that lasts too long.
 #[test]
-fn expensive_a_flood_is_refused_when_the_disk_is_stuck() {
+fn expensive_a_flood_is_rejected_when_the_disk_is_stuck() {
     let search = run(&[], |plan| {
         plan.streams.floods = true;
         plan.clients = 3;

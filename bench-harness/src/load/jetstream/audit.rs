@@ -250,7 +250,7 @@ mod tests {
     const SOUND: [(u16, u32); 6] = [(0, 0), (1, 0), (0, 1), (1, 1), (0, 2), (1, 2)];
 
     #[test]
-    fn a_sound_stream_passes() {
+    fn an_intact_stream_passes() {
         let findings = findings(&SOUND, None);
         assert_eq!(findings.verdict, Verdict::default());
         assert!(findings.problems.is_empty());

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_has_its_reason() {
+    fn a_rejection_has_its_reason() {
         let text = r#"{"error":{"code":503,"err_code":10077,"description":"maximum messages exceeded"},"stream":"S","seq":0}"#;
         let rejected = PubAck::Rejected("maximum messages exceeded".to_owned());
         assert_eq!(PubAck::parse(text.as_bytes()), rejected);

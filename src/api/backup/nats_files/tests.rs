@@ -39,7 +39,7 @@ fn outcome(bytes: &[u8]) -> (usize, bool) {
 }
 
 #[test]
-fn a_torn_end_is_told_from_damage() {
+fn a_torn_end_is_distinguished_from_damage() {
     let whole = three_messages();
     for cut in 109..whole.len() {
         assert_eq!(outcome(&whole[..cut]), (2, true), "{cut}");
@@ -84,7 +84,7 @@ fn a_record_in_a_damaged_payload_is_no_record() {
 }
 
 #[test]
-fn what_nats_server_cannot_store_is_refused() {
+fn what_nats_server_cannot_store_is_rejected() {
     let checksum = block::checksum("S", 1);
     let mut out = Vec::new();
     let payload = &vec![0; 32 << 20];

@@ -187,7 +187,7 @@ fn random_numbers_are_drawn_only_if_there_is_a_choice() {
 
 proptest! {
     #[test]
-    fn any_text_is_compiled_or_refused(
+    fn any_text_is_compiled_or_rejected(
         source in "[ab.*>$1]{0,8}",
         destination in "(\\{\\{[a-zA-Z]{4,9}\\([0-9 ,-]{0,5}\\)\\}\\}|[a.$12>*é{}() ]){0,5}",
         subject in "[ab.*>é]{0,12}",

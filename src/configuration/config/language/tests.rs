@@ -224,7 +224,7 @@ fn the_innermost_definition_of_a_variable_wins() {
 
 /// Lines and columns within a variable's value would mean nothing to a reader of the file.
 #[test]
-fn faults_in_a_variable_point_to_its_reference() {
+fn errors_in_a_variable_point_to_its_reference() {
     let given = Given::file("a: 1\nb: $c").with("c", "{\n\n d: 2 }");
     let document = given.parse().expect("a document");
     let Value::Map(map) = &document.root.in_order()[1].1.value else {
@@ -253,7 +253,7 @@ fn empty_texts_from_variables_are_marked() {
 }
 
 #[test]
-fn undefined_variables_are_refused() {
+fn undefined_variables_are_rejected() {
     assert_eq!(
         rejected("a: 1\nb: $c"),
         "a.conf:2:4: variable reference for 'c' on line 2 can not be found"
@@ -299,7 +299,7 @@ fn included_files_are_found_beside_the_including_one() {
 }
 
 #[test]
-fn invalid_includes_are_refused() {
+fn invalid_includes_are_rejected() {
     assert_eq!(
         rejected("\n include x.conf"),
         "a.conf:2:2: error parsing include file 'x.conf', open x.conf: no such file or directory"
@@ -334,7 +334,7 @@ fn invalid_includes_are_refused() {
 }
 
 #[test]
-fn faults_have_a_line_and_a_column() {
+fn errors_have_a_line_and_a_column() {
     for (text, expected) in [
         (
             "port 4222 4223",
@@ -398,7 +398,7 @@ fn faults_have_a_line_and_a_column() {
 }
 
 #[test]
-fn a_fault_shows_its_line_and_no_secret() {
+fn an_error_shows_its_line_and_no_secret() {
     let shown = |text: &str| Given::file(text).parse().expect_err("a fault").to_string();
     assert_eq!(
         shown("a: 1\n\tport: 1 \u{1b}2"),

@@ -95,7 +95,7 @@ fn changes_are_logged_with_nats_servers_texts_in_its_order() {
 }
 
 #[test]
-fn a_refused_change_shows_the_old_and_new_value() {
+fn a_rejected_change_shows_the_old_and_new_value() {
     for (old, new, text) in [
         ("", "max_subs: 4", "MaxSubs: old=0, new=4"),
         (

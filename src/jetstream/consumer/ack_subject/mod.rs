@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_other_numbers_of_tokens() {
+    fn rejects_other_numbers_of_tokens() {
         for subject in [
             "$JS.ACK.S.c.1.2.3.4",
             "$JS.ACK.S.c.1.2.3.4.5.6",

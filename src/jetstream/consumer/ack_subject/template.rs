@@ -186,7 +186,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn changed_subjects_are_those_that_are_written_anew(
+        fn changed_subjects_are_those_that_are_rewritten(
             mut values in prop::array::uniform5(number()),
             steps in prop::collection::vec(prop::array::uniform5(step()), 1..40),
         ) {

@@ -226,7 +226,7 @@ fn a_full_consumer_does_not_end_requests() {
 }
 
 #[test]
-fn acks_are_answered_when_they_are_noted() {
+fn acks_are_answered_when_they_are_recorded() {
     let mut client = Client::new(|_| {});
     client.pull("r", "3");
     for (sequence, body, answer) in [

@@ -168,7 +168,7 @@ fn a_purge_that_keeps_some_ends_although_many_messages_come_meanwhile() {
 }
 
 #[test]
-fn expensive_requests_are_refused_while_too_many_wait() {
+fn expensive_requests_are_rejected_while_too_many_wait() {
     let mut world = World::with_subjects(10_000, |number| format!("a.{number}"));
     let long = json!({"subjects_filter": "a.*"}).to_string() + &" ".repeat(128 << 10);
     for _ in 0..100 {
@@ -364,7 +364,7 @@ fn ids_of_messages_that_are_gone_count_for_the_index() {
 }
 
 #[test]
-fn an_account_with_deep_subjects_leaves_others_room_for_their_index() {
+fn an_account_with_deep_subjects_leaves_others_space_for_their_index() {
     let capacity = with_small_index();
     let [mut greedy, mut other] = [1, 2].map(|_| {
         let mut world = World::on(Arc::clone(&capacity), AccountLimits::default());
@@ -605,7 +605,7 @@ fn extreme_times_do_no_harm() {
 }
 
 #[test]
-fn states_are_refused_while_the_disk_is_behind() {
+fn states_are_rejected_while_the_disk_is_behind() {
     let mut world = World::new(AccountLimits::default());
     world.create_stream("");
     world.create_consumer("");

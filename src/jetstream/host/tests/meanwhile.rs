@@ -140,7 +140,7 @@ fn acks_remove_messages_after_an_update_to_interest() {
 }
 
 #[test]
-fn a_search_shows_no_subject_that_has_taken_the_place_of_a_match() {
+fn a_search_shows_no_subject_that_has_replaced_a_match() {
     for (subject, body) in [
         ("DIRECT.GET.S", json!({"last_by_subj": "a.*.open"})),
         ("DIRECT.GET.S", json!({"multi_last": ["a.*.open"]})),

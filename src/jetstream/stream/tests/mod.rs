@@ -134,7 +134,7 @@ fn times_do_not_go_back() {
 }
 
 #[test]
-fn messages_that_come_at_once_can_be_told_apart_by_their_times() {
+fn messages_that_come_at_once_can_be_distinguished_by_their_times() {
     let mut stream = stream("");
     let checked = "NATS/1.0\r\nNats-Expected-Last-Sequence: 2\r\n\r\n";
     for headers in ["", "", checked, ""] {
@@ -193,7 +193,7 @@ fn a_small_message_waits_for_no_large_removal() {
 }
 
 #[test]
-fn full_accounts_and_servers_refuse() {
+fn full_accounts_and_servers_reject() {
     let mut stream = stream("");
     let size = 16 + 3 + 5;
     for (account, server, end) in [
@@ -401,7 +401,7 @@ fn a_message_stays_until_all_consumers_have_acked_it() {
 }
 
 #[test]
-fn consumers_hear_of_removed_messages() {
+fn consumers_learn_of_removed_messages() {
     let mut stream = stream(r#","max_msgs":2"#);
     publish(&mut stream, "a.1", "", "", 1);
     add_consumer(&mut stream, "c", "");

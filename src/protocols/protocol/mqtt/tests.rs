@@ -199,7 +199,7 @@ proptest! {
     }
 
     #[test]
-    fn a_packet_with_a_byte_more_or_less_is_refused(
+    fn a_packet_with_a_byte_more_or_less_is_rejected(
         (first, body, version) in exact_packet(),
         more: u8,
     ) {
@@ -256,7 +256,7 @@ fn what_is_no_topic_has_no_subject() {
 }
 
 #[test]
-fn malformed_packets_are_refused() {
+fn malformed_packets_are_rejected() {
     use Version::{V5, V311};
     let malformed = Reason::MALFORMED;
     let wrong = Reason::PROTOCOL_ERROR;

@@ -162,7 +162,7 @@ fn a_client_that_does_not_begin_with_tls_gets_info_after_the_delay() {
 }
 
 #[test]
-fn the_first_byte_tells_who_wants_tls() {
+fn the_first_byte_shows_who_wants_tls() {
     let world = TestTlsEnvironment::new();
     let open = || Handshake::new(listener_policy(&world, Some(tls_block()), true, false));
     let mut with = open();
@@ -296,7 +296,7 @@ fn proxy_and_tls_go_together_in_every_mode() {
 }
 
 #[test]
-fn tls_handshakes_beyond_the_rate_limit_are_refused() {
+fn tls_handshakes_beyond_the_rate_limit_are_rejected() {
     let world = TestTlsEnvironment::new();
     let tls = Tls {
         connection_rate_limit: Some(2),
@@ -339,7 +339,7 @@ fn an_interrupted_handshake_is_logged_as_in_go() {
 }
 
 #[test]
-fn refused_clients_get_info_unless_tls_comes_first() {
+fn rejected_clients_get_info_unless_tls_comes_first() {
     let world = TestTlsEnvironment::new();
     let of =
         |tls: Option<Tls>, proxy| listener_policy(&world, tls, false, proxy).rejection_greeting();

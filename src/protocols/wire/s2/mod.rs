@@ -270,7 +270,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn written_bytes_are_read_from_any_pieces(
+        fn written_bytes_are_read_from_any_chunks(
             word in "[a-c]{1,40}", times in 1..3000usize, compresses: bool,
             chunk in 1..9000usize, helping in 1..90_000usize,
         ) {

@@ -132,7 +132,7 @@ fn a_connection_without_tls_has_no_stages_after_its_proxy_header() {
 }
 
 #[test]
-fn masked_frames_pass_s2_in_any_pieces_and_with_any_budget() {
+fn masked_frames_pass_s2_in_any_chunks_and_with_any_budget() {
     use crate::wire::websocket::Policy;
     use trunkline_base::secrets::Secrets;
     let batches = [b"LMSG a 1\r\nx\r\n".repeat(9000), b"PING\r\n".to_vec()];

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_points_are_refused() {
+    fn invalid_points_are_rejected() {
         let point = SECP521R1.start().unwrap().pub_key().to_vec();
         let mut elsewhere = point.clone();
         elsewhere[132] ^= 1;

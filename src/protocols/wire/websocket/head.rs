@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_heads_are_refused() {
+    fn invalid_heads_are_rejected() {
         for (bytes, text) in [
             (&[0x83, 0][..], "unknown opcode 3"),
             (&[0x92, 0], "RSV2 and RSV3 must be clear"),

@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_may_come_in_pieces() {
+    fn a_request_may_come_in_chunks() {
         let request = format!("{REQUEST}\r\n");
         for cut in 0..request.len() {
             let some = respond(
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_requests_are_refused_with_the_texts_of_nats_server() {
+    fn invalid_requests_are_rejected_with_the_texts_of_nats_server() {
         let without = |header: &str| {
             let lines = REQUEST.split_inclusive("\r\n");
             let kept = lines.filter(|line| !line.starts_with(header));
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_from_other_places_can_be_refused() {
+    fn pages_from_other_origins_can_be_rejected() {
         let same = || Websocket {
             same_origin: true,
             ..Websocket::default()

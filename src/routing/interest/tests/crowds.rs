@@ -122,7 +122,7 @@ fn a_pattern_takes_no_more_groups_than_its_limit() {
 }
 
 #[test]
-fn wildcards_that_make_walks_too_long_are_refused() {
+fn wildcards_that_make_walks_too_long_are_rejected() {
     let mut interest = Interest::new(Arc::default(), 3);
     let mut ids = Vec::new();
     let mut rejected = 0;

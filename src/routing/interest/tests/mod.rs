@@ -517,7 +517,7 @@ fn check_once(interest: &mut Interest, scope: Scope, text: &str) -> bool {
 }
 
 #[test]
-fn one_answer_serves_the_acks_of_a_stream_until_a_pattern_tells_them_apart() {
+fn one_answer_serves_the_acks_of_a_stream_until_a_pattern_distinguishes_them() {
     let layer = Layer::clients(AccountId(0));
     let scope = Scope::published(AccountId(0));
     let acks = ["$JS.ACK.S.c.1.2", "$JS.ACK.S.d.1.20.3", "$JS.ACK.S.c"];
@@ -549,7 +549,7 @@ fn one_answer_serves_the_acks_of_a_stream_until_a_pattern_tells_them_apart() {
 }
 
 #[test]
-fn one_answer_serves_the_keys_of_a_bucket_until_a_pattern_tells_them_apart() {
+fn one_answer_serves_the_keys_of_a_bucket_until_a_pattern_distinguishes_them() {
     let layer = Layer::clients(AccountId(0));
     let scope = Scope::published(AccountId(0));
     for bucket in ["$KV.B", "$JS.API.DIRECT.GET.KV_B"] {

@@ -67,7 +67,7 @@ fn orders(gateways: &mut Gateways) -> (String, usize) {
 }
 
 #[test]
-fn a_cluster_that_dials_is_dialled_and_hears_of_the_others() {
+fn a_cluster_that_dials_is_dialled_and_learns_of_the_others() {
     let mut gateways = east(&["east", "west"]);
     link_out(&mut gateways);
     let gossip = String::from_utf8(gateways.take_gossip()).unwrap();
@@ -130,7 +130,7 @@ fn a_reload_that_rejects_unknown_clusters_closes_their_links() {
 }
 
 #[test]
-fn a_server_is_told_why_it_gets_no_link() {
+fn a_server_learns_why_it_gets_no_link() {
     let mut gateways = east(&["west"]);
     let dial = gateways.next_dial(NOW).unwrap();
     let with = |change: fn(&mut RouteInfo)| {
@@ -152,7 +152,7 @@ fn a_server_is_told_why_it_gets_no_link() {
 }
 
 #[test]
-fn inbound_links_hear_of_new_servers_and_replace_older_ones() {
+fn inbound_links_learn_of_new_servers_and_replace_older_ones() {
     let mut gateways = east(&[]);
     for _ in 0..2 {
         gateways.handle_inbound(met(info("north")), NOW).unwrap();

@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_batches_some_are_looked_at() {
+    fn of_many_batches_some_are_checked() {
         let mut outboxes = outboxes();
         let small = format!("1000\r\n{}\r\n", "x".repeat(1000));
         for number in 0..100_000 {

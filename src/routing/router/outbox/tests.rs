@@ -191,7 +191,7 @@ fn near_the_limit_pauses_are_free_but_not_for_the_stuck() {
 }
 
 #[test]
-fn a_closed_slot_starts_anew() {
+fn a_closed_slot_starts_again() {
     let mut outboxes = opened();
     fill(&mut outboxes, 100_000);
     let batch = outboxes.take_batch(SLOT);

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leaf_node_hears_nothing_of_its_own_origin_and_an_isolated_one_of_none() {
+    fn a_leaf_node_learns_nothing_of_its_own_origin_and_an_isolated_one_of_none() {
         let mut table = InterestTable::default();
         let name = interest_name(b"a", b"q");
         assert_eq!(split_name(&name), (&b"a"[..], &b"q"[..]));

@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn facts_are_unpacked_as_they_were_packed() {
+    fn attributes_are_unpacked_as_they_were_packed() {
         let mut unpacked = MessageContext::default();
         for api_role in API_ROLES {
             for mark in [Some(ReplyMark::new("east", "one")), None] {

@@ -155,7 +155,7 @@ fn a_subject_that_was_not_handed_out_finds_nothing() {
 }
 
 #[test]
-fn among_too_many_none_is_looked_for_by_a_wildcard() {
+fn among_too_many_none_is_searched_for_by_a_wildcard() {
     let mut replies = Replies::new(Secrets::from_seed(3));
     let pattern = Pattern::new(b"i.*").expect("valid");
     for number in 0..=RESPONSES_SEARCHED_MAX {

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_timer_ends_when_the_link_is_heard_after_its_last_frame() {
+    fn the_timer_ends_when_the_link_is_seen_alive_after_its_last_frame() {
         let mut watch = Watchdog::new(Rc::default());
         assert!(
             watch.timer.record_frame_sent(MonoTime::ZERO)

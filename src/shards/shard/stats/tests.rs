@@ -285,7 +285,7 @@ fn a_record_says_what_happened_and_when() {
 }
 
 #[test]
-fn connections_are_ranked_by_any_figure_of_their_records() {
+fn connections_are_ranked_by_any_field_of_their_records() {
     let mut shard = monitored();
     let ids: Vec<ConnectionId> = (1..=3).map(|number| join(&mut shard, number)).collect();
     shard.set_now(MonoTime::ZERO.after(Duration::from_secs(1)));

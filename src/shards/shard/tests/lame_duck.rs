@@ -14,7 +14,7 @@ fn is_deserted(driven: &mut Driven) -> bool {
 }
 
 #[test]
-fn many_clients_are_told_in_slices_and_closed_one_by_one() {
+fn many_clients_are_notified_in_slices_and_closed_one_by_one() {
     const CLIENTS: usize = 2_000;
     let mut driven = Driven::new(&Options {
         lame_duck_duration: Duration::from_secs(30),

@@ -170,7 +170,7 @@ fn hidden_subjects_do_not_pass_to_the_next_client_in_a_slot() {
 }
 
 #[test]
-fn a_client_never_hears_what_both_configurations_forbid() {
+fn a_client_never_receives_what_both_configurations_forbid() {
     let before = Rules {
         subscribe_deny: &["a.secret"],
         ..Rules::default()

@@ -24,7 +24,7 @@ fn assert_invalid(answer: &Value) {
 }
 
 #[test]
-fn settings_that_cannot_work_are_refused() {
+fn settings_that_cannot_work_are_rejected() {
     let (_server, mut client) = start(json!({}), json!({}));
     client.must("CONSUMER.DELETE.S.C", "");
     for policy in ["none", "all"] {
@@ -144,7 +144,7 @@ fn the_status_confirms_the_setting_and_the_configuration_may_be_sent_back() {
 }
 
 #[test]
-fn a_reset_begins_anew() {
+fn a_reset_starts_again() {
     let (_server, mut client) = start(json!({}), json!({}));
     publish(&mut client, "a.x a.x b.x a.x b.x");
     let first = expect(&mut client, &[1, 3]);

@@ -358,7 +358,7 @@ fn no_acknowledgement_is_false_while_the_wal_cannot_be_written() {
 }
 
 #[test]
-fn the_wal_keeps_its_messages_while_segments_cannot_be_flushed() {
+fn the_wal_keeps_its_messages_while_segments_cannot_be_fsynced() {
     with_stage(200, |stage| {
         stage.client.add_stream("X", r#""subjects":["x"]"#);
         let fail = |stage: &mut Stage<'_>| {

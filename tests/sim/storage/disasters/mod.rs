@@ -93,7 +93,7 @@ fn what_is_lost_with_stores_is_reported() {
 }
 
 #[test]
-fn replicas_without_room_stay_missing_and_raise_an_alert() {
+fn replicas_without_space_stay_missing_and_raise_an_alert() {
     search(Disaster::SmallDisks);
 }
 

@@ -415,7 +415,7 @@ fn accounts_get_numbers_limits_and_users() {
 }
 
 #[test]
-fn invalid_accounts_are_refused() {
+fn invalid_accounts_are_rejected() {
     for (text, reason) in [
         ("[A, B, A]", "Duplicate Account Entry: A"),
         (

@@ -130,7 +130,7 @@ fn exports_of_one_subject_become_one() {
 }
 
 #[test]
-fn invalid_exports_are_refused() {
+fn invalid_exports_are_rejected() {
     for (export, reason) in [
         ("x", "an export must be a map, not a text"),
         ("{}", "an export needs a stream or a service"),
@@ -272,7 +272,7 @@ fn imports_are_read() {
 }
 
 #[test]
-fn invalid_imports_are_refused() {
+fn invalid_imports_are_rejected() {
     for (import, reason) in [
         ("x", "an import must be a map, not a text"),
         ("{to: a}", "an import needs a stream or a service"),
@@ -430,7 +430,7 @@ fn the_most_specific_export_decides() {
 }
 
 #[test]
-fn import_cycles_are_refused() {
+fn import_cycles_are_rejected() {
     let cyclic = |text: &str| {
         let told = rejected(text);
         assert!(told.ends_with("import forms a cycle"), "{text}: {told}");
@@ -567,7 +567,7 @@ fn mappings_are_read() {
 }
 
 #[test]
-fn invalid_mappings_are_refused() {
+fn invalid_mappings_are_rejected() {
     for (mapping, reason) in [
         (
             "a: 5",

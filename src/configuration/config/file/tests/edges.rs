@@ -94,7 +94,7 @@ fn mistakes_are_named() {
 }
 
 #[test]
-fn a_block_without_connections_is_only_noted() {
+fn a_block_without_connections_gets_only_a_notice() {
     let text = "leafnodes { tls { nonsense: 1 }, authorization { account: B } }, gateway {}";
     assert_eq!(noted(text).matches("has no effect").count(), 2);
     assert!(!options(text).has_leafs_or_gateways());
@@ -134,7 +134,7 @@ fn a_reload_changes_remotes_but_no_port() {
 }
 
 #[test]
-fn many_session_stores_need_room_for_their_messages() {
+fn many_session_stores_need_space_for_their_messages() {
     let warns = |stores: u8| {
         let text = format!("jetstream {{}}, mqtt {{ port: 1883, session_stores: {stores} }}");
         let warnings = options(&text).warnings();

@@ -173,7 +173,7 @@ fn the_system_account_has_no_jetstream() {
 }
 
 #[test]
-fn settings_that_are_missing_here_are_refused_by_name() {
+fn settings_that_are_missing_here_are_rejected_by_name() {
     let reason = rejected("jetstream { tpm { keys_file: secret } }");
     assert!(reason.ends_with(" is not supported yet"), "{reason}");
     assert!(!reason.contains("secret"), "{reason}");
@@ -218,7 +218,7 @@ fn the_timeouts_for_other_servers_are_at_least_a_second() {
 }
 
 #[test]
-fn durability_takes_the_place_of_the_sync_interval() {
+fn durability_replaces_the_sync_interval() {
     let options = options(r#"jetstream { durability: Written, sync_interval: "2m" }"#);
     let jetstream = options.jetstream.expect("JetStream");
     assert_eq!(

@@ -174,7 +174,7 @@ fn warnings_fail_a_check_but_not_a_start() {
 }
 
 #[test]
-fn a_fault_says_which_values_are_right() {
+fn an_error_says_which_values_are_right() {
     for (text, reason) in [
         (
             "port: 1.5",

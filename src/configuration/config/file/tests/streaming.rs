@@ -244,7 +244,7 @@ fn the_key_becomes_that_of_jetstream() {
 }
 
 #[test]
-fn mistakes_are_refused_with_their_cause() {
+fn mistakes_are_rejected_with_their_cause() {
     for (keys, reason) in [
         ("store: SQL", "use the store \"file\""),
         ("store: disk", "expected memory or file"),
@@ -283,7 +283,7 @@ fn mistakes_are_refused_with_their_cause() {
 }
 
 #[test]
-fn keys_without_effect_are_noted() {
+fn keys_without_effect_get_a_notice() {
     let text = "streaming { file { sync: true }, tls {}, token: t, sd: true, partitioning: false, ft_group: '' }";
     assert_eq!(noted(text).matches("has no effect").count(), 4);
 }

@@ -151,7 +151,7 @@ fn handshake_first_is_read() {
 }
 
 #[test]
-fn a_fault_lists_the_names_to_choose_from() {
+fn an_error_lists_the_names_to_choose_from() {
     for (name, _) in CIPHER_SUITES {
         let told = configure(
             &["-c", "a.conf"],

@@ -255,7 +255,7 @@ fn a_client_certificate_is_required_and_verified() {
 }
 
 #[test]
-fn a_refused_client_gets_an_alert_with_the_reason() {
+fn a_rejected_client_gets_an_alert_with_the_reason() {
     let mut world = TestTlsEnvironment::new();
     world.issue("server-only", &["x"], Purpose::Server);
     let tls = Tls {

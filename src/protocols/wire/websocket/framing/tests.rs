@@ -198,7 +198,7 @@ fn broken_rules_end_the_connection_with_the_texts_of_nats_server() {
 }
 
 #[test]
-fn a_client_that_closes_hears_its_own_words() {
+fn a_client_that_closes_receives_its_own_reason() {
     let closed = |payload: &[u8]| {
         let bytes = frame(Opcode::Close, true, false, payload);
         end_of(&mut framing(NegotiatedOptions::default()), bytes)

@@ -143,7 +143,7 @@ fn feeders_go_on_in_turn() {
 }
 
 #[test]
-fn a_closed_gate_refuses_the_message_of_a_queue_group() {
+fn a_closed_gate_rejects_the_message_of_a_queue_group() {
     for (queue_member_keys, has_copy) in [(vec![], true), (vec![7], false)] {
         let mut outboxes = opened();
         let gate = SinkGate {

@@ -44,7 +44,7 @@ fn a_server_that_speaks_something_else() {
 }
 
 #[test]
-fn a_server_that_refuses_the_password() {
+fn a_server_that_rejects_the_password() {
     let mut server = bench_harness::server::ServerTable::built_in()
         .named("nats-server")
         .unwrap()
@@ -138,7 +138,7 @@ fn a_scenario_file_with_a_typo() {
 }
 
 #[test]
-fn a_missing_or_ambiguous_scenario_file_is_refused() {
+fn a_missing_or_ambiguous_scenario_file_is_rejected() {
     let text = rejected(&["run", "--file", "no-such-file.toml"]);
     assert!(
         text.contains("cannot read the scenario file no-such-file.toml"),

@@ -58,7 +58,7 @@ fn fail_login(node: &Node, port: Port, connect: &Value) {
 }
 
 #[test]
-fn a_silent_callout_service_is_told_from_a_wrong_password() {
+fn a_silent_callout_service_is_distinguished_from_a_wrong_password() {
     let node = start(&format!(
         "authorization {{ timeout: 1, users: [{{ user: auth, password: p }}]
            auth_callout {{ issuer: {}, auth_users: [auth] }} }}",
@@ -89,7 +89,7 @@ fn a_password_check_that_takes_too_long_counts_as_a_timeout() {
 }
 
 #[test]
-fn a_silent_oidc_provider_is_told_from_an_expired_token() {
+fn a_silent_oidc_provider_is_distinguished_from_an_expired_token() {
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
     let issuer = format!("http://{}", silent.local_addr().expect("an address"));
     let node = start(&format!(
@@ -107,7 +107,7 @@ fn a_silent_oidc_provider_is_told_from_an_expired_token() {
 }
 
 #[test]
-fn a_broken_resolver_is_told_from_an_unknown_account() {
+fn a_broken_resolver_is_distinguished_from_an_unknown_account() {
     let resolver = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = resolver.local_addr().expect("an address");
     // The first request is the check at the start.
@@ -138,7 +138,7 @@ fn a_broken_resolver_is_told_from_an_unknown_account() {
 }
 
 #[test]
-fn a_foreign_origin_is_told_from_a_probe_of_the_websocket_port() {
+fn a_foreign_origin_is_distinguished_from_a_probe_of_the_websocket_port() {
     let node = start("websocket { @websocket, no_tls: true, same_origin: true }");
     let address = node.address(Port::Websocket);
     send_until_closed(address, "GET / HTTP/1.1\r\nHost: here\r\n\r\n");
@@ -159,7 +159,7 @@ fn a_route_with_a_wrong_password_is_counted() {
 }
 
 #[test]
-fn a_handshake_that_makes_room_for_a_newer_one_is_counted() {
+fn a_handshake_that_makes_space_for_a_newer_one_is_counted() {
     let node =
         start("cluster { name: c, @route, authorization { user: r, password: p, timeout: 60 } }");
     let connect = |_| TcpStream::connect(node.address(Port::Route)).expect("the server accepts");
@@ -168,7 +168,7 @@ fn a_handshake_that_makes_room_for_a_newer_one_is_counted() {
 }
 
 #[test]
-fn the_http_gateway_counts_its_refusals() {
+fn the_http_gateway_counts_its_rejections() {
     let node = start(r#"http_gateway { listen: "127.0.0.1:-1", no_tls: true }"#);
     let gateway = node.server().gateway();
     get(gateway, "/nothing").expect("a reply");
@@ -178,7 +178,7 @@ fn the_http_gateway_counts_its_refusals() {
 }
 
 #[test]
-fn refused_system_requests_and_removed_users_are_counted() {
+fn rejected_system_requests_and_removed_users_are_counted() {
     let config = "accounts { S { users: [{ user: sam, password: p }] } }, system_account: S";
     let mut node = start(config);
     let mut client = node.client_of("sam");
@@ -189,7 +189,7 @@ fn refused_system_requests_and_removed_users_are_counted() {
 }
 
 #[test]
-fn a_stream_without_acks_counts_its_refusals() {
+fn a_stream_without_acks_counts_its_rejections() {
     let node = start("jetstream { @store }");
     let mut client = node.client();
     client.add_stream("S", r#""subjects":["s"],"no_ack":true,"max_msg_size":1"#);
@@ -234,7 +234,7 @@ fn each_message_that_an_mqtt_session_loses_is_counted() {
 }
 
 #[test]
-fn a_device_that_acknowledges_nothing_is_a_trouble() {
+fn a_device_that_acknowledges_nothing_raises_an_alert() {
     let node = crate::mqtt::server(BRAND, "ack_wait: 100ms", "");
     let _device = Hello::persistent("s").at(&node).subscribed("a", 1);
     Hello::clean("p").at(&node).publish(QOS_1, "a", "x");

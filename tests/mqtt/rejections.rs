@@ -53,12 +53,12 @@ fn check_reserved_filters(brand: Brand) {
 }
 
 #[test]
-fn filters_under_the_prefix_of_the_server_are_refused() {
+fn filters_under_the_prefix_of_the_server_are_rejected() {
     check_reserved_filters(OURS[0]);
 }
 
 #[test]
-fn filters_under_the_prefix_of_the_server_are_refused_on_nats_server() {
+fn filters_under_the_prefix_of_the_server_are_rejected_on_nats_server() {
     check_reserved_filters(Brand::NatsServer);
 }
 
@@ -77,11 +77,11 @@ fn check_too_many_replicas(brand: Brand) {
 }
 
 #[test]
-fn more_replicas_than_servers_are_refused() {
+fn more_replicas_than_servers_are_rejected() {
     check_too_many_replicas(OURS[0]);
 }
 
 #[test]
-fn more_replicas_than_servers_are_refused_on_nats_server() {
+fn more_replicas_than_servers_are_rejected_on_nats_server() {
     check_too_many_replicas(Brand::NatsServer);
 }

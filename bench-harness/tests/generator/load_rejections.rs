@@ -46,7 +46,7 @@ fn guarded(flags: &[&str]) -> RunningServer {
 }
 
 #[test]
-fn a_closed_port_is_refused() {
+fn a_closed_port_is_rejected() {
     let port = free_port().unwrap();
     let text = complaint(&few(10), SocketAddr::from(([127, 0, 0, 1], port)));
     assert!(
@@ -77,7 +77,7 @@ fn a_server_that_requires_tls_is_reported() {
 }
 
 #[test]
-fn credentials_are_accepted_or_refused() {
+fn credentials_are_accepted_or_rejected() {
     let server = guarded(&["--user", "ann", "--pass", "secret"]);
     let text = complaint(&few(10), server.address);
     assert!(
@@ -111,7 +111,7 @@ fn a_token_lets_in() {
 }
 
 #[test]
-fn payloads_above_the_server_s_limit_are_refused_before_any_load() {
+fn payloads_above_the_server_s_limit_are_rejected_before_any_load() {
     let scenario = Scenario {
         size: Size::Fixed(2 << 20),
         ..few(10)
@@ -135,7 +135,7 @@ fn headers_count_toward_the_server_s_limit() {
 }
 
 #[test]
-fn other_protocols_refuse_headers_and_reply_subjects() {
+fn other_protocols_reject_headers_and_reply_subjects() {
     for protocol in [load::Protocol::Resp, load::Protocol::Mqtt] {
         let target = Target {
             protocol,
@@ -174,7 +174,7 @@ fn a_server_that_closes_midway_is_named() {
 }
 
 #[test]
-fn more_connections_than_files_are_refused() {
+fn more_connections_than_files_are_rejected() {
     let scenario = Scenario {
         idle_connections: 1_000_000,
         ..few(10)
@@ -188,7 +188,7 @@ fn more_connections_than_files_are_refused() {
 }
 
 #[test]
-fn cores_and_threads_that_do_not_fit_are_refused() {
+fn cores_and_threads_that_do_not_fit_are_rejected() {
     let address = start(Mistake::None);
     let rejected = |settings: &Settings| {
         let stop = AtomicBool::new(false);

@@ -8,7 +8,7 @@ const CLIENTS: usize = 400;
 const PAYLOAD: usize = 16_000;
 
 #[test]
-fn crowds_speak_at_once() {
+fn crowds_publish_at_once() {
     let mut message = format!("PUB crowd {PAYLOAD}\r\n").into_bytes();
     message.resize(message.len() + PAYLOAD, b'x');
     message.extend_from_slice(b"\r\n");
