@@ -6,6 +6,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`grants`] | authorization of users with grants for streams and buckets |
+//! | `message` | the values that are sent to a shard in order with NATS messages |
 //! | [`session`] | the protocol state of one peer, one file per role |
 //! | [`shard`] | the state machine of one core, sans-IO |
 //! | [`account_loader`] | operator mode: loads accounts and builds them from their JWTs |
@@ -13,6 +14,7 @@
 
 pub mod account_loader;
 pub mod grants;
+mod message;
 pub mod session;
 pub mod shard;
 

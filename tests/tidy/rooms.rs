@@ -63,7 +63,10 @@ const ORDERS: &[(&str, &[&str])] = &[
             "host",
         ],
     ),
-    ("shards", &["grants", "session", "account_loader shard"]),
+    (
+        "shards",
+        &["grants message", "session", "account_loader shard"],
+    ),
     (
         "migration",
         &[

@@ -12,6 +12,7 @@ use super::placement::frontend_shard;
 use super::port::{Arrival, Port, Receiver, THROTTLE_NOTICES, handle_throttle_notice};
 use super::role::{CloseInfo, Context, FileCompletion, Handled, Role, WalRequest};
 use super::settings::Settings;
+use crate::message::ShardMessage;
 use std::time::Duration;
 use trunkline_base::budget::cost;
 use trunkline_base::clock::MonoTime;
@@ -185,7 +186,8 @@ impl ClusterCoordinator {
                         frontend_shard(context.settings.accounts.name(account), shard_count)
                     });
                     context.router.charge(cost::OPERATION);
-                    context.send_host_message(shard, account, Box::new(HostMessage::from(command)));
+                    let message = ShardMessage::Host(HostMessage::from(command));
+                    context.send_to_shard(shard, account, message);
                 }
                 Output::Publish(subject, payload) => {
                     self.port.publish_in_system(&subject, &payload, context)

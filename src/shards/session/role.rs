@@ -14,7 +14,7 @@ use super::settings::Settings;
 use super::slow_consumer::SlowConsumer;
 use super::status::ServerStatus;
 use crate::grants::AssetInfoCache;
-use std::any::Any;
+use crate::message::ShardMessage;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -223,16 +223,11 @@ pub struct Context<'a> {
 
 impl Context<'_> {
     /// Sends a message to a shard, which may be this one.
-    pub fn send_host_message(
-        &mut self,
-        to: ShardId,
-        account: AccountId,
-        message: Box<dyn Any + Send>,
-    ) {
+    pub(crate) fn send_to_shard(&mut self, to: ShardId, account: AccountId, message: ShardMessage) {
         if to == self.router.lanes.shard() {
-            self.requests.host_messages.push_back((account, message))
+            self.requests.local_messages.push_back((account, message));
         } else {
-            self.router.lanes.send_host_message(to, account, message)
+            message.send(&mut self.router.lanes, to, account);
         }
     }
 }
@@ -257,7 +252,7 @@ pub struct Requests {
     /// In operator mode: accounts to load for their streams or for links, without a client.
     pub accounts_to_load: Vec<String>,
     /// Messages for a host or the coordinator on this shard, each with the account of the host.
-    pub host_messages: VecDeque<(AccountId, Box<dyn Any + Send>)>,
+    pub(crate) local_messages: VecDeque<(AccountId, ShardMessage)>,
     /// File operations of streams, and all other requests for the write-ahead log.
     pub wal: Vec<(ConnectionId, WalRequest)>,
     /// Link events for the cluster membership.

@@ -15,16 +15,15 @@
 
 use super::Shard;
 use super::sessions::Sessions;
-use std::any::Any;
+use crate::message::ShardMessage;
 use trunkline_base::budget::cost;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::histogram::Histogram;
-use trunkline_base::ids::{AccountId, ShardId, ShardSet};
+use trunkline_base::ids::{ShardId, ShardSet};
 use trunkline_routing::interest::Lookahead;
 use trunkline_routing::lanes::{ForwardedMessages, InflowStats, Item, Parcel, Remainder, Sender};
 use trunkline_routing::router::relay::message_origin;
-use trunkline_routing::router::{LinkControl, ThrottleNotice, standby};
-use trunkline_routing::services::Requester;
+use trunkline_routing::router::standby;
 
 /// A partially handled parcel.
 #[derive(Debug)]
@@ -230,8 +229,8 @@ impl Shard {
                 }
                 Item::HostMessage(account, index) => {
                     let remaining = items.remainder();
-                    let value = parcel.take_host_message(index);
-                    self.sessions.dispatch_value(peer, account, value);
+                    let message = ShardMessage::from_lane(parcel.take_host_message(index));
+                    self.sessions.dispatch_message(peer, account, message);
                     items = parcel.resume_items(remaining);
                 }
                 Item::Context(context) => {
@@ -344,24 +343,6 @@ impl Shard {
     /// Whether any packed parcels have yet to be taken by [`Shard::push_parcels`].
     pub fn has_open_parcels(&self) -> bool {
         self.sessions.router.lanes.has_open_parcels()
-    }
-}
-
-impl Sessions {
-    /// Dispatches the value of an [`Item::HostMessage`] by its type.
-    fn dispatch_value(&mut self, peer: ShardId, account: AccountId, value: Box<dyn Any + Send>) {
-        let value = match value.downcast::<Requester>() {
-            Ok(requester) => return self.services.record_requester(account, *requester),
-            Err(value) => value,
-        };
-        let value = match value.downcast::<ThrottleNotice>() {
-            Ok(notice) => return self.router.apply_remote_throttle(*notice),
-            Err(value) => value,
-        };
-        match value.downcast::<LinkControl>() {
-            Ok(control) => self.handle_link_control(peer, *control),
-            Err(value) => self.dispatch_host_message(account, value),
-        }
     }
 }
 

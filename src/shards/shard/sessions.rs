@@ -268,7 +268,7 @@ impl Sessions {
             || self.router.has_observed()
             || self.router.has_exhausted()
             || !self.requests.changed.is_empty()
-            || !self.requests.host_messages.is_empty()
+            || !self.requests.local_messages.is_empty()
             || !self.requests.replica_links.arrived.is_empty()
             || self.router.links.oversized.is_some()
             || outboxes.has_overflowed()
@@ -289,8 +289,8 @@ impl Sessions {
         {
             self.end_exhausted(id);
         }
-        while let Some((account, message)) = self.requests.host_messages.pop_front() {
-            self.dispatch_host_message(account, message);
+        while let Some((account, message)) = self.requests.local_messages.pop_front() {
+            self.dispatch_message(self.router.lanes.shard(), account, message);
         }
         self.dispatch_received_frames();
         while let Some(id) = self.requests.changed.pop() {

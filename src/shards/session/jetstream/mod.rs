@@ -18,6 +18,7 @@ mod frames;
 mod switch;
 
 use super::failures;
+use crate::message::ShardMessage;
 use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
 use crate::session::intake::Intake;
@@ -52,8 +53,6 @@ use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_routing::interest::{Scope, SubscriptionId};
 use trunkline_routing::router::{Origin, Router};
 use trunkline_routing::services::Services;
-
-pub(crate) use switch::Switch;
 
 /// No external connection has this number.
 pub(super) const INTERNAL_CLIENT_NUMBER: ClientNumber = ClientNumber(0);
@@ -473,12 +472,11 @@ fn apply_output(
         Output::Gate(change) => switch::change_gate(change, port, account, slot, context.router),
         Output::ToShard(to, message) => {
             context.router.charge(cost::OPERATION);
-            let lanes = &mut context.router.lanes;
-            lanes.send_host_message(to, account, Box::new(message));
+            ShardMessage::Host(message).send(&mut context.router.lanes, to, account);
         }
         Output::ToCoordinator(event) => {
             context.router.charge(cost::OPERATION);
-            context.send_host_message(COORDINATOR_SHARD, account, Box::new(event));
+            context.send_to_shard(COORDINATOR_SHARD, account, ShardMessage::Coordinator(event));
         }
         Output::SystemMessage(subject, payload) => {
             port.publish_in_system(&subject, &payload, context);

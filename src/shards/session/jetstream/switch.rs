@@ -7,24 +7,15 @@
 //! after it for the new one.
 
 use super::JetStreamSession;
+use crate::message::{ShardMessage, Switch};
 use crate::session::port::Port;
 use crate::session::role::Context;
-use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
+use trunkline_base::ids::{AccountId, ShardSet, Slot};
 use trunkline_jetstream::host::{Gate, HostMessage};
 use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::lanes::Lanes;
 use trunkline_routing::router::{Router, SinkGate};
-
-/// Marks the point from which the messages of shard `sender` for a stream go to the stream's new
-/// shard.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Switch {
-    pub(crate) stream: StreamId,
-    pub(crate) from: ShardId,
-    pub(crate) to: ShardId,
-    pub(crate) sender: ShardId,
-}
 
 /// Adds or removes a gate, which admits a stream's messages from some source shards only.
 pub(super) fn change_gate(
@@ -69,9 +60,7 @@ pub(super) fn change_gate(
                 sender: to,
             };
             for peer in router.lanes.peers() {
-                router
-                    .lanes
-                    .send_host_message(peer, account, Box::new(switch));
+                ShardMessage::Switch(switch).send(&mut router.lanes, peer, account);
             }
         }
         Gate::Remove { stream } => router.outboxes.remove_sink_gate(slot, stream.0),

@@ -8,6 +8,7 @@
 //! versions of Trunkline do not subscribe to them.
 
 use super::Port;
+use crate::message::ShardMessage;
 use crate::session::role::Context;
 use trunkline_base::codec::{Decode, Encode};
 use trunkline_base::subject::Pattern;
@@ -62,8 +63,7 @@ pub(in crate::session) fn handle_throttle_notice(notice: &[u8], context: &mut Co
     };
     let router = &mut *context.router;
     for shard in router.links.other_link_shards().iter() {
-        let copy = Box::new(notice.clone());
-        router.lanes.send_host_message(shard, notice.account, copy);
+        ShardMessage::Throttle(notice.clone()).send(&mut router.lanes, shard, notice.account);
     }
     context.router.apply_remote_throttle(notice);
 }

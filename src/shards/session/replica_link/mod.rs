@@ -34,7 +34,6 @@ use trunkline_routing::links::{LinkEvent, LinkFamily, ReplicaLinkInfo};
 use trunkline_routing::router::Outboxes;
 use watchdog::{LinkHealth, Timeouts, Watchdog};
 
-pub(crate) use placements::ReplicaLinkMessage;
 pub use table::{ReplicaLinkCounts, ReplicaLinks};
 
 #[derive(Debug)]

@@ -5,24 +5,10 @@
 //!
 //! Invariant: all entries about other servers concern streams of this shard.
 
+use crate::message::ReplicaPlacement;
 use std::collections::BTreeMap;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
-use trunkline_consensus::link::Address;
-use trunkline_consensus::{Frame, Peer};
-
-/// A message between the replica link tables of two shards of this server. It is sent together with
-/// the stream's account.
-#[derive(Debug)]
-#[allow(clippy::large_enum_variant, reason = "nearly all are frames")]
-pub(crate) enum ReplicaLinkMessage {
-    /// A frame that arrived on a shard that does not host its stream.
-    Frame(Address, Frame),
-    Placed {
-        stream: u64,
-        shard: ShardId,
-        is_hosted: bool,
-    },
-}
+use trunkline_consensus::Peer;
 
 #[derive(Debug, Default)]
 pub(super) struct Placements {
@@ -42,12 +28,15 @@ impl Placements {
 
     /// Records that a stream was added to or removed from a local shard. After a move, the addition
     /// may be reported before the removal.
-    pub(super) fn set(&mut self, stream: u64, placement: (AccountId, ShardId), is_hosted: bool) {
-        if is_hosted {
-            self.local.insert(stream, placement);
-        } else if self.get(stream) == Some(placement) {
+    pub(super) fn set(&mut self, account: AccountId, placement: ReplicaPlacement) {
+        let stream = placement.stream;
+        let location = (account, placement.shard);
+        if placement.is_hosted {
+            self.local.insert(stream, location);
+        } else if self.get(stream) == Some(location) {
             self.local.remove(&stream);
         }
+
         forget_stream(&mut self.remote, stream);
         forget_stream(&mut self.snapshot_links, stream);
     }

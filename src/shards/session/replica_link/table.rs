@@ -9,8 +9,9 @@
 //!   timer.
 
 use super::Outbox;
-use super::placements::{Placements, ReplicaLinkMessage};
+use super::placements::Placements;
 use super::watchdog::Timer;
+use crate::message::{ReplicaPlacement, ShardMessage};
 use crate::session::role::Context;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -154,34 +155,23 @@ impl ReplicaLinks {
         is_hosted: bool,
         context: &mut Context<'_>,
     ) {
-        let shard = context.router.lanes.shard();
-        let placements = &mut context.requests.replica_links.placements;
-        placements.set(stream, (account, shard), is_hosted);
-        let shard_count = context.router.lanes.peers().count() + 1;
-        let shards = (0..=u8::MAX).take(shard_count).map(ShardId);
-        for other in shards.filter(|other| *other != shard) {
-            let message = ReplicaLinkMessage::Placed {
-                stream,
-                shard,
-                is_hosted,
-            };
+        let placement = ReplicaPlacement {
+            stream,
+            shard: context.router.lanes.shard(),
+            is_hosted,
+        };
+        let links = &mut context.requests.replica_links;
+        links.record_placement(account, placement);
+
+        for peer in context.router.lanes.peers() {
             context.router.charge(cost::OPERATION);
-            context.send_host_message(other, account, Box::new(message));
+            ShardMessage::Placement(placement).send(&mut context.router.lanes, peer, account);
         }
     }
 
-    /// Handles a message from another shard.
-    pub(crate) fn handle_message(&mut self, account: AccountId, message: ReplicaLinkMessage) {
-        match message {
-            ReplicaLinkMessage::Frame(target, frame) => {
-                self.arrived.push_back((account, target, frame))
-            }
-            ReplicaLinkMessage::Placed {
-                stream,
-                shard,
-                is_hosted,
-            } => self.placements.set(stream, (account, shard), is_hosted),
-        }
+    /// Records on which shard of this server a stream's replica is.
+    pub(crate) fn record_placement(&mut self, account: AccountId, placement: ReplicaPlacement) {
+        self.placements.set(account, placement);
     }
 
     /// Reads a link's input until the budget is exhausted. Returns the number of bytes consumed.
@@ -217,8 +207,8 @@ impl ReplicaLinks {
                         Some((account, shard)) => {
                             self.counts.frames_passed_on += 1;
                             link.channel.redirect(target.stream, shard.0, &mut outbox);
-                            let message = Box::new(ReplicaLinkMessage::Frame(target, frame));
-                            router.lanes.send_host_message(shard, account, message);
+                            let message = ShardMessage::Frame(target, frame);
+                            message.send(&mut router.lanes, shard, account);
                         }
                         // The local meta group does not know the stream yet. Drop the frame: the
                         // stream's leader will retry.

@@ -12,15 +12,14 @@ mod stream_moves;
 mod tapping;
 mod wal;
 
+use crate::message::ShardMessage;
 use crate::session::Session;
 use crate::session::jetstream::JetStreamSession;
-use crate::session::replica_link::ReplicaLinkMessage;
 use crate::session::role::{Context, FileCompletion, WalRequest};
 use crate::session::settings::Settings;
 use crate::shard::Shard;
 use crate::shard::sessions::Sessions;
 use crate::shard::slots::Slots;
-use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -41,7 +40,6 @@ use trunkline_jetstream::json::{Nanos, UnknownFields};
 use trunkline_jetstream::restored::Restored;
 use trunkline_log::{Log, StreamDirectory};
 use trunkline_wal::Deferral;
-use trunkline_wal::WalMessage;
 use wal::ShardWal;
 
 pub use crate::session::placement::frontend_shard;
@@ -354,33 +352,25 @@ impl Sessions {
         self.enqueue(id);
     }
 
-    /// Dispatches a message from another shard by its type: to the WAL, a replica link, a JetStream
-    /// session or the coordinator.
+    /// Passes a message from shard `from`, which may be this one, to its recipient.
     #[cold]
-    pub(super) fn dispatch_host_message(
+    pub(super) fn dispatch_message(
         &mut self,
+        from: ShardId,
         account: AccountId,
-        message: Box<dyn Any + Send>,
+        message: ShardMessage,
     ) {
-        if let Some(wal_message) = message.downcast_ref::<WalMessage>() {
-            return self.handle_wal_message(*wal_message);
-        }
-        let message = match message.downcast::<ReplicaLinkMessage>() {
-            Ok(event) => return self.requests.replica_links.handle_message(account, *event),
-            Err(other) => other,
-        };
-        match message.downcast() {
-            Ok(message) => self.deliver_host_message(account, *message),
-            Err(other) => match other.downcast() {
-                Ok(switch) => self.handle_switch(account, *switch),
-                Err(other) => self
-                    // Any other message is for the coordinator.
-                    .send_to_coordinator(
-                        *other
-                            .downcast()
-                            .expect("any other message is for the coordinator"),
-                    ),
-            },
+        let links = &mut self.requests.replica_links;
+        match message {
+            ShardMessage::Host(message) => self.deliver_host_message(account, message),
+            ShardMessage::Coordinator(message) => self.send_to_coordinator(message),
+            ShardMessage::Wal(message) => self.handle_wal_message(message),
+            ShardMessage::Switch(switch) => self.handle_switch(account, switch),
+            ShardMessage::Frame(target, frame) => links.arrived.push_back((account, target, frame)),
+            ShardMessage::Placement(placement) => links.record_placement(account, placement),
+            ShardMessage::Throttle(notice) => self.router.apply_remote_throttle(notice),
+            ShardMessage::Link(control) => self.handle_link_control(from, control),
+            ShardMessage::Requester(info) => self.services.record_requester(account, info),
         }
     }
 
@@ -390,10 +380,7 @@ impl Sessions {
         if (jetstream.is_none() || jetstream_accounts.is_closing)
             && let Some((to, rejection)) = message.decline_move()
         {
-            return self
-                .router
-                .lanes
-                .send_host_message(to, account, Box::new(rejection));
+            return ShardMessage::Host(rejection).send(&mut self.router.lanes, to, account);
         }
         let Some(jetstream) = jetstream else {
             return jetstream_accounts

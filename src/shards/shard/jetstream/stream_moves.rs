@@ -1,7 +1,7 @@
 //! Moves streams to other shards, and reports the work statistics by which a driver chooses them.
 //! *Per move.*
 
-use crate::session::jetstream::Switch;
+use crate::message::{ShardMessage, Switch};
 use crate::shard::Shard;
 use crate::shard::sessions::Sessions;
 use trunkline_base::ids::{AccountId, ShardId};
@@ -73,9 +73,7 @@ impl Sessions {
                 .into_iter()
                 .filter(|shard| *shard != this_shard)
             {
-                self.router
-                    .lanes
-                    .send_host_message(shard, account, Box::new(local_switch));
+                ShardMessage::Switch(local_switch).send(&mut self.router.lanes, shard, account);
             }
         }
         if this_shard == switch.from || this_shard == switch.to {

@@ -9,6 +9,7 @@
 //! so they resume in that turn's jobs.
 
 use super::NO_SESSION;
+use crate::message::ShardMessage;
 use crate::session::role::{FileCompletion, FileRequest, WalRequest};
 use crate::shard::sessions::Sessions;
 use crate::shard::{Effect, Shard};
@@ -287,7 +288,7 @@ impl Sessions {
                 }
                 Output::Message(to, message) => {
                     let lanes = &mut self.router.lanes;
-                    lanes.send_host_message(to, AccountId::default(), Box::new(message));
+                    ShardMessage::Wal(message).send(lanes, to, AccountId::default());
                 }
             }
         }
