@@ -23,14 +23,13 @@ pub(super) struct ExpiredReplies {
 impl ExpiredReplies {
     pub(super) fn insert(&mut self, subject: Vec<u8>, now: MonoTime) {
         if self.subjects.len() == CAPACITY {
-            if self
-                .first_inserted_at
-                .is_some_and(|at| now.since(at) < RETENTION)
-            {
+            let oldest = self.first_inserted_at;
+            if oldest.is_some_and(|at| now.since(at) < RETENTION) {
                 return;
             }
             *self = ExpiredReplies::default();
         }
+
         self.first_inserted_at.get_or_insert(now);
         self.subjects.insert(subject);
     }

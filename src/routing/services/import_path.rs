@@ -1,11 +1,12 @@
 //! The path of one message through accounts. *Off the hot path.*
 
-use crate::account::ExportId;
+use crate::account::{ExportId, ServiceImport};
 use crate::lanes::Sender;
-use crate::router::Watch as _;
+use crate::router::{Publisher, Watch as _};
 use crate::tracing::Journal;
 use crate::tracing::request::{DESTINATION, DISABLED};
-use trunkline_base::ids::{AccountId, ShardId};
+use std::mem;
+use trunkline_base::ids::AccountId;
 use trunkline_protocols::events::client_info::{ClientInfo, Describe};
 use trunkline_protocols::protocol::headers;
 
@@ -75,21 +76,55 @@ impl<'a> ImportPath<'a> {
         }
     }
 
-    /// The path of a reply or an event that the server itself publishes.
-    pub(super) fn from_server(
-        origin: AccountId,
-        shard: ShardId,
-        describe: Describe<'a>,
-    ) -> ImportPath<'a> {
-        ImportPath {
-            is_response: true,
-            ..ImportPath::new(origin, Sender::server(shard), true, describe)
-        }
+    pub(super) fn from_publisher(publisher: &Publisher<'_>, describe: Describe<'a>) -> Self {
+        let account = publisher.scope.account();
+        ImportPath::new(account, publisher.sender, publisher.echo, describe)
     }
 
     pub(super) fn has_visited(&self, account: AccountId) -> bool {
-        let is_in_account = |export: &ExportId| export.account == account;
-        account == self.origin_account || self.visited_exports.iter().any(is_in_account)
+        let exports = &self.visited_exports;
+        account == self.origin_account || exports.iter().any(|export| export.account == account)
+    }
+
+    /// Calls `route` with this path extended by a request through `import`, and then restores it.
+    pub(super) fn with_request(
+        &mut self,
+        import: &ServiceImport,
+        requester: ClientInfo,
+        route: impl FnOnce(&mut Self) -> bool,
+    ) -> bool {
+        self.visited_exports.push(import.export);
+        let outer_requester = self.requester.replace(requester);
+        let shared_requester = mem::replace(&mut self.shares_requester, import.share);
+        // The exporter must see the subject that it exported, whatever subject a stream displays.
+        let shown_subject = self.shown_subject.take();
+
+        let reached = route(self);
+
+        self.shown_subject = shown_subject;
+        self.shares_requester = shared_requester;
+        self.requester = outer_requester;
+        self.visited_exports.pop();
+        reached
+    }
+
+    /// Calls `route` with this path extended by a response from `export`, and then restores it.
+    pub(super) fn with_response(
+        &mut self,
+        export: ExportId,
+        route: impl FnOnce(&mut Self) -> bool,
+    ) -> bool {
+        self.visited_exports.push(export);
+        let was_response = mem::replace(&mut self.is_response, true);
+        let sender = self.sender;
+        self.sender = sender.for_response();
+
+        let reached = route(self);
+
+        self.sender = sender;
+        self.is_response = was_response;
+        self.visited_exports.pop();
+        reached
     }
 
     /// Records that the message crosses into another account, where its subject is `to`. Decides
@@ -101,26 +136,20 @@ impl<'a> ImportPath<'a> {
         to: Option<&[u8]>,
         allows_trace: bool,
     ) -> Crossing<'a> {
-        let Some(journal) = self.journal.take() else {
-            return Crossing {
-                proceeds: true,
-                is_delivered: true,
-                is_traced: false,
-                suspended_journal: None,
-            };
-        };
-        journal.record_service_import(account, from, to.unwrap_or_default());
-        let delivers = journal.delivers();
         let mut crossing = Crossing {
-            proceeds: delivers || allows_trace,
-            is_delivered: delivers,
-            is_traced: true,
+            proceeds: true,
+            is_delivered: true,
+            is_traced: self.journal.is_some(),
             suspended_journal: None,
         };
-        if allows_trace {
-            self.journal = Some(journal);
-        } else {
-            crossing.suspended_journal = Some(journal);
+
+        if let Some(journal) = &mut self.journal {
+            journal.record_service_import(account, from, to.unwrap_or_default());
+            crossing.is_delivered = journal.delivers();
+            crossing.proceeds = crossing.is_delivered || allows_trace;
+        }
+        if !allows_trace {
+            crossing.suspended_journal = self.journal.take();
         }
         crossing
     }

@@ -74,6 +74,12 @@ struct Metric<'a> {
 }
 
 const KIND: &str = "io.nats.server.metric.v1.service_latency";
+const B3_HEADERS: [&str; 4] = [
+    "X-B3-Sampled",
+    "X-B3-Traceid",
+    "X-B3-Parentspanid",
+    "X-B3-Spanid",
+];
 
 /// Starts a measurement if the request is sampled.
 pub(super) fn start(
@@ -100,11 +106,7 @@ impl Measurement {
     /// Approximate memory usage.
     pub(super) fn memory_bytes(&self) -> usize {
         let json = serde_json::to_vec(&(&self.subject, &self.requestor, &self.headers));
-        let string_count: usize = self
-            .headers
-            .values()
-            .map(|string_count| 2 + string_count.len())
-            .sum();
+        let string_count: usize = self.headers.values().map(|values| 2 + values.len()).sum();
         size_of::<Measurement>()
             + string_count * size_of::<String>()
             + json.map_or(0, |json| json.len())
@@ -121,6 +123,7 @@ impl Measurement {
         let requester_rtt = self.requestor.round_trip_nanos;
         let start = wall.at(self.started_at) - Duration::from_nanos(requester_rtt);
         let (status, description) = outcome.status();
+
         let mut metric = Metric {
             kind: KIND,
             id,
@@ -135,6 +138,7 @@ impl Measurement {
             system: 0,
             total: 0,
         };
+
         if let Outcome::Responded(response, at) = outcome {
             let responder = &response.responder;
             let elapsed = nanos(at.since(self.started_at));
@@ -144,6 +148,7 @@ impl Measurement {
             metric.system = server_side.saturating_sub(metric.service);
             metric.total = elapsed + requester_rtt;
         }
+
         serde_json::to_vec(&metric).expect("plain data turns into JSON")
     }
 }
@@ -169,9 +174,11 @@ fn sample(latency: &ServiceLatency, block: &[u8], rng: &mut Rng) -> Option<Heade
     {
         return Some(Headers::new());
     }
+
     if block.len() > TRACE_HEADERS_BYTES_MAX {
         return None;
     }
+
     let mut all_headers = Headers::new();
     for (name, value) in headers::iter(block) {
         let value = String::from_utf8_lossy(value).into_owned();
@@ -185,11 +192,12 @@ fn sample(latency: &ServiceLatency, block: &[u8], rng: &mut Rng) -> Option<Heade
 fn trace_headers(all_headers: &Headers) -> Option<Headers> {
     let first = |name: &str| all_headers.get(name).and_then(|values| values.first());
     let select = |predicate: &dyn Fn(&str) -> bool| {
-        let selected = all_headers.iter().filter(|(name, _)| predicate(name));
+        let mut selected = all_headers.clone();
+        selected.retain(|name, _| predicate(name));
         selected
-            .map(|(name, values)| (name.clone(), values.clone()))
-            .collect()
     };
+
+    // Jaeger: `trace:span:parent:flags`.
     if let Some(id) = first("Uber-Trace-Id") {
         let flags: Vec<&str> = id.split(':').collect();
         let [_, _, _, flags] = flags[..] else {
@@ -201,27 +209,24 @@ fn trace_headers(all_headers: &Headers) -> Option<Headers> {
         return is_sampled
             .then(|| select(&|name| name == "Uber-Trace-Id" || name.starts_with("Uberctx-")));
     }
-    let b3 = [
-        "X-B3-Sampled",
-        "X-B3-Traceid",
-        "X-B3-Parentspanid",
-        "X-B3-Spanid",
-    ];
-    match first("X-B3-Sampled").map(String::as_str) {
-        Some("0") => return None,
-        Some("1") => return Some(select(&|name| b3.contains(&name))),
-        _ if all_headers.contains_key("X-B3-Traceid") => {
-            return Some(select(&|name| b3.contains(&name)));
-        }
-        _ => {}
+
+    // Zipkin, with one header per field. A trace ID without a decision counts as sampled.
+    let decision = first("X-B3-Sampled").map(String::as_str);
+    if decision == Some("0") {
+        return None;
     }
+    if decision == Some("1") || all_headers.contains_key("X-B3-Traceid") {
+        return Some(select(&|name| B3_HEADERS.contains(&name)));
+    }
+
+    // Zipkin, with a single header: `trace-span-sampled-parent`, or only the sampling flag.
     if let Some(id) = first("B3") {
         let parts: Vec<&str> = id.split('-').collect();
-        // The `B3` header is `trace-span-sampled-parent`, or only the sampling flag. `0` denies
-        // sampling.
         let is_denied = matches!(parts[..], [_, _, "0", ..] | ["0"]);
         return (!is_denied).then(|| select(&|name| name == "B3"));
     }
+
+    // W3C: `version-trace-parent-flags`.
     let parts: Vec<&str> = first("Traceparent")?.split('-').collect();
     let [_, _, _, flags] = parts[..] else {
         return None;
@@ -233,17 +238,15 @@ fn trace_headers(all_headers: &Headers) -> Option<Headers> {
 
 /// Canonicalizes a header name as Go does, with each word capitalized.
 fn canonical(name: &[u8]) -> String {
-    let mut at_word_start = true;
-    let name = String::from_utf8_lossy(name);
-    let canonical_chars = name.chars().map(|character| {
-        let upper = std::mem::replace(&mut at_word_start, character == '-');
-        if upper {
-            character.to_ascii_uppercase()
+    let mut canonical = String::with_capacity(name.len());
+    for character in String::from_utf8_lossy(name).chars() {
+        if canonical.is_empty() || canonical.ends_with('-') {
+            canonical.push(character.to_ascii_uppercase());
         } else {
-            character.to_ascii_lowercase()
+            canonical.push(character.to_ascii_lowercase());
         }
-    });
-    canonical_chars.collect()
+    }
+    canonical
 }
 
 pub(super) fn nanos(span: Duration) -> u64 {

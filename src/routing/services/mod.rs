@@ -10,16 +10,18 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | this one | routing a message from account to account |
+//! | this one | the entry points for messages, and the cancellation of pending responses |
+//! | `crossings` | routing a message from account to account |
 //! | `requests` | one request through one service import |
 //! | `responses` | one response back to its requester's account |
 //! | `named_accounts` | JetStream requests that a leaf node sends through the system account |
 //! | `import_path` | the accounts that a message has passed through |
 //! | `replies` | a shard's pending responses |
 //! | `expired_replies` | recognises a response that arrives too late |
+//! | `moved_pulls` | imported pulls whose clients have moved to another shard |
 //! | `rejections` | "no responders" for JetStream requests |
 //! | `latency` | service latency tracking |
-//! | `remote_latency`, `recent` | latency tracking with a responder on another server |
+//! | `remote_latency`, `recent` | latency tracking with a responder on another shard or server |
 //! | `server_quota` | rate limits on requests to the server's own services |
 //! | `requesters` | the identity of clients that make JetStream requests |
 //!
@@ -40,7 +42,10 @@
 //!   those that it came through.
 //!
 //! [`RELAYED_PARCELS_MAX`]: trunkline_base::limits::RELAYED_PARCELS_MAX
+//! [`CROSSINGS_STEPS_MAX`]: trunkline_base::limits::CROSSINGS_STEPS_MAX
+//! [`CROSSINGS_NESTED_MAX`]: trunkline_base::limits::CROSSINGS_NESTED_MAX
 
+mod crossings;
 mod expired_replies;
 mod import_path;
 mod latency;
@@ -58,11 +63,9 @@ mod server_quota;
 #[cfg(test)]
 mod tests;
 
-use crate::interest::{Audience, CacheHint, Hop, Scope, SubscriptionId};
+use crate::interest::{CacheHint, Scope, SubscriptionId};
 use crate::lanes::ForwardedMessages;
-use crate::router::{
-    Publisher, Router, Sender, ShownSubject, Unwatched, Watch as _, imported_pulls,
-};
+use crate::router::{Publisher, Router, Sender, ShownSubject, Unwatched, imported_pulls};
 use crate::tracing::{Journal, TraceEvent};
 use bytes::Bytes;
 use hashbrown::HashSet;
@@ -78,16 +81,13 @@ use replies::{PendingResponse, Replies};
 pub use requesters::Requester;
 pub use requests::{api_call, is_command, is_for_jetstream, is_server_request};
 use server_quota::ServerQuota;
-use std::borrow::Cow;
-use std::sync::Arc;
 use trunkline_base::budget::cost;
 use trunkline_base::clock::{MonoTime, WallClock};
 use trunkline_base::ids::AccountId;
 use trunkline_base::keyed::KeyedHasher;
-use trunkline_base::limits::{CROSSINGS_NESTED_MAX, CROSSINGS_STEPS_MAX};
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
-use trunkline_base::subject::{self, Mapped, Pattern};
+use trunkline_base::subject::{self, Pattern};
 use trunkline_protocols::events::client_info::{ClientInfo, Describe};
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 
@@ -111,9 +111,9 @@ pub struct Services {
     /// The clock for timestamps in measurements.
     wall: WallClock,
     rng: Rng,
-    /// The recursion depth of [`Services::route_across_accounts`]. `crossings_steps` is the cost of
-    /// the current message's crossings so far.
+    /// The recursion depth of [`Services::route_across_accounts`].
     depth: usize,
+    /// The cost of the current message's crossings so far.
     crossings_steps: usize,
 }
 
@@ -176,16 +176,11 @@ impl Services {
         shared: Option<&Bytes>,
         describe: Describe<'_>,
     ) -> bool {
-        let Publisher {
-            scope,
-            sender,
-            echo,
-            ..
-        } = publisher;
         let mut reached_any = false;
         for (single, processed) in uniform.iter_single().zip(1..) {
             router.charge(cost::LOOKUP);
-            let mut import_path = ImportPath::new(scope.account(), sender, echo, describe);
+            let mut import_path = ImportPath::from_publisher(&publisher, describe);
+            let scope = publisher.scope;
             let reached =
                 self.route_across_accounts(router, scope, &single.first, shared, &mut import_path);
             router.counters.dropped_no_interest += u64::from(!reached);
@@ -210,9 +205,9 @@ impl Services {
     ) {
         router.charge(cost::LOOKUP);
         let scope = publisher.scope;
-        let mut import_path =
-            ImportPath::new(scope.account(), publisher.sender, publisher.echo, describe);
+        let mut import_path = ImportPath::from_publisher(&publisher, describe);
         import_path.is_response = message.reply().is_empty();
+
         let reached = self.route_across_accounts(router, scope, message, shared, &mut import_path);
         router.counters.dropped_no_interest += u64::from(!reached);
     }
@@ -236,6 +231,7 @@ impl Services {
         let mut import_path = ImportPath::new(account, sender, true, &describe);
         import_path.shown_subject = shown_subject;
         import_path.is_response = true;
+
         let scope = Scope::published(account);
         self.route_across_accounts(router, scope, message, None, &mut import_path)
     }
@@ -252,17 +248,13 @@ impl Services {
         describe: Describe<'_>,
         journal: Option<&mut Journal>,
     ) {
-        let LeafSource {
-            account,
-            sender,
-            is_reached,
-        } = source;
         router.charge(cost::LOOKUP);
-        let scope = Scope::published(account);
-        let mut import_path = ImportPath::new(account, sender, true, describe);
-        import_path.reached_in_first_account = Some(is_reached);
+        let mut import_path = ImportPath::new(source.account, source.sender, true, describe);
+        import_path.reached_in_first_account = Some(source.is_reached);
         import_path.shown_subject = shown_subject;
         import_path.journal = journal;
+
+        let scope = Scope::published(source.account);
         self.route_across_accounts(router, scope, message, None, &mut import_path);
     }
 
@@ -278,13 +270,9 @@ impl Services {
         let sender = Sender::server(router.lanes.shard());
         let describe = |_| ClientInfo::default();
         let mut import_path = ImportPath::new(account, sender, true, &describe);
-        self.route_across_accounts(
-            router,
-            Scope::published(account),
-            message,
-            None,
-            &mut import_path,
-        );
+
+        let scope = Scope::published(account);
+        self.route_across_accounts(router, scope, message, None, &mut import_path);
     }
 
     /// Publishes a traced message. Returns whether any subscription received it or, for a
@@ -299,9 +287,9 @@ impl Services {
         describe: Describe<'_>,
     ) -> bool {
         let scope = publisher.scope;
-        let sender = publisher.sender;
-        let mut import_path = ImportPath::new(scope.account(), sender, publisher.echo, describe);
+        let mut import_path = ImportPath::from_publisher(&publisher, describe);
         import_path.journal = journal;
+
         let reached = self.route_across_accounts(router, scope, message, shared, &mut import_path);
         router.counters.dropped_no_interest += u64::from(!reached);
         reached
@@ -320,6 +308,7 @@ impl Services {
             self.receive_one(router, forwarded, hint);
             return 1;
         }
+
         for (single, processed) in forwarded.iter_single().zip(1..) {
             self.receive_one(router, &single, hint);
             router.charge(cost::OPERATION);
@@ -369,15 +358,12 @@ impl Services {
 
     /// Publishes a trace event.
     pub fn publish_trace_event(&mut self, router: &mut Router, event: &TraceEvent) {
-        let TraceEvent {
-            account,
-            destination,
-            headers,
-            body,
-        } = event;
+        let TraceEvent { headers, body, .. } = event;
         router.charge(body.len());
+
+        // Every step that publishing the event takes is charged `EVENT_FACTOR` times.
         let budget_before = router.budget();
-        self.publish_server_message(router, *account, destination, headers, body);
+        self.publish_server_message(router, event.account, &event.destination, headers, body);
         router.charge(router.budget().used_since(budget_before) * (cost::EVENT_FACTOR - 1));
     }
 
@@ -392,8 +378,12 @@ impl Services {
     ) {
         let mut tail = Vec::with_capacity(headers.len() + payload.len() + 16);
         let message = Message::write(subject, b"", headers, payload, &mut tail);
+
         let describe = |_| ClientInfo::default();
-        let mut import_path = ImportPath::from_server(account, router.lanes.shard(), &describe);
+        let sender = Sender::server(router.lanes.shard());
+        let mut import_path = ImportPath::new(account, sender, true, &describe);
+        import_path.is_response = true;
+
         let scope = Scope::published(account);
         self.route_across_accounts(router, scope, &message, None, &mut import_path);
     }
@@ -427,8 +417,8 @@ impl Services {
     /// Announces to all shards the pulls that no longer await responses.
     #[inline]
     fn end_pulls(&mut self, router: &mut Router) {
-        while let Some((subject, importer)) = self.replies.next_ended_pull() {
-            imported_pulls::end_pull(router, &subject, importer);
+        while let Some(pull) = self.replies.next_ended_pull() {
+            imported_pulls::end_pull(router, &pull.subject, pull.importer);
         }
     }
 
@@ -442,189 +432,12 @@ impl Services {
         self.replies.len()
     }
 
-    /// Publishes a message in the account of `scope`, and routes it on through that account's
-    /// service imports. Returns whether any subscription received it.
-    fn route_across_accounts(
-        &mut self,
-        router: &mut Router,
-        scope: Scope,
-        message: &Message<'_>,
-        shared: Option<&Bytes>,
-        import_path: &mut ImportPath<'_>,
-    ) -> bool {
-        if import_path.is_response && is_server_request(message.subject) {
-            return false;
-        }
-        if self.depth == 0 {
-            self.crossings_steps = 0;
-        }
-        self.depth += 1;
-        let reached = self.deliver_and_cross(router, scope, message, shared, import_path);
-        self.depth -= 1;
-        self.end_pulls(router);
-        reached
-    }
-
-    /// Charges for routing a message into another account. Returns `false` if a limit is reached.
-    fn charge_crossing(&mut self, router: &mut Router, message: &Message<'_>) -> bool {
-        if self.depth > CROSSINGS_NESTED_MAX || self.crossings_steps >= CROSSINGS_STEPS_MAX {
-            self.counters.requests_rejected += 1;
-            return false;
-        }
-        let steps = cost::IMPORT
-            + message.subject.len() / cost::SUBJECT_BYTES
-            + message.headers().len() / cost::HEADER_BYTES
-            + message.tail.len() / cost::COPIED_BYTES_PER_STEP;
-        self.crossings_steps += steps;
-        router.charge(steps);
-        true
-    }
-
-    fn deliver_and_cross(
-        &mut self,
-        router: &mut Router,
-        scope: Scope,
-        message: &Message<'_>,
-        shared: Option<&Bytes>,
-        import_path: &mut ImportPath<'_>,
-    ) -> bool {
-        let account = scope.account();
-        let mut hint = CacheHint::default();
-        let Some(hops) = router.interest.hops(scope, message.subject, &mut hint) else {
-            return false;
-        };
-        let publisher = Publisher {
-            sender: import_path.sender,
-            scope,
-            // The publisher has no subscriptions in another account. And if it is on another shard,
-            // its slot may belong to a different connection here.
-            echo: import_path.echo || scope.audience() == Audience::SERVED,
-            hint: &mut hint,
-        };
-        let delivered = import_path.reached_in_first_account.take();
-        let mut reached = match (&mut import_path.journal, import_path.shown_subject) {
-            _ if delivered.is_some() => delivered == Some(true),
-            (Some(journal), _) => {
-                router.publish_in_account(publisher, *message, shared, &mut **journal)
-            }
-            (None, Some(shown_subject)) => {
-                router.publish_in_account(publisher, *message, shared, ShownSubject(shown_subject))
-            }
-            (None, None) => router.publish_in_account(publisher, *message, shared, Unwatched),
-        };
-        let import_count = match hops.len() {
-            // No need to check: if the only import has no subscriber, no response stays pending.
-            ..=1 => 1,
-            _ => router.count_imports_with_interest(account, &hops),
-        };
-        let responders = usize::from(reached) + import_count;
-        for hop in &hops {
-            import_path.responders = responders;
-            if !self.charge_crossing(router, message) {
-                break;
-            }
-            reached |= match hop {
-                Hop::Request { import, subject } => {
-                    self.request(router, account, *import, subject, message, import_path)
-                }
-                Hop::Response => {
-                    self.handle_response(router, account, message, shared, import_path);
-                    // As in nats-server, a response counts as delivered even if no request awaits
-                    // it.
-                    true
-                }
-            };
-        }
-        if scope.audience() == Audience::SERVED {
-            self.deliver_to_importers(router, account, message, shared, import_path);
-        }
-        reached
-    }
-
-    /// Delivers a message that arrived through a service import to the accounts that import streams
-    /// from `exporter`. Skips the accounts that it came through, which would get it twice.
-    ///
-    /// No subscriber there can respond to a request. So these deliveries do not count as reaching a
-    /// recipient, and a queue group there gets its own copy.
-    fn deliver_to_importers(
-        &mut self,
-        router: &mut Router,
-        exporter: AccountId,
-        message: &Message<'_>,
-        shared: Option<&Bytes>,
-        import_path: &mut ImportPath<'_>,
-    ) {
-        if !router.interest.has_importers(exporter) {
-            return;
-        }
-        let accounts = Arc::clone(router.interest.accounts());
-        for (importer, import) in accounts.streams_from(exporter) {
-            router.charge(cost::LOOKUP);
-            if import_path.has_visited(importer) || !import.matches(message.subject) {
-                continue;
-            }
-            let subject = import.local_subject(message.subject);
-            // Other servers get the message in the exporting account, and deliver it to their own
-            // importers.
-            let scope = Scope::new(importer, Audience::CLIENTS);
-            let mut hint = CacheHint::default();
-            if !router.interest.has_recipients(scope, &subject, &mut hint) {
-                continue;
-            }
-            let publisher = Publisher {
-                sender: import_path.sender,
-                scope,
-                echo: true,
-                hint: &mut hint,
-            };
-            let message = Message {
-                subject: &subject,
-                ..*message
-            };
-            if let Some(journal) = &mut import_path.journal {
-                journal.record_stream_import(importer, &subject);
-            }
-            match &mut import_path.journal {
-                Some(journal) if import.allow_trace => {
-                    router.publish_in_account(publisher, message, shared, &mut **journal);
-                }
-                // The message is trace-only, and the import does not allow tracing.
-                Some(journal) if !journal.delivers() => {}
-                _ => {
-                    router.publish_in_account(publisher, message, shared, Unwatched);
-                }
-            }
-        }
-    }
-
-    /// Applies the account's subject mappings. Returns `None` if they drop the message.
-    fn apply_mappings<'s>(
-        &mut self,
-        router: &mut Router,
-        account: AccountId,
-        subject: &'s [u8],
-    ) -> Option<Cow<'s, [u8]>> {
-        let accounts = Arc::clone(router.interest.accounts());
-        let mappings = accounts.get(account).map(|account| &account.mappings);
-        let steps = mappings.map_or(0, |mappings| mappings.cost(subject));
-        self.crossings_steps += steps;
-        router.charge(steps);
-        let mapping = mappings.and_then(|mappings| mappings.find(subject));
-        let subject = match mapping {
-            None => Cow::Borrowed(subject),
-            Some(mapping) => match mapping.map(subject, &mut |bound| self.rng.below(bound)) {
-                Mapped::To(mapped) => Cow::Owned(mapped),
-                Mapped::Dropped => return None,
-            },
-        };
-        subject::is_short_enough(&subject).then_some(subject)
-    }
-
     /// The pending responses whose reply subject matches a subscription.
     fn pending_keys_for(&self, router: &Router, id: SubscriptionId) -> Vec<u32> {
         if self.replies.len() == 0 {
             return Vec::new();
         }
+
         let (account, pattern) = router.interest.pattern_of_subscription(id);
         Pattern::new(pattern).map_or_else(Vec::new, |pattern| {
             self.replies.find_matching(account, pattern)
@@ -637,10 +450,8 @@ impl Services {
             return;
         };
         let scope = Scope::published(importer);
-        if router
-            .interest
-            .has_recipients(scope, reply, &mut CacheHint::default())
-        {
+        let mut hint = CacheHint::default();
+        if router.interest.has_recipients(scope, reply, &mut hint) {
             return;
         }
 

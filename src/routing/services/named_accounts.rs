@@ -13,7 +13,6 @@ use crate::interest::{CacheHint, Scope};
 use crate::router::{Publisher, Router, Sender, Unwatched};
 use trunkline_base::budget::cost;
 use trunkline_base::ids::AccountId;
-use trunkline_configuration::model::{RESPONSE_THRESHOLD, ResponseKind};
 use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
 use trunkline_protocols::protocol::message::Message;
 
@@ -39,6 +38,7 @@ impl NamedAccount {
             1 => {}
             _ => return NamedAccount::Untrusted,
         }
+
         match ClientInfo::from_headers(block) {
             Some(Ok(mut client)) => NamedAccount::Name(std::mem::take(client.last_account())),
             Some(Err(_)) | None => NamedAccount::Untrusted,
@@ -60,34 +60,27 @@ impl Services {
     ) -> bool {
         router.charge(cost::IMPORT + message.tail.len() / cost::COPIED_BYTES_PER_STEP);
         let system = router.interest.accounts().system();
+
         let mut reply = Vec::new();
         if !message.reply().is_empty() {
-            let pending = PendingResponse {
-                exporter: account,
-                importer: system,
-                reply: message.reply().into(),
-                export: ExportId::for_jetstream(account),
-                kind: ResponseKind::Singleton,
-                threshold: RESPONSE_THRESHOLD,
-                measurement: None,
-                is_pull: false,
-                remote_pull: None,
-                origin: None,
-            };
-            let Ok(key) = self.register_pending(router, pending) else {
+            let export = ExportId::for_jetstream(account);
+            let pending = PendingResponse::new(export, system, message.reply());
+            let Some(subject) = self.register_reply(router, pending) else {
                 return false;
             };
-            reply = self.replies.subject(key);
+            reply = subject;
         }
+
+        // The message is not traced in the other account, so disable its trace header.
         let describe = |_| ClientInfo::default();
         let mut import_path = ImportPath::new(system, sender, true, &describe);
-        // `false`: the message is not traced in the other account.
         let crossing = import_path.cross(account, message.subject, Some(message.subject), false);
         let rewritten = crossing.headers(message.headers(), None);
         let block = rewritten.as_deref().unwrap_or_else(|| message.headers());
         let mut tail = Vec::new();
         let forwarded =
             Message::write(message.subject, &reply, block, message.payload(), &mut tail);
+
         let publisher = Publisher {
             sender,
             scope: Scope::served(account),

@@ -19,8 +19,14 @@ pub(super) struct Recent<T> {
     young_bytes: usize,
 }
 
-/// Each value is stored with its size in bytes.
-type Generation<T> = BTreeMap<(AccountId, Box<[u8]>), (T, usize)>;
+type Generation<T> = BTreeMap<(AccountId, Box<[u8]>), Charged<T>>;
+
+/// A value, and the size that counts against its generation.
+#[derive(Debug)]
+struct Charged<T> {
+    value: T,
+    bytes: usize,
+}
 
 impl<T> Recent<T> {
     pub(super) fn new() -> Recent<T> {
@@ -35,25 +41,30 @@ impl<T> Recent<T> {
     pub(super) fn insert(&mut self, account: AccountId, subject: &[u8], value: T, bytes: usize) {
         // Remove any previous value from both generations.
         self.take(account, subject);
+
         if self.young_bytes >= GENERATION_BYTES_MAX {
             self.old = std::mem::take(&mut self.young);
             self.young_bytes = 0;
         }
+
         let bytes = ENTRY_BYTES + subject.len() + bytes;
         self.young_bytes += bytes;
-        self.young.insert((account, subject.into()), (value, bytes));
+        self.young
+            .insert((account, subject.into()), Charged { value, bytes });
     }
 
     pub(super) fn get(&self, account: AccountId, subject: &[u8]) -> Option<&T> {
         let key = (account, subject.into());
-        Some(&self.young.get(&key).or_else(|| self.old.get(&key))?.0)
+        Some(&self.young.get(&key).or_else(|| self.old.get(&key))?.value)
     }
 
     pub(super) fn take(&mut self, account: AccountId, subject: &[u8]) -> Option<T> {
         let key = (account, subject.into());
-        let young = self.young.remove(&key);
-        self.young_bytes -= young.as_ref().map_or(0, |(_, bytes)| *bytes);
-        Some(young.or_else(|| self.old.remove(&key))?.0)
+        if let Some(entry) = self.young.remove(&key) {
+            self.young_bytes -= entry.bytes;
+            return Some(entry.value);
+        }
+        Some(self.old.remove(&key)?.value)
     }
 }
 

@@ -9,6 +9,7 @@
 //! recipient rejected the request. The requester's shard counts the rejections.
 
 use super::Services;
+use super::latency::Failure;
 use crate::interest::Scope;
 use crate::router::{OtherResponders, Router, Sender};
 use crate::services::is_for_jetstream;
@@ -50,39 +51,46 @@ impl Services {
         reply: &[u8],
         headers: &[u8],
     ) -> bool {
-        let Some(subject) =
-            no_responders_subject(headers).filter(|candidate| is_for_jetstream(candidate))
-        else {
+        let Some(subject) = no_responders_subject(headers) else {
             return false;
         };
+        if !is_for_jetstream(subject) {
+            return false;
+        }
+
         router.charge(cost::LOOKUP);
         let others = router.other_responders(account, slot, subject);
         if others == OtherResponders::Imports {
-            for peer in router
+            // Only the requester's shard counts the rejections that come through the imports.
+            let peers = router
                 .interest
-                .peer_shards_for(Scope::published(account), reply)
-                .iter()
-            {
+                .peer_shards_for(Scope::published(account), reply);
+            for peer in peers.iter() {
                 router.lanes.send_responder(peer, account, reply, headers);
             }
-            self.count_local_rejection(router, account, reply, subject);
+            self.count_rejection(router, account, reply, subject, None);
         }
         others != OtherResponders::None
     }
 
-    /// Counts a rejection by the JetStream of the requester's own account.
-    pub(super) fn count_local_rejection(
+    /// Handles a rejection that came through an import, as the response to the entry `key`.
+    pub(super) fn handle_imported_rejection(
         &mut self,
         router: &mut Router,
-        account: AccountId,
-        reply: &[u8],
-        subject: &[u8],
+        key: u32,
+        origin: &RequestOrigin,
     ) {
-        self.count_rejection(router, account, reply, subject, None);
+        let pending = self.replies.remove(key).expect("the entry was just found");
+        self.report_failure(router, &pending, Failure::Unavailable);
+
+        if self.admit_relay(router) {
+            let (account, reply) = pending.requester();
+            self.count_rejection(router, account, reply, &origin.subject, Some(origin));
+        }
     }
 
-    /// Counts a rejection, which came through an import if `via_import` is set. Sends the 503 once
-    /// every recipient has rejected the request.
+    /// Counts a rejection, which came through an import if `via_import` is set, and otherwise from
+    /// the JetStream of `account`. Sends the 503 once every recipient has rejected the request.
     pub(super) fn count_rejection(
         &mut self,
         router: &mut Router,
@@ -92,6 +100,7 @@ impl Services {
         via_import: Option<&RequestOrigin>,
     ) {
         router.charge(cost::IMPORT);
+
         let request_key = [reply, b" ", subject].concat();
         let mut rejections = self
             .rejections
@@ -101,18 +110,18 @@ impl Services {
         if !rejections.imports.contains(&from) {
             rejections.imports.push(from);
         }
-        rejections.responders = via_import
-            .map(|origin| origin.responders)
-            .or(rejections.responders);
-        if rejections
-            .responders
-            .is_none_or(|total| rejections.imports.len() < total)
-        {
-            let bytes = size_of_val(&*rejections.imports);
-            return self
-                .rejections
-                .insert(account, &request_key, rejections, bytes);
+        if let Some(origin) = via_import {
+            rejections.responders = Some(origin.responders);
         }
+
+        let count = rejections.imports.len();
+        if rejections.responders.is_none_or(|total| count < total) {
+            let bytes = size_of_val(&*rejections.imports);
+            self.rejections
+                .insert(account, &request_key, rejections, bytes);
+            return;
+        }
+
         if let Some(reply) = self.apply_mappings(router, account, reply) {
             let headers = no_responders_headers(subject);
             let mut tail = Vec::new();

@@ -1,4 +1,5 @@
-//! Latency tracking for a service whose responder is on another server. *Off the hot path.*
+//! Latency tracking for a service whose responder is on another shard or server. *Off the hot
+//! path.*
 //!
 //! ```text
 //! requester's server                         responder's server
@@ -14,6 +15,7 @@
 //! In a measurement, `system` is the time spent between the servers. Incomplete measurements are
 //! limited by size (`recent`), and the oldest are dropped unpublished.
 
+use super::import_path::ImportPath;
 use super::latency::{Measurement, Outcome, nanos};
 use super::recent::Recent;
 use super::{Services, is_measured};
@@ -24,8 +26,9 @@ use serde::{Deserialize, Serialize};
 use trunkline_base::budget::cost;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
-use trunkline_protocols::events::client_info::ClientInfo;
+use trunkline_protocols::events::client_info::{ClientInfo, Describe, Detail};
 use trunkline_protocols::events::{LATENCY_PREFIX, rfc3339, server_hash};
+use trunkline_protocols::protocol::reply::no_responders_subject;
 
 /// Maximum length of a tracked reply subject. Both Trunkline's and nats-server's are under 50
 /// bytes.
@@ -40,9 +43,15 @@ pub(super) struct RemoteLatency {
     subject: Box<[u8]>,
     /// The arrival times of other servers' requests.
     arrivals: Recent<MonoTime>,
-    /// This shard's requests whose response arrived before the other half, with the response's
-    /// arrival time.
-    responded: Recent<(Box<Measurement>, MonoTime)>,
+    /// This shard's requests whose response arrived before the other half.
+    responded: Recent<Responded>,
+}
+
+/// A measurement that lacks only the half of the responder's server.
+#[derive(Debug)]
+struct Responded {
+    measurement: Box<Measurement>,
+    responded_at: MonoTime,
 }
 
 /// The identity of a responder, as sent between shards.
@@ -72,6 +81,16 @@ struct LocalHalf {
     total: u64,
 }
 
+impl Responder {
+    /// A responder for which no other server reports a service time.
+    fn local(describe: Describe<'_>) -> Responder {
+        Responder {
+            responder: describe(Detail::Full),
+            service: None,
+        }
+    }
+}
+
 impl RemoteLatency {
     pub(super) fn new() -> RemoteLatency {
         RemoteLatency {
@@ -82,21 +101,8 @@ impl RemoteLatency {
     }
 
     /// Whether other servers send their halves.
-    pub(super) fn is_enabled(&self) -> bool {
+    fn is_enabled(&self) -> bool {
         !self.subject.is_empty()
-    }
-
-    /// Holds a request whose response has arrived, until the other server's half arrives.
-    pub(super) fn await_remote_half(
-        &mut self,
-        account: AccountId,
-        subject: &[u8],
-        measurement: Box<Measurement>,
-        now: MonoTime,
-    ) {
-        let bytes = measurement.memory_bytes();
-        self.responded
-            .insert(account, subject, (measurement, now), bytes);
     }
 }
 
@@ -129,31 +135,89 @@ impl Services {
     /// Forwards another server's half to the requester's shard. Ignores an invalid one.
     #[cold]
     pub fn handle_remote_half(&mut self, router: &mut Router, json: &[u8]) {
-        // An oversized half is replaced by empty input, which fails to parse below.
-        let json = if json.len() <= HALF_BYTES_MAX {
-            json
-        } else {
-            b""
-        };
+        if json.len() > HALF_BYTES_MAX {
+            router.charge(cost::IMPORT);
+            return;
+        }
         router.charge(cost::IMPORT + json.len());
         let Ok(half) = serde_json::from_slice::<RemoteHalf<Responder>>(json) else {
             return;
         };
-        let account = router
-            .interest
-            .accounts()
-            .find_by_name(half.account.as_bytes());
+
+        let accounts = router.interest.accounts();
         let subject = half.req_id.as_bytes();
-        let is_valid = subject.len() <= REPLY_BYTES_MAX && is_measured(subject);
-        if let Some(account) = account.filter(|_| is_valid && half.m2.service.is_some()) {
+        if subject.len() <= REPLY_BYTES_MAX
+            && is_measured(subject)
+            && half.m2.service.is_some()
+            && let Some(account) = accounts.find_by_name(half.account.as_bytes())
+        {
             self.broadcast_responder(router, account, subject, half.m2);
         }
+    }
+
+    /// Sends other shards the identity of the client that is about to publish a response. The
+    /// requester's shard needs it for the latency measurement, and receives it in
+    /// [`Services::handle_responder`].
+    #[cold]
+    pub fn announce_responder(
+        &mut self,
+        router: &mut Router,
+        account: AccountId,
+        subject: &[u8],
+        describe: Describe<'_>,
+    ) {
+        self.broadcast_responder(router, account, subject, Responder::local(describe));
+    }
+
+    /// Handles a responder's identity, or the report that an account's JetStream rejected a
+    /// request.
+    pub fn handle_responder(
+        &mut self,
+        router: &mut Router,
+        account: AccountId,
+        subject: &[u8],
+        info: &[u8],
+    ) {
+        if let Some(request) = no_responders_subject(info) {
+            self.count_rejection(router, account, subject, request, None);
+        } else if let Ok(responder) = serde_json::from_slice(info) {
+            self.attach_responder(router, account, subject, responder);
+        }
+    }
+
+    /// Publishes the measurement of a request whose response has arrived. If the half of the
+    /// responder's server is still missing, holds the measurement until that arrives.
+    pub(super) fn end_measurement(
+        &mut self,
+        router: &mut Router,
+        exporter: AccountId,
+        subject: &[u8],
+        mut measurement: Box<Measurement>,
+        import_path: &ImportPath<'_>,
+    ) {
+        let responded_at = router.now();
+        let responder = measurement.responder.take();
+        if responder.is_none() && import_path.is_from_other_server && self.remote.is_enabled() {
+            let bytes = measurement.memory_bytes();
+            let responded = Responded {
+                measurement,
+                responded_at,
+            };
+            self.remote
+                .responded
+                .insert(exporter, subject, responded, bytes);
+            return;
+        }
+
+        let responder = responder.unwrap_or_else(|| Responder::local(import_path.describe));
+        let outcome = Outcome::Responded(Box::new(responder), responded_at);
+        self.report(router, exporter, &measurement, &outcome);
     }
 
     /// Sends a responder's identity to the shards that will receive its response. With gateways,
     /// the request and the response use different links, so the shards with inbound gateways are
     /// notified too.
-    pub(super) fn broadcast_responder(
+    fn broadcast_responder(
         &mut self,
         router: &mut Router,
         account: AccountId,
@@ -167,6 +231,7 @@ impl Services {
         if responder.service.is_none() {
             peers = peers.union(router.links.other_shards_with(LinkKind::GatewayIn));
         }
+
         for peer in peers.iter() {
             let info = serde_json::to_vec(&responder).expect("plain data turns into JSON");
             router.lanes.send_responder(peer, account, subject, &info);
@@ -175,28 +240,31 @@ impl Services {
     }
 
     /// Attaches a responder to the request that this shard made, or received on a link.
-    pub(super) fn attach_responder(
+    fn attach_responder(
         &mut self,
         router: &mut Router,
         account: AccountId,
         subject: &[u8],
         responder: Responder,
     ) {
-        if let Some(key) = self.replies.find(account, subject) {
-            let pending = self.replies.get_mut(key);
-            if let Some(measurement) = pending.and_then(|pending| pending.measurement.as_mut()) {
+        if let Some((_, pending)) = self.replies.find_mut(account, subject) {
+            // This shard made the request, and its response has not arrived yet.
+            if let Some(measurement) = &mut pending.measurement {
                 measurement.responder = Some(responder);
             }
         } else if responder.service.is_some() {
-            if let Some((measurement, at)) = self.remote.responded.take(account, subject) {
-                let outcome = Outcome::Responded(Box::new(responder), at);
-                self.report(router, account, &measurement, &outcome);
+            // Another server's half, which may complete a request that has its response.
+            if let Some(responded) = self.remote.responded.take(account, subject) {
+                let outcome = Outcome::Responded(Box::new(responder), responded.responded_at);
+                self.report(router, account, &responded.measurement, &outcome);
             }
         } else if let Some(arrived_at) = self.remote.arrivals.take(account, subject) {
+            // A client of this server responds to another server's request.
             self.send_half(router, account, subject, responder.responder, arrived_at);
         }
     }
 
+    /// Sends this server's half of a measurement to the requester's server.
     fn send_half(
         &mut self,
         router: &mut Router,
@@ -218,12 +286,10 @@ impl Services {
                 responder,
             },
         };
+
         let json = serde_json::to_vec(&half).expect("plain data turns into JSON");
-        let destination = [
-            LATENCY_PREFIX.as_bytes(),
-            server_hash_in(subject).unwrap_or_default(),
-        ]
-        .concat();
+        let hash = server_hash_in(subject).unwrap_or_default();
+        let destination = [LATENCY_PREFIX.as_bytes(), hash].concat();
         let system = accounts.system();
         self.publish_server_message(router, system, &destination, b"", &json);
     }

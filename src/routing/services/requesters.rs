@@ -28,18 +28,18 @@ impl Services {
         requester: Requester,
     ) {
         let steps = cost::LOOKUP + info_bytes(&requester.info) / cost::HEADER_BYTES;
+
         // In a cluster, the API subscribes as a queue group, so notify every shard that might be
         // picked.
-        for peer in router
-            .interest
-            .possible_peer_shards_for(Scope::published(account), subject)
-            .iter()
-        {
+        let scope = Scope::published(account);
+        let peers = router.interest.possible_peer_shards_for(scope, subject);
+        for peer in peers.iter() {
             router.charge(steps);
             router.lanes.add_load(peer, steps);
             let value = Box::new(requester.clone());
             router.lanes.send_host_message(peer, account, value);
         }
+
         router.charge(steps);
         self.record_requester(account, requester);
     }
@@ -69,6 +69,6 @@ fn sender_key(sender: Sender) -> Vec<u8> {
 /// Approximate memory usage, including the strings that the client chooses.
 fn info_bytes(info: &ClientInfo) -> usize {
     let texts = [&info.user, &info.name, &info.lang, &info.version, &info.jwt];
-    let texts = texts.into_iter().chain(&info.tags);
-    size_of::<ClientInfo>() + texts.map(String::len).sum::<usize>()
+    let text_bytes: usize = texts.into_iter().chain(&info.tags).map(String::len).sum();
+    size_of::<ClientInfo>() + text_bytes
 }

@@ -1,59 +1,51 @@
 //! Routes one response back to its requester's account. *Off the hot path.*
+//!
+//! A response is published in the exporting account, to a subject that identifies a
+//! [`PendingResponse`](super::replies::PendingResponse). That entry has the requester's account and
+//! reply subject. It is removed after the last response, or when a response reaches no subscriber.
 
 use super::Services;
 use super::import_path::ImportPath;
-use super::latency::{Failure, Measurement, Outcome};
-use super::remote_latency::Responder;
-use super::replies::PendingResponse;
+use crate::account::ExportId;
 use crate::interest::Scope;
 use crate::lanes::ForwardedMessages;
 use crate::router::{Router, Sender};
 use crate::tracing::Journal;
 use bytes::Bytes;
 use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::RELAYED_PARCELS_MAX;
 use trunkline_configuration::model::ResponseKind;
-use trunkline_protocols::events::client_info::{ClientInfo, Describe, Detail};
+use trunkline_protocols::events::client_info::{ClientInfo, Detail};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::reply::no_responders_subject;
 use trunkline_protocols::protocol::route::delivery::is_ack;
 
+/// What became of a response.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fate {
+    /// The requester received it, or it was counted as a JetStream rejection.
+    Accepted,
+    /// It was dropped, because too much is blocked on full lanes.
+    Congested,
+    /// No request or no subscriber awaited it.
+    NoInterest,
+}
+
+/// Where a response goes in the requester's account.
+struct Destination<'a> {
+    importer: AccountId,
+    /// The export that the request passed through.
+    export: ExportId,
+    /// The requester's reply subject, after mappings. `None` if the response is dropped, in which
+    /// case only a trace records the crossing.
+    subject: Option<&'a [u8]>,
+    /// The subject that replaces the response's own reply subject.
+    reverse_reply: Option<&'a [u8]>,
+}
+
 impl Services {
-    /// Sends other shards the identity of the client that is about to publish a response. The
-    /// requester's shard needs it for the latency measurement, and receives it in
-    /// [`Services::handle_responder`].
-    #[cold]
-    pub fn announce_responder(
-        &mut self,
-        router: &mut Router,
-        account: AccountId,
-        subject: &[u8],
-        describe: Describe<'_>,
-    ) {
-        let responder = Responder {
-            responder: describe(Detail::Full),
-            service: None,
-        };
-        self.broadcast_responder(router, account, subject, responder);
-    }
-
-    /// Handles a responder's identity, or the report that an account's JetStream rejected a
-    /// request.
-    pub fn handle_responder(
-        &mut self,
-        router: &mut Router,
-        account: AccountId,
-        subject: &[u8],
-        info: &[u8],
-    ) {
-        if let Some(request) = no_responders_subject(info) {
-            self.count_local_rejection(router, account, subject, request);
-        } else if let Ok(responder) = serde_json::from_slice(info) {
-            self.attach_responder(router, account, subject, responder);
-        }
-    }
-
     /// Handles a response that another shard forwarded. Of its publisher, this shard knows only the
     /// account.
     #[cold]
@@ -71,6 +63,7 @@ impl Services {
         import_path.is_from_other_server = forwarded.scope.audience().is_from_peer();
         import_path.shown_subject = shown_subject;
         import_path.journal = journal;
+
         let message = &forwarded.uniform.first;
         self.handle_response(router, account, message, forwarded.shared, &mut import_path);
     }
@@ -87,10 +80,12 @@ impl Services {
         journal: Option<&mut Journal>,
     ) {
         router.charge(cost::IMPORT);
+
         let describe = describe_account(account, router);
         let mut import_path = ImportPath::new(account, sender, true, &describe);
         import_path.is_from_other_server = true;
         import_path.journal = journal;
+
         self.handle_response(router, account, message, shared, &mut import_path);
     }
 
@@ -105,10 +100,12 @@ impl Services {
         shown_subject: &[u8],
     ) {
         router.charge(cost::IMPORT);
+
         let describe = describe_account(account, router);
         let mut import_path = ImportPath::new(account, sender, true, &describe);
         import_path.is_from_other_server = true;
         import_path.shown_subject = Some(shown_subject);
+
         self.handle_response(router, account, message, None, &mut import_path);
     }
 
@@ -121,16 +118,14 @@ impl Services {
         shared: Option<&Bytes>,
         import_path: &mut ImportPath<'_>,
     ) {
-        let congested_before = self.counters.responses_congested;
-        let reached = self.respond(router, exporter, message, shared, import_path);
-        if !reached && self.counters.responses_congested == congested_before {
+        let fate = self.respond(router, exporter, message, shared, import_path);
+        if fate == Fate::NoInterest {
             router.counters.dropped_interest_gone += 1;
         }
         self.end_pulls(router);
     }
 
-    /// Delivers a response to its requester, if it is pending. Returns whether the requester
-    /// received it.
+    /// Looks up the request that `message` responds to, and passes `message` on to its requester.
     fn respond(
         &mut self,
         router: &mut Router,
@@ -138,155 +133,146 @@ impl Services {
         message: &Message<'_>,
         shared: Option<&Bytes>,
         import_path: &mut ImportPath<'_>,
-    ) -> bool {
-        let Some(key) = self.replies.find(exporter, message.subject) else {
-            let is_cut_off = message.subject == self.truncated_pull && is_ack(message.reply());
-            self.counters.deliveries_cut_off += u64::from(is_cut_off);
-            self.counters.responses_late += u64::from(self.replies.has_expired(message.subject));
-            return false;
+    ) -> Fate {
+        let Some((key, pending)) = self.replies.find_mut(exporter, message.subject) else {
+            self.count_unexpected(message);
+            return Fate::NoInterest;
         };
-        let Some(pending) = self.replies.get_mut(key) else {
-            return false;
-        };
-        let importer = pending.importer;
-        let kind = pending.kind;
-        let export = pending.export;
-        if import_path.visited_exports.contains(&export) {
-            return false;
+        if import_path.visited_exports.contains(&pending.export) {
+            return Fate::NoInterest;
         }
+
+        // A JetStream rejection is not passed on, because another recipient may still respond.
         if no_responders_subject(message.headers()).is_some()
             && let Some(origin) = pending.origin.take()
         {
-            let pending = self
-                .replies
-                .remove(key)
-                .expect("the pending response was just looked up");
-            self.report_failure(router, &pending, Failure::Unavailable);
-            if self.admit_relay(router) {
-                let (requester_account, requester_reply) = pending.requester();
-                self.count_rejection(
-                    router,
-                    requester_account,
-                    requester_reply,
-                    &origin.subject,
-                    Some(&origin),
-                );
-            }
-            return true;
+            self.handle_imported_rejection(router, key, &origin);
+            return Fate::Accepted;
         }
+
+        // Copy from the entry, because whatever is published from here on may remove it.
+        let importer = pending.importer;
+        let export = pending.export;
+        let kind = pending.kind;
         let reply = pending.reply.clone();
-        let threshold = pending.threshold;
         let measurement = pending.measurement.take();
-        // A response may itself have a reply subject, which is then mapped in the opposite
-        // direction.
-        let expects_reply = message.reply_len > 0 && !is_ack(message.reply());
-        let reverse_reply = expects_reply.then(|| {
-            let pending = PendingResponse {
-                exporter: importer,
-                importer: exporter,
-                reply: message.reply().into(),
-                export,
-                kind,
-                threshold,
-                measurement: None,
-                is_pull: false,
-                remote_pull: None,
-                origin: None,
-            };
-            self.register_pending(router, pending)
-        });
-        // If too many responses are pending, forward this one without a reply subject.
-        let reverse_reply = reverse_reply.and_then(Result::ok);
+
+        // A response may itself expect a reply, which crosses in the opposite direction. If too
+        // many responses are pending, the response is still delivered, but gets no such mapping.
+        let mut reverse_reply = None;
+        if message.reply_len > 0 && !is_ack(message.reply()) {
+            let reverse = pending.reversed(message.reply());
+            reverse_reply = self.register_reply(router, reverse);
+        }
+
         if let Some(measurement) = measurement {
             self.end_measurement(router, exporter, message.subject, measurement, import_path);
         }
-        let destination = if self.admit_relay(router) {
+
+        let is_admitted = self.admit_relay(router);
+        let subject = if is_admitted {
             self.apply_mappings(router, importer, &reply)
         } else {
             None
         };
-        // `false`: the response is not traced in the requester's account.
-        let crossing = import_path.cross(importer, message.subject, destination.as_deref(), false);
-        let mut tail = Vec::new();
-        let mut response = *message;
-        let mut shared = shared;
-        let reverse_reply = reverse_reply.map(|key| self.replies.subject(key));
-        let rewritten = crossing.headers(message.headers(), None);
-        if reverse_reply.is_some() || rewritten.is_some() {
-            let subject = reverse_reply.as_deref().unwrap_or_default();
-            let headers = rewritten.as_deref().unwrap_or_else(|| message.headers());
-            let payload = message.payload();
-            response = Message::write(message.subject, subject, headers, payload, &mut tail);
-            shared = None;
+        let destination = Destination {
+            importer,
+            export,
+            subject: subject.as_deref(),
+            reverse_reply: reverse_reply.as_deref(),
+        };
+        if self.deliver_response(router, &destination, message, shared, import_path) {
+            self.end_or_extend_wait(exporter, kind, message, router.now());
+            return Fate::Accepted;
         }
-        let reached = destination
-            .filter(|_| crossing.proceeds)
-            .is_some_and(|subject| {
-                let response = Message {
-                    subject: &subject,
-                    ..response
-                };
-                let scope = Scope::served(importer);
-                import_path.visited_exports.push(export);
-                let was_response = std::mem::replace(&mut import_path.is_response, true);
-                let sender = import_path.sender;
-                import_path.sender = sender.for_response();
-                let reached =
-                    self.route_across_accounts(router, scope, &response, shared, import_path);
-                import_path.sender = sender;
-                import_path.is_response = was_response;
-                import_path.visited_exports.pop();
-                reached
-            });
-        import_path.end_crossing(crossing);
-        // An empty response ends a response stream, unless it is an empty message that a consumer
-        // delivers.
-        let is_end = message.size() == 0 && !is_ack(message.reply());
-        let is_last = kind == ResponseKind::Singleton || is_end;
-        if reached && is_last && is_ack(message.reply()) {
-            message.subject.clone_into(&mut self.truncated_pull);
-        }
-        // Look the entry up again by subject, because its key may have been reused by now.
-        if !reached || is_last {
-            self.replies.take(exporter, message.subject);
-        } else if let Some(key) = self.replies.find(exporter, message.subject) {
-            self.replies.refresh(key, router.now());
-        }
-        if !reached && let Some(subject) = reverse_reply {
+
+        // The response was lost, so await neither further responses nor a reply to this one.
+        self.replies.take(exporter, message.subject);
+        if let Some(subject) = reverse_reply {
             self.replies.take(importer, &subject);
         }
+        if is_admitted {
+            Fate::NoInterest
+        } else {
+            Fate::Congested
+        }
+    }
+
+    /// Counts a response that no request awaits, if an export's settings are the cause.
+    fn count_unexpected(&mut self, message: &Message<'_>) {
+        if message.subject == self.truncated_pull && is_ack(message.reply()) {
+            self.counters.deliveries_cut_off += 1;
+        }
+        if self.replies.has_expired(message.subject) {
+            self.counters.responses_late += 1;
+        }
+    }
+
+    /// Publishes a response in the requester's account. Returns whether a subscription received it.
+    fn deliver_response(
+        &mut self,
+        router: &mut Router,
+        destination: &Destination<'_>,
+        message: &Message<'_>,
+        mut shared: Option<&Bytes>,
+        import_path: &mut ImportPath<'_>,
+    ) -> bool {
+        // A trace records the crossing, but never continues in the requester's account.
+        let importer = destination.importer;
+        let allows_trace = false;
+        let crossing =
+            import_path.cross(importer, message.subject, destination.subject, allows_trace);
+
+        // A new reply subject or new headers need a new tail, which is not in the shared buffer.
+        let mut tail = Vec::new();
+        let mut response = *message;
+        let new_headers = crossing.headers(message.headers(), None);
+        if destination.reverse_reply.is_some() || new_headers.is_some() {
+            let reply = destination.reverse_reply.unwrap_or_default();
+            let headers = new_headers.as_deref().unwrap_or_else(|| message.headers());
+            let payload = message.payload();
+            response = Message::write(message.subject, reply, headers, payload, &mut tail);
+            shared = None;
+        }
+
+        let mut reached = false;
+        if crossing.proceeds
+            && let Some(subject) = destination.subject
+        {
+            response.subject = subject;
+            reached = import_path.with_response(destination.export, |path| {
+                self.route_across_accounts(router, Scope::served(importer), &response, shared, path)
+            });
+        }
+        import_path.end_crossing(crossing);
         reached
     }
 
-    /// Publishes the measurement of a request whose response has arrived. If the responder is on
-    /// another server, that server's half of the measurement may still be missing.
-    fn end_measurement(
+    /// Removes the entry of a delivered response if that was the last, and otherwise restarts its
+    /// timeout. The entry is looked up by subject, because the delivery may have reused its key.
+    fn end_or_extend_wait(
         &mut self,
-        router: &mut Router,
         exporter: AccountId,
-        subject: &[u8],
-        mut measurement: Box<Measurement>,
-        import_path: &ImportPath<'_>,
+        kind: ResponseKind,
+        response: &Message<'_>,
+        now: MonoTime,
     ) {
-        let responder = match measurement.responder.take() {
-            Some(responder) => responder,
-            None if import_path.is_from_other_server && self.remote.is_enabled() => {
-                return self
-                    .remote
-                    .await_remote_half(exporter, subject, measurement, router.now());
+        // An empty response ends a response stream, unless a consumer delivers an empty message.
+        let is_delivery = is_ack(response.reply());
+        let is_last = kind == ResponseKind::Singleton || response.size() == 0 && !is_delivery;
+        if is_last {
+            if is_delivery {
+                response.subject.clone_into(&mut self.truncated_pull);
             }
-            None => Responder {
-                responder: (import_path.describe)(Detail::Full),
-                service: None,
-            },
-        };
-        let outcome = Outcome::Responded(Box::new(responder), router.now());
-        self.report(router, exporter, &measurement, &outcome);
+            self.replies.take(exporter, response.subject);
+        } else if let Some(key) = self.replies.find(exporter, response.subject) {
+            self.replies.refresh(key, now);
+        }
     }
 
     /// Whether a message received from one shard may be forwarded to another. Counts it as dropped
     /// if not.
-    fn admit_relay(&mut self, router: &Router) -> bool {
+    pub(super) fn admit_relay(&mut self, router: &Router) -> bool {
         let is_admitted = router.lanes.backlog_len() <= RELAYED_PARCELS_MAX;
         self.counters.responses_congested += u64::from(!is_admitted);
         is_admitted

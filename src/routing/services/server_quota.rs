@@ -49,14 +49,17 @@ impl ServerQuota {
             let full = TokenBucket::full(ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX);
             self.by_account.resize(index + 1, full);
         }
+
         let account_bucket = &mut self.by_account[index];
         account_bucket.refill(ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX, now);
         self.global.refill(SYSTEM_REQUESTS_BYTES_MAX, now);
+
         // A request larger than the whole quota is allowed when the bucket is full.
         let bytes = (bytes as u64 + SYSTEM_REQUEST_BYTES).min(ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX);
         if account_bucket.tokens < bytes || self.global.tokens < bytes {
             return false;
         }
+
         account_bucket.tokens -= bytes;
         self.global.tokens -= bytes;
         true

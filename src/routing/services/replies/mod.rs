@@ -31,7 +31,7 @@ use trunkline_base::limits::{
 use trunkline_base::secrets::Secrets;
 use trunkline_base::slab::Slab;
 use trunkline_base::subject::{IMPORTED_REPLY_PREFIX, Pattern, is_imported_reply, matches};
-use trunkline_configuration::model::ResponseKind;
+use trunkline_configuration::model::{RESPONSE_THRESHOLD, ResponseKind};
 
 /// The null key in the linked lists.
 const NONE: u32 = u32::MAX;
@@ -69,9 +69,8 @@ pub(super) struct Replies {
     bytes_by_account: Vec<usize>,
     /// Bytes of all entries.
     bytes: usize,
-    /// The subjects and importing accounts of removed pull requests whose end has not been
-    /// announced to the other shards yet.
-    ended_pulls: Vec<(Vec<u8>, AccountId)>,
+    /// Removed pull requests whose end has not been announced to the other shards yet.
+    ended_pulls: Vec<EndedPull>,
     expired: ExpiredReplies,
 }
 
@@ -98,10 +97,45 @@ pub(super) struct PendingResponse {
 }
 
 impl PendingResponse {
+    /// An entry for a single response from `export`, with the default threshold, that goes to
+    /// `reply` in the account `importer`.
+    pub(super) fn new(export: ExportId, importer: AccountId, reply: &[u8]) -> PendingResponse {
+        PendingResponse {
+            exporter: export.account,
+            importer,
+            reply: reply.into(),
+            export,
+            kind: ResponseKind::Singleton,
+            threshold: RESPONSE_THRESHOLD,
+            measurement: None,
+            is_pull: false,
+            remote_pull: None,
+            origin: None,
+        }
+    }
+
+    /// The entry for the requester's reply to a response, which goes to the responder's `reply`.
+    pub(super) fn reversed(&self, reply: &[u8]) -> PendingResponse {
+        PendingResponse {
+            exporter: self.importer,
+            kind: self.kind,
+            threshold: self.threshold,
+            ..PendingResponse::new(self.export, self.exporter, reply)
+        }
+    }
+
     /// The requester's account and reply subject.
     pub(super) fn requester(&self) -> (AccountId, &[u8]) {
         (self.importer, &self.reply)
     }
+}
+
+/// A pull request that no longer awaits responses.
+#[derive(Debug)]
+pub(super) struct EndedPull {
+    /// Its reply subject in the exporting account.
+    pub(super) subject: Vec<u8>,
+    pub(super) importer: AccountId,
 }
 
 #[derive(Debug)]
@@ -111,6 +145,7 @@ struct Entry {
     bytes: usize,
     tag: u64,
     timeout_started_at: MonoTime,
+    /// The index of its [`ExpiryList`], and its neighbours there.
     list: u32,
     next: u32,
     previous: u32,
@@ -132,6 +167,7 @@ impl Replies {
         let mut prefix = IMPORTED_REPLY_PREFIX.to_vec();
         write_number(secrets.next_u64(), TOKEN_LEN, &mut prefix);
         prefix.push(b'.');
+
         Replies {
             prefix: prefix.into(),
             measured_suffix: MEASURED_SUFFIX.into(),
@@ -182,6 +218,7 @@ impl Replies {
         if self.bytes_by_account.len() <= account {
             self.bytes_by_account.resize(account + 1, 0);
         }
+
         // An account may hold at most as many bytes as are still free. So some bytes always remain
         // free, however many accounts collude.
         let free = RESPONSES_BYTES_MAX - self.bytes;
@@ -190,8 +227,10 @@ impl Replies {
         {
             return Err(pending);
         }
+
         self.bytes += bytes;
         self.bytes_by_account[account] += bytes;
+
         let list = self.list_for(pending.threshold);
         let tag = self.tag_rng.next_u64();
         let hash = self.hash(pending.importer, &pending.reply);
@@ -208,6 +247,8 @@ impl Replies {
             newer: NONE,
         });
         self.append(key);
+
+        // The index points to the newest entry of each reply subject.
         if let Some(older) = older {
             self.entries[older].newer = key;
             self.by_reply.remove(hash, older);
@@ -223,6 +264,7 @@ impl Replies {
         let entry = &self.entries[key];
         write_number(u64::from(key), TOKEN_LEN, &mut subject);
         write_number(entry.tag, TAG_LEN, &mut subject);
+
         if entry.pending.is_pull {
             subject.push(PULL_SUFFIX);
         }
@@ -234,17 +276,17 @@ impl Replies {
 
     /// The entry for a message that was published to `subject` in `account`.
     pub(super) fn find(&self, account: AccountId, subject: &[u8]) -> Option<u32> {
-        let digits = subject.strip_prefix(&*self.prefix)?;
-        let digits = digits
+        let number = subject.strip_prefix(&*self.prefix)?;
+        let number = number
             .strip_suffix(&*self.measured_suffix)
-            .unwrap_or(digits);
-        let digits = digits.strip_suffix(&[PULL_SUFFIX]).unwrap_or(digits);
-        let (key_digits, tag) = digits.split_first_chunk::<TOKEN_LEN>()?;
-        let key = u32::try_from(read_number(key_digits)?).ok()?;
-        let tag = read_number(
-            tag.first_chunk::<TAG_LEN>()
-                .filter(|chunk| chunk.len() == tag.len())?,
-        )?;
+            .unwrap_or(number);
+        let number = number.strip_suffix(&[PULL_SUFFIX]).unwrap_or(number);
+        if number.len() != NUMBER_LEN {
+            return None;
+        }
+
+        let key = u32::try_from(read_number(&number[..TOKEN_LEN])?).ok()?;
+        let tag = read_number(&number[TOKEN_LEN..])?;
         let entry = self.entries.get(key)?;
         (entry.tag == tag && entry.pending.exporter == account).then_some(key)
     }
@@ -253,8 +295,14 @@ impl Replies {
         self.entries.get(key).map(|entry| &entry.pending)
     }
 
-    pub(super) fn get_mut(&mut self, key: u32) -> Option<&mut PendingResponse> {
-        self.entries.get_mut(key).map(|entry| &mut entry.pending)
+    /// Like [`Replies::find`], but returns the pending response as well as its key.
+    pub(super) fn find_mut(
+        &mut self,
+        account: AccountId,
+        subject: &[u8],
+    ) -> Option<(u32, &mut PendingResponse)> {
+        let key = self.find(account, subject)?;
+        Some((key, &mut self.entries[key].pending))
     }
 
     /// Restarts an entry's timeout, after one of several responses arrived.
@@ -267,9 +315,12 @@ impl Replies {
     pub(super) fn remove(&mut self, key: u32) -> Option<PendingResponse> {
         let pending = self.get(key)?;
         if pending.is_pull {
-            let ended = (self.subject(key), pending.importer);
-            self.ended_pulls.push(ended);
+            self.ended_pulls.push(EndedPull {
+                subject: self.subject(key),
+                importer: pending.importer,
+            });
         }
+
         self.unlink(key);
         let Entry {
             pending,
@@ -278,6 +329,8 @@ impl Replies {
             newer,
             ..
         } = self.entries.remove(key)?;
+
+        // Unlink it from the entries with the same reply subject. The index has their newest.
         if older != NONE {
             self.entries[older].newer = newer;
         }
@@ -290,6 +343,7 @@ impl Replies {
                 self.by_reply.insert(hash, older);
             }
         }
+
         self.bytes -= bytes;
         self.bytes_by_account[pending.importer.index()] -= bytes;
         if self.entries.is_empty() {
@@ -306,8 +360,7 @@ impl Replies {
         self.remove(key)
     }
 
-    /// Takes the subject and importing account of a removed pull.
-    pub(super) fn next_ended_pull(&mut self) -> Option<(Vec<u8>, AccountId)> {
+    pub(super) fn next_ended_pull(&mut self) -> Option<EndedPull> {
         self.ended_pulls.pop()
     }
 
@@ -315,15 +368,13 @@ impl Replies {
     /// follows the reply subjects back towards the original requester. It stops at a pull, because
     /// other shards know the entries of pulls only.
     pub(super) fn requester(&self, key: u32) -> (AccountId, &[u8]) {
-        let mut requester = self.entries[key].pending.requester();
-        while let Some(earlier_hop) = self
-            .find(requester.0, requester.1)
-            .and_then(|key| self.get(key))
+        let (mut account, mut reply) = self.entries[key].pending.requester();
+        while let Some(earlier_hop) = self.find(account, reply).and_then(|key| self.get(key))
             && !earlier_hop.is_pull
         {
-            requester = earlier_hop.requester();
+            (account, reply) = earlier_hop.requester();
         }
-        requester
+        (account, reply)
     }
 
     /// When the next entry expires.
@@ -338,6 +389,7 @@ impl Replies {
         if self.expiry(key) > now {
             return None;
         }
+
         // An expired pull is not recorded. A long pull ends with a status message, and losing that
         // is harmless.
         if !self.entries[key].pending.is_pull {
@@ -360,19 +412,23 @@ impl Replies {
             let found = std::iter::successors(self.newest_for(importer, bytes), older);
             return found.take(RESPONSES_SEARCHED_MAX).collect();
         }
+
         if self.entries.len() > RESPONSES_SEARCHED_MAX {
             return Vec::new();
         }
-        let entries = self.entries.iter();
-        let matching = entries.filter(|(_, entry)| {
-            entry.pending.importer == importer && matches(bytes, &entry.pending.reply)
-        });
-        matching.map(|(key, _)| key).collect()
+        self.entries
+            .iter()
+            .filter(|(_, entry)| {
+                entry.pending.importer == importer && matches(bytes, &entry.pending.reply)
+            })
+            .map(|(key, _)| key)
+            .collect()
     }
 
     fn next_to_expire(&self) -> Option<u32> {
-        let fronts = self.lists.iter().map(|list| list.first);
-        fronts
+        self.lists
+            .iter()
+            .map(|list| list.first)
             .filter(|key| *key != NONE)
             .min_by_key(|key| self.expiry(*key))
     }
@@ -384,17 +440,16 @@ impl Replies {
 
     /// The newest entry with this reply subject.
     fn newest_for(&self, importer: AccountId, reply: &[u8]) -> Option<u32> {
-        let is_match = |key: u32| {
-            let pending = &self.entries[key].pending;
-            pending.importer == importer && *pending.reply == *reply
-        };
-        self.by_reply.find(self.hash(importer, reply), is_match)
+        self.by_reply.find(self.hash(importer, reply), |key| {
+            self.entries[key].pending.requester() == (importer, reply)
+        })
     }
 
     fn hash(&self, importer: AccountId, reply: &[u8]) -> u64 {
         self.hasher.hash_one((importer, reply))
     }
 
+    /// The index of the expiry list for `threshold`. Adds the list if there is none.
     fn list_for(&mut self, threshold: Duration) -> u32 {
         let existing = self
             .lists
@@ -419,6 +474,7 @@ impl Replies {
         } else {
             self.entries[last].next = key;
         }
+
         let entry = &mut self.entries[key];
         entry.previous = last;
         entry.next = NONE;
@@ -429,6 +485,7 @@ impl Replies {
         let list = entry.list as usize;
         let previous = entry.previous;
         let next = entry.next;
+
         match previous {
             NONE => self.lists[list].first = next,
             before => self.entries[before].next = next,
@@ -441,16 +498,14 @@ impl Replies {
 }
 
 fn entry_bytes(pending: &PendingResponse) -> usize {
-    let measurement = pending
-        .measurement
-        .as_deref()
-        .map_or(0, Measurement::memory_bytes);
-    let origin = pending.origin.as_ref();
-    let origin = origin.map_or(0, |origin| {
-        size_of::<RequestOrigin>() + origin.subject.len()
-    });
-    let remote_pull = pending.remote_pull.as_deref().map_or(0, <[u8]>::len);
-    RESPONSE_BYTES + pending.reply.len() + measurement + origin + remote_pull
+    let mut bytes = RESPONSE_BYTES + pending.reply.len();
+    if let Some(measurement) = &pending.measurement {
+        bytes += measurement.memory_bytes();
+    }
+    if let Some(origin) = &pending.origin {
+        bytes += size_of::<RequestOrigin>() + origin.subject.len();
+    }
+    bytes + pending.remote_pull.as_deref().map_or(0, <[u8]>::len)
 }
 
 /// Whether `subject` is the reply subject of a request that some shard measures.
