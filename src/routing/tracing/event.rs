@@ -133,6 +133,7 @@ pub(super) fn render(
         header,
         msgsize: size,
     };
+
     let mut event = Vec::with_capacity(512 + steps.len());
     event.extend_from_slice(b"{\"server\":");
     serde_json::to_writer(&mut event, server).expect("plain data turns into JSON");
@@ -141,6 +142,7 @@ pub(super) fn render(
     if hops > 0 {
         event.extend_from_slice(format!(",\"hops\":{hops}").as_bytes());
     }
+
     event.extend_from_slice(b",\"events\":[");
     event.extend_from_slice(steps);
     event.push(b']');

@@ -22,6 +22,20 @@ use trunkline_base::ids::{AccountId, ShardId, Slot};
 use trunkline_base::limits::TRACE_PART_BYTES_MAX;
 use trunkline_protocols::events::rfc3339;
 
+const NOT_SENT: &str = "Not delivered because remote does not support message tracing";
+const NOT_TRACED: &str = "Message delivered but remote does not support message tracing so no \
+                            trace event generated from there";
+
+/// The size of a step's JSON, excluding its strings.
+const STEP_BYTES: usize = 96;
+
+/// The initial weight of a message. Each copy takes 1/64 of the remainder, which leaves enough for
+/// all shards, including those that redirect the message.
+pub(super) const FULL_WEIGHT: u32 = 1 << 31;
+const SHARE_DIVISOR: u32 = 64;
+/// The minimum weight, which cannot be split for a copy.
+pub(super) const MIN_WEIGHT: u32 = 1;
+
 /// What happened to one traced message on this shard.
 #[derive(Debug)]
 pub struct Journal {
@@ -135,28 +149,17 @@ impl Watch for &mut Journal {
         envelope: Envelope<'_>,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
-        match self.split_weight() {
-            Some(ticket) => {
-                lanes.send_traced(
-                    to,
-                    ticket,
-                    envelope.uniform,
-                    envelope.shared,
-                    envelope.routing,
-                    picks,
-                );
-            }
+        let Envelope {
+            uniform,
+            shared,
+            routing,
+            ..
+        } = envelope;
+        if let Some(ticket) = self.split_weight() {
+            lanes.send_traced(to, ticket, uniform, shared, routing, picks);
+        } else if self.delivers() {
             // No weight is left. The copy is delivered, but its steps are not reported.
-            None if self.delivers() => {
-                lanes.send(
-                    to,
-                    envelope.uniform,
-                    envelope.shared,
-                    envelope.routing,
-                    picks,
-                );
-            }
-            None => {}
+            lanes.send(to, uniform, shared, routing, picks);
         }
     }
 
@@ -170,7 +173,12 @@ impl Watch for &mut Journal {
         allows_trace: bool,
         deliver: &mut dyn FnMut(Option<StreamTicket>) -> bool,
     ) {
-        let share = allows_trace.then(|| self.split_weight()).flatten();
+        let share = if allows_trace {
+            self.split_weight()
+        } else {
+            None
+        };
+
         // A trace-only message is sent to streams only to get their report.
         if share.is_some() || self.delivers() {
             let ticket = share.unwrap_or(TraceTicket {
@@ -184,19 +192,27 @@ impl Watch for &mut Journal {
                 return;
             }
         }
+
         self.record_delivery(None, subscription, None);
     }
 
     fn on_link_match(&mut self, link: &OpenLink, headers: &[u8]) -> ForwardAction {
-        let supports_tracing = link.has_traces && link.has_headers;
         let hop = next_hop_name(headers, link.number.0, link.kind == LinkKind::Spoke);
-        let headers = supports_tracing.then(|| with_hop(headers, &hop)).flatten();
-        let slot = link.id.slot;
+        let supports_tracing = link.has_traces && link.has_headers;
+        let headers = if supports_tracing {
+            with_hop(headers, &hop)
+        } else {
+            None
+        };
+
+        // The hop is named only if the other server will report on the message.
         let hop = headers.is_some().then_some(hop);
         self.hops += u32::from(hop.is_some());
         if self.reserve(STEP_BYTES + hop.as_ref().map_or(0, String::len)) {
+            let slot = link.id.slot;
             self.entries.push(JournalEntry::Link { slot, hop });
         }
+
         match headers {
             Some(headers) => ForwardAction::WithHeaders(headers),
             None if self.delivers() => ForwardAction::Unchanged,
@@ -209,17 +225,14 @@ impl Watch for &mut Journal {
         self.delivery_bytes_left = TRACE_PART_BYTES_MAX;
         for delivery in std::mem::take(&mut self.deliveries) {
             let (mut account, pattern) = interest.pattern_of_subscription(delivery.subscription);
+
             let mut is_visible = true;
             if let Some((importer, import)) = interest.import_of(delivery.subscription) {
                 account = importer;
                 is_visible = import.allow_trace;
-                let to = import.local_subject(subject);
-                if self.reserve(STEP_BYTES + to.len()) {
-                    let to = lossy_string(&to);
-                    self.entries
-                        .push(JournalEntry::StreamExport { account, to });
-                }
+                self.record_stream_import(importer, &import.local_subject(subject));
             }
+
             if let Some(slot) = delivery.slot
                 && is_visible
                 && self.reserve(STEP_BYTES + pattern.len() + delivery.group.len())
@@ -258,14 +271,13 @@ impl Journal {
         subscription: SubscriptionId,
         miss: Option<MissReason>,
     ) {
-        let remaining = self
-            .delivery_bytes_left
-            .checked_sub(STEP_BYTES + self.group.len());
-        let Some(remaining) = remaining else {
+        let bytes = STEP_BYTES + self.group.len();
+        if bytes > self.delivery_bytes_left {
             self.omitted += 1;
             return;
-        };
-        self.delivery_bytes_left = remaining;
+        }
+
+        self.delivery_bytes_left -= bytes;
         self.deliveries.push(Delivery {
             slot,
             subscription,
@@ -276,10 +288,12 @@ impl Journal {
 
     /// Reserves `bytes` for a step. If it does not fit, counts it as omitted and returns `false`.
     fn reserve(&mut self, bytes: usize) -> bool {
-        let remaining = self.entry_bytes_left.checked_sub(bytes);
-        self.omitted += usize::from(remaining.is_none());
-        self.entry_bytes_left = remaining.unwrap_or(self.entry_bytes_left);
-        remaining.is_some()
+        if bytes > self.entry_bytes_left {
+            self.omitted += 1;
+            return false;
+        }
+        self.entry_bytes_left -= bytes;
+        true
     }
 
     /// The number of recorded steps.
@@ -349,10 +363,11 @@ impl Journal {
     /// Splits off a share of the weight for a copy of the message. Returns `None` if too little is
     /// left.
     pub(super) fn split_weight(&mut self) -> Option<TraceTicket> {
-        let weight = match self.ticket.weight {
-            ..=MIN_WEIGHT => return None,
-            weight => (weight / SHARE_DIVISOR).max(MIN_WEIGHT),
-        };
+        if self.ticket.weight <= MIN_WEIGHT {
+            return None;
+        }
+
+        let weight = (self.ticket.weight / SHARE_DIVISOR).max(MIN_WEIGHT);
         self.ticket.weight -= weight;
         Some(TraceTicket {
             weight,
@@ -369,6 +384,7 @@ impl Journal {
         let ts = &*rfc3339(self.timestamp);
         let mut steps = Vec::new();
         let mut step_count = 0;
+
         for entry in &self.entries {
             let len_before = steps.len();
             self.write_entry(entry, ts, accounts, describe_connection, &mut steps);
@@ -379,6 +395,7 @@ impl Journal {
             }
             step_count += 1;
         }
+
         RenderedSteps {
             steps,
             step_count,
@@ -484,20 +501,6 @@ fn miss_text(miss: MissReason) -> &'static str {
 fn lossy_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
-
-const NOT_SENT: &str = "Not delivered because remote does not support message tracing";
-const NOT_TRACED: &str = "Message delivered but remote does not support message tracing so no \
-                            trace event generated from there";
-
-/// The size of a step's JSON, excluding its strings.
-const STEP_BYTES: usize = 96;
-
-/// The initial weight of a message. Each copy takes 1/64 of the remainder, which leaves enough for
-/// all shards, including those that redirect the message.
-pub(super) const FULL_WEIGHT: u32 = 1 << 31;
-const SHARE_DIVISOR: u32 = 64;
-/// The minimum weight, which cannot be split for a copy.
-pub(super) const MIN_WEIGHT: u32 = 1;
 
 #[cfg(test)]
 mod tests {

@@ -153,11 +153,15 @@ impl Traces {
             self.pending.len() < TRACES_WAITING_MAX && bytes <= TRACES_WAITING_BYTES_MAX;
         self.pending_bytes = bytes;
         self.incomplete_count += u64::from(!has_capacity);
+
+        // Without capacity, the trace gets a weight that cannot be split, so it never waits for
+        // another shard.
         let outstanding_weight = if has_capacity {
             journal::FULL_WEIGHT
         } else {
             journal::MIN_WEIGHT
         };
+
         let account = traced.account;
         let trace_only = traced.trace_only;
         let started_at = self.wall.at(now);
@@ -170,6 +174,7 @@ impl Traces {
             hops: 0,
             outstanding_weight,
         });
+
         let ticket = TraceTicket {
             number,
             weight: outstanding_weight,
@@ -225,17 +230,20 @@ impl Traces {
     /// matched.
     pub fn report_stream(
         &mut self,
-        StreamTicket { origin, ticket }: StreamTicket,
+        stream_ticket: StreamTicket,
         step: Option<StreamStep>,
         router: &mut Router,
     ) {
-        if ticket.weight > 0 {
-            let mut journal = self.journal_for(origin, ticket, router.now());
-            if let Some(step) = step {
-                journal.record_stream_step(step);
-            }
-            self.queue_journal(journal, router);
+        let StreamTicket { origin, ticket } = stream_ticket;
+        if ticket.weight == 0 {
+            return;
         }
+
+        let mut journal = self.journal_for(origin, ticket, router.now());
+        if let Some(step) = step {
+            journal.record_stream_step(step);
+        }
+        self.queue_journal(journal, router);
     }
 
     /// The number of traces waiting for reports.
@@ -292,6 +300,7 @@ impl Traces {
         };
         trace.outstanding_weight -= report.weight;
         let is_complete = trace.outstanding_weight == 0;
+
         // The last report is exempt from the limit, because the trace is removed immediately
         // afterwards.
         let fits =
@@ -300,6 +309,7 @@ impl Traces {
         if !is_complete {
             return None;
         }
+
         let trace = self.pending.remove(report.number)?;
         self.pending_bytes -= trace.traced.bytes() + trace.steps.len();
         self.incomplete_count += u64::from(trace.omitted > 0);
@@ -310,19 +320,17 @@ impl Traces {
         let time = rfc3339(self.wall.at(router.now()));
         let server = EventServer::new(server, self.event_sequence.next_number(), &time);
         let steps = trace.all_steps(router.interest.accounts());
-        let Trace {
-            traced,
-            omitted,
-            hops,
-            ..
-        } = trace;
+        let traced = trace.traced;
+        let Trace { hops, omitted, .. } = trace;
         let mut body = event::render(&server, &traced.headers, traced.size, &steps, hops, omitted);
+
         let mut headers = Vec::new();
         if let Some(encoding) = traced.encoding {
             let used_encoding;
             (body, used_encoding) = encoding.apply(body, TRACE_COMPRESSED_BYTES_MAX);
             headers = headers::with(b"", CONTENT_ENCODING, used_encoding.name().as_bytes());
         }
+
         TraceEvent {
             account: traced.account,
             destination: traced.destination,
@@ -336,11 +344,12 @@ impl TracedMessage {
     /// The memory that a trace of this message uses.
     fn bytes(&self) -> usize {
         let text = |text: &String| size_of::<String>() + text.len();
-        let headers = self.headers.iter();
-        let headers =
-            headers.map(|(name, values)| text(name) + values.iter().map(text).sum::<usize>());
-        let texts = self.destination.len() + self.subject.len() + self.connection.name.len();
-        size_of::<Trace>() + texts + headers.sum::<usize>()
+        let mut bytes = size_of::<Trace>();
+        bytes += self.destination.len() + self.subject.len() + self.connection.name.len();
+        for (name, values) in &self.headers {
+            bytes += text(name) + values.iter().map(text).sum::<usize>();
+        }
+        bytes
     }
 }
 
@@ -354,6 +363,7 @@ impl Trace {
             self.omitted += report.step_count as usize;
             return 0;
         }
+
         if !self.steps.is_empty() && !report.steps.is_empty() {
             self.steps.push(b',');
         }
@@ -361,24 +371,21 @@ impl Trace {
         self.steps.len() - len_before
     }
 
+    /// The steps of the event as comma-separated JSON: the ingress, then the reported ones.
     fn all_steps(&self, accounts: &Accounts) -> Vec<u8> {
         let mut steps = Vec::with_capacity(self.steps.len() + 256);
-        let TracedMessage {
-            account,
-            connection,
-            subject,
-            ..
-        } = &self.traced;
+        let connection = &self.traced.connection;
         let ingress = TraceStep::Ingress {
             ts: &rfc3339(self.started_at),
             kind: connection.kind(),
             cid: connection.number,
             name: &connection.name,
-            account: accounts.name(*account),
-            subject,
+            account: accounts.name(self.traced.account),
+            subject: &self.traced.subject,
             error: &self.error,
         };
         ingress.write(&mut steps);
+
         if !self.steps.is_empty() {
             steps.push(b',');
             steps.extend_from_slice(&self.steps);

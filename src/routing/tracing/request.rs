@@ -52,6 +52,7 @@ impl TraceRequest {
     /// the first [`TRACE_HEADERS_BYTES_MAX`].
     pub fn read(block: &[u8]) -> Option<TraceRequest> {
         let block = &block[..block.len().min(TRACE_HEADERS_BYTES_MAX)];
+
         let mut destination = None;
         let mut has_sampled_context = false;
         let mut headers: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -67,6 +68,7 @@ impl TraceRequest {
             let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
             headers.entry(text(name)).or_default().push(text(value));
         }
+
         (destination.is_some() || has_sampled_context).then_some(TraceRequest {
             destination,
             headers,
@@ -108,17 +110,17 @@ pub fn is_server_subject(subject: &[u8], is_system: bool) -> bool {
 /// link's number. An inbound leaf node may have the same number as a route, so its number gets a
 /// leading zero.
 pub(super) fn next_hop_name(block: &[u8], number: u64, is_accepted_leaf: bool) -> String {
+    let mut name = String::new();
     let mut headers = entries(block.strip_prefix(FIRST_LINE).unwrap_or_default());
-    let previous_hop = headers
-        .find(|(name, _)| *name == HOP.as_bytes())
-        .map(|(_, value)| value);
-    let is_hop =
-        |it: &&[u8]| it.len() <= HOP_BYTES_MAX && it.iter().all(|it| b".0123456789".contains(it));
-    let previous_hop = previous_hop
-        .filter(is_hop)
-        .map(|it| format!("{}.", String::from_utf8_lossy(it)));
+    if let Some((_, previous)) = headers.find(|(header, _)| *header == HOP.as_bytes())
+        && previous.len() <= HOP_BYTES_MAX
+        && previous.iter().all(|byte| b".0123456789".contains(byte))
+    {
+        name = format!("{}.", String::from_utf8_lossy(previous));
+    }
+
     let zero = if is_accepted_leaf { "0" } else { "" };
-    format!("{}{zero}{number}", previous_hop.unwrap_or_default())
+    format!("{name}{zero}{number}")
 }
 
 /// The headers to send to the server behind the link `hop`. Returns `None` if they would not
@@ -146,18 +148,20 @@ fn may_have_context(block: &[u8]) -> bool {
 /// Iterates over header names and values, skipping empty ones. Stops at the first line that is not
 /// a header.
 fn entries(mut rest: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
-    let next = move || {
+    std::iter::from_fn(move || {
         let colon = memchr::memchr(b':', rest)?;
         let name = &rest[..colon];
+
+        // The value runs to the end of the line, without blanks at either end.
         let after_colon = &rest[colon + 1..];
         let start = after_colon.iter().position(|byte| !is_blank(*byte))?;
-        let after_colon = &after_colon[start..];
-        let len = memchr::memmem::find(after_colon, b"\r\n")?;
-        rest = &after_colon[len + 2..];
-        let end = after_colon[..len].iter().rposition(|byte| !is_blank(*byte));
-        Some((name, &after_colon[..end.map_or(0, |last| last + 1)]))
-    };
-    std::iter::from_fn(next).filter(|(name, value)| !name.is_empty() && !value.is_empty())
+        let value = &after_colon[start..];
+        let len = memchr::memmem::find(value, b"\r\n")?;
+        rest = &value[len + 2..];
+        let last = value[..len].iter().rposition(|byte| !is_blank(*byte));
+        Some((name, &value[..last.map_or(0, |last| last + 1)]))
+    })
+    .filter(|(name, value)| !name.is_empty() && !value.is_empty())
 }
 
 fn is_blank(byte: u8) -> bool {
@@ -171,11 +175,9 @@ fn is_sampled(context: &[u8]) -> bool {
     let (Some(flags), None) = (parts.nth(3), parts.next()) else {
         return false;
     };
-    let flags = std::str::from_utf8(flags)
-        .ok()
-        .filter(|text| text.len() == 2);
-    let number = flags.and_then(|text| i8::from_str_radix(text, 16).ok());
-    number.is_some_and(|flags| flags & 1 == 1)
+    flags.len() == 2
+        && std::str::from_utf8(flags)
+            .is_ok_and(|text| i8::from_str_radix(text, 16).is_ok_and(|flags| flags & 1 == 1))
 }
 
 #[cfg(test)]
