@@ -21,6 +21,11 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{Destination, Mappings};
 use trunkline_configuration::model::{self, ImportKind};
 
+enum CompiledImport {
+    Stream(StreamImport),
+    Service(ServiceImport),
+}
+
 impl Accounts {
     /// Compiles all accounts of a server. The index of an account is its [`AccountId`].
     ///
@@ -65,15 +70,11 @@ impl Accounts {
         &self,
         accounts: &'a [model::Account],
     ) -> Vec<(AccountId, &'a model::Account)> {
-        let numbered = accounts.iter().enumerate();
-        let numbered =
-            numbered.filter_map(|(index, account)| Some((AccountId::from_index(index)?, account)));
-        let is_unchanged = |id: AccountId, account: &model::Account| {
-            self.get(id)
-                .is_some_and(|previous| *previous.model == *account)
-        };
-        numbered
-            .filter(|(id, account)| !is_unchanged(*id, account))
+        accounts
+            .iter()
+            .enumerate()
+            .filter_map(|(index, account)| Some((AccountId::from_index(index)?, account)))
+            .filter(|(id, account)| self.get(*id).is_none_or(|old| *old.model != **account))
             .collect()
     }
 
@@ -90,6 +91,8 @@ impl Accounts {
         let mut next = self.clone();
         next.version = self.version.wrapping_add(1);
         next.upcoming_names = Arc::default();
+
+        // Compile all but the imports, and find the accounts whose imports are affected.
         let changed: BTreeSet<AccountId> = changes.iter().map(|(id, _)| *id).collect();
         let mut to_recompile_imports = changed.clone();
         for (id, model) in changes {
@@ -101,14 +104,17 @@ impl Accounts {
                 next.by_name.insert_mut(account.name.as_str().into(), *id);
             }
             next.accounts.set(id.index(), account);
+
             if exports_changed && let Some(importers) = self.importers.get(id.index()) {
                 to_recompile_imports.extend(importers.accounts());
             }
             if exports_changed && *id == self.system && self.exports_jetstream() {
                 // Any account may import the JetStream API from the system account.
-                to_recompile_imports.extend(self.iter_from(AccountId::GLOBAL).map(|(id, _)| id));
+                to_recompile_imports.extend(self.iter().map(|(id, _)| id));
             }
         }
+
+        // All exports are known, so imports can be resolved in any order.
         for id in to_recompile_imports {
             let Some(account) = next.get(id) else {
                 continue;
@@ -120,6 +126,7 @@ impl Accounts {
                 account.services = Arc::new(services);
             }
         }
+
         update_importers(
             &mut next.importers,
             &self.accounts,
@@ -137,26 +144,15 @@ impl Accounts {
         model: &model::Account,
         previous: Option<&Account>,
     ) -> Result<Account, AccountError> {
-        let unchanged = previous.filter(|previous| previous.model.mappings == model.mappings);
-        let mappings = match unchanged {
-            Some(previous) => Arc::clone(&previous.mappings),
-            None => Arc::new(mappings(model, self.cluster.as_deref())?),
+        let mappings = match previous {
+            Some(old) if old.model.mappings == model.mappings => Arc::clone(&old.mappings),
+            _ => Arc::new(mappings(model, self.cluster.as_deref())?),
         };
-        let unchanged = previous.filter(|previous| previous.model.exports == model.exports);
-        let exports = match unchanged {
-            Some(previous) => Arc::clone(&previous.exports),
-            None => {
-                let mut exports = Exports::new(model, self.version);
-                if id == self.system && self.system_services.is_some() {
-                    let services = SystemServices::new(id, &mut exports, self.has_routes());
-                    self.system_services = Some(Arc::new(services));
-                }
-                if id == self.system && self.exports_jetstream() {
-                    jetstream_api::add_api_export(&mut exports);
-                }
-                Arc::new(exports)
-            }
+        let exports = match previous {
+            Some(old) if old.model.exports == model.exports => Arc::clone(&old.exports),
+            _ => Arc::new(self.compile_exports(id, model)),
         };
+
         Ok(Account {
             name: model.name.clone(),
             limits: model.limits,
@@ -167,13 +163,23 @@ impl Accounts {
             jetstream: model.jetstream,
             model: Arc::new(model.clone()),
             exports,
-            leafnodes: previous
-                .map(|previous| Arc::clone(&previous.leafnodes))
-                .unwrap_or_default(),
-            connections: previous
-                .map(|previous| Arc::clone(&previous.connections))
-                .unwrap_or_default(),
+            leafnodes: previous.map_or_default(|old| Arc::clone(&old.leafnodes)),
+            connections: previous.map_or_default(|old| Arc::clone(&old.connections)),
         })
+    }
+
+    /// Compiles an account's exports. Those of the system account include the built-in services,
+    /// whose shared imports are replaced to match.
+    fn compile_exports(&mut self, id: AccountId, model: &model::Account) -> Exports {
+        let mut exports = Exports::new(model, self.version);
+        if id == self.system && self.system_services.is_some() {
+            let services = SystemServices::new(id, &mut exports, self.has_routes());
+            self.system_services = Some(Arc::new(services));
+        }
+        if id == self.system && self.exports_jetstream() {
+            jetstream_api::add_api_export(&mut exports);
+        }
+        exports
     }
 
     fn compile_imports(
@@ -183,44 +189,51 @@ impl Accounts {
     ) -> Result<(Vec<Arc<StreamImport>>, ServiceImports), AccountError> {
         let mut streams = Vec::new();
         let mut services = ServiceImports::default();
-        let mut add_import = |import: &model::Import| {
-            let to_error = |reason: &str| AccountError::in_import(account, import, reason);
-            let exporter = self.get(import.from);
-            let exporter = exporter.ok_or_else(|| to_error("there is no such account"))?;
-            let exports = &exporter.exports;
-            match &import.kind {
-                ImportKind::Stream { to } => {
-                    if !exports.allows_stream_import(&import.subject, importer, &account.name) {
-                        return Err(to_error("the stream is not exported to this account"));
-                    }
-                    let stream = StreamImport::compile(import, to.as_deref());
-                    let stream = stream.map_err(|error| to_error(&error.to_string()))?;
-                    streams.push(Arc::new(stream));
-                }
-                ImportKind::Service { to, share } => {
-                    let export = exports.service_for(&import.subject, importer, &account.name);
-                    let export = export
-                        .ok_or_else(|| to_error("the service is not exported to this account"))?;
-                    let export = ExportId::new(import.from, export, exports);
-                    let service = ServiceImport::compile(import, to.as_deref(), *share, export);
-                    services.add(service.map_err(|error| to_error(&error.to_string()))?);
-                }
-            }
-            Ok(())
-        };
         for import in &account.imports {
-            let added = add_import(import);
-            match account.token {
+            match self.compile_import(importer, &account.name, import) {
+                Ok(CompiledImport::Stream(stream)) => streams.push(Arc::new(stream)),
+                Ok(CompiledImport::Service(service)) => services.add(service),
                 // The account comes from a JWT, so the account loader has already validated the
                 // import. A bug in the loader must not break other accounts.
-                Some(_) => debug_assert!(added.is_ok(), "{added:?}"),
-                None => added?,
+                Err(reason) if account.token.is_some() => debug_assert!(false, "{reason}"),
+                Err(reason) => return Err(AccountError::in_import(account, import, &reason)),
             }
         }
+
         if let Some(import) = self.jetstream_import(importer, account, &services) {
             services.add(import);
         }
         Ok((streams, services))
+    }
+
+    /// Compiles one import of the account `importer`, which is named `name`. The error is the
+    /// reason why the import is invalid.
+    fn compile_import(
+        &self,
+        importer: AccountId,
+        name: &str,
+        import: &model::Import,
+    ) -> Result<CompiledImport, String> {
+        let exporter = self.get(import.from).ok_or("there is no such account")?;
+        let exports = &exporter.exports;
+
+        let compiled = match &import.kind {
+            ImportKind::Stream { to } => {
+                if !exports.allows_stream_import(&import.subject, importer, name) {
+                    return Err("the stream is not exported to this account".to_owned());
+                }
+                StreamImport::compile(import, to.as_deref()).map(CompiledImport::Stream)
+            }
+            ImportKind::Service { to, share } => {
+                let Some(index) = exports.service_for(&import.subject, importer, name) else {
+                    return Err("the service is not exported to this account".to_owned());
+                };
+                let export = ExportId::new(import.from, index, exports);
+                ServiceImport::compile(import, to.as_deref(), *share, export)
+                    .map(CompiledImport::Service)
+            }
+        };
+        compiled.map_err(|error| error.to_string())
     }
 }
 

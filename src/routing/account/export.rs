@@ -3,13 +3,15 @@
 use std::time::Duration;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{covers, tokens};
-use trunkline_configuration::model::{self, Export, ExportKind, ResponseKind, ServiceLatency};
+use trunkline_configuration::model::{
+    self, Export, ExportKind, RESPONSE_THRESHOLD, ResponseKind, ServiceLatency,
+};
 
 /// The exports of one account.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Exports {
     streams: Vec<ExportRule>,
-    services: Vec<(ExportRule, ServiceExport)>,
+    services: Vec<ServiceEntry>,
     /// Index of the first service added by the server. Earlier ones are configured by the operator.
     first_builtin: usize,
     /// The version of [`Accounts`](super::Accounts) in which these exports were compiled.
@@ -34,6 +36,12 @@ pub struct ServiceExport {
     pub allow_trace: bool,
 }
 
+#[derive(Clone, Debug)]
+struct ServiceEntry {
+    rule: ExportRule,
+    options: ServiceExport,
+}
+
 /// A pattern, and the accounts that may import it.
 #[derive(Clone, Debug)]
 struct ExportRule {
@@ -51,6 +59,7 @@ impl Exports {
             version,
             ..Exports::default()
         };
+
         for export in &account.exports {
             let rule = ExportRule::new(export);
             match &export.kind {
@@ -60,16 +69,17 @@ impl Exports {
                     response_threshold,
                     latency,
                 } => {
-                    let service = ServiceExport {
+                    let options = ServiceExport {
                         responses: *responses,
                         response_threshold: *response_threshold,
                         latency: latency.clone(),
                         allow_trace: export.allow_trace,
                     };
-                    exports.services.push((rule, service));
+                    exports.services.push(ServiceEntry { rule, options });
                 }
             }
         }
+
         exports.first_builtin = exports.services.len();
         exports
     }
@@ -113,33 +123,41 @@ impl Exports {
         &mut self,
         subject: &str,
         account_token_position: usize,
-        service: ServiceExport,
+        responses: ResponseKind,
     ) -> usize {
-        if let Some((index, _)) = find_rule(self.services.iter().map(|(rule, _)| rule), subject) {
+        if let Some((index, _)) = find_rule(self.services.iter().map(|entry| &entry.rule), subject)
+        {
             return index;
         }
+
         let rule = ExportRule {
             subject: subject.to_owned(),
             accounts: None,
             account_token_position,
         };
-        self.services.push((rule, service));
+        let options = ServiceExport {
+            responses,
+            response_threshold: RESPONSE_THRESHOLD,
+            latency: None,
+            allow_trace: false,
+        };
+        self.services.push(ServiceEntry { rule, options });
         self.services.len() - 1
     }
 
     /// Whether the server has added a service with exactly this subject.
     pub(super) fn has_builtin(&self, subject: &str) -> bool {
-        let mut added = self.services[self.first_builtin..].iter();
-        added.any(|(rule, _)| rule.subject == subject)
+        let added = &self.services[self.first_builtin..];
+        added.iter().any(|entry| entry.rule.subject == subject)
     }
 
     /// Looks up a service export. Returns `None` if the exports have changed since `id` was
     /// created.
     pub(super) fn service(&self, id: ExportId) -> Option<&ServiceExport> {
-        let service = self.services.get(id.index);
-        service
-            .filter(|_| id.version == self.version)
-            .map(|(_, service)| service)
+        if id.version != self.version {
+            return None;
+        }
+        self.services.get(id.index).map(|entry| &entry.options)
     }
 }
 
@@ -183,18 +201,19 @@ impl ExportRule {
             let token = tokens(subject.as_bytes()).nth(token_index);
             return subject != self.subject && token == Some(importer_name.as_bytes());
         }
+
         let accounts = self.accounts.as_ref();
         accounts.is_none_or(|accounts| accounts.contains(&importer))
     }
 }
 
 fn find_allowed_service(
-    services: &[(ExportRule, ServiceExport)],
+    services: &[ServiceEntry],
     subject: &str,
     importer: AccountId,
     importer_name: &str,
 ) -> Option<usize> {
-    let (index, rule) = find_rule(services.iter().map(|(rule, _)| rule), subject)?;
+    let (index, rule) = find_rule(services.iter().map(|entry| &entry.rule), subject)?;
     rule.allows(subject, importer, importer_name)
         .then_some(index)
 }
@@ -204,12 +223,7 @@ fn find_rule<'a>(
     rules: impl Iterator<Item = &'a ExportRule> + Clone,
     subject: &str,
 ) -> Option<(usize, &'a ExportRule)> {
-    let exact = rules
-        .clone()
-        .enumerate()
-        .find(|(_, rule)| rule.subject == subject);
-    exact.or_else(|| {
-        let covers = |rule: &ExportRule| covers(rule.subject.as_bytes(), subject.as_bytes());
-        rules.enumerate().find(|(_, rule)| covers(rule))
-    })
+    let mut rules = rules.enumerate();
+    let exact = rules.clone().find(|(_, rule)| rule.subject == subject);
+    exact.or_else(|| rules.find(|(_, rule)| covers(rule.subject.as_bytes(), subject.as_bytes())))
 }

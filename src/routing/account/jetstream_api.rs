@@ -6,25 +6,19 @@
 //! including a leaf node that uses its hub's JetStream. A server that stores streams handles
 //! requests in their own accounts.
 
-use super::export::{ExportId, Exports, ServiceExport};
+use super::export::{ExportId, Exports};
 use super::service::{ServiceImport, ServiceImports};
 use super::{Account, Accounts, ClusterRole};
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::matches;
-use trunkline_configuration::model::{self, RESPONSE_THRESHOLD, ResponseKind};
+use trunkline_configuration::model::{self, ResponseKind};
 
 const API_SUBJECT: &str = "$JS.API.>";
 const ACCOUNT_INFO: &[u8] = b"$JS.API.INFO";
 
 /// Adds the API to the exports of the system account.
 pub(super) fn add_api_export(exports: &mut Exports) {
-    let service = ServiceExport {
-        responses: ResponseKind::Singleton,
-        response_threshold: RESPONSE_THRESHOLD,
-        latency: None,
-        allow_trace: false,
-    };
-    exports.add_service(API_SUBJECT, 0, service);
+    exports.add_service(API_SUBJECT, 0, ResponseKind::Singleton);
 }
 
 impl Account {
@@ -51,16 +45,18 @@ impl Accounts {
         account: &model::Account,
         explicit: &ServiceImports,
     ) -> Option<ServiceImport> {
-        let is_api_import = |import: &ServiceImport| {
-            import.from == self.system && import.local_pattern() == API_SUBJECT.as_bytes()
-        };
         let uses_remote_jetstream =
             self.cluster_role == ClusterRole::Plain || self.uses_hub_jetstream;
-        let is_needed =
-            uses_remote_jetstream && id != self.system && self.has_jetstream(id, account);
-        if !is_needed || explicit.iter().any(is_api_import) {
+        if !uses_remote_jetstream || id == self.system || !self.has_jetstream(id, account) {
             return None;
         }
+        let is_explicit = explicit.iter().any(|import| {
+            import.from == self.system && import.local_pattern() == API_SUBJECT.as_bytes()
+        });
+        if is_explicit {
+            return None;
+        }
+
         let exports = &self.get(self.system)?.exports;
         let export = exports.any_service_for(API_SUBJECT, id, &account.name)?;
         let export = ExportId::new(self.system, export, exports);
@@ -73,10 +69,13 @@ impl Accounts {
             // Also true if the account only has limits for replicated streams.
             return token.claims.claims.limits.has_jetstream();
         }
-        let is_configured = |(other, account): (AccountId, &Account)| {
-            other > AccountId::SYSTEM && other != self.system && !account.model.is_removed
-        };
-        let is_only_account = || !self.iter_from(AccountId::GLOBAL).any(is_configured);
-        account.jetstream.is_some() || id == AccountId::GLOBAL && is_only_account()
+        account.jetstream.is_some() || id == AccountId::GLOBAL && !self.has_configured_accounts()
+    }
+
+    /// Whether there is an account other than the global and system accounts.
+    fn has_configured_accounts(&self) -> bool {
+        self.iter().any(|(id, account)| {
+            id > AccountId::SYSTEM && id != self.system && !account.model.is_removed
+        })
     }
 }

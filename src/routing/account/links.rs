@@ -11,16 +11,23 @@ use trunkline_base::ids::AccountId;
 /// order of changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Importers {
-    /// The stream imports, as the importing account and an index into its `streams`.
-    pub(super) streams: Vec<(AccountId, usize)>,
+    pub(super) streams: Vec<StreamImportId>,
     /// The accounts with service imports.
     pub(super) services: Vec<AccountId>,
+}
+
+/// Identifies a stream import.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct StreamImportId {
+    pub(super) importer: AccountId,
+    /// An index into the importer's [`Account::stream_imports`].
+    pub(super) index: usize,
 }
 
 impl Importers {
     /// All accounts that import something.
     pub(super) fn accounts(&self) -> impl Iterator<Item = AccountId> {
-        let streams = self.streams.iter().map(|(importer, _)| *importer);
+        let streams = self.streams.iter().map(|id| id.importer);
         streams.chain(self.services.iter().copied())
     }
 }
@@ -36,48 +43,41 @@ pub(super) fn update_importers(
     // The changed accounts' current imports, grouped by exporter so that each list changes only
     // once.
     let mut additions: BTreeMap<AccountId, Importers> = BTreeMap::new();
-    for importer in changed {
+    for &importer in changed {
         // Include the former exporters, so that stale entries are removed from their lists.
-        for exporter in old_accounts
-            .get(importer.index())
-            .into_iter()
-            .flat_map(exporters)
-        {
-            additions.entry(exporter).or_default();
+        if let Some(old) = old_accounts.get(importer.index()) {
+            for exporter in exporters(old) {
+                additions.entry(exporter).or_default();
+            }
         }
+
         let Some(account) = new_accounts.get(importer.index()) else {
             continue;
         };
         for (index, stream) in account.stream_imports.iter().enumerate() {
-            let exporter_additions = additions.entry(stream.from).or_default();
-            exporter_additions.streams.push((*importer, index));
+            let added = additions.entry(stream.from).or_default();
+            added.streams.push(StreamImportId { importer, index });
         }
-        let services: BTreeSet<AccountId> = account
-            .services
-            .iter()
-            .map(|service| service.from)
-            .collect();
-        for exporter in services {
-            additions
-                .entry(exporter)
-                .or_default()
-                .services
-                .push(*importer);
+        for service in account.services.iter() {
+            let added = additions.entry(service.from).or_default();
+            if added.services.last() != Some(&importer) {
+                added.services.push(importer);
+            }
         }
     }
+
+    // In each of these lists, replace the entries of the changed accounts.
     for (exporter, added) in additions {
         let old = importers.get(exporter.index());
         let mut merged = old.cloned().unwrap_or_default();
-        merged
-            .streams
-            .retain(|(importer, _)| !changed.contains(importer));
-        merged
-            .services
-            .retain(|importer| !changed.contains(importer));
+        merged.streams.retain(|id| !changed.contains(&id.importer));
+        merged.services.retain(|id| !changed.contains(id));
         merged.streams.extend(added.streams);
         merged.services.extend(added.services);
         merged.streams.sort_cold();
         merged.services.sort_cold();
+
+        // An unchanged list stays shared with the previous version.
         if old != Some(&merged) {
             importers.set(exporter.index(), merged);
         }

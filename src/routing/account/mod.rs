@@ -164,14 +164,14 @@ impl Accounts {
         &self,
         exporter: AccountId,
     ) -> impl Iterator<Item = (AccountId, &StreamImport)> {
-        let importers = self.importers.get(exporter.index());
-        let streams = importers
+        self.importers
+            .get(exporter.index())
             .into_iter()
-            .flat_map(|importers| &importers.streams);
-        streams.filter_map(|(importer, index)| {
-            let stream = self.get(*importer)?.stream_imports.get(*index)?;
-            Some((*importer, &**stream))
-        })
+            .flat_map(|importers| &importers.streams)
+            .filter_map(|id| {
+                let stream = self.get(id.importer)?.stream_imports.get(id.index)?;
+                Some((id.importer, &**stream))
+            })
     }
 
     /// Looks up a service export. Returns `None` if the account's exports have changed since `id`
@@ -197,11 +197,11 @@ impl Accounts {
 
     /// Whether an account has the same stream imports in both versions.
     pub fn has_same_stream_imports(&self, other_version: &Accounts, account: AccountId) -> bool {
-        let [ours, other_version] = [self, other_version].map(|accounts| {
+        let [ours, theirs] = [self, other_version].map(|accounts| {
             let account = accounts.get(account).into_iter();
             account.flat_map(|account| account.model.stream_imports())
         });
-        ours.eq(other_version)
+        ours.eq(theirs)
     }
 
     /// Iterates over all accounts and their IDs.
@@ -268,14 +268,12 @@ impl Account {
 
     /// Counts a new leaf node. Returns `false` if the account is at its limit.
     pub fn admit_leaf(&self) -> bool {
-        self.leafnodes
-            .try_admit(self.leafnodes.local_limit(self.limits.leafnodes_max))
+        self.leafnodes.try_admit(self.leafnodes_max())
     }
 
     /// Like [`Account::shed_excess`], for leaf nodes.
     pub fn shed_excess_leaf(&self) -> bool {
-        self.leafnodes
-            .shed_excess(self.leafnodes.local_limit(self.limits.leafnodes_max))
+        self.leafnodes.shed_excess(self.leafnodes_max())
     }
 
     pub fn release_leaf(&self) {
@@ -300,7 +298,7 @@ impl Account {
 
     /// The number of local leaf nodes in excess of the limit.
     pub fn excess_leafnodes(&self) -> u32 {
-        let max = self.leafnodes.local_limit(self.limits.leafnodes_max);
+        let max = self.leafnodes_max();
         max.map_or(0, |max| self.leafnodes().saturating_sub(max))
     }
 
@@ -311,5 +309,9 @@ impl Account {
 
     fn connections_max(&self) -> Option<u32> {
         self.connections.local_limit(self.limits.connections_max)
+    }
+
+    fn leafnodes_max(&self) -> Option<u32> {
+        self.leafnodes.local_limit(self.limits.leafnodes_max)
     }
 }

@@ -109,6 +109,7 @@ impl ServiceImport {
         let local_pattern = to.unwrap_or(&import.subject);
         let exporter_pattern = unnumber_wildcards(&import.subject);
         let is_literal = Pattern::new(exporter_pattern.as_bytes()).is_some_and(Pattern::is_literal);
+
         let mapping = if is_literal {
             SubjectMapping::Literal
         } else if local_pattern == import.subject {
@@ -121,6 +122,7 @@ impl ServiceImport {
                 Transform::compile_strict(&exporter_pattern, &number_wildcards(local_pattern))?;
             SubjectMapping::Transformed(reversed(&to_local, local_pattern)?)
         };
+
         Ok(ServiceImport {
             from: import.from,
             export,

@@ -41,6 +41,7 @@ impl StreamImport {
         let exporter_pattern = import.subject.as_str();
         let to = to.unwrap_or(exporter_pattern);
         let is_literal = Pattern::new(exporter_pattern.as_bytes()).is_some_and(Pattern::is_literal);
+
         let mapping = if to == exporter_pattern {
             SubjectMapping::Same
         } else if is_literal {
@@ -53,6 +54,7 @@ impl StreamImport {
                 to_exporter,
             }
         };
+
         Ok(StreamImport {
             from: import.from,
             allow_trace: import.allow_trace,
@@ -99,11 +101,6 @@ impl StreamImport {
                 to_local.rewrite(subject, &mut no_random).into()
             }
         }
-    }
-
-    /// Whether messages keep their subject when they cross into the importing account.
-    pub fn keeps_subjects(&self) -> bool {
-        matches!(self.mapping, SubjectMapping::Same)
     }
 }
 

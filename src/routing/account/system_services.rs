@@ -12,7 +12,7 @@
 //! - All accounts share one list of imports, which is only searched for subjects that start with
 //!   `$`.
 
-use super::export::{ExportId, Exports, ServiceExport};
+use super::export::{ExportId, Exports};
 use super::service::ServiceImport;
 use super::{Account, Accounts};
 use std::sync::Arc;
@@ -23,11 +23,19 @@ use trunkline_configuration::model::{self, RESPONSE_THRESHOLD, ResponseKind};
 /// The imports shared by all accounts. They are numbered from [`FIRST_IMPORT_NUMBER`], above any of
 /// an account's own imports.
 #[derive(Debug)]
-pub(super) struct SystemServices(Vec<(&'static Service, ServiceImport)>);
+pub(super) struct SystemServices(Vec<SharedImport>);
+
+/// The import of one of a service's `local_subjects`.
+#[derive(Debug)]
+struct SharedImport {
+    service: &'static Service,
+    local_subject: &'static str,
+    import: ServiceImport,
+}
 
 /// A service of the system account.
 #[derive(Debug)]
-pub(super) struct Service {
+struct Service {
     /// The subject in the system account, with a wildcard for the requesting account's name.
     export_subject: &'static str,
     responses: ResponseKind,
@@ -37,6 +45,13 @@ pub(super) struct Service {
     local_subjects: &'static [&'static str],
     /// Whether the requesting client's identity is shared with the service.
     share: bool,
+}
+
+impl Service {
+    /// Whether `/accountz` lists the service.
+    fn is_listed(&self) -> bool {
+        !matches!(self.local_subjects, [SILENCE | HISTORY | LIST])
+    }
 }
 
 static SERVICES: [Service; 8] = [
@@ -118,26 +133,22 @@ impl SystemServices {
         is_clustered: bool,
     ) -> SystemServices {
         let mut imports = Vec::new();
-        for service in SERVICES
-            .iter()
-            .filter(|entry| is_clustered || entry.local_subjects != [FLUSH])
-        {
-            let export = exports.add_service(
-                service.export_subject,
-                service.account_token_position,
-                ServiceExport {
-                    responses: service.responses,
-                    response_threshold: RESPONSE_THRESHOLD,
-                    latency: None,
-                    allow_trace: false,
-                },
-            );
-            let export = ExportId::new(system, export, exports);
-            imports.extend(service.local_subjects.iter().map(|local| {
-                let import =
-                    ServiceImport::shared(local, service.export_subject, service.share, export);
-                (service, import)
-            }));
+        for service in &SERVICES {
+            if !is_clustered && service.local_subjects == [FLUSH] {
+                continue;
+            }
+
+            let subject = service.export_subject;
+            let index =
+                exports.add_service(subject, service.account_token_position, service.responses);
+            let export = ExportId::new(system, index, exports);
+            for &local_subject in service.local_subjects {
+                imports.push(SharedImport {
+                    service,
+                    local_subject,
+                    import: ServiceImport::shared(local_subject, subject, service.share, export),
+                });
+            }
         }
         SystemServices(imports)
     }
@@ -148,21 +159,19 @@ impl Accounts {
     #[must_use]
     pub fn with_system_services(mut self) -> Accounts {
         let system = self.system;
+        let is_clustered = self.has_routes();
         if self.system_services.is_none()
             && let Some(exporter) = self.accounts.get_mut(system.index())
         {
             let exports = Arc::make_mut(&mut exporter.exports);
-            self.system_services = Some(Arc::new(SystemServices::new(
-                system,
-                exports,
-                self.cluster_role != super::ClusterRole::None,
-            )));
+            let services = SystemServices::new(system, exports, is_clustered);
+            self.system_services = Some(Arc::new(services));
         }
         self
     }
 
     /// The imports shared by all accounts.
-    fn system_imports(&self) -> &[(&'static Service, ServiceImport)] {
+    fn system_imports(&self) -> &[SharedImport] {
         let services = self.system_services.as_ref();
         services.map_or(&[], |services| &services.0)
     }
@@ -179,14 +188,15 @@ impl Accounts {
             return;
         };
         requester.services.for_each_match(subject, on_match);
+
         if !subject.starts_with(LOCAL_SUBJECT_PREFIX) {
             return;
         }
-        for (index, (_, import)) in self.system_imports().iter().enumerate() {
-            if import.local_pattern() == subject
-                && let Some(target) = self.system_subject(account, requester, import)
+        for (index, shared) in self.system_imports().iter().enumerate() {
+            if shared.local_subject.as_bytes() == subject
+                && let Some(target) = self.system_subject(account, requester, shared)
             {
-                on_match(FIRST_IMPORT_NUMBER + index, &target);
+                on_match(FIRST_IMPORT_NUMBER + index, target.as_bytes());
             }
         }
     }
@@ -195,7 +205,7 @@ impl Accounts {
     pub fn service(&self, account: AccountId, number: usize) -> Option<&ServiceImport> {
         match number.checked_sub(FIRST_IMPORT_NUMBER) {
             None => self.get(account)?.services.get(number),
-            Some(index) => self.system_imports().get(index).map(|(_, import)| import),
+            Some(index) => Some(&self.system_imports().get(index)?.import),
         }
     }
 
@@ -206,20 +216,16 @@ impl Accounts {
         let Some(requester) = self.get(account) else {
             return Vec::new();
         };
-        let imports = self
-            .system_imports()
-            .iter()
-            .filter(|(service, _)| !matches!(service.local_subjects, [SILENCE | HISTORY | LIST]));
-        let entries = imports.filter_map(|(service, import)| {
-            let local = service
-                .local_subjects
-                .iter()
-                .find(|local| local.as_bytes() == import.local_pattern())?;
-            let target = self.system_subject(account, requester, import)?;
-            let target = String::from_utf8(target).ok()?;
-            Some((target, *local, service.share))
-        });
-        entries.collect()
+
+        let mut entries = Vec::new();
+        for shared in self.system_imports() {
+            if shared.service.is_listed()
+                && let Some(target) = self.system_subject(account, requester, shared)
+            {
+                entries.push((target, shared.local_subject, shared.service.share));
+            }
+        }
+        entries
     }
 
     /// Lists the services that the server added to the system account's exports, with their
@@ -227,8 +233,8 @@ impl Accounts {
     pub fn system_exports(&self) -> impl Iterator<Item = (&'static str, ResponseKind)> {
         let system = self.get(self.system);
         SERVICES.iter().filter_map(move |service| {
-            let is_exported = system?.exports.has_builtin(service.export_subject)
-                && !matches!(service.local_subjects, [SILENCE | HISTORY | LIST]);
+            let is_exported =
+                system?.exports.has_builtin(service.export_subject) && service.is_listed();
             is_exported.then_some((service.export_subject, service.responses))
         })
     }
@@ -240,27 +246,31 @@ impl Accounts {
         &self,
         account: AccountId,
         requester: &Account,
-        import: &ServiceImport,
-    ) -> Option<Vec<u8>> {
-        let local_subject = import.local_pattern();
+        shared: &SharedImport,
+    ) -> Option<String> {
         let is_imported = account != self.system
-            || [USER_INFO, FLUSH, SILENCE, HISTORY, LIST]
-                .map(str::as_bytes)
-                .contains(&local_subject);
+            || matches!(
+                shared.local_subject,
+                USER_INFO | FLUSH | SILENCE | HISTORY | LIST
+            );
         if !is_imported
-            || requester.services.has_literal(local_subject)
+            || requester
+                .services
+                .has_literal(shared.local_subject.as_bytes())
             || !is_literal_token(&requester.name)
         {
             return None;
         }
-        let exporter_subject = std::str::from_utf8(import.exporter_pattern()).ok()?;
-        let exporter_subject = exporter_subject.replacen('*', &requester.name, 1);
-        let exports = &self.get(self.system)?.exports;
-        let export = exports.any_service_for(&exporter_subject, account, &requester.name)?;
+
         // An export configured by the operator may cover the subject and restrict it to certain
         // accounts.
-        (ExportId::new(self.system, export, exports) == import.export)
-            .then(|| exporter_subject.into_bytes())
+        let subject = shared
+            .service
+            .export_subject
+            .replacen('*', &requester.name, 1);
+        let exports = &self.get(self.system)?.exports;
+        let index = exports.any_service_for(&subject, account, &requester.name)?;
+        (ExportId::new(self.system, index, exports) == shared.import.export).then_some(subject)
     }
 }
 

@@ -116,7 +116,6 @@ fn subjects_of_streams_are_translated_for_the_importing_account() {
             &*stream.local_subject(subject.as_bytes()),
             called.as_bytes()
         );
-        assert_eq!(stream.keeps_subjects(), here.is_none());
     }
 }
 
