@@ -7,10 +7,11 @@
 //! Invariant: only the server can publish a callout request. Clients in the service's account
 //! cannot.
 
-use super::directory::{LoginAttempt, Rejection};
+use super::directory::LoginAttempt;
 use super::identity::{Identity, PermissionSource, TokenUser};
 use super::login_failure::LoginFailure;
 use super::permissions::Permissions;
+use super::rejection::Rejection;
 use super::reload_verdict::ReloadVerdict;
 use super::tokens::{KnownAccount, admit};
 use std::collections::HashMap;
@@ -46,31 +47,25 @@ impl Delegation {
     /// Checks that a response obtained for the delegation `original` is still valid. `self` is the
     /// delegation that the same client would get at `now`.
     pub(super) fn revalidate(&self, original: &Delegation, now: Duration) -> Result<(), Rejection> {
-        let [user_key, original_user_key] = [self, original].map(|delegation| {
-            delegation
-                .presented_user
-                .as_ref()
-                .map(|user_key| &user_key.key)
-        });
-        if (self.account, &self.issuer, &self.xkey, user_key)
-            != (
-                original.account,
-                &original.issuer,
-                &original.xkey,
-                original_user_key,
-            )
-        {
+        let is_same = self.account == original.account
+            && self.issuer == original.issuer
+            && self.xkey == original.xkey
+            && self.presented_key() == original.presented_key();
+        if !is_same {
             return Err(CALLOUT_CHANGED);
         }
-        match &self.presented_user {
-            Some(user_key) if user_key.expires_at.min(user_key.account_expires_at) <= now => {
-                Err(Rejection::Token(
-                    LoginFailure::ExpiredToken,
-                    "User authentication expired".to_owned(),
-                ))
-            }
-            _ => Ok(()),
+
+        if let Some(user) = &self.presented_user
+            && user.expires_at.min(user.account_expires_at) <= now
+        {
+            let reason = "User authentication expired";
+            return Err(Rejection::token(LoginFailure::ExpiredToken, reason));
         }
+        Ok(())
+    }
+
+    fn presented_key(&self) -> Option<&str> {
+        self.presented_user.as_ref().map(|user| &*user.key)
     }
 
     /// The nkey or user name supplied by the client, or else the default user's. Not a secret.
@@ -106,20 +101,21 @@ impl CalloutRules {
         accounts: &[model::Account],
         old: Option<&CalloutRules>,
     ) -> CalloutRules {
-        let accounts = (0..)
-            .map(AccountId)
-            .zip(accounts)
-            .filter(|(_, account)| !account.is_removed);
-        let compile = |(id, account): (AccountId, &model::Account)| {
+        let mut known_accounts = HashMap::new();
+        for (id, account) in (0..).map(AccountId).zip(accounts) {
+            if account.is_removed {
+                continue;
+            }
             let old = old.and_then(|old| old.accounts.get(&account.name));
             // As in nats-server, default permissions in the configuration apply only to configured
             // users.
             let known_account = KnownAccount::new(id, None, id == callout.account, old);
-            (account.name.clone(), known_account)
-        };
+            known_accounts.insert(account.name.clone(), known_account);
+        }
+
         CalloutRules {
             callout: callout.clone(),
-            accounts: accounts.map(compile).collect(),
+            accounts: known_accounts,
         }
     }
 
@@ -149,12 +145,9 @@ impl CalloutRules {
     /// publishing callout requests.
     pub(super) fn deny_callout_requests(&self, mut identity: Identity) -> Identity {
         if identity.account == self.callout.account {
-            let definition = identity
-                .permissions
-                .map(|permissions| permissions.definition().clone());
-            identity.permissions = Some(Arc::new(Permissions::new(&with_requests_denied(
-                definition,
-            ))));
+            let definition = identity.permissions.as_deref().map(Permissions::definition);
+            let restricted = with_requests_denied(definition.cloned());
+            identity.permissions = Some(Arc::new(Permissions::from_model(restricted)));
         }
         identity
     }
@@ -168,31 +161,38 @@ impl CalloutRules {
         attempt: &LoginAttempt<'_>,
     ) -> Result<Identity, Rejection> {
         let user = &grant.user;
-        let expected = &self.callout.issuer;
-        let actual = &user.base.issuer;
+        if !grant.is_encrypted {
+            self.check_issuer(&grant.signer)?;
+        }
+        if !user.claims.issuer_account.is_empty() {
+            let reason = "Error non operator mode account: attempted to use issuer_account";
+            return Err(Rejection::token(LoginFailure::CalloutInvalid, reason));
+        }
+        self.check_issuer(&user.base.issuer)?;
+
         let name = &user.base.audience;
-        let reason = if !grant.is_encrypted && grant.signer != *expected {
-            let actual = &grant.signer;
-            format!("Wrong issuer for auth callout response, expected {expected:?} got {actual:?}")
-        } else if !user.claims.issuer_account.is_empty() {
-            "Error non operator mode account: attempted to use issuer_account".to_owned()
-        } else if actual != expected {
-            format!("Wrong issuer for auth callout response, expected {expected:?} got {actual:?}")
-        } else if let Some(account) = self.accounts.get(name) {
-            let (mut token_user, permissions) = admit(
-                user,
-                &user.claims.rights,
-                PermissionSource::Token,
-                attempt,
-                delegation.is_proxied,
-            )?;
-            token_user.account = name.as_str().into();
-            token_user.signer = Some(actual.as_str().into());
-            let token_user = token_user.into_delegated(delegation.display_name(attempt.connect));
-            return Ok(account.identity(token_user, permissions));
-        } else {
-            format!("No valid account {name:?} for auth callout response")
+        let Some(account) = self.accounts.get(name) else {
+            let reason = format!("No valid account {name:?} for auth callout response");
+            return Err(Rejection::Token(LoginFailure::CalloutInvalid, reason));
         };
+
+        let rights = &user.claims.rights;
+        let source = PermissionSource::Token;
+        let (mut token_user, permissions) =
+            admit(user, rights, source, attempt, delegation.is_proxied)?;
+        token_user.account = name.as_str().into();
+        token_user.signer = Some(user.base.issuer.as_str().into());
+        let token_user = token_user.into_delegated(delegation.display_name(attempt.connect));
+        Ok(account.identity(token_user, permissions))
+    }
+
+    fn check_issuer(&self, actual: &str) -> Result<(), Rejection> {
+        let expected = &self.callout.issuer;
+        if actual == expected {
+            return Ok(());
+        }
+        let reason =
+            format!("Wrong issuer for auth callout response, expected {expected:?} got {actual:?}");
         Err(Rejection::Token(LoginFailure::CalloutInvalid, reason))
     }
 

@@ -87,6 +87,7 @@ impl CertificateNames {
             log("User required in cert, none found".to_owned());
             return None;
         }
+
         for (kind, names) in [
             ("email", &self.emails),
             ("SAN", &self.dns_names),
@@ -94,39 +95,37 @@ impl CertificateNames {
         ] {
             let found = names.iter().find_map(|name| Some((name, by_text(name)?)));
             if let Some((name, user)) = found {
-                log(format!(
-                    "Using {kind} found in cert for auth [{}]",
-                    go_quote(name)
-                ));
+                let name = go_quote(name);
+                log(format!("Using {kind} found in cert for auth [{name}]"));
                 return Some(user);
             }
         }
+
         let text = self.subject_text(&KNOWN_ATTRIBUTES);
+        let quoted = go_quote(&text);
         if let Some(subject) = DistinguishedName::from_subject(&self.subject) {
             if let Some((name, user)) = by_subject(&subject) {
-                log(format!(
-                    "Using DistinguishedNameMatch for auth [{}]",
-                    go_quote(name)
-                ));
+                let name = go_quote(name);
+                log(format!("Using DistinguishedNameMatch for auth [{name}]"));
                 return Some(user);
             }
             log(format!(
-                "DistinguishedNameMatch could not be used for auth [{}]",
-                go_quote(&text)
+                "DistinguishedNameMatch could not be used for auth [{quoted}]"
             ));
         }
-        let user = self.find_by_subject_text(&text, &by_text, log);
-        if user.is_some() {
-            return user;
+
+        if let Some(user) = self.find_by_subject_text(&text, &by_text, log) {
+            return Some(user);
         }
-        let legacy_text = self.subject_text(&LEGACY_ORDER);
+
         // For the legacy order, log only the line that reports a match.
+        let legacy_text = self.subject_text(&LEGACY_ORDER);
         let mut log_lines = Vec::new();
         let user =
             self.find_by_subject_text(&legacy_text, &by_text, &mut |line| log_lines.push(line));
         match (user, log_lines.pop()) {
             (Some(_), Some(line)) => log(line),
-            _ => log(format!("User in cert [{}], not found", go_quote(&text))),
+            _ => log(format!("User in cert [{quoted}], not found")),
         }
         user
     }
@@ -143,14 +142,13 @@ impl CertificateNames {
             let text = format!("{subject},{domain}");
             let user = by_text(&text);
             let text = go_quote(&text);
-            log(match user {
-                Some(_) => format!("Using RDNSequence for auth [{text}]"),
-                None => format!("RDNSequence could not be used for auth [{text}]"),
-            });
             if user.is_some() {
+                log(format!("Using RDNSequence for auth [{text}]"));
                 return user;
             }
+            log(format!("RDNSequence could not be used for auth [{text}]"));
         }
+
         let user = by_text(subject);
         if user.is_some() {
             let text = go_quote(subject);
@@ -170,11 +168,12 @@ impl CertificateNames {
                 values.drain(..values.len().saturating_sub(1));
                 values.retain(|value| !value.is_empty());
             }
+
             for (index, value) in values.into_iter().enumerate() {
-                match index {
-                    0 if text.is_empty() => {}
-                    0 => text.push(','),
-                    _ => text.push('+'),
+                if index > 0 {
+                    text.push('+');
+                } else if !text.is_empty() {
+                    text.push(',');
                 }
                 let _ = write!(text, "{kind}={}", escaped(value));
             }
@@ -189,9 +188,12 @@ impl CertificateNames {
     }
 
     fn values(&self, oid: &str) -> Vec<&str> {
-        let attributes = self.subject.iter().flatten();
-        let matching = attributes.filter(|attribute| attribute.oid == oid);
-        matching.map(|attribute| &*attribute.value).collect()
+        self.subject
+            .iter()
+            .flatten()
+            .filter(|attribute| attribute.oid == oid)
+            .map(|attribute| &*attribute.value)
+            .collect()
     }
 }
 

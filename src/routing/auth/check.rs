@@ -2,11 +2,11 @@
 //! no input while one is pending.
 
 use super::callout::Delegation;
-use super::directory::Rejection;
 use super::grant_lookup::{GrantLookup, GrantLookupResult};
 use super::login_failure::LoginFailure;
 use super::oidc::TokenCheck;
 use super::password::{CheckWaiter, PasswordCheck};
+use super::rejection::Rejection;
 use std::fmt;
 use std::sync::Weak;
 use std::time::Duration;

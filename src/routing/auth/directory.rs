@@ -1,25 +1,19 @@
 //! The user directory, which authenticates clients.
 //!
 //! The order of the checks and the rejection texts follow nats-server (`auth.go`).
-//!
-//! On a Unix socket, a client without credentials becomes the first user whose `peer_user` and
-//! `peer_group` match its process. A client that names a user must match that user's. Such a user
-//! has no password, and cannot be the `no_auth_user`.
 
 use super::callout::{CALLOUT_CHANGED, CalloutRules, Delegation};
 use super::certificate::CertificateNames;
-use super::distinguished_name::DistinguishedName;
 use super::identity::{Identity, UserName};
 use super::login_failure::LoginFailure;
 use super::nonce::{Nonce, NonceKey};
 use super::oidc::{OidcRules, PresentedToken, TokenCheck, unmatched_token_error};
 use super::password::{Comparison, Password, PasswordCheck};
-use super::permissions::Permissions;
-use super::signature::{verify_proxy, verify_user};
+use super::rejection::{DELEGATED, Rejection};
+use super::signature::{is_signed_by_proxy, verify_user};
 use super::tokens::TokenRules;
+use super::users::{AuthMethod, Claim, User, Users};
 use nkeys::KeyPair;
-use std::collections::HashMap;
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +23,7 @@ use trunkline_base::peer_address::PeerCredentials;
 use trunkline_configuration::claims::Token;
 use trunkline_configuration::claims::authorization::Grant;
 use trunkline_configuration::model::{
-    self, Access, Auth, CertMappedTypes, ConnectionType, Credentials, PeerRule, Secret,
-    is_default_user,
+    self, Access, Auth, CertMappedTypes, ConnectionType, Secret, is_default_user,
 };
 use trunkline_protocols::protocol::connect::ConnectOptions;
 
@@ -50,7 +43,7 @@ pub struct Directory {
     /// The public nkeys of the proxies.
     trusted_proxies: Vec<String>,
     /// Whether clients that use the single user or token must connect through a trusted proxy.
-    proxy_required: bool,
+    pub(super) proxy_required: bool,
     /// The highest cost among the configured bcrypt hashes, if there are any.
     hash_cost_max: Option<u32>,
     /// The account of all clients when no credentials are required.
@@ -64,38 +57,9 @@ pub struct Directory {
 pub(super) enum LoginRules {
     AllClients,
     SharedToken(Password),
-    Single {
-        user: Box<str>,
-        password: Password,
-    },
-    Users {
-        by_name: HashMap<Arc<str>, Arc<User>>,
-        by_key: HashMap<Arc<str>, Arc<User>>,
-        /// The users of `by_name` that authenticate by peer process credentials, in configuration
-        /// order.
-        by_peer: Vec<Arc<User>>,
-    },
+    Single { user: Box<str>, password: Password },
+    Users(Users),
     Operator(TokenRules),
-}
-
-/// A compiled user. A reload keeps the same `Arc` for an unchanged user.
-#[derive(Debug)]
-pub(super) struct User {
-    pub(super) config: model::User,
-    pub(super) identity: Identity,
-    /// The user's name as a distinguished name, if it is one.
-    subject: Option<DistinguishedName>,
-    method: AuthMethod,
-    pub(super) proxy_required: bool,
-}
-
-/// How a client authenticates as a user.
-#[derive(Debug)]
-enum AuthMethod {
-    Password(Password),
-    /// A signature of the nonce with the user's key.
-    Signature,
-    Process(PeerRule),
 }
 
 /// A login attempt: the client's `CONNECT` options, and what the server knows about the connection.
@@ -127,57 +91,6 @@ pub enum Verdict {
     Delegated(Box<Delegation>),
 }
 
-/// Why a login was rejected. The reason is not sent to the client.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Rejection {
-    /// The text is for the debug log.
-    Credentials(&'static str),
-    /// The token is invalid. The text is for the debug log.
-    Token(LoginFailure, String),
-    /// The user may not connect at this time or from this address. The text is for the error log.
-    Forbidden(LoginFailure, String),
-    /// The user's account is not loaded, or its token is not valid. If `key` is set, the resolver
-    /// may have a valid token.
-    NoAccount {
-        key: Option<String>,
-        reason: String,
-    },
-    ProxyNotTrusted,
-    ProxyRequired,
-}
-
-impl Rejection {
-    /// The rejection of an OpenID Connect token.
-    pub fn oidc(failure: LoginFailure, reason: &str) -> Rejection {
-        Rejection::Forbidden(failure, format!("OIDC token rejected: {reason}"))
-    }
-
-    pub fn failure(&self) -> LoginFailure {
-        match self {
-            Rejection::Credentials(_) => LoginFailure::Credentials,
-            Rejection::Token(failure, _) | Rejection::Forbidden(failure, _) => *failure,
-            Rejection::NoAccount { reason, .. } => LoginFailure::from_account_error(reason),
-            Rejection::ProxyNotTrusted | Rejection::ProxyRequired => LoginFailure::Restricted,
-        }
-    }
-}
-
-impl fmt::Display for Rejection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Rejection::Credentials(text) => f.write_str(text),
-            Rejection::Token(_, text) | Rejection::Forbidden(_, text) => f.write_str(text),
-            Rejection::NoAccount { reason, .. } => write!(f, "Account JWT lookup error: {reason}"),
-            Rejection::ProxyNotTrusted => f.write_str("proxy is not trusted"),
-            Rejection::ProxyRequired => f.write_str("proxy connection required"),
-        }
-    }
-}
-
-/// Returned when a user's identity cannot be determined from the configuration alone.
-pub(super) const DELEGATED: Rejection =
-    Rejection::Credentials("an auth callout authorizes this user: ask the running server");
-
 /// A rejection without a log line. nats-server logs nothing for most rejections.
 const SILENT_REJECTION: Verdict = Verdict::Rejected(Rejection::Credentials(""));
 
@@ -200,7 +113,9 @@ impl Directory {
     ) -> Directory {
         let mut next = self.clone();
         if let LoginRules::Operator(rules) = &mut next.rules {
-            accounts.for_each(|(id, account)| rules.set_account(id, account));
+            for (id, account) in accounts {
+                rules.set_account(id, account);
+            }
         }
         next
     }
@@ -211,6 +126,7 @@ impl Directory {
             let old = old.and_then(|old| old.callout.as_deref());
             Arc::new(CalloutRules::new(callout, access.accounts, old))
         });
+
         // The keys have already been validated.
         let proxies: Vec<KeyPair> = access
             .trusted_proxies
@@ -220,7 +136,8 @@ impl Directory {
         let needs_nonce = access.needs_nonce
             || !proxies.is_empty()
             || matches!(rules, LoginRules::Operator(_))
-            || matches!(&rules, LoginRules::Users { by_key, .. } if !by_key.is_empty());
+            || rules.users().is_some_and(Users::has_nkeys);
+
         Directory {
             hash_cost_max: rules.hash_cost_max(),
             rules,
@@ -255,8 +172,7 @@ impl Directory {
     /// Whether the first `INFO` asks for credentials. It does not if the configuration names a user
     /// for clients without credentials. Later `INFO`s always do.
     pub fn announces_credentials(&self) -> bool {
-        let is_named = |name: &str| !is_default_user(name);
-        self.requires_credentials() && !self.no_auth_user.as_deref().is_some_and(is_named)
+        self.requires_credentials() && self.no_auth_user.as_deref().is_none_or(is_default_user)
     }
 
     /// The number of keys that a proxy's signature is checked against.
@@ -273,11 +189,12 @@ impl Directory {
     pub fn authenticate(&self, attempt: &LoginAttempt<'_>) -> Verdict {
         let connect = attempt.connect;
         let is_proxied = !connect.proxy_signature.is_empty() && !self.proxies.is_empty();
-        if is_proxied
-            && verify_proxy(&self.proxies, attempt.nonce, &connect.proxy_signature).is_err()
+        if is_proxied && !is_signed_by_proxy(&self.proxies, attempt.nonce, &connect.proxy_signature)
         {
             return Verdict::Rejected(Rejection::ProxyNotTrusted);
         }
+
+        // A token from a configured OIDC issuer takes precedence, and then the callout.
         if let Some(token) = self.oidc.as_ref().and_then(|oidc| oidc.find_token(connect)) {
             return match self.oidc_identity(&token, attempt) {
                 Ok(_) if self.proxy_required && !is_proxied => {
@@ -290,17 +207,15 @@ impl Directory {
         if let Some(verdict) = self.callout_verdict(attempt, is_proxied) {
             return verdict;
         }
+
         match self.authenticate_locally(attempt, is_proxied) {
             Verdict::Granted(identity) => Verdict::Granted(self.deny_callout_requests(identity)),
             Verdict::CheckPassword(check, identity) => {
                 Verdict::CheckPassword(check, self.deny_callout_requests(identity))
             }
-            Verdict::Rejected(rejection) => {
-                let oidc_rejection = self
-                    .oidc
-                    .as_ref()
-                    .and_then(|_| unmatched_token_error(connect));
-                Verdict::Rejected(oidc_rejection.unwrap_or(rejection))
+            // An OIDC token from an unknown issuer is the more useful reason to log.
+            Verdict::Rejected(rejection) if self.has_oidc() => {
+                Verdict::Rejected(unmatched_token_error(connect).unwrap_or(rejection))
             }
             other => other,
         }
@@ -319,16 +234,14 @@ impl Directory {
             .as_ref()
             .expect("an OIDC token is found only if OIDC is configured");
         let identity = oidc.identity(token, attempt)?;
+
         let name: Arc<str> = identity.verified_name().into();
         let names = [UserName::User(Arc::clone(&name)), UserName::Nkey(name)];
         if names.iter().any(|name| self.rules.user(name).is_some()) {
-            Err(Rejection::Forbidden(
-                LoginFailure::Restricted,
-                "OIDC token rejected: a configured user has its name; set name_prefix".to_owned(),
-            ))
-        } else {
-            Ok(self.deny_callout_requests(identity))
+            let reason = "a configured user has its name; set name_prefix";
+            return Err(Rejection::oidc(LoginFailure::Restricted, reason));
         }
+        Ok(self.deny_callout_requests(identity))
     }
 
     /// Validates the callout service's response for a delegated client. The accounts may have
@@ -350,6 +263,7 @@ impl Directory {
                 return Err(CALLOUT_CHANGED);
             }
         }
+
         match (&self.rules, &self.callout) {
             (LoginRules::Operator(rules), _) => rules.accept_callout(grant, delegation, attempt),
             (_, Some(callout)) => callout.accept(grant, delegation, attempt),
@@ -359,13 +273,7 @@ impl Directory {
 
     /// Looks up a configured user by name or nkey. Returns its definition and its identity.
     pub fn configured_user(&self, name: &str) -> Option<(&model::User, &Identity)> {
-        let LoginRules::Users {
-            by_name, by_key, ..
-        } = &self.rules
-        else {
-            return None;
-        };
-        let user = by_name.get(name).or_else(|| by_key.get(name))?;
+        let user = self.rules.users()?.get_by_name_or_key(name)?;
         Some((&user.config, &user.identity))
     }
 
@@ -396,70 +304,61 @@ impl Directory {
                 return Err(rejection);
             }
         }
+
         let identity = match &self.rules {
             LoginRules::Operator(rules) => {
-                let user = Token::user(user).map_err(|error| {
-                    Rejection::Token(LoginFailure::InvalidToken, error.to_string())
-                })?;
+                let user = Token::user(user)
+                    .map_err(|error| Rejection::invalid_token(error.to_string()))?;
                 return rules.identity_of(&user, now);
             }
-            LoginRules::Users { .. } => self
-                .configured_user(user)
-                .map(|(_, user_identity)| user_identity.clone()),
-            LoginRules::Single {
-                user: configured_name,
-                ..
-            } => (**configured_name == *user).then(Identity::default),
+            LoginRules::Users(users) => users
+                .get_by_name_or_key(user)
+                .map(|user| user.identity.clone()),
+            LoginRules::Single { user: name, .. } => (**name == *user).then(Identity::default),
             LoginRules::AllClients | LoginRules::SharedToken(_) => Some(Identity::default()),
         };
-        let identity = identity.filter(|identity| self.is_callout_exempt(user, identity.account));
-        identity
-            .map(|identity| self.deny_callout_requests(identity))
-            .ok_or(match self.callout {
-                Some(_) => DELEGATED,
-                None => Rejection::Credentials("the configuration has no such user"),
-            })
+
+        match (&self.callout, identity) {
+            (None, Some(identity)) => Ok(identity),
+            (None, None) => Err(Rejection::Credentials("the configuration has no such user")),
+            (Some(callout), Some(identity)) if callout.exempts(user, identity.account) => {
+                Ok(callout.deny_callout_requests(identity))
+            }
+            (Some(_), _) => Err(DELEGATED),
+        }
     }
 
     /// The verdict for a client that is subject to the configured callout, or `None` if it is
     /// exempt.
     fn callout_verdict(&self, attempt: &LoginAttempt<'_>, is_proxied: bool) -> Option<Verdict> {
         let callout = self.callout.as_ref()?;
-        let found = self.find_user(attempt, &mut |_| {});
-        let (name, account, proxy_required) = match (found, &self.rules) {
-            (Some((user, _)), _) => (
-                user.config.name(),
-                user.identity.account,
-                user.proxy_required,
-            ),
+        let claim = self.find_user(attempt, &mut drop);
+        let user = claim.map(|claim| claim.user);
+        let name = match (user, &self.rules) {
+            (Some(user), _) => user.config.name(),
             // A token proves no user name, so it never makes a client one of the callout's own
             // users.
-            (None, LoginRules::SharedToken(_)) => ("", AccountId::GLOBAL, self.proxy_required),
-            (None, _) => (
-                &*attempt.connect.user,
-                AccountId::GLOBAL,
-                self.proxy_required,
-            ),
+            (None, LoginRules::SharedToken(_)) => "",
+            (None, _) => &attempt.connect.user,
         };
+        let account = user.map_or(AccountId::GLOBAL, |user| user.identity.account);
         if callout.exempts(name, account) {
             return None;
         }
+
+        let proxy_required = user.map_or(self.proxy_required, |user| user.config.proxy_required);
         if proxy_required && !is_proxied {
             return Some(Verdict::Rejected(Rejection::ProxyRequired));
         }
-        let default_user = found
-            .filter(|(user, is_anonymous)| *is_anonymous && !is_default_user(user.config.name()))
-            .map(|(user, _)| user.config.credentials.clone());
-        Some(Verdict::Delegated(Box::new(Delegation {
-            default_user,
-            ..callout.delegation(is_proxied)
-        })))
-    }
 
-    fn is_callout_exempt(&self, name: &str, account: AccountId) -> bool {
-        self.callout
-            .as_ref()
-            .is_none_or(|callout| callout.exempts(name, account))
+        let mut delegation = callout.delegation(is_proxied);
+        if let Some(claim) = claim
+            && claim.is_anonymous
+            && !is_default_user(name)
+        {
+            delegation.default_user = Some(claim.user.config.credentials.clone());
+        }
+        Some(Verdict::Delegated(Box::new(delegation)))
     }
 
     pub(super) fn deny_callout_requests(&self, identity: Identity) -> Identity {
@@ -481,12 +380,12 @@ impl Directory {
             {
                 Verdict::Rejected(Rejection::ProxyRequired)
             }
-            LoginRules::SharedToken(token) => self.verdict_for(
-                token.compare(&connect.token),
-                Identity::default(),
-                &connect.token,
-            ),
+            LoginRules::SharedToken(token) => {
+                let comparison = token.compare(&connect.token);
+                self.verdict_for(comparison, Identity::default(), &connect.token)
+            }
             LoginRules::Single { user, password } => {
+                // Compare both, so that the timing does not reveal which one is wrong.
                 let same_user = user.as_bytes().ct_eq(connect.user.as_bytes());
                 let comparison = password.compare(&connect.password);
                 if bool::from(same_user) {
@@ -495,7 +394,7 @@ impl Directory {
                     self.reject_unknown_user(attempt)
                 }
             }
-            LoginRules::Users { .. } => self.authenticate_user(attempt, is_proxied),
+            LoginRules::Users(_) => self.authenticate_user(attempt, is_proxied),
             LoginRules::Operator(rules) => rules
                 .authenticate(attempt, is_proxied)
                 .unwrap_or_else(Verdict::Rejected),
@@ -513,7 +412,8 @@ impl Directory {
         if log_lines.is_empty() {
             return None;
         }
-        let user = match found.map(|(user, _)| &user.identity.name) {
+
+        let user = match found.map(|claim| &claim.user.identity.name) {
             Some(Some(UserName::User(name))) => Some(Arc::clone(name)),
             _ => None,
         };
@@ -524,59 +424,55 @@ impl Directory {
     /// authenticated as one without credentials. This requires a `no_auth_user` that has a name. An
     /// nkey user does not qualify.
     pub fn allows_clients_without_connect(&self, connection_type: ConnectionType) -> bool {
-        let LoginRules::Users { by_name, .. } = &self.rules else {
-            return false;
-        };
-        let user = self
-            .no_auth_user
-            .as_deref()
-            .and_then(|name| by_name.get(name));
-        user.is_some_and(|user| {
-            let uses_peer_auth = matches!(user.method, AuthMethod::Process(_));
-            !user.proxy_required && !uses_peer_auth && user.allows_connection_type(connection_type)
-        })
-    }
-
-    pub(super) fn has_proxies(&self) -> bool {
-        !self.proxies.is_empty()
+        if let Some(users) = self.rules.users()
+            && let Some(name) = self.no_auth_user.as_deref()
+            && let Some(user) = users.by_name.get(name)
+        {
+            return !user.config.proxy_required
+                && !user.is_process()
+                && user.config.allows_connection_type(connection_type);
+        }
+        false
     }
 
     /// Whether any proxy that `previous` trusted is no longer trusted.
     pub(super) fn dropped_any_proxy(&self, previous: &Directory) -> bool {
-        let is_trusted = |proxy: &String| self.trusted_proxies.contains(proxy);
-        !previous.trusted_proxies.iter().all(is_trusted)
-    }
-
-    pub(super) fn has_same_proxy_requirement(&self, other: &Directory) -> bool {
-        self.proxy_required == other.proxy_required
+        let trusted = &self.trusted_proxies;
+        !previous
+            .trusted_proxies
+            .iter()
+            .all(|proxy| trusted.contains(proxy))
     }
 
     fn authenticate_user(&self, attempt: &LoginAttempt<'_>, is_proxied: bool) -> Verdict {
         let connect = attempt.connect;
-        let Some((user, is_anonymous)) = self.find_user(attempt, &mut |_| {}) else {
+        let Some(Claim { user, is_anonymous }) = self.find_user(attempt, &mut drop) else {
             return self.reject_unknown_user(attempt);
         };
-        if !user.allows_connection_type(attempt.connection_type) {
+        if !user.config.allows_connection_type(attempt.connection_type) {
             return self.reject_unknown_user(attempt);
         }
-        if user.proxy_required && !is_proxied {
+        if user.config.proxy_required && !is_proxied {
             return Verdict::Rejected(Rejection::ProxyRequired);
         }
+
+        // A user that is authenticated by its process must always match the peer. Any other user
+        // can be the default for clients without credentials.
         let identity = user.identity.clone();
+        if is_anonymous && !user.is_process() {
+            return Verdict::Granted(identity);
+        }
+
         match &user.method {
-            // A user that is authenticated by its process must always match the peer. Any other
-            // user can be the default for clients without credentials.
             AuthMethod::Process(rule) if rule.matches(attempt.peer) => Verdict::Granted(identity),
             AuthMethod::Process(_) => self.reject_unknown_user(attempt),
-            _ if is_anonymous => Verdict::Granted(identity),
             AuthMethod::Password(_) if self.lacks_certificate_for(user) => {
                 self.reject_unknown_user(attempt)
             }
-            AuthMethod::Password(password) => self.verdict_for(
-                password.compare(&connect.password),
-                identity,
-                &connect.password,
-            ),
+            AuthMethod::Password(password) => {
+                let comparison = password.compare(&connect.password);
+                self.verdict_for(comparison, identity, &connect.password)
+            }
             AuthMethod::Signature => {
                 match verify_user(&connect.nkey, attempt.nonce, &connect.signature) {
                     Ok(()) => Verdict::Granted(identity),
@@ -600,9 +496,7 @@ impl Directory {
     /// the timing would reveal which user names exist.
     fn reject_unknown_user(&self, attempt: &LoginAttempt<'_>) -> Verdict {
         let connect = attempt.connect;
-        let has_keys =
-            matches!(&self.rules, LoginRules::Users { by_key, .. } if !by_key.is_empty());
-        let has_nkey = has_keys && !connect.nkey.is_empty();
+        let has_nkey = !connect.nkey.is_empty() && self.rules.users().is_some_and(Users::has_nkeys);
         if connect.user.is_empty() || has_nkey || self.maps_certificates {
             return SILENT_REJECTION;
         }
@@ -635,54 +529,19 @@ impl Directory {
         }
     }
 
-    /// Finds the user that a client claims to be. The flag is `true` if the client is treated as
-    /// having no credentials.
+    /// Finds the configured user that a client claims to be.
     fn find_user(
         &self,
         attempt: &LoginAttempt<'_>,
         log: &mut dyn FnMut(String),
-    ) -> Option<(&User, bool)> {
-        let LoginRules::Users {
-            by_name,
-            by_key,
-            by_peer,
-        } = &self.rules
-        else {
-            return None;
-        };
-        let connect = attempt.connect;
-        let has_no_credentials =
-            connect.user.is_empty() && connect.password.is_empty() && connect.token.is_empty();
-        let no_auth_user = self.no_auth_user.as_deref().filter(|_| has_no_credentials);
-        // As in nats-server, the client's nkey is ignored if no nkey users are configured.
-        if !by_key.is_empty() {
-            if !connect.nkey.is_empty() {
-                let user = by_key.get(&*connect.nkey)?;
-                // A client need not prove ownership of the default user's key.
-                return Some((user, self.no_auth_user.as_deref() == Some(&*connect.nkey)));
-            }
-            if let Some(user) = no_auth_user.and_then(|name| by_key.get(name)) {
-                return Some((user, true));
-            }
-        }
-        if has_no_credentials && connect.nkey.is_empty() && attempt.peer.is_some() {
-            let mut users = by_peer.iter();
-            if let Some(user) = users.find(|user| user.matches_peer(attempt.peer)) {
-                return Some((user, false));
-            }
-        }
-        if let Some(user) = by_name.get(&*connect.user)
-            && user.matches_peer(attempt.peer)
-        {
-            return Some((user, false));
-        }
-        if self.maps_certificates {
-            return Some((find_by_certificate(by_name, attempt, log)?, false));
-        }
-        if let Some(user) = no_auth_user.and_then(|name| by_name.get(name)) {
-            return Some((user, true));
-        }
-        Some((by_name.get(&*connect.user)?, false))
+    ) -> Option<Claim<'_>> {
+        let users = self.rules.users()?;
+        users.find(
+            attempt,
+            self.no_auth_user.as_deref(),
+            self.maps_certificates,
+            log,
+        )
     }
 }
 
@@ -703,43 +562,21 @@ impl LoginRules {
                 password: Password::new(password),
             },
             Auth::Users(users) => {
-                let mut by_name = HashMap::new();
-                let mut by_key = HashMap::new();
-                let mut by_peer = Vec::new();
-                for user in users {
-                    let name: Arc<str> = user.name().into();
-                    let (key, map) = match &user.credentials {
-                        Credentials::Password { .. } | Credentials::Process { .. } => {
-                            (UserName::User(name.clone()), &mut by_name)
-                        }
-                        Credentials::Nkey(_) => (UserName::Nkey(name.clone()), &mut by_key),
-                    };
-                    let previous = old.and_then(|old| old.user(&key));
-                    let previous = previous.filter(|previous| previous.config == *user);
-                    let compiled =
-                        previous.map_or_else(|| Arc::new(User::new(user, key)), Arc::clone);
-                    if matches!(compiled.method, AuthMethod::Process(_)) {
-                        by_peer.push(Arc::clone(&compiled));
-                    }
-                    map.insert(name, compiled);
-                }
-                LoginRules::Users {
-                    by_name,
-                    by_key,
-                    by_peer,
-                }
+                LoginRules::Users(Users::new(users, old.and_then(LoginRules::users)))
             }
         }
     }
-}
 
-impl LoginRules {
-    pub(super) fn user(&self, name: &UserName) -> Option<&Arc<User>> {
-        match (self, name) {
-            (LoginRules::Users { by_name, .. }, UserName::User(name)) => by_name.get(name),
-            (LoginRules::Users { by_key, .. }, UserName::Nkey(key)) => by_key.get(key),
+    /// The list of users, in the mode that has one.
+    pub(super) fn users(&self) -> Option<&Users> {
+        match self {
+            LoginRules::Users(users) => Some(users),
             _ => None,
         }
+    }
+
+    pub(super) fn user(&self, name: &UserName) -> Option<&Arc<User>> {
+        self.users()?.get(name)
     }
 
     fn hash_cost_max(&self) -> Option<u32> {
@@ -748,13 +585,7 @@ impl LoginRules {
             LoginRules::SharedToken(password) | LoginRules::Single { password, .. } => {
                 password.cost()
             }
-            LoginRules::Users { by_name, .. } => {
-                let costs = by_name.values().filter_map(|user| match &user.method {
-                    AuthMethod::Password(password) => password.cost(),
-                    AuthMethod::Signature | AuthMethod::Process(_) => None,
-                });
-                costs.max()
-            }
+            LoginRules::Users(users) => users.iter().filter_map(|user| user.hash_cost()).max(),
         }
     }
 
@@ -773,65 +604,4 @@ impl LoginRules {
             _ => false,
         }
     }
-}
-
-impl User {
-    fn new(user: &model::User, name: UserName) -> User {
-        let method = match &user.credentials {
-            Credentials::Password { password, .. } => AuthMethod::Password(Password::new(password)),
-            Credentials::Nkey(_) => AuthMethod::Signature,
-            Credentials::Process { rule, .. } => AuthMethod::Process(*rule),
-        };
-        let subject = match &name {
-            UserName::User(name) => DistinguishedName::parse(name),
-            UserName::Nkey(_) | UserName::Token(_) => None,
-        };
-        User {
-            config: user.clone(),
-            subject,
-            identity: Identity {
-                account: user.account,
-                permissions: user
-                    .permissions
-                    .as_ref()
-                    .map(|permissions| Arc::new(Permissions::new(permissions))),
-                name: Some(name),
-            },
-            method,
-            proxy_required: user.proxy_required,
-        }
-    }
-
-    /// Whether the peer credentials reported by the kernel match this user.
-    fn matches_peer(&self, peer: Option<&PeerCredentials>) -> bool {
-        matches!(&self.method, AuthMethod::Process(rule) if rule.matches(peer))
-    }
-
-    pub(super) fn allows_connection_type(&self, connection_type: ConnectionType) -> bool {
-        self.config.allows_connection_type(connection_type)
-    }
-}
-
-fn find_by_certificate<'d>(
-    by_name: &'d HashMap<Arc<str>, Arc<User>>,
-    attempt: &LoginAttempt<'_>,
-    log: &mut dyn FnMut(String),
-) -> Option<&'d User> {
-    let is_allowed = |user: &&User| user.allows_connection_type(attempt.connection_type);
-    let by_text = |name: &str| by_name.get(name).map(|user| &**user).filter(is_allowed);
-    let by_subject = |subject: &DistinguishedName| {
-        let candidates = || {
-            let users = by_name.iter().map(|(name, user)| (&**name, &**user));
-            let users = users.filter(|(_, user)| is_allowed(user));
-            users.filter_map(|(name, user)| Some((name, user, user.subject.as_ref()?)))
-        };
-        let exact = candidates().find(|(.., name)| *name == subject);
-        let reordered = || candidates().find(|(.., name)| name.eq_ignoring_order(subject));
-        exact.or_else(reordered).map(|(name, user, _)| (name, user))
-    };
-    let Some(certificate) = attempt.certificate else {
-        log("User required in cert, no TLS connection state".to_owned());
-        return None;
-    };
-    certificate.find_user(by_text, by_subject, log)
 }

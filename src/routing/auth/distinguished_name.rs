@@ -30,22 +30,29 @@ impl Attribute {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DistinguishedName(Vec<RelativeName>);
 
-/// One or more attributes, each a type and a value, that together name an entry.
+/// One or more attributes that together name an entry.
 #[derive(Clone, Debug, Default)]
-struct RelativeName(Vec<(String, String)>);
+struct RelativeName(Vec<NamedAttribute>);
+
+/// An attribute whose type is a short name, such as `CN`.
+#[derive(Clone, Debug)]
+struct NamedAttribute {
+    kind: String,
+    value: String,
+}
+
+impl PartialEq for NamedAttribute {
+    fn eq(&self, other: &NamedAttribute) -> bool {
+        self.kind.eq_ignore_ascii_case(&other.kind) && self.value == other.value
+    }
+}
 
 /// Two relative names are equal if they have the same attributes, in any order.
 impl PartialEq for RelativeName {
     fn eq(&self, other: &RelativeName) -> bool {
-        let contains = |name: &RelativeName, attribute: &(String, String)| {
-            let is_equal = |(kind, value): &(String, String)| {
-                kind.eq_ignore_ascii_case(&attribute.0) && *value == attribute.1
-            };
-            name.0.iter().any(is_equal)
-        };
         self.0.len() == other.0.len()
-            && self.0.iter().all(|attribute| contains(other, attribute))
-            && other.0.iter().all(|attribute| contains(self, attribute))
+            && self.0.iter().all(|attribute| other.0.contains(attribute))
+            && other.0.iter().all(|attribute| self.0.contains(attribute))
     }
 }
 
@@ -58,13 +65,11 @@ impl DistinguishedName {
         let mut name = RelativeName::default();
         let mut part = TextBuilder::default();
         let mut attribute_type = String::new();
+
         let mut bytes = text.bytes();
         while let Some(byte) = bytes.next() {
             match byte {
-                b'\\' => {
-                    let escaped = unescape(&mut bytes)?;
-                    part.push_escaped(escaped);
-                }
+                b'\\' => part.push_escaped(unescape(&mut bytes)?),
                 b'=' => {
                     attribute_type = part.take()?;
                     // A value that starts with `#` is hex-encoded BER, which is not supported.
@@ -81,6 +86,7 @@ impl DistinguishedName {
                 other => part.push(other),
             }
         }
+
         if !part.bytes.is_empty() {
             name.push(&mut attribute_type, &mut part)?;
             names.push(name);
@@ -91,37 +97,42 @@ impl DistinguishedName {
     /// Converts a certificate's subject. Returns `None` if it has an attribute that nats-server
     /// does not support in user names.
     pub(super) fn from_subject(subject: &[Vec<Attribute>]) -> Option<DistinguishedName> {
-        let attribute = |attribute: &Attribute| {
-            let kind = attribute.short_name()?;
-            Some((kind.to_owned(), attribute.value.clone()))
-        };
-        let name = |attributes: &Vec<Attribute>| {
-            let attributes: Option<Vec<_>> = attributes.iter().map(attribute).collect();
-            attributes.map(RelativeName)
-        };
         // A certificate lists the most general name first, so reverse the order.
-        let non_empty = subject.iter().filter(|attributes| !attributes.is_empty());
-        let names: Option<Vec<_>> = non_empty.rev().map(name).collect();
-        names.map(DistinguishedName)
+        let mut names = Vec::new();
+        for attributes in subject.iter().rev().filter(|set| !set.is_empty()) {
+            let mut name = RelativeName::default();
+            for attribute in attributes {
+                let kind = attribute.short_name()?.to_owned();
+                let value = attribute.value.clone();
+                name.0.push(NamedAttribute { kind, value });
+            }
+            names.push(name);
+        }
+        Some(DistinguishedName(names))
     }
 
     /// Whether both have the same relative names, in any order.
     pub(super) fn eq_ignoring_order(&self, other: &DistinguishedName) -> bool {
         let mut unmatched: Vec<&RelativeName> = other.0.iter().collect();
-        self.0.len() == unmatched.len()
-            && self.0.iter().all(|name| {
-                let found = unmatched.iter().position(|candidate| *candidate == name);
-                found.map(|index| unmatched.swap_remove(index)).is_some()
-            })
+        for name in &self.0 {
+            let Some(index) = unmatched.iter().position(|candidate| *candidate == name) else {
+                return false;
+            };
+            unmatched.swap_remove(index);
+        }
+        unmatched.is_empty()
     }
 }
 
 impl RelativeName {
+    /// Takes the parsed type and value, and adds them as an attribute. `None` if they are invalid.
     fn push(&mut self, attribute_type: &mut String, part: &mut TextBuilder) -> Option<()> {
         if attribute_type.is_empty() {
             return None;
         }
-        self.0.push((std::mem::take(attribute_type), part.take()?));
+        let kind = std::mem::take(attribute_type);
+        let value = part.take()?;
+        self.0.push(NamedAttribute { kind, value });
         Some(())
     }
 }

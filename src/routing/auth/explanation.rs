@@ -3,9 +3,8 @@
 //!
 //! The verdict comes from the same code that sessions use. This module only finds the rule.
 
-use super::identity::{Identity, PermissionSource, UserName};
-use super::permissions::implied_get_subject;
-use super::permissions::{Permissions, compile_set};
+use super::identity::{Identity, PermissionSource, TokenUser, UserName};
+use super::permissions::{Permissions, compile_set, implied_get_subject};
 use serde::Serialize;
 use std::fmt;
 use trunkline_base::subject::{Pattern, PatternSet, intersection};
@@ -61,21 +60,20 @@ impl Operation {
             (subject, "", "") if !subject.is_empty() => (subject, None),
             ("", pattern, queue) if !pattern.is_empty() => (pattern, Some(queue.to_owned())),
             _ => {
-                return Err(
-                    "expected either publish, or subscribe with an optional queue".to_owned(),
-                );
+                let reason = "expected either publish, or subscribe with an optional queue";
+                return Err(reason.to_owned());
             }
         };
-        let pattern =
-            Pattern::new(subject.as_bytes()).filter(|_| !subject.contains(char::is_whitespace));
-        if pattern.is_some_and(|pattern| queue.is_some() || pattern.is_literal()) {
-            Ok(Operation {
-                subject: subject.to_owned(),
-                queue,
-            })
-        } else {
-            Err(format!("{subject:?} is not a valid subject"))
+
+        // Only a subscription may have wildcards.
+        let pattern = Pattern::new(subject.as_bytes());
+        let is_valid = pattern.is_some_and(|pattern| queue.is_some() || pattern.is_literal());
+        if !is_valid || subject.contains(char::is_whitespace) {
+            return Err(format!("{subject:?} is not a valid subject"));
         }
+
+        let subject = subject.to_owned();
+        Ok(Operation { subject, queue })
     }
 }
 
@@ -93,9 +91,9 @@ pub fn explain(
         reason: "no rule restricts it".to_owned(),
         ..Explanation::default()
     };
-    let permissions = identity.permissions.as_deref();
-    if let Some(rule) =
-        permissions.and_then(|permissions| explanation.evaluate(permissions, operation))
+
+    if let Some(permissions) = &identity.permissions
+        && let Some(rule) = explanation.evaluate(permissions, operation)
     {
         explanation.locate_rule(&rule, identity, account, auth);
     }
@@ -109,62 +107,58 @@ impl Explanation {
         let subject = operation.subject.as_bytes();
         let definition = permissions.definition();
         let queue = operation.queue.as_deref().unwrap_or_default().as_bytes();
-        let (verb, rules, allowed) = match operation.queue {
-            None => (
-                "publish",
-                &definition.publish,
-                permissions.may_publish(subject),
-            ),
-            Some(_) => (
-                "subscribe",
-                &definition.subscribe,
-                permissions.may_subscribe(subject, queue),
-            ),
+        let is_publish = operation.queue.is_none();
+        let (verb, rules) = if is_publish {
+            self.allowed = permissions.may_publish(subject);
+            ("publish", &definition.publish)
+        } else {
+            self.allowed = permissions.may_subscribe(subject, queue);
+            ("subscribe", &definition.subscribe)
         };
-        self.allowed = allowed;
-        if !allowed && operation.queue.is_none() && definition.responses.is_some() {
-            self.notes.push(
-                "allow_responses lets the user answer requests that it has received".to_owned(),
-            );
-        }
-        if allowed {
+
+        if self.allowed {
             self.add_withheld_notes(&rules.deny, subject, queue);
+        } else if is_publish && definition.responses.is_some() {
+            let note = "allow_responses lets the user answer requests that it has received";
+            self.notes.push(note.to_owned());
         }
-        let denied =
-            first_match(&rules.deny, |set| set.matches(subject, queue)).filter(|_| !allowed);
-        if let Some(entry) = denied {
+
+        // Find the deciding rule, in order of precedence. A deny entry overrides all others.
+        if !self.allowed
+            && let Some(entry) = first_match(&rules.deny, |set| set.matches(subject, queue))
+        {
             self.reason = format!("{verb}.deny has {entry:?}");
             if entry == authorization::SUBJECT {
-                self.notes
-                    .push("the server adds this rule in the account of an auth callout".to_owned());
+                let note = "the server adds this rule in the account of an auth callout";
+                self.notes.push(note.to_owned());
             }
             return Some(format!("{verb}.deny {entry}"));
         }
-        if let Some(get_subject) =
-            implied_get_subject(subject).filter(|_| operation.queue.is_none())
+
+        // Two rules are not listed: the permission that `STREAM.FILL` implies, and grants.
+        if is_publish
             && permissions.grants().is_none()
+            && let Some(get_subject) = implied_get_subject(subject)
             && !permissions.may_publish(&get_subject)
         {
             let get_subject = String::from_utf8_lossy(&get_subject);
             self.reason = format!("it also needs permission to publish to {get_subject:?}");
             return None;
         }
-        let grant_verdict = operation
-            .queue
-            .as_ref()
-            .and_then(|_| permissions.check_grants(subject));
-        if let Some((_, reason)) = grant_verdict {
-            reason.clone_into(&mut self.reason);
+        if !is_publish && let Some(verdict) = permissions.check_grants(subject) {
+            verdict.reason.clone_into(&mut self.reason);
             return None;
         }
+
         let allow = rules.allow.as_ref()?;
-        let Some(entry) = first_match(allow, |set| set.covers(subject, queue)).filter(|_| allowed)
-        else {
-            self.reason = format!("no entry of {verb}.allow permits it: {allow:?}");
-            return Some(format!("{verb}.allow"));
-        };
-        self.reason = format!("{verb}.allow has {entry:?}");
-        Some(format!("{verb}.allow {entry}"))
+        if self.allowed
+            && let Some(entry) = first_match(allow, |set| set.covers(subject, queue))
+        {
+            self.reason = format!("{verb}.allow has {entry:?}");
+            return Some(format!("{verb}.allow {entry}"));
+        }
+        self.reason = format!("no entry of {verb}.allow permits it: {allow:?}");
+        Some(format!("{verb}.allow"))
     }
 
     /// Adds a note for each denied subject that the subscription overlaps. The subscription is
@@ -174,9 +168,8 @@ impl Explanation {
             let denied = entry.split(' ').next().unwrap_or_default().as_bytes();
             let applies = compile_set(std::slice::from_ref(entry)).covers(denied, queue);
             if applies && intersection(denied, pattern).is_some() {
-                self.notes.push(format!(
-                    "subscribe.deny withholds the messages to {entry:?}"
-                ));
+                let note = format!("subscribe.deny withholds the messages to {entry:?}");
+                self.notes.push(note);
             }
         }
     }
@@ -191,33 +184,9 @@ impl Explanation {
                 identity.permissions.as_deref().map(Permissions::definition)
             }
             (Some(UserName::Token(user)), _) => {
-                let operator = account
-                    .token
-                    .as_ref()
-                    .map(|token| token.claims.base.issuer.clone());
-                let user_issuer = || Some(user.issuer().to_owned());
-                let (location, issuer) = match &user.permission_source {
-                    PermissionSource::Token if user.is_delegated => {
-                        ("the token from the auth callout".to_owned(), user_issuer())
-                    }
-                    PermissionSource::Token | PermissionSource::OidcRule => {
-                        ("the user's token".to_owned(), user_issuer())
-                    }
-                    PermissionSource::Role(role) => {
-                        let key = user.issuer();
-                        (
-                            format!("the account's token: signing key {key}, role {role:?}"),
-                            operator,
-                        )
-                    }
-                    PermissionSource::Account => (
-                        "the account's token: default_permissions".to_owned(),
-                        operator,
-                    ),
-                };
-                if issuer.is_some() {
-                    self.place = Some(location);
-                    self.issuer = issuer;
+                if let Some((place, issuer)) = locate_in_token(user, account) {
+                    self.place = Some(place);
+                    self.issuer = Some(issuer.to_owned());
                     return;
                 }
                 account.default_permissions.as_ref()
@@ -230,11 +199,31 @@ impl Explanation {
                 .and_then(|user| user.permissions.as_ref()),
             _ => None,
         };
+
         // The permissions come from the configuration file, which recorded the location of each
         // rule.
         self.place =
-            configured.and_then(|user_issuer| user_issuer.locations.0.as_ref()?.get(rule).cloned());
+            configured.and_then(|permissions| permissions.locations.0.as_ref()?.get(rule).cloned());
     }
+}
+
+/// The claim that defines a user's permissions, and the key that signed it. Returns `None` if they
+/// are the account's, and the account has no token.
+fn locate_in_token<'a>(user: &'a TokenUser, account: &'a Account) -> Option<(String, &'a str)> {
+    let key = user.issuer();
+    let claim = match &user.permission_source {
+        PermissionSource::Token if user.is_delegated => {
+            return Some(("the token from the auth callout".to_owned(), key));
+        }
+        PermissionSource::Token | PermissionSource::OidcRule => {
+            return Some(("the user's token".to_owned(), key));
+        }
+        PermissionSource::Role(role) => format!("signing key {key}, role {role:?}"),
+        PermissionSource::Account => "default_permissions".to_owned(),
+    };
+
+    let operator = &account.token.as_ref()?.claims.base.issuer;
+    Some((format!("the account's token: {claim}"), operator))
 }
 
 /// The first entry that satisfies `predicate` when compiled into a pattern set of its own.
@@ -249,12 +238,16 @@ impl fmt::Display for Explanation {
         let verdict = if self.allowed { "allowed" } else { "denied" };
         writeln!(f, "{verdict}: {}", self.reason)?;
         writeln!(f, "  account  {}", self.account.escape_debug())?;
-        let place = self.place.iter().map(|place| ("place", place));
-        let issuer = self.issuer.iter().map(|issuer| ("issuer", issuer));
-        let notes = self.notes.iter().map(|note| ("note", note));
-        place
-            .chain(issuer)
-            .chain(notes)
-            .try_for_each(|(name, text)| writeln!(f, "  {name:<8} {text}"))
+
+        if let Some(place) = &self.place {
+            writeln!(f, "  place    {place}")?;
+        }
+        if let Some(issuer) = &self.issuer {
+            writeln!(f, "  issuer   {issuer}")?;
+        }
+        for note in &self.notes {
+            writeln!(f, "  note     {note}")?;
+        }
+        Ok(())
     }
 }

@@ -33,20 +33,23 @@ impl Scope {
     /// The union of the scopes that `grants` give for any of `rights` on `stream`.
     pub fn for_stream(grants: &Grants, stream: &str, rights: &[Right]) -> Scope {
         let mut scope = Scope::default();
-        let applies =
-            |entry: &&AssetGrant| rights.contains(&entry.right) && entry.applies_to(stream);
-        for grant in grants.entries.iter().filter(applies) {
+        for grant in &grants.entries {
+            if !rights.contains(&grant.right) || !grant.applies_to(stream) {
+                continue;
+            }
+
             scope.is_unrestricted |= is_unrestricted(grant);
-            let subject = |pattern: &String| match AssetKind::from_stream_name(stream) {
-                // A bucket that mirrors another stores its keys under the other bucket's name, so
-                // match any name.
-                (AssetKind::Bucket, _) if matches!(grant.right, Right::Read | Right::Consume) => {
-                    format!("$KV.*.{pattern}")
-                }
-                (AssetKind::Bucket, bucket) => format!("$KV.{bucket}.{pattern}"),
-                _ => pattern.clone(),
-            };
-            scope.patterns.extend(grant.patterns.iter().map(subject));
+            let is_reading = matches!(grant.right, Right::Read | Right::Consume);
+            for pattern in &grant.patterns {
+                let subject = match AssetKind::from_stream_name(stream) {
+                    // A bucket that mirrors another stores its keys under the other bucket's name,
+                    // so match any name.
+                    (AssetKind::Bucket, _) if is_reading => format!("$KV.*.{pattern}"),
+                    (AssetKind::Bucket, bucket) => format!("$KV.{bucket}.{pattern}"),
+                    _ => pattern.clone(),
+                };
+                scope.patterns.push(subject);
+            }
         }
         scope.patterns.dedup();
         scope
@@ -113,52 +116,62 @@ pub fn user_inbox(grants: &Grants) -> UserInbox {
     UserInbox::new(&escape_token(&grants.user))
 }
 
+/// What a user's grants decide about a subscription.
+pub(super) struct GrantVerdict {
+    pub(super) is_allowed: bool,
+    /// The rule that decides, as a sentence for `explanation`.
+    pub(super) reason: &'static str,
+}
+
 /// Whether the user may subscribe, and why. Returns `None` if `subscribe.allow` decides.
 pub(super) fn authorize_subscription(
     grants: &Grants,
     subscribe_allow: &[String],
     pattern: &[u8],
-) -> Option<(bool, &'static str)> {
+) -> Option<GrantVerdict> {
+    let verdict = |is_allowed, reason| Some(GrantVerdict { is_allowed, reason });
+    let first = first_token(pattern);
+    if is_wildcard(first) {
+        let reason = "with grants, a subscription cannot begin with a wildcard: it would get the \
+                      replies to others";
+        return verdict(false, reason);
+    }
+
+    // Inboxes: the user's own, and those with a custom prefix that `subscribe.allow` lists.
     let parts: Vec<&[u8]> = tokens(pattern).take(6).collect();
-    let is_literal = |token: &[u8]| !is_wildcard(token);
-    Some(match parts[..] {
-        [first, ..] if is_wildcard(first) => (
-            false,
-            "with grants, a subscription cannot begin with a wildcard: it would get the replies \
-             to others",
-        ),
-        [INBOX_TOKEN, name, ..] if is_literal(name) => (
-            true,
-            "grants include inboxes, which get only the replies to this user",
-        ),
-        _ if pattern.starts_with(private_inbox(grants).as_bytes()) => {
-            (true, "grants include the inboxes with the user's name")
+    if let [INBOX_TOKEN, name, ..] = parts[..]
+        && !is_wildcard(name)
+    {
+        let reason = "grants include inboxes, which get only the replies to this user";
+        return verdict(true, reason);
+    }
+    if pattern.starts_with(private_inbox(grants).as_bytes()) {
+        return verdict(true, "grants include the inboxes with the user's name");
+    }
+    if first.starts_with(INBOX_TOKEN) {
+        let mut listed = subscribe_allow.iter().map(String::as_bytes);
+        if first != INBOX_TOKEN
+            && listed.any(|entry| first_token(entry) == first && covers(entry, pattern))
+        {
+            return None;
         }
-        [first, ..] if first.starts_with(INBOX_TOKEN) => {
-            let lists_inbox = |entry: &String| {
-                let entry = entry.as_bytes();
-                first != INBOX_TOKEN && first_token(entry) == first && covers(entry, pattern)
-            };
-            if subscribe_allow.iter().any(lists_inbox) {
-                return None;
-            } else {
-                (false, "with grants, the inboxes of others are closed")
-            }
-        }
-        [b"$JS", b"EVENT", _, b"STREAM" | b"CONSUMER", _, stream] if is_literal(stream) => {
-            let stream = String::from_utf8_lossy(stream);
-            let can_manage = Scope::for_stream(grants, &stream, &[Right::Manage]).is_unrestricted;
-            (
-                can_manage,
-                "the advisories of a stream need a grant to manage it",
-            )
-        }
-        [first, ..] if is_jetstream_subject(first) || REPLY_ROOTS.contains(&first) => (
-            false,
-            "with grants, no subscription gets the subjects of JetStream or the replies to others",
-        ),
-        _ => return None,
-    })
+        return verdict(false, "with grants, the inboxes of others are closed");
+    }
+
+    // JetStream: only the advisories of a stream that the user manages.
+    if let [b"$JS", b"EVENT", _, b"STREAM" | b"CONSUMER", _, stream] = parts[..]
+        && !is_wildcard(stream)
+    {
+        let scope = Scope::for_stream(grants, &String::from_utf8_lossy(stream), &[Right::Manage]);
+        let reason = "the advisories of a stream need a grant to manage it";
+        return verdict(scope.is_unrestricted, reason);
+    }
+    if is_jetstream_subject(first) || REPLY_ROOTS.contains(&first) {
+        let reason =
+            "with grants, no subscription gets the subjects of JetStream or the replies to others";
+        return verdict(false, reason);
+    }
+    None
 }
 
 /// The stream that a key-value or object store put subject writes to.
@@ -186,16 +199,18 @@ pub fn find_write_pattern(grants: &Grants, subject: &[u8]) -> Option<String> {
         }
         return scope.patterns.into_iter().find(matches_subject);
     }
-    let is_narrowed_write = |candidate: &&AssetGrant| {
-        candidate.kind == AssetKind::Stream
-            && candidate.right == Right::Write
-            && !is_unrestricted(candidate)
-    };
-    let narrowed = grants.entries.iter().filter(is_narrowed_write);
-    let found = narrowed
+
+    if !is_application_pattern(subject) {
+        return None;
+    }
+    grants
+        .entries
+        .iter()
+        .filter(|grant| grant.kind == AssetKind::Stream && grant.right == Right::Write)
+        .filter(|grant| !is_unrestricted(grant))
         .flat_map(|grant| &grant.patterns)
-        .find(|candidate| matches_subject(candidate));
-    found.filter(|_| is_application_pattern(subject)).cloned()
+        .find(|pattern| matches_subject(pattern))
+        .cloned()
 }
 
 /// The common prefix of a consumer's ack subjects, through the dot after its name.
@@ -219,6 +234,7 @@ impl AckPrefix {
             8.. => 2,
             _ => return None,
         };
+
         let mut parts = rest
             .splitn(prefix_tokens + 3, |byte| *byte == b'.')
             .skip(prefix_tokens);
@@ -226,6 +242,7 @@ impl AckPrefix {
         let stream = name()?;
         let consumer = name()?;
         let suffix_len = parts.next()?.len();
+
         let prefix = AckPrefix {
             text: subject[..subject.len() - suffix_len].into(),
             suffix_dots: dots - prefix_tokens - 2,
@@ -280,11 +297,7 @@ mod tests {
             ("$JS.EVENT.*.CONSUMER.*.*", Some(false)),
         ] {
             let found = authorize_subscription(&grants, &allowed, pattern.as_bytes());
-            assert_eq!(
-                found.map(|(is_allowed, _)| is_allowed),
-                verdict,
-                "{pattern}"
-            );
+            assert_eq!(found.map(|found| found.is_allowed), verdict, "{pattern}");
         }
     }
 

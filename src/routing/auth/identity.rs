@@ -79,7 +79,10 @@ impl Identity {
     }
 
     pub fn has_grants(&self) -> bool {
-        (self.permissions.as_ref()).is_some_and(|permissions| permissions.grants().is_some())
+        self.permissions
+            .as_deref()
+            .and_then(Permissions::grants)
+            .is_some()
     }
 
     /// When the user's token expires, as time since the Unix epoch.

@@ -84,8 +84,12 @@ impl LoginFailure {
             account_errors::EXPIRED => Self::ExpiredAccount,
             account_errors::TIMED_OUT => Self::ResolverUnavailable,
             account_errors::TOO_MANY => Self::Overloaded,
-            _ if error.ends_with("404 Not Found") => Self::UnknownAccount,
-            _ if error.starts_with(account_errors::NOT_FETCHED) => Self::ResolverUnavailable,
+            // The resolver responded to a fetch that ended in a 404, so the account is unknown.
+            text if text.starts_with(account_errors::NOT_FETCHED)
+                && !text.ends_with("404 Not Found") =>
+            {
+                Self::ResolverUnavailable
+            }
             _ => Self::UnknownAccount,
         }
     }

@@ -4,6 +4,8 @@
 //! | logins | |
 //! |---|---|
 //! | `directory` | the users that may connect, and the authentication of clients |
+//! | `users` | the users that the configuration lists |
+//! | `rejection` | why a login is rejected |
 //! | `identity` | the identity of an authenticated client |
 //! | `check` | the parts of a login that run on other threads |
 //! | `reload_verdict` | the effect of a reload on an authenticated client |
@@ -49,10 +51,12 @@ mod nonce;
 mod oidc;
 mod password;
 mod permissions;
+mod rejection;
 mod reload_verdict;
 mod servers;
 mod signature;
 mod tokens;
+mod users;
 
 #[cfg(test)]
 mod tests;
@@ -60,7 +64,7 @@ mod tests;
 pub use callout::Delegation;
 pub use certificate::CertificateNames;
 pub use check::{CalloutRequest, Check, CheckResult};
-pub use directory::{Directory, LoginAttempt, Rejection, Verdict};
+pub use directory::{Directory, LoginAttempt, Verdict};
 pub use distinguished_name::Attribute;
 pub use explanation::{Explanation, Operation, explain};
 pub use grant_lookup::{
@@ -73,5 +77,6 @@ pub use nonce::{Nonce, NonceKey};
 pub use oidc::{OIDC_TOKEN_BYTES_MAX, TokenCheck};
 pub use password::{CheckWaiter, PasswordCheck};
 pub use permissions::Permissions;
+pub use rejection::Rejection;
 pub use reload_verdict::{Eviction, ReloadVerdict};
 pub use servers::{ServerCredentials, admits_server, has_same_route_auth};

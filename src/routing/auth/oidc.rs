@@ -9,10 +9,11 @@
 //! A token is rejected if its name claim, or a claim that its permissions use, is missing, null or
 //! empty, is a list or an object, or exceeds `VALUE_BYTES_MAX`.
 
-use super::directory::{LoginAttempt, Rejection};
+use super::directory::LoginAttempt;
 use super::identity::{Identity, PermissionSource, TokenUser, UserName};
 use super::login_failure::LoginFailure;
 use super::permissions::Permissions;
+use super::rejection::Rejection;
 use data_encoding::BASE64URL_NOPAD;
 use serde_json::Value;
 use std::collections::HashMap;
@@ -52,17 +53,19 @@ pub(super) struct PresentedToken<'a> {
 impl OidcRules {
     /// Returns `None` if no issuers are configured, or if certificates identify clients.
     pub(super) fn new(access: &Access<'_>) -> Option<OidcRules> {
-        let rules = access.oidc.iter().flat_map(|issuer| &issuer.rules);
-        let account_name = |rule: &OidcRule| {
+        if access.oidc.is_empty() || access.maps_certificates {
+            return None;
+        }
+
+        let mut account_names = HashMap::new();
+        for rule in access.oidc.iter().flat_map(|issuer| &issuer.rules) {
             let account = access.accounts.get(rule.account.index());
-            (
-                rule.account,
-                account.map_or("$G", |known| &known.name).into(),
-            )
-        };
-        (!access.oidc.is_empty() && !access.maps_certificates).then(|| OidcRules {
+            let name = account.map_or("$G", |account| &account.name);
+            account_names.insert(rule.account, name.into());
+        }
+        Some(OidcRules {
             issuers: access.oidc.to_vec(),
-            account_names: rules.map(account_name).collect(),
+            account_names,
         })
     }
 
@@ -91,38 +94,16 @@ impl OidcRules {
         attempt: &LoginAttempt<'_>,
     ) -> Result<Identity, Rejection> {
         let PresentedToken { issuer, claims, .. } = presented;
-        let reject = |reason: &str| Rejection::oidc(LoginFailure::InvalidToken, reason);
-        let expires_at = claims["exp"].as_f64().map(Duration::try_from_secs_f64);
-        let Some(Ok(expires_at)) = expires_at else {
-            return Err(reject("it has no valid claim \"exp\""));
-        };
-        if expires_at <= attempt.now {
-            return Err(Rejection::oidc(
-                LoginFailure::ExpiredToken,
-                "it has expired",
-            ));
-        }
-        if !claims["nbf"].is_null() && !claims["nbf"].is_number() {
-            return Err(reject("its claim \"nbf\" is not a number"));
-        }
-        // Reject logout tokens, which have the same issuer and audience as a login token (RFC 8725
-        // §3.12).
-        if claims["events"].is_object() {
-            return Err(reject("it is an event token, such as a logout token"));
-        }
-        // The protocol has no proof of possession (RFC 7800), so a stolen token would be accepted.
-        if !claims["cnf"].is_null() {
-            return Err(reject("it is bound to a key by its claim \"cnf\""));
-        }
+        let expires_at = check_claims(claims, attempt.now)?;
 
         let rule = issuer.rules.iter().find(|rule| rule_matches(rule, claims));
         let rule = rule.ok_or_else(|| reject("no rule matches its claims"))?;
         let allowed_types = rule.connection_types.as_ref();
-        if allowed_types
-            .is_some_and(|allowed_types| !allowed_types.contains(&attempt.connection_type))
-        {
+        if allowed_types.is_some_and(|types| !types.contains(&attempt.connection_type)) {
             return Err(reject("its rule does not allow this connection type"));
         }
+
+        // Fill in the user's name, and the placeholders in the rule's permissions.
         let claim_text = |path: &str| {
             let text = find_claim(claims, path).and_then(scalar_text);
             text.filter(|text| (1..=VALUE_BYTES_MAX).contains(&text.len()))
@@ -133,8 +114,10 @@ impl OidcRules {
         let permissions = rule
             .permissions
             .clone()
-            .map(|granted| granted.expand_placeholders(&name, &claim_text));
-        let permissions = permissions.transpose().map_err(|reason| reject(&reason))?;
+            .map(|granted| granted.expand_placeholders(&name, &claim_text))
+            .transpose()
+            .map_err(|reason| reject(&reason))?;
+
         let user = TokenUser {
             key: name.as_str().into(),
             name: name.into(),
@@ -169,6 +152,37 @@ impl PresentedToken<'_> {
     }
 }
 
+/// Checks that the claims are those of a bearer token for a login. Returns when it expires.
+fn check_claims(claims: &Value, now: Duration) -> Result<Duration, Rejection> {
+    let Some(Ok(expires_at)) = claims["exp"].as_f64().map(Duration::try_from_secs_f64) else {
+        return Err(reject("it has no valid claim \"exp\""));
+    };
+    if expires_at <= now {
+        return Err(Rejection::oidc(
+            LoginFailure::ExpiredToken,
+            "it has expired",
+        ));
+    }
+    if !claims["nbf"].is_null() && !claims["nbf"].is_number() {
+        return Err(reject("its claim \"nbf\" is not a number"));
+    }
+
+    // Reject logout tokens, which have the same issuer and audience as a login token (RFC 8725
+    // §3.12).
+    if claims["events"].is_object() {
+        return Err(reject("it is an event token, such as a logout token"));
+    }
+    // The protocol has no proof of possession (RFC 7800), so a stolen token would be accepted.
+    if !claims["cnf"].is_null() {
+        return Err(reject("it is bound to a key by its claim \"cnf\""));
+    }
+    Ok(expires_at)
+}
+
+fn reject(reason: &str) -> Rejection {
+    Rejection::oidc(LoginFailure::InvalidToken, reason)
+}
+
 /// The `CONNECT` fields that may hold a token. Strips the trailing newline of a token read from a
 /// file, and the `Bearer` scheme of a token copied from an HTTP header.
 fn candidate_tokens(connect: &ConnectOptions) -> impl Iterator<Item = &[u8]> {
@@ -194,7 +208,7 @@ pub(super) fn unmatched_token_error(connect: &ConnectOptions) -> Option<Rejectio
         }
         None => return None,
     };
-    Some(Rejection::oidc(LoginFailure::InvalidToken, &reason))
+    Some(reject(&reason))
 }
 
 /// Decodes the claims of a JSON Web Token without verifying it.
@@ -232,12 +246,12 @@ fn rule_matches(rule: &OidcRule, claims: &Value) -> bool {
             Some(value) => std::slice::from_ref(value),
             None => &[],
         };
+
         let is_scope = matches!(&**path, "scope" | "scp");
-        let has_word = |text: &str| {
-            text.split(' ')
-                .any(|word| expected.iter().any(|accepted| accepted == word))
-        };
-        let mut texts = values.iter().filter_map(scalar_text);
-        texts.any(|text| expected.contains(&text) || is_scope && has_word(&text))
+        values.iter().filter_map(scalar_text).any(|text| {
+            expected.iter().any(|accepted| {
+                *accepted == text || is_scope && text.split(' ').any(|word| word == accepted)
+            })
+        })
     })
 }

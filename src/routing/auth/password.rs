@@ -64,7 +64,7 @@ impl Password {
         if self
             .plain
             .iter()
-            .any(|secret| is_same_secret(secret, candidate))
+            .any(|plain| is_same_secret(plain, candidate))
         {
             Comparison::Match
         } else if self.hashes.is_empty() {
@@ -124,8 +124,8 @@ impl PasswordCheck {
     }
 
     /// Sets the origin of the login (its address or local user), to which the check is charged.
-    pub fn set_origin(&mut self, source: OriginKey) {
-        self.origin = Some(source);
+    pub fn set_origin(&mut self, origin: OriginKey) {
+        self.origin = Some(origin);
     }
 
     pub fn origin(&self) -> Option<OriginKey> {
@@ -146,13 +146,10 @@ impl PasswordCheck {
         if self.hashes.iter().any(is_match) {
             return true;
         }
+
         for cost in self.padding_costs() {
             // The result is discarded. Only the time that the hash takes matters.
-            let _ = black_box(bcrypt::hash_with_salt(
-                self.candidate.expose_bytes(),
-                cost,
-                [0; 16],
-            ));
+            let _ = black_box(bcrypt::hash_with_salt(candidate, cost, [0; 16]));
         }
         false
     }

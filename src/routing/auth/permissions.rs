@@ -1,11 +1,12 @@
 //! A user's compiled permissions.
 
-use super::grants::{USER_INFO, authorize_subscription, find_write_pattern, is_jetstream_subject};
+use super::grants::{
+    GrantVerdict, USER_INFO, authorize_subscription, find_write_pattern, is_jetstream_subject,
+};
 use std::sync::Arc;
 use trunkline_base::budget::cost;
 use trunkline_base::subject::{INBOX_PREFIX, Pattern, PatternSet, intersection};
-use trunkline_configuration::model;
-use trunkline_configuration::model::{AllowResponses, Grants, SubjectRules};
+use trunkline_configuration::model::{self, AllowResponses, Grants, SubjectRules};
 
 /// The subjects that a user may publish and subscribe to. `deny` takes precedence over `allow`.
 #[derive(Debug)]
@@ -116,13 +117,9 @@ impl Permissions {
     }
 
     /// Whether grants allow a subscription, and why. Returns `None` if `subscribe.allow` decides.
-    pub(super) fn check_grants(&self, pattern: &[u8]) -> Option<(bool, &'static str)> {
-        let allowed = self
-            .definition
-            .subscribe
-            .allow
-            .as_deref()
-            .unwrap_or_default();
+    pub(super) fn check_grants(&self, pattern: &[u8]) -> Option<GrantVerdict> {
+        let subscribe = &self.definition.subscribe;
+        let allowed = subscribe.allow.as_deref().unwrap_or_default();
         authorize_subscription(self.grants()?, allowed, pattern)
     }
 
@@ -136,14 +133,11 @@ impl Permissions {
     /// allowed `foo.*` subscribe to `foo.>`. Trunkline does not.
     pub fn may_subscribe(&self, pattern: &[u8], queue: &[u8]) -> bool {
         let Rules { allow, deny } = &self.subscribe;
-        let is_listed = || {
-            allow
-                .as_ref()
-                .is_none_or(|allowed| allowed.covers(pattern, queue))
+        let is_allowed = match self.check_grants(pattern) {
+            Some(verdict) => verdict.is_allowed,
+            None => allow.as_ref().is_none_or(|set| set.covers(pattern, queue)),
         };
-        let grant_verdict = self.check_grants(pattern);
-        grant_verdict.map_or_else(is_listed, |(is_allowed, _)| is_allowed)
-            && !deny.matches(pattern, queue)
+        is_allowed && !deny.matches(pattern, queue)
     }
 
     /// Whether an MQTT device may subscribe. Its filters outlive the connection, and are not

@@ -11,8 +11,9 @@
 //! closes clients without credentials as well as clients that sent a name when no user list is
 //! configured. Trunkline leaves a client alone if its user has not changed.
 
-use super::directory::{Directory, LoginAttempt, LoginRules, User};
+use super::directory::{Directory, LoginAttempt, LoginRules};
 use super::identity::{Identity, PermissionSource, UserName};
+use super::permissions::Permissions;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
@@ -54,29 +55,25 @@ impl Directory {
         {
             return current.accounts_changed_since(previous);
         }
+
         // A new configured user may have the same name as an OIDC user in any account, so all
         // clients must be checked.
         if previous.oidc.is_some() {
             return None;
         }
-        let (
-            LoginRules::Users { .. },
-            LoginRules::Users {
-                by_name, by_key, ..
-            },
-        ) = (&self.rules, &previous.rules)
-        else {
+        let (Some(users), Some(old_users)) = (self.rules.users(), previous.rules.users()) else {
             let is_same = self.rules.admits_same_clients(&previous.rules);
             return is_same.then(BTreeSet::new);
         };
-        let has_changed = |user: &&Arc<User>| {
-            let name = user.identity.name.as_ref();
-            let current = name.and_then(|name| self.rules.user(name));
-            current.is_none_or(|current| !Arc::ptr_eq(current, user))
-        };
-        let users = by_name.values().chain(by_key.values());
-        let changed = users.filter(has_changed);
-        Some(changed.map(|user| user.identity.account).collect())
+
+        let mut changed = BTreeSet::new();
+        for old in old_users.iter() {
+            let current = old.identity.name.as_ref().and_then(|name| users.get(name));
+            if current.is_none_or(|current| !Arc::ptr_eq(current, old)) {
+                changed.insert(old.identity.account);
+            }
+        }
+        Some(changed)
     }
 
     /// Re-evaluates a client that logged in as `identity` under the directory `previous`.
@@ -86,37 +83,34 @@ impl Directory {
         identity: &Identity,
         attempt: &LoginAttempt<'_>,
     ) -> ReloadVerdict {
-        let used_proxy = !attempt.connect.proxy_signature.is_empty() && previous.has_proxies();
+        let used_proxy = !attempt.connect.proxy_signature.is_empty() && previous.proxy_count() > 0;
         if used_proxy && self.dropped_any_proxy(previous) {
             return ReloadVerdict::Reauthenticate;
         }
-        if let Some(UserName::Token(user)) = &identity.name
-            && user.permission_source == PermissionSource::OidcRule
-        {
-            return self.oidc_verdict(previous, identity, attempt);
+
+        // A user with a token is evaluated by the rules that admitted it.
+        if let Some(UserName::Token(user)) = &identity.name {
+            if user.permission_source == PermissionSource::OidcRule {
+                return self.oidc_verdict(previous, identity, attempt);
+            }
+            if let LoginRules::Operator(current) = &self.rules
+                && let LoginRules::Operator(previous) = &previous.rules
+            {
+                return current.reload_verdict(previous, identity, user);
+            }
+            if let Some(callout) = &self.callout {
+                return callout.reload_verdict(identity, user);
+            }
         }
-        if let LoginRules::Operator(current) = &self.rules
-            && let LoginRules::Operator(previous) = &previous.rules
-            && let Some(UserName::Token(user)) = &identity.name
-        {
-            return current.reload_verdict(previous, identity, user);
-        }
-        if let (Some(callout), Some(UserName::Token(user))) = (&self.callout, &identity.name) {
-            return callout.reload_verdict(identity, user);
-        }
+
         if self.rules.admits_same_clients(&previous.rules)
-            && self.has_same_proxy_requirement(previous)
+            && self.proxy_required == previous.proxy_required
         {
             return ReloadVerdict::Unchanged;
         }
-        let claimed = claimed_name(identity, attempt);
-        if !matches!(self.rules, LoginRules::Users { .. }) {
-            return match claimed {
-                Some(_) => ReloadVerdict::UserRemoved,
-                None => ReloadVerdict::Reauthenticate,
-            };
-        }
-        let Some(claimed) = claimed else {
+
+        // Find the client's user in the new configuration.
+        let Some(claimed) = claimed_name(identity, attempt) else {
             return ReloadVerdict::Reauthenticate;
         };
         let Some(user) = self.rules.user(&claimed) else {
@@ -125,13 +119,14 @@ impl Directory {
         if user.identity.account != identity.account {
             return ReloadVerdict::UserRemoved;
         }
+
         match previous.rules.user(&claimed) {
             Some(old_user) if Arc::ptr_eq(old_user, user) => ReloadVerdict::Unchanged,
             Some(old_user)
                 if old_user.config.credentials == user.config.credentials
-                    && user.allows_connection_type(attempt.connection_type)
+                    && user.config.allows_connection_type(attempt.connection_type)
                     && !self.lacks_certificate_for(user)
-                    && (!user.proxy_required || used_proxy) =>
+                    && (!user.config.proxy_required || used_proxy) =>
             {
                 ReloadVerdict::Changed(self.deny_callout_requests(user.identity.clone()))
             }
@@ -148,7 +143,7 @@ impl Directory {
         attempt: &LoginAttempt<'_>,
     ) -> ReloadVerdict {
         let [current_token, old_token] =
-            [self, previous].map(|it| it.oidc.as_ref()?.find_token(attempt.connect));
+            [self, previous].map(|directory| directory.oidc.as_ref()?.find_token(attempt.connect));
         let Some(current_token) = current_token else {
             return ReloadVerdict::UserRemoved;
         };
@@ -158,10 +153,10 @@ impl Directory {
         let Ok(mut updated) = self.oidc_identity(&current_token, attempt) else {
             return ReloadVerdict::UserRemoved;
         };
-        let [new, old] =
-            [&updated, identity].map(|it| it.permissions.as_ref().map(|it| it.definition()));
+
         // Keep the existing `Arc` if the permissions are unchanged.
-        if new == old {
+        let old = identity.permissions.as_deref().map(Permissions::definition);
+        if updated.permissions.as_deref().map(Permissions::definition) == old {
             updated.permissions.clone_from(&identity.permissions);
         }
         ReloadVerdict::Changed(updated)
@@ -170,11 +165,12 @@ impl Directory {
 
 /// Returns the client's user name or, if it has none, the name or nkey in its `CONNECT`.
 fn claimed_name(identity: &Identity, attempt: &LoginAttempt<'_>) -> Option<UserName> {
-    let connect = attempt.connect;
-    let from_connect = || match (&*connect.nkey, &*connect.user) {
+    if identity.name.is_some() {
+        return identity.name.clone();
+    }
+    match (&*attempt.connect.nkey, &*attempt.connect.user) {
         ("", "") => None,
         ("", user) => Some(UserName::User(user.into())),
         (nkey, _) => Some(UserName::Nkey(nkey.into())),
-    };
-    identity.name.clone().or_else(from_connect)
+    }
 }

@@ -22,10 +22,8 @@ pub struct ServerCredentials {
 impl ServerCredentials {
     /// Whether the certificate's key is among `pinned_certs`. `true` if none are configured.
     pub fn is_pinned(&self, cluster: &Cluster) -> bool {
-        let pinned = cluster
-            .tls
-            .as_ref()
-            .and_then(|tls| tls.pinned_certs.as_ref());
+        let tls = cluster.tls.as_ref();
+        let pinned = tls.and_then(|tls| tls.pinned_certs.as_ref());
         let key = self.certificate.as_ref().map(|cert| &cert.key_sha256);
         pinned.is_none_or(|pinned| key.is_some_and(|key| pinned.contains(key)))
     }
@@ -53,29 +51,35 @@ pub fn admits_server(
     password: &Secret,
     certificate: Option<&CertificateNames>,
 ) -> bool {
-    let tls = cluster.tls.as_ref();
-    if tls.is_some_and(|tls| tls.checks_known_urls) {
-        let mut dns_names = certificate.into_iter().flat_map(|cert| &cert.dns_names);
-        return dns_names.any(|name| {
-            cluster
-                .routes
-                .iter()
-                .any(|url| matches_host(name, &url.host))
-        });
-    }
-    if tls.is_some_and(|tls| tls.map) {
-        let cert_and_login = certificate.zip(cluster.login.as_ref());
-        return cert_and_login
-            .is_some_and(|(certificate, login)| identifies_user(certificate, &login.user));
-    }
-    cluster.login.as_ref().is_none_or(|login| {
-        let is_match = match Password::new(&login.password).compare(password) {
-            Comparison::Match => true,
-            Comparison::Mismatch => false,
-            Comparison::Deferred(check) => check.run(),
+    // Either TLS option replaces the password with the certificate.
+    if let Some(tls) = &cluster.tls
+        && (tls.checks_known_urls || tls.map)
+    {
+        let Some(certificate) = certificate else {
+            return false;
         };
-        is_match && login.user == user
-    })
+        if tls.checks_known_urls {
+            let mut names = certificate.dns_names.iter();
+            return names.any(|name| {
+                cluster
+                    .routes
+                    .iter()
+                    .any(|url| matches_host(name, &url.host))
+            });
+        }
+        let login = cluster.login.as_ref();
+        return login.is_some_and(|login| identifies_user(certificate, &login.user));
+    }
+
+    let Some(login) = &cluster.login else {
+        return true;
+    };
+    let is_match = match Password::new(&login.password).compare(password) {
+        Comparison::Match => true,
+        Comparison::Mismatch => false,
+        Comparison::Deferred(check) => check.run(),
+    };
+    is_match && login.user == user
 }
 
 /// Whether a certificate belongs to this user.

@@ -17,6 +17,7 @@ pub(super) fn verify_user(
     if signature.is_empty() {
         return Err("Signature missing");
     }
+
     let text = signature.expose().as_bytes();
     let signature = BASE64URL_NOPAD
         .decode(text)
@@ -26,22 +27,17 @@ pub(super) fn verify_user(
     verify(&key, nonce, &signature)
 }
 
-/// Verifies that one of `keys` signed the nonce. Proxies use only URL-safe base64.
-///
-/// # Errors
-/// Returns nats-server's text for the debug log.
-pub(super) fn verify_proxy(
+/// Whether one of `keys` signed the nonce. Proxies use only URL-safe base64.
+pub(super) fn is_signed_by_proxy(
     keys: &[KeyPair],
     nonce: Option<&Nonce>,
     signature: &Secret,
-) -> Result<(), &'static str> {
-    let signature = BASE64URL_NOPAD
-        .decode(signature.expose().as_bytes())
-        .map_err(|_| "Proxy signature not valid base64")?;
-    let is_verified = keys
-        .iter()
-        .any(|key| verify(key, nonce, &signature).is_ok());
-    is_verified.then_some(()).ok_or("Signature not verified")
+) -> bool {
+    let Ok(signature) = BASE64URL_NOPAD.decode(signature.expose().as_bytes()) else {
+        return false;
+    };
+    keys.iter()
+        .any(|key| verify(key, nonce, &signature).is_ok())
 }
 
 fn verify(key: &KeyPair, nonce: Option<&Nonce>, signature: &[u8]) -> Result<(), &'static str> {

@@ -7,10 +7,11 @@
 //! expires. Lowering an account's `conn` limit disconnects its newest clients.
 
 use super::callout::{Delegation, with_logins_hidden, with_requests_denied};
-use super::directory::{DELEGATED, LoginAttempt, Rejection, Verdict};
+use super::directory::{LoginAttempt, Verdict};
 use super::identity::{Identity, PermissionSource, TokenUser, UserName};
 use super::login_failure::{LoginFailure, account_errors};
 use super::permissions::Permissions;
+use super::rejection::{DELEGATED, Rejection};
 use super::reload_verdict::{Eviction, ReloadVerdict};
 use super::signature::verify_user;
 use rpds::HashTrieMapSync;
@@ -21,7 +22,7 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::subject::covers;
 use trunkline_configuration::claims::authorization::Grant;
 use trunkline_configuration::claims::{
-    AccountNames, Rights, Signed, Token, User, expand, is_allowed_source, time_left,
+    AccountNames, Rights, Scope, Signed, Token, User, expand, is_allowed_source, time_left,
 };
 use trunkline_configuration::model::{
     self, ConnectionType, Grants, Resolver, Trust, TrustedAccount,
@@ -32,7 +33,13 @@ use trunkline_configuration::model::{
 pub(super) struct TokenRules {
     trust: Arc<Trust>,
     /// The loaded accounts, by public nkey.
-    accounts: HashTrieMapSync<String, (KnownAccount, Arc<TrustedAccount>)>,
+    accounts: HashTrieMapSync<String, LoadedAccount>,
+}
+
+#[derive(Debug)]
+struct LoadedAccount {
+    settings: KnownAccount,
+    token: Arc<TrustedAccount>,
 }
 
 /// The account settings that apply to its users.
@@ -75,12 +82,11 @@ impl KnownAccount {
     /// Rebuilds the identity of a connected user after the account has changed.
     pub(super) fn refresh_identity(&self, previous: &Identity, user: TokenUser) -> Identity {
         let old = previous.permissions.as_ref();
-        let user_permissions = old.filter(|_| user.permission_source != PermissionSource::Account);
-        self.build_identity(
-            user,
-            user_permissions.map(|user_permissions| user_permissions.definition().clone()),
-            old,
-        )
+        let mut user_permissions = None;
+        if user.permission_source != PermissionSource::Account {
+            user_permissions = old.map(|old| old.definition().clone());
+        }
+        self.build_identity(user, user_permissions, old)
     }
 
     fn build_identity(
@@ -105,6 +111,8 @@ impl KnownAccount {
         }
     }
 
+    /// Compiles `definition`, or reuses `old` if that is the same. In the account of a callout
+    /// service, it also denies publishing callout requests.
     fn compile(
         &self,
         definition: Option<model::Permissions>,
@@ -115,8 +123,18 @@ impl KnownAccount {
         } else {
             definition?
         };
-        let unchanged = old.filter(|old| *old.definition() == definition);
-        Some(unchanged.map_or_else(|| Arc::new(Permissions::from_model(definition)), Arc::clone))
+        match old {
+            Some(old) if *old.definition() == definition => Some(Arc::clone(old)),
+            _ => Some(Arc::new(Permissions::from_model(definition))),
+        }
+    }
+}
+
+impl LoadedAccount {
+    /// Whether the account's callout service decides about this user.
+    fn delegates(&self, user: &Signed<User>) -> bool {
+        let auth_users = &self.token.claims.claims.authorization.auth_users;
+        self.settings.has_callout && !auth_users.contains(&user.base.subject)
     }
 }
 
@@ -135,12 +153,14 @@ impl TokenRules {
             self.accounts.remove_mut(&account.name);
             return;
         };
+
         let has_callout = !token.claims.claims.authorization.auth_users.is_empty();
-        let old = self.accounts.get(&account.name).map(|(old, _)| old);
-        let known_account =
-            KnownAccount::new(id, account.default_permissions.as_ref(), has_callout, old);
-        self.accounts
-            .insert_mut(account.name.clone(), (known_account, Arc::clone(token)));
+        let old = self.accounts.get(&account.name).map(|old| &old.settings);
+        let loaded = LoadedAccount {
+            settings: KnownAccount::new(id, account.default_permissions.as_ref(), has_callout, old),
+            token: Arc::clone(token),
+        };
+        self.accounts.insert_mut(account.name.clone(), loaded);
     }
 
     /// Authenticates the client's token.
@@ -152,61 +172,49 @@ impl TokenRules {
         attempt: &LoginAttempt<'_>,
         is_proxied: bool,
     ) -> Result<Verdict, Rejection> {
-        let reject = |reason: String| Err(Rejection::Token(LoginFailure::InvalidToken, reason));
+        // A client without a parsable token gets that of the `default_sentinel`.
         let presented = Token::user(attempt.connect.jwt.expose()).ok();
-        let sentinel = self
-            .trust
-            .default_sentinel
-            .as_deref()
-            .filter(|_| presented.is_none());
-        let Some(user) = presented
-            .as_ref()
-            .or_else(|| sentinel.map(|default| &default.user))
-        else {
-            return Err(Rejection::Credentials("Authentication requires a user JWT"));
+        let (user, sentinel) = match (&presented, &self.trust.default_sentinel) {
+            (Some(user), _) => (user, None),
+            (None, Some(sentinel)) => (&sentinel.user, Some(&sentinel.token)),
+            (None, None) => {
+                return Err(Rejection::Credentials("Authentication requires a user JWT"));
+            }
         };
         if user.claims.rights.proxy_required && !is_proxied {
             return Err(Rejection::ProxyRequired);
         }
-        let issues = user.issues(to_unix_secs(attempt.now));
-        if issues.has_blocking() {
-            let failure = if user.base.has_expired(to_unix_secs(attempt.now)) {
-                LoginFailure::ExpiredToken
-            } else {
-                LoginFailure::InvalidToken
-            };
-            let reason = format!("User JWT no longer valid: {issues}");
-            return Err(Rejection::Token(failure, reason));
-        }
-        let (known_account, account) = self.account(user.account(), attempt.now)?;
-        let (rights, source) = rights(user, account)?;
-        if rights.bearer_token && account.claims.claims.limits.disallow_bearer {
-            return reject("Account does not allow bearer tokens".to_owned());
-        }
+        check_validity(user, attempt.now)?;
+
+        // The account must vouch for the user, and the client must prove that it has the key.
+        let account = self.account(user.account(), attempt.now)?;
+        let claims = &account.token.claims.claims;
+        let (rights, source) = rights(user, &account.token)?;
         if !rights.bearer_token {
-            verify_user(
-                &user.base.subject,
-                attempt.nonce,
-                &attempt.connect.signature,
-            )
-            .map_err(Rejection::Credentials)?;
-        }
-        check_revocation(user, account)?;
-        let (mut token_user, user_permissions) = admit(user, &rights, source, attempt, is_proxied)?;
-        token_user.account_expires_at = account_expiry(account);
-        let authorization = &account.claims.claims.authorization;
-        if !known_account.has_callout || authorization.auth_users.contains(&user.base.subject) {
-            return Ok(Verdict::Granted(
-                known_account.identity(token_user, user_permissions),
+            let signature = &attempt.connect.signature;
+            verify_user(&user.base.subject, attempt.nonce, signature)
+                .map_err(Rejection::Credentials)?;
+        } else if claims.limits.disallow_bearer {
+            return Err(Rejection::invalid_token(
+                "Account does not allow bearer tokens",
             ));
         }
+        check_revocation(user, &account.token)?;
+
+        let (mut token_user, user_permissions) = admit(user, &rights, source, attempt, is_proxied)?;
+        token_user.account_expires_at = account_expiry(&account.token);
+        if !account.delegates(user) {
+            let identity = account.settings.identity(token_user, user_permissions);
+            return Ok(Verdict::Granted(identity));
+        }
+
         Ok(Verdict::Delegated(Box::new(Delegation {
-            account: known_account.id,
-            issuer: account.key().to_owned(),
-            xkey: Some(authorization.xkey.clone()).filter(|xkey| !xkey.is_empty()),
+            account: account.settings.id,
+            issuer: account.token.key().to_owned(),
+            xkey: Some(claims.authorization.xkey.clone()).filter(|xkey| !xkey.is_empty()),
             presented_user: Some(Arc::new(token_user)),
             default_user: None,
-            sentinel: sentinel.map(|default| default.token.clone()),
+            sentinel: sentinel.cloned(),
             is_proxied,
         })))
     }
@@ -220,38 +228,33 @@ impl TokenRules {
         delegation: &Delegation,
         attempt: &LoginAttempt<'_>,
     ) -> Result<Identity, Rejection> {
-        let (_, service_account) = self.account(&delegation.issuer, attempt.now)?;
-        let is_known_signer = (grant.signer == service_account.key()
-            || service_account.is_signer(&grant.signer))
-            && (grant.signer_account.is_empty() || grant.signer_account == service_account.key());
+        // The service's account must have signed the response, unless encryption authenticates it.
+        let service = &self.account(&delegation.issuer, attempt.now)?.token;
+        let is_known_signer = (grant.signer == service.key() || service.is_signer(&grant.signer))
+            && (grant.signer_account.is_empty() || grant.signer_account == service.key());
         if !is_known_signer && !grant.is_encrypted {
-            return Err(Rejection::Token(
-                LoginFailure::CalloutInvalid,
-                "Auth callout signing key is unknown".to_owned(),
-            ));
+            let reason = "Auth callout signing key is unknown";
+            return Err(Rejection::token(LoginFailure::CalloutInvalid, reason));
         }
+
         let user = &grant.user;
-        let key = grant.user.account();
-        let mut allowed = service_account
-            .claims
-            .claims
-            .authorization
-            .allowed_accounts
-            .iter();
-        if key != service_account.key() && !allowed.any(|allowed| allowed == key || allowed == "*")
-        {
+        let key = user.account();
+        let allowed = &service.claims.claims.authorization.allowed_accounts;
+        if key != service.key() && !allowed.iter().any(|entry| entry == key || entry == "*") {
             let reason =
                 format!("Account {key:?} not permitted as valid account option for auth callout");
             return Err(Rejection::Token(LoginFailure::CalloutInvalid, reason));
         }
-        let (known_account, account) = self.account(key, attempt.now)?;
-        let (rights, source) = rights(user, account)?;
-        check_revocation(user, account)?;
+
+        let account = self.account(key, attempt.now)?;
+        let (rights, source) = rights(user, &account.token)?;
+        check_revocation(user, &account.token)?;
+
         let (mut token_user, user_permissions) =
             admit(user, &rights, source, attempt, delegation.is_proxied)?;
-        token_user.account_expires_at = account_expiry(account);
+        token_user.account_expires_at = account_expiry(&account.token);
         let token_user = token_user.into_delegated(delegation.display_name(attempt.connect));
-        Ok(known_account.identity(token_user, user_permissions))
+        Ok(account.settings.identity(token_user, user_permissions))
     }
 
     /// The identity that a user would get, assuming a valid signature and an allowed time and
@@ -261,46 +264,35 @@ impl TokenRules {
         user: &Signed<User>,
         now: Duration,
     ) -> Result<Identity, Rejection> {
-        let (known_account, account) = self.account(user.account(), now)?;
-        let (rights, source) = rights(user, account)?;
-        check_revocation(user, account)?;
-        if known_account.has_callout
-            && !account
-                .claims
-                .claims
-                .authorization
-                .auth_users
-                .contains(&user.base.subject)
-        {
+        let account = self.account(user.account(), now)?;
+        let (rights, source) = rights(user, &account.token)?;
+        check_revocation(user, &account.token)?;
+        if account.delegates(user) {
             return Err(DELEGATED);
         }
+
         let (token_user, user_permissions) = build_user(user, &rights, source, Duration::MAX)?;
-        Ok(known_account.identity(token_user, user_permissions))
+        Ok(account.settings.identity(token_user, user_permissions))
     }
 
     /// Looks up an account whose token is valid at `now`.
-    fn account(
-        &self,
-        key: &str,
-        now: Duration,
-    ) -> Result<&(KnownAccount, Arc<TrustedAccount>), Rejection> {
+    fn account(&self, key: &str, now: Duration) -> Result<&LoadedAccount, Rejection> {
         if !self.passes_pinning(key) {
-            return Err(Rejection::Token(
-                LoginFailure::Restricted,
-                format!("Account {key} not listed as operator pinned account"),
-            ));
+            let reason = format!("Account {key} not listed as operator pinned account");
+            return Err(Rejection::Token(LoginFailure::Restricted, reason));
         }
+
+        let now = to_unix_secs(now);
         let reason = match self.accounts.get(key) {
             None if self.trust.preloads.contains_key(key) => "account validation failed",
             None => "account missing",
-            Some((_, account)) if account.claims.base.has_expired(to_unix_secs(now)) => {
-                account_errors::EXPIRED
-            }
-            Some((_, account)) if account.claims.base.not_before > to_unix_secs(now) => {
+            Some(account) if account.token.claims.base.has_expired(now) => account_errors::EXPIRED,
+            Some(account) if account.token.claims.base.not_before > now => {
                 "account validation failed"
             }
             Some(account) => return Ok(account),
         };
+
         // Only an external resolver can fetch a valid token for the account.
         let key = (self.trust.resolver != Resolver::Memory).then(|| key.to_owned());
         Err(Rejection::NoAccount {
@@ -334,24 +326,24 @@ impl TokenRules {
         user: &TokenUser,
     ) -> ReloadVerdict {
         let key: &str = &user.account;
-        let Some((known_account, account)) =
-            self.accounts.get(key).filter(|_| self.passes_pinning(key))
-        else {
-            return ReloadVerdict::Evicted(Eviction::AccountRemoved);
+        let loaded = match self.accounts.get(key) {
+            Some(loaded) if self.passes_pinning(key) => loaded,
+            _ => return ReloadVerdict::Evicted(Eviction::AccountRemoved),
         };
-        let old_account = previous
-            .accounts
-            .get(key)
-            .map(|(_, old_account)| old_account);
+        let account = &loaded.token;
+        let old_account = previous.accounts.get(key).map(|old| &old.token);
         if old_account.is_some_and(|old_account| Arc::ptr_eq(old_account, account)) {
             return ReloadVerdict::Unchanged;
         }
+
         if user.is_bearer && account.claims.claims.limits.disallow_bearer {
             return ReloadVerdict::Evicted(Eviction::BearerForbidden);
         }
         if account.claims.has_revoked(&user.key, user.issued_at) {
             return ReloadVerdict::Evicted(Eviction::Revoked);
         }
+
+        // The key that signed the user must still be a signer, with the same template.
         let signer = user.signer.as_deref().unwrap_or(key);
         let scope = signing_keys(account).get(signer);
         let has_same_scope =
@@ -359,12 +351,27 @@ impl TokenRules {
         if !account.is_signer(signer) || !has_same_scope {
             return ReloadVerdict::Evicted(Eviction::SignerRemoved);
         }
+
         let user = TokenUser {
             account_expires_at: account_expiry(account),
             ..user.clone()
         };
-        ReloadVerdict::Changed(known_account.refresh_identity(identity, user))
+        ReloadVerdict::Changed(loaded.settings.refresh_identity(identity, user))
     }
+}
+
+/// Checks the user's token by itself, including its validity period.
+fn check_validity(user: &Signed<User>, now: Duration) -> Result<(), Rejection> {
+    let issues = user.issues(to_unix_secs(now));
+    if !issues.has_blocking() {
+        return Ok(());
+    }
+
+    let reason = format!("User JWT no longer valid: {issues}");
+    if user.base.has_expired(to_unix_secs(now)) {
+        return Err(Rejection::Token(LoginFailure::ExpiredToken, reason));
+    }
+    Err(Rejection::invalid_token(reason))
 }
 
 /// Checks the user's connection type, source address and time restrictions. Returns the user and
@@ -383,17 +390,15 @@ pub(super) fn admit(
     if !is_allowed_source(&rights.sources, attempt.address) {
         let address = attempt
             .address
-            .map(|address| address.to_canonical().to_string());
-        return Err(Rejection::Forbidden(
-            LoginFailure::Restricted,
-            format!("Bad src Ip {}", address.unwrap_or_default()),
-        ));
+            .map_or_default(|ip| ip.to_canonical().to_string());
+        let reason = format!("Bad src Ip {address}");
+        return Err(Rejection::Forbidden(LoginFailure::Restricted, reason));
     }
+
+    // The login ends with the current time window.
     let Some(remaining) = time_left(&rights.times, &rights.times_location, attempt.now) else {
-        return Err(Rejection::Forbidden(
-            LoginFailure::Restricted,
-            "Outside connect times".to_owned(),
-        ));
+        let reason = "Outside connect times".to_owned();
+        return Err(Rejection::Forbidden(LoginFailure::Restricted, reason));
     };
     build_user(user, rights, source, attempt.now.saturating_add(remaining))
 }
@@ -405,35 +410,37 @@ fn with_grants(
     source: &PermissionSource,
 ) -> Result<Option<model::Permissions>, Rejection> {
     let reject = |reason: String| {
-        Rejection::Forbidden(
-            LoginFailure::InvalidToken,
-            format!("User JWT has invalid grants: {reason}"),
-        )
+        let reason = format!("User JWT has invalid grants: {reason}");
+        Rejection::Forbidden(LoginFailure::InvalidToken, reason)
     };
+    let is_scoped = matches!(source, PermissionSource::Role(_));
+
     let Some(grants) = Grants::from_tags(&user.claims.tags).map_err(reject)? else {
         // Only a scoped signing key has templates. Elsewhere, one in a deny list would deny
         // nothing.
-        if let Some(Err(reason)) = user_permissions
-            .as_ref()
-            .map(model::Permissions::check_literal)
-            && !matches!(source, PermissionSource::Role(_))
+        if !is_scoped
+            && let Some(permissions) = &user_permissions
+            && let Err(reason) = permissions.check_literal()
         {
             let detail = format!("User JWT has invalid permissions: {reason}");
             return Err(Rejection::Forbidden(LoginFailure::InvalidToken, detail));
         }
         return Ok(user_permissions);
     };
-    let user_permissions = user_permissions.unwrap_or_default();
+
     // The holder of a scoped signing key chooses the user's tags. The grants in those tags must not
     // give more than the key's role allows.
-    let has_api = |entry: &String| covers(entry.as_bytes(), b"$JS.API.>");
-    let allows_api =
-        (user_permissions.publish.allow.as_ref()).is_none_or(|entries| entries.iter().any(has_api));
-    if matches!(source, PermissionSource::Role(_)) && !allows_api {
-        return Err(reject(
-            "the role of its signing key must allow $JS.API.>".to_owned(),
-        ));
+    let user_permissions = user_permissions.unwrap_or_default();
+    if is_scoped
+        && let Some(allowed) = &user_permissions.publish.allow
+        && !allowed
+            .iter()
+            .any(|entry| covers(entry.as_bytes(), b"$JS.API.>"))
+    {
+        let reason = "the role of its signing key must allow $JS.API.>";
+        return Err(reject(reason.to_owned()));
     }
+
     let name = match &*user.base.name {
         "" => &user.base.subject,
         name => name,
@@ -445,6 +452,7 @@ fn with_grants(
         .map_err(reject)
 }
 
+/// Builds a user and its own permissions. The login ends at `expires_at`, or with its token.
 fn build_user(
     user: &Signed<User>,
     rights: &Rights,
@@ -452,6 +460,7 @@ fn build_user(
     expires_at: Duration,
 ) -> Result<(TokenUser, Option<model::Permissions>), Rejection> {
     let user_permissions = with_grants(model::Permissions::from_rights(rights), user, &source)?;
+
     let signer = &user.base.issuer;
     let user = TokenUser {
         key: user.base.subject.as_str().into(),
@@ -484,18 +493,13 @@ fn check_revocation(user: &Signed<User>, account: &TrustedAccount) -> Result<(),
         .claims
         .has_revoked(&user.base.subject, user.base.issued_at)
     {
-        Err(Rejection::Token(
-            LoginFailure::RevokedToken,
-            "User authentication revoked".to_owned(),
-        ))
-    } else {
-        Ok(())
+        let reason = "User authentication revoked";
+        return Err(Rejection::token(LoginFailure::RevokedToken, reason));
     }
+    Ok(())
 }
 
-fn signing_keys(
-    account: &TrustedAccount,
-) -> &BTreeMap<String, Option<trunkline_configuration::claims::Scope>> {
+fn signing_keys(account: &TrustedAccount) -> &BTreeMap<String, Option<Scope>> {
     &account.claims.claims.signing_keys
 }
 
@@ -506,35 +510,27 @@ fn rights(
 ) -> Result<(Rights, PermissionSource), Rejection> {
     let issuer = &user.base.issuer;
     if !account.is_signer(issuer) {
-        let reason = "User JWT issuer is not known".to_owned();
-        return Err(Rejection::Token(LoginFailure::InvalidToken, reason));
+        return Err(Rejection::invalid_token("User JWT issuer is not known"));
     }
-    let is_account_key = *issuer == account.claims.base.subject;
-    let scope = signing_keys(account)
-        .get(issuer)
-        .filter(|_| !is_account_key);
-    let Some(Some(scope)) = scope else {
-        return Ok((user.claims.rights.clone(), PermissionSource::Token));
+
+    // The account's own key is never scoped, even if it is listed as a signing key.
+    let scope = match signing_keys(account).get(issuer) {
+        Some(Some(scope)) if *issuer != account.claims.base.subject => scope,
+        _ => return Ok((user.claims.rights.clone(), PermissionSource::Token)),
     };
     if user.claims.rights != Rights::default() {
         let reason = "User JWT is not valid: scoped users require no permissions or limits set";
-        return Err(Rejection::Token(
-            LoginFailure::InvalidToken,
-            reason.to_owned(),
-        ));
+        return Err(Rejection::invalid_token(reason));
     }
+
     let names = AccountNames {
         name: &account.claims.base.name,
         tags: &account.claims.claims.tags,
     };
-    expand(&scope.template, user, names)
-        .map(|rights| (rights, PermissionSource::Role(scope.role.as_str().into())))
-        .map_err(|reason| {
-            Rejection::Token(
-                LoginFailure::InvalidToken,
-                format!("User JWT generated invalid permissions: {reason}"),
-            )
-        })
+    let rights = expand(&scope.template, user, names).map_err(|reason| {
+        Rejection::invalid_token(format!("User JWT generated invalid permissions: {reason}"))
+    })?;
+    Ok((rights, PermissionSource::Role(scope.role.as_str().into())))
 }
 
 /// Checks `allowed_connection_types`. Unknown types are ignored, but a user with only unknown types
@@ -543,20 +539,19 @@ fn check_connection_type(allowed: &[String], actual: ConnectionType) -> Result<(
     if allowed.is_empty() {
         return Ok(());
     }
-    let known_types = allowed
+
+    let known_types: Vec<_> = allowed
         .iter()
-        .filter_map(|name| ConnectionType::from_name(name));
-    let known_types: Vec<ConnectionType> = known_types.collect();
+        .filter_map(|name| ConnectionType::from_name(name))
+        .collect();
     if known_types.contains(&actual) {
         Ok(())
     } else if known_types.is_empty() {
         let reason = format!("invalid connection types {allowed:?}");
-        Err(Rejection::Token(LoginFailure::InvalidToken, reason))
+        Err(Rejection::invalid_token(reason))
     } else {
-        Err(Rejection::Token(
-            LoginFailure::Restricted,
-            "Connection type not allowed".to_owned(),
-        ))
+        let reason = "Connection type not allowed";
+        Err(Rejection::token(LoginFailure::Restricted, reason))
     }
 }
 
