@@ -25,6 +25,7 @@ impl AdmissionFilter {
         if self.fingerprints.is_empty() {
             self.fingerprints = vec![0; SLOT_COUNT].into();
         }
+
         // 0 marks an empty slot.
         let fingerprint = ((tag.0 >> 16) as u16).max(1);
         let slot = &mut self.fingerprints[tag.0 as usize % SLOT_COUNT];
@@ -32,6 +33,7 @@ impl AdmissionFilter {
             *slot = 0;
             return true;
         }
+
         // Two subjects that share a slot may alternate, and would then always overwrite each other.
         // Replacing the fingerprint only half of the time, at random, ensures that each eventually
         // finds its own fingerprint there.

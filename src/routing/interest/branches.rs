@@ -47,7 +47,14 @@ pub(super) struct Depth {
 /// The greatest [`Depth`] of any hashed pattern so far, indexed by the hash of its account and
 /// first token. Removed patterns and hash collisions only make branches narrower.
 #[derive(Debug)]
-pub(super) struct HashedDepths(Box<[[u16; 2]]>);
+pub(super) struct HashedDepths(Box<[PackedDepth]>);
+
+/// A [`Depth`] whose counts saturate at `u16::MAX`.
+#[derive(Clone, Copy, Debug, Default)]
+struct PackedDepth {
+    literal_tokens: u16,
+    ignored_from: u16,
+}
 
 /// Whether messages with this subject may be routed together in a publish batch. Subjects that
 /// start with `$` or `_` get special treatment from the server, so they are excluded, except for
@@ -90,7 +97,7 @@ impl Depth {
 
 impl HashedDepths {
     pub(super) fn new() -> HashedDepths {
-        HashedDepths(vec![[0; 2]; CELL_COUNT].into())
+        HashedDepths(vec![PackedDepth::default(); CELL_COUNT].into())
     }
 
     /// Records the depth of a new pattern that may be stored by hash.
@@ -100,27 +107,29 @@ impl HashedDepths {
         if !is_batchable(text) {
             return;
         }
+
         let token_count = text.iter().filter(|byte| **byte == b'.').count() + 1;
-        // The pair is `[literal_tokens, ignored_from]`. Patterns that can only be in the trie are
-        // skipped.
-        let depths = match key.text {
-            PatternText::Literal { .. } => [token_count, 0],
+        let (literal_tokens, ignored_from) = match key.text {
+            PatternText::Literal { .. } => (token_count, 0),
+            // Such a pattern can only be in the trie.
             PatternText::Wildcard(pattern) if PrefixPattern::new(pattern).is_none() => return,
-            PatternText::Wildcard(pattern) if pattern.is_open_ended() => [token_count - 1, 0],
-            PatternText::Wildcard(_) => [token_count - 1, token_count + 1],
+            PatternText::Wildcard(pattern) if pattern.is_open_ended() => (token_count - 1, 0),
+            PatternText::Wildcard(_) => (token_count - 1, token_count + 1),
         };
+
+        let to_u16 = |count: usize| u16::try_from(count).unwrap_or(u16::MAX);
         let cell = &mut self.0[cell_index(key.layer.account(), text, hasher)];
-        for (stored, depth) in cell.iter_mut().zip(depths) {
-            *stored = u16::try_from(depth).unwrap_or(u16::MAX).max(*stored);
-        }
+        cell.literal_tokens = cell.literal_tokens.max(to_u16(literal_tokens));
+        cell.ignored_from = cell.ignored_from.max(to_u16(ignored_from));
     }
 
     fn depth_for(&self, account: AccountId, subject: &[u8], hasher: &KeyedHasher) -> Depth {
-        let [literal_tokens, ignored_from] =
-            self.0[cell_index(account, subject, hasher)].map(usize::from);
+        let cell = self.0[cell_index(account, subject, hasher)];
+        // A prefix includes at least the tokens that select the cell.
+        let cell_tokens = 1 + usize::from(subject.starts_with(ACK_PREFIX));
         Depth {
-            literal_tokens: literal_tokens.max(1 + usize::from(subject.starts_with(ACK_PREFIX))),
-            ignored_from,
+            literal_tokens: usize::from(cell.literal_tokens).max(cell_tokens),
+            ignored_from: usize::from(cell.ignored_from),
         }
     }
 }
@@ -144,22 +153,28 @@ impl Interest {
     pub fn branch<'s>(&mut self, scope: Scope, subject: &'s [u8]) -> Option<Branch<'s>> {
         let account = scope.account();
         let valid_subject = Subject::new(subject)?;
+
+        // Find how deep the patterns of all layers look into this subject.
         let mut depth = self.hashed_depths.depth_for(account, subject, &self.hasher);
         let walk = &mut self.scratch.walk;
         let visited_before = walk.visited;
         let client_layers = [Layer::clients(account), Layer::importers(account)];
         let link_layers = self.remote.layers().map(|layer| layer.layer(account));
         for layer in client_layers.into_iter().chain(link_layers) {
-            depth = depth.merge(self.patterns.depth(layer, valid_subject, walk));
+            depth = depth.merge(self.patterns.wildcards.depth(layer, valid_subject, walk));
         }
         let visited = usize::try_from(walk.visited - visited_before).unwrap_or(usize::MAX);
         self.budget
             .charge(cost::LOOKUP + cost::LOOKUP_PER_MATCH * visited);
+
+        // The prefix ends after the last token that a pattern may match literally.
         let mut dots = memchr::memchr_iter(b'.', subject);
         let prefix = &subject[..=dots.nth(depth.literal_tokens - 1)?];
         if self.routed_replies.has_any(account) || self.may_import(account, prefix) {
             return None;
         }
+
+        // The number of tokens after it must be this subject's, unless no pattern counts that far.
         let suffix_dots = dots.count();
         let ignored_from_dots = depth.ignored_from.saturating_sub(depth.literal_tokens + 1);
         let (dots_min, dots_max) = if suffix_dots >= ignored_from_dots {
@@ -179,6 +194,7 @@ impl Interest {
         let Some(account) = self.local.accounts.get(account) else {
             return false;
         };
+
         let prefix_tokens = &prefix[..prefix.len() - 1];
         account.services.iter().zip(0..).any(|(import, index)| {
             self.budget.charge(cost::DELIVERY);

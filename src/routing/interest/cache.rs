@@ -49,9 +49,9 @@ pub(super) struct Cache {
     bytes: usize,
     pub(super) bytes_max: usize,
     admission_filter: AdmissionFilter,
-    /// The total number of subscriptions and groups in the cached answers. `max_recipients` is the
-    /// most that any one answer has had.
+    /// The total number of subscriptions and groups in the cached answers.
     recipient_count: usize,
+    /// The most subscriptions and groups that any one answer has had.
     max_recipients: usize,
     /// Every audience that has had a cached answer. [`Audience::ALL`] comes first.
     audiences: Vec<Audience>,
@@ -81,9 +81,9 @@ const _: () = assert!(size_of::<Entry>() == 64, "an entry is one cache line");
 /// Memory per entry, including its location. The table's load factor is at most 7/8.
 const ENTRY_BYTES: usize = size_of::<Entry>() + 12;
 
-/// Maximum number of entries scanned to find an eviction victim. `EVICTIONS_PER_INSERT_MAX` limits
-/// the evictions for one new entry.
+/// Maximum number of entries scanned to find an eviction victim.
 const EVICTION_SCAN_MAX: usize = 64;
+/// Maximum number of evictions for one new entry.
 const EVICTIONS_PER_INSERT_MAX: usize = 256;
 
 /// The number of [`Cache::age`] calls in which the hand visits all entries.
@@ -130,11 +130,13 @@ impl Cache {
                 None => return CacheLookup::Absent,
             },
         };
+
         let entry = &mut self.entries[index as usize];
         // Write only if the flag changes.
         if !entry.answer.used {
             entry.answer.used = true;
         }
+
         if entry.stamp == epochs.stamp(scope, entry.answer.epoch_indices) {
             CacheLookup::Current(CacheHint(index))
         } else if entry.stamp.scope() == scope {
@@ -151,6 +153,7 @@ impl Cache {
         let Some(index) = self.find(scope, subject, self.hasher.hash_bytes(subject)) else {
             return CacheLookup::Absent;
         };
+
         let entry = &mut self.entries[index as usize];
         entry.answer.used = true;
         if entry.stamp == epochs.stamp(scope, entry.answer.epoch_indices) {
@@ -178,16 +181,11 @@ impl Cache {
     fn find(&self, scope: Scope, subject: &[u8], hash: u64) -> Option<u32> {
         let tag = Tag::new(scope, hash);
         // A subject has a different tag in each scope, so the scope need not be compared.
-        let is_match = |location: &Location| {
+        let found = self.table.find(tag.hash(), |location| {
             location.tag == tag
-                && bytes_eq(
-                    self.entries[location.index as usize].answer.subject(),
-                    subject,
-                )
-        };
-        self.table
-            .find(tag.hash(), is_match)
-            .map(|found| found.index)
+                && bytes_eq(self.answer(CacheHint(location.index)).subject(), subject)
+        })?;
+        Some(found.index)
     }
 
     #[inline]
@@ -228,6 +226,7 @@ impl Cache {
             self.remove_entry(hint.0 as usize);
             return self.insert(scope, answer, hash, epochs);
         }
+
         self.bytes = bytes;
         self.recipient_count = self.recipient_count - entry.answer.width() + answer.width();
         self.max_recipients = self.max_recipients.max(answer.width());
@@ -250,15 +249,18 @@ impl Cache {
         if !self.evict_for(bytes) {
             return Err(answer);
         }
+
         answer.epoch_indices = epochs.indices_for(scope.account(), answer.subject());
         let stamp = epochs.stamp(scope, answer.epoch_indices);
         let audience = scope.audience();
         if !self.audiences.contains(&audience) {
             self.audiences.push(audience);
         }
+
         self.bytes += bytes;
         self.recipient_count += answer.width();
         self.max_recipients = self.max_recipients.max(answer.width());
+
         let hint = CacheHint(u32::try_from(self.entries.len()).unwrap_or(u32::MAX));
         self.entries.push(Entry { answer, stamp });
         let tag = Tag::new(scope, hash);
@@ -310,6 +312,7 @@ impl Cache {
         self.sweep_credit += self.entries.capacity();
         let count = self.sweep_credit / CALLS_PER_SWEEP;
         self.sweep_credit %= CALLS_PER_SWEEP;
+
         for _ in 0..count {
             if self.entries.is_empty() {
                 break;
@@ -324,6 +327,8 @@ impl Cache {
                 self.remove_entry(self.hand);
             }
         }
+
+        // Free the memory that the remaining entries do not need.
         let len = self.entries.len();
         if self.entries.capacity() > 64 && len < self.entries.capacity() / 4 {
             self.entries.shrink_to(len * 2);
@@ -345,6 +350,7 @@ impl Cache {
         if bytes > self.bytes_max {
             return false;
         }
+
         for _ in 0..EVICTIONS_PER_INSERT_MAX {
             let fits = self.bytes + bytes <= self.bytes_max;
             if fits && self.entries.len() < CACHED_SUBJECTS_MAX {
@@ -378,15 +384,22 @@ impl Cache {
         let entry = self.entries.swap_remove(index);
         self.bytes -= entry.bytes();
         self.recipient_count -= entry.answer.width();
-        let is_match = |location: &Location| location.index == to_u32(index);
-        if let Ok(found) = self.table.find_entry(tag.hash(), is_match) {
-            found.remove();
+
+        let removed = self
+            .table
+            .find_entry(tag.hash(), |location| location.index == to_u32(index));
+        if let Ok(location) = removed {
+            location.remove();
         }
+
+        // Point the location of the moved entry to its new index.
         let last = self.entries.len();
         if index < last {
-            let tag = self.tag_of(index);
-            let is_match = |location: &Location| location.index == to_u32(last);
-            if let Some(moved) = self.table.find_mut(tag.hash(), is_match) {
+            let hash = self.tag_of(index).hash();
+            if let Some(moved) = self
+                .table
+                .find_mut(hash, |location| location.index == to_u32(last))
+            {
                 moved.index = to_u32(index);
             }
         }

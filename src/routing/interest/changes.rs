@@ -12,6 +12,7 @@
 
 use super::cache::Cache;
 use super::epochs::Epochs;
+use super::import_subscriptions::Origin;
 use super::patterns::{Key, PatternText};
 use super::prefixed::PrefixPattern;
 use super::space::Layer;
@@ -90,9 +91,8 @@ impl Interest {
         request: &NewSubscription<'_>,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> Result<SubscriptionId, LimitExceeded> {
-        let key = self
-            .patterns
-            .key(Layer::clients(request.account), request.pattern);
+        let layer = Layer::clients(request.account);
+        let key = self.patterns.key(layer, request.pattern);
         self.check_limits(request, key)?;
         Ok(self.subscribe_within_limits(key, request, announce))
     }
@@ -104,9 +104,8 @@ impl Interest {
         request: &NewSubscription<'_>,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> SubscriptionId {
-        let key = self
-            .patterns
-            .key(Layer::clients(request.account), request.pattern);
+        let layer = Layer::clients(request.account);
+        let key = self.patterns.key(layer, request.pattern);
         self.subscribe_within_limits(key, request, announce)
     }
 
@@ -139,12 +138,17 @@ impl Interest {
 
     /// Applies an interest update from another shard.
     pub fn apply_peer_update(&mut self, peer: ShardId, update: &InterestUpdate<'_>) {
-        let layer = update.layer;
-        let queue = update.queue;
-        let weight = update.weight;
+        let InterestUpdate {
+            layer,
+            queue,
+            weight,
+            ..
+        } = *update;
         if layer.is_links() && !queue.is_empty() {
             return self.apply_peer_link_update(peer, update);
         }
+
+        // Most patterns of links are stored only in the digest.
         let pattern =
             Pattern::new(update.pattern).expect("other shards announce only valid patterns");
         let key = self.patterns.key(layer, pattern);
@@ -158,26 +162,23 @@ impl Interest {
             }
             return;
         }
+
+        // A plain client pattern may be stored as a hash, unless the peer already has an entry.
         let found = self.patterns.find(key);
-        let has_peer = |id: PatternId| self.patterns[id].shards.contains(peer);
         if queue.is_empty()
-            && !found.is_some_and(has_peer)
+            && !found.is_some_and(|id| self.patterns[id].shards.contains(peer))
             && self.try_store_hashed(peer, key, update)
         {
             return;
         }
+
         let id = match found {
             Some(id) => id,
             None if weight == 0 => return,
             None => self.add_pattern(key),
         };
         if queue.is_empty() {
-            let shards = &mut self.patterns[id].shards;
-            if weight > 0 {
-                shards.insert(peer);
-            } else {
-                shards.remove(peer);
-            }
+            self.patterns[id].shards.set(peer, weight > 0);
             self.subscription_counts.set_peer_count(id, peer, weight);
         } else {
             self.local.groups.set_peer_weight(id, queue, peer, weight);
@@ -214,15 +215,13 @@ impl Interest {
         let Some(hashed) = &mut self.hashed else {
             return false;
         };
+
         let is_stored = match (update.is_first, update.weight) {
-            (true, _) if hashed.is_draining => false,
-            (false, weight) if hashed.is_draining => {
-                hashed.remove(key, peer);
-                weight == 0
-            }
-            (true, 0) | (false, 1) => return true,
-            (true, 1) => hashed.add(key, peer),
+            // An addition and its removal were coalesced, or a hashed pattern is announced again.
+            (true, 0) | (false, 1) if !hashed.is_draining => return true,
+            (true, 1) if !hashed.is_draining => hashed.add(key, peer),
             (true, _) => false,
+            // The pattern is withdrawn, or moves from its hash to an entry.
             (false, weight) => {
                 hashed.remove(key, peer);
                 weight == 0
@@ -254,6 +253,9 @@ impl Interest {
             Some(id) => id,
             None => self.add_pattern(key),
         };
+
+        // List it with the pattern's plain subscriptions or in its queue group. `weight` is set if
+        // other shards must learn of the change.
         let subscriptions = &mut self.local.subscriptions;
         let id = subscriptions.next_key();
         let is_first = self.patterns[pattern].first_plain == NONE;
@@ -265,8 +267,10 @@ impl Interest {
                 let others = plain_slots(subscriptions, next);
                 count_before = self.subscription_counts.join(pattern, request.slot, others) - 1;
             }
-            let previous = NONE;
-            let position = ListPosition::Plain { next, previous };
+            let position = ListPosition::Plain {
+                next,
+                previous: NONE,
+            };
             (position, weight_change(count_before, count_before + 1))
         } else {
             let (group, index) = self.local.groups.join(pattern, request.queue, id);
@@ -276,18 +280,20 @@ impl Interest {
             }
             (ListPosition::Member { group, index }, Some(weight))
         };
+
         let inserted_id = subscriptions.insert(Subscription {
             slot: request.slot,
             sid: SmallBytes::new(request.sid),
             pattern,
             position: position.pack(),
         });
-        debug_assert_eq!(inserted_id, id, "the slab has foretold it");
+        debug_assert_eq!(inserted_id, id, "`next_key` predicts the slab's key");
         self.sid_bytes += request.sid.len();
         self.delivery_counts.reset(id);
         if user_inbox::is_qualified(request.pattern.as_bytes()) {
             self.delivery_counts.mark_user_inbox(id);
         }
+
         self.watches.record_change(key.layer.account(), key.bytes());
         invalidate(&mut self.cache, &mut self.epochs, key);
         if let Some(weight) = weight {
@@ -313,22 +319,24 @@ impl Interest {
         };
         self.sid_bytes -= removed.sid.as_slice().len();
         self.delivery_counts.clear_limit(id);
-        let subscriptions = &mut self.local.subscriptions;
+
+        let Subscription { pattern, slot, .. } = removed;
         match removed.position.unpack() {
             ListPosition::Member { group, index } => {
                 let groups = &mut self.local.groups;
                 if let Some(moved) = groups.leave(group, index) {
-                    subscriptions[moved].position = removed.position;
+                    self.local.subscriptions[moved].position = removed.position;
                 }
                 let queue = groups.get(group).name.clone();
                 let weight = groups.get(group).weight();
                 groups.remove_if_empty(group);
-                self.subscription_counts
-                    .leave_group(removed.pattern, removed.slot);
-                self.handle_pattern_change(removed.pattern, &queue, Some(weight), announce);
+
+                self.subscription_counts.leave_group(pattern, slot);
+                self.handle_pattern_change(pattern, &queue, Some(weight), announce);
             }
             ListPosition::Plain { next, previous } => {
-                let first = &mut self.patterns[removed.pattern].first_plain;
+                let subscriptions = &mut self.local.subscriptions;
+                let first = &mut self.patterns[pattern].first_plain;
                 match previous {
                     NONE => *first = next,
                     previous => subscriptions[previous].position.set_next(next),
@@ -336,19 +344,14 @@ impl Interest {
                 if next != NONE {
                     subscriptions[next].position.set_previous(previous);
                 }
+
                 let mut remaining = 0;
                 if *first != NONE {
                     let others = plain_slots(subscriptions, *first);
-                    remaining =
-                        self.subscription_counts
-                            .leave(removed.pattern, removed.slot, others);
+                    remaining = self.subscription_counts.leave(pattern, slot, others);
                 }
-                self.handle_pattern_change(
-                    removed.pattern,
-                    b"",
-                    weight_change(remaining + 1, remaining),
-                    announce,
-                );
+                let weight = weight_change(remaining + 1, remaining);
+                self.handle_pattern_change(pattern, b"", weight, announce);
             }
         }
     }
@@ -362,32 +365,30 @@ impl Interest {
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
         let accounts = Arc::clone(&self.local.accounts);
-        for (import, layer, exporter_pattern) in
-            overlapping_imports(&accounts, request, &mut self.budget)
-        {
-            let pattern = Pattern::new(&exporter_pattern)
-                .expect("`overlapping_imports` yields only valid patterns");
-            let import_subscription =
-                self.add(self.patterns.key(layer, pattern), request, announce);
-            let import = Arc::clone(import);
-            self.local
-                .imported
-                .add(id, import_subscription, Some((request.account, import)));
+        for (import, pattern) in overlapping_imports(&accounts, request, &mut self.budget) {
+            let child = self.add(self.import_key(import, &pattern), request, announce);
+            let origin = Origin::Import {
+                importer: request.account,
+                import: Arc::clone(import),
+            };
+            self.local.imported.add(id, child, origin);
         }
+
         if let Some(alias) = user_inbox::unqualified(request.pattern.as_bytes())
-            && let Some(pattern) = Pattern::new(&alias).filter(|candidate| candidate.is_literal())
-            && self
-                .local
-                .delivery_permissions
-                .may_share_consumers(request.slot)
+            && let Some(pattern) = Pattern::new(&alias)
+            && pattern.is_literal()
+            && self.has_inbox_aliases(request.slot)
         {
-            let import_subscription = self.add(
-                self.patterns.key(Layer::clients(request.account), pattern),
-                request,
-                announce,
-            );
-            self.local.imported.add(id, import_subscription, None);
+            let key = self.patterns.key(Layer::clients(request.account), pattern);
+            let child = self.add(key, request, announce);
+            self.local.imported.add(id, child, Origin::Alias);
         }
+    }
+
+    /// The key in the exporting account of a pattern from [`overlapping_imports`].
+    fn import_key<'p>(&self, import: &StreamImport, pattern: &'p [u8]) -> Key<'p> {
+        let pattern = Pattern::new(pattern).expect("`overlapping_imports` yields valid patterns");
+        self.patterns.key(Layer::importers(import.from), pattern)
     }
 
     fn imports_streams(&self, account: AccountId) -> bool {
@@ -411,16 +412,12 @@ impl Interest {
             return Err(LimitExceeded::Duplicates);
         }
         self.check_pattern_limits(key, request.queue)?;
-        if !self.imports_streams(request.account) {
-            return Ok(());
-        }
-        let accounts = Arc::clone(&self.local.accounts);
-        for (_, layer, exporter_pattern) in
-            overlapping_imports(&accounts, request, &mut self.budget)
-        {
-            let pattern = Pattern::new(&exporter_pattern)
-                .expect("`overlapping_imports` yields only valid patterns");
-            self.check_pattern_limits(self.patterns.key(layer, pattern), request.queue)?;
+
+        if self.imports_streams(request.account) {
+            let accounts = Arc::clone(&self.local.accounts);
+            for (import, pattern) in overlapping_imports(&accounts, request, &mut self.budget) {
+                self.check_pattern_limits(self.import_key(import, &pattern), request.queue)?;
+            }
         }
         Ok(())
     }
@@ -444,17 +441,24 @@ impl Interest {
         key: Key<'_>,
         queue: &[u8],
     ) -> Result<(), LimitExceeded> {
-        if !queue.is_empty() {
-            self.check_groups(key, queue)?;
+        if !queue.is_empty()
+            && let Some(id) = self.patterns.find(key)
+            && self.local.groups.count(id) >= QUEUE_GROUPS_MAX
+            && self.local.groups.find(id, queue).is_none()
+        {
+            return Err(LimitExceeded::Groups);
         }
+
+        // A new wildcard pattern adds at most one visit per token to a walk of the trie.
         let PatternText::Wildcard(pattern) = key.text else {
             return Ok(());
         };
-        if self.patterns.visits_max(key.layer) + pattern.token_count() <= WALK_NODES_MAX
+        if self.patterns.wildcards.visits_max(key.layer) + pattern.token_count() <= WALK_NODES_MAX
             || self.patterns.find(key).is_some()
         {
             return Ok(());
         }
+
         // The exact number of visits is only known after adding the pattern.
         self.budget.charge(2 * change_cost(key));
         let (before, after) = self.patterns.visits_before_after(key.layer, pattern);
@@ -462,15 +466,6 @@ impl Interest {
             return Err(LimitExceeded::Wildcards);
         }
         Ok(())
-    }
-
-    fn check_groups(&self, key: Key<'_>, queue: &[u8]) -> Result<(), LimitExceeded> {
-        let groups = &self.local.groups;
-        match self.patterns.find(key) {
-            Some(id) if groups.count(id) < QUEUE_GROUPS_MAX => Ok(()),
-            Some(id) if groups.find(id, queue).is_none() => Err(LimitExceeded::Groups),
-            Some(_) | None => Ok(()),
-        }
     }
 
     pub(super) fn add_pattern(&mut self, key: Key<'_>) -> PatternId {
@@ -498,6 +493,7 @@ impl Interest {
         self.budget.charge(change_cost(key));
         self.watches.record_change(key.layer.account(), key.bytes());
         invalidate(&mut self.cache, &mut self.epochs, key);
+
         if let Some(weight) = weight {
             announce(&InterestUpdate {
                 layer: key.layer,
@@ -509,9 +505,8 @@ impl Interest {
                 is_first: key.layer.is_links() && weight > 0,
             });
         }
-        let entry = &self.patterns[id];
-        if entry.first_plain != NONE || !entry.shards.is_empty() || self.local.groups.count(id) > 0
-        {
+
+        if self.patterns[id].has_plain() || self.local.groups.count(id) > 0 {
             return;
         }
         if key.layer.is_importers() {
@@ -563,23 +558,22 @@ fn weight_change(before: u32, after: u32) -> Option<u32> {
     (weight != announced_weight(before)).then_some(weight)
 }
 
-/// Yields a subscription's import subscriptions: for each overlapping stream import, the layer and
-/// the pattern in the exporting account. Charges the search to `budget`.
+/// Yields each stream import that overlaps a subscription, with the pattern in the exporting
+/// account. Charges the search to `budget`.
 fn overlapping_imports<'a, 'w>(
     accounts: &'a Accounts,
     request: &NewSubscription<'w>,
     budget: &mut Budget,
-) -> impl Iterator<Item = (&'a Arc<StreamImport>, Layer, Vec<u8>)> + use<'a, 'w> {
-    let streams = accounts
-        .get(request.account)
-        .map(|account| &account.stream_imports);
+) -> impl Iterator<Item = (&'a Arc<StreamImport>, Vec<u8>)> + use<'a, 'w> {
+    let account = accounts.get(request.account);
+    let imports = account.map_or(&[][..], |account| &account.stream_imports);
     let pattern = request.pattern;
     let cost_per_import = cost::NODE + pattern.as_bytes().len() / cost::COPIED_BYTES_PER_STEP;
-    budget.charge(streams.map_or(0, Vec::len) * cost_per_import);
-    let imports = streams.into_iter().flatten();
-    imports.filter_map(move |import| {
+    budget.charge(imports.len() * cost_per_import);
+
+    imports.iter().filter_map(move |import| {
         let exporter_pattern = import.translate_pattern(pattern)?;
         Pattern::new(&exporter_pattern)?;
-        Some((import, Layer::importers(import.from), exporter_pattern))
+        Some((import, exporter_pattern))
     })
 }

@@ -22,20 +22,29 @@ pub(super) struct DeliveryPermissions(Vec<Option<Box<GrantedStreams>>>);
 #[derive(Debug)]
 struct GrantedStreams {
     permissions: Arc<Permissions>,
-    cached_scopes: RefCell<Vec<(AckPrefix, Scope)>>,
+    /// The most recently added comes first.
+    cached_scopes: RefCell<Vec<CachedScope>>,
+}
+
+#[derive(Debug)]
+struct CachedScope {
+    /// Identifies the consumer.
+    prefix: AckPrefix,
+    scope: Scope,
 }
 
 impl DeliveryPermissions {
     /// Whether a client may use any consumer that another user created.
     pub(super) fn may_share_consumers(&self, slot: Slot) -> bool {
-        let granted = self.0.get(slot.index()).and_then(Option::as_deref);
-        let grants = granted.and_then(|entry| entry.permissions.grants());
-        grants.is_none_or(|user_grants| {
-            user_grants
+        if let Some(Some(granted)) = self.0.get(slot.index())
+            && let Some(grants) = granted.permissions.grants()
+        {
+            return grants
                 .entries
                 .iter()
-                .any(|entry| entry.right == Right::Consume)
-        })
+                .any(|entry| entry.right == Right::Consume);
+        }
+        true
     }
 
     #[inline]
@@ -56,6 +65,8 @@ impl DeliveryPermissions {
                 })
             });
         }
+
+        // Drop trailing empty slots, so that the list is empty if no client has grants.
         while self.0.pop_if(|last| last.is_none()).is_some() {}
     }
 
@@ -65,10 +76,12 @@ impl DeliveryPermissions {
         let Some(Some(granted)) = self.0.get(slot.index()) else {
             return false;
         };
-        let is_covered = (granted.cached_scopes.borrow().iter())
-            .find(|(prefix, _)| prefix.matches(reply))
-            .map(|(_, scope)| scope.covers(subject));
-        !is_covered.unwrap_or_else(|| granted.check_and_cache(subject, reply))
+        for cached in granted.cached_scopes.borrow().iter() {
+            if cached.prefix.matches(reply) {
+                return !cached.scope.covers(subject);
+            }
+        }
+        !granted.check_and_cache(subject, reply)
     }
 }
 
@@ -82,11 +95,13 @@ impl GrantedStreams {
         else {
             return !reply.starts_with(b"$JS.ACK.");
         };
+
         let scope = Scope::for_stream(grants, stream, &[Right::Read, Right::Consume]);
         let is_covered = scope.covers(subject);
+
         let mut cached_scopes = self.cached_scopes.borrow_mut();
         cached_scopes.truncate(CACHED_SCOPES_MAX - 1);
-        cached_scopes.insert(0, (prefix, scope));
+        cached_scopes.insert(0, CachedScope { prefix, scope });
         is_covered
     }
 }

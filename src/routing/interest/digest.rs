@@ -105,9 +105,8 @@ impl Digest {
         pattern: PrefixPattern<'_>,
         shard: ShardId,
     ) -> bool {
-        let was_present = self
-            .entries
-            .remove(pattern.hash(layer, &self.hasher), shard);
+        let hash = pattern.hash(layer, &self.hasher);
+        let was_present = self.entries.remove(hash, shard);
         if was_present {
             self.depths.remove(pattern);
         }

@@ -22,7 +22,7 @@
 use super::space::{SCOPE_BITS, Scope};
 use trunkline_base::ids::AccountId;
 use trunkline_base::keyed::KeyedHasher;
-use trunkline_base::subject::{self, Pattern};
+use trunkline_base::subject::Pattern;
 
 const ACCOUNT_COUNTERS: usize = 1 << 10;
 const FIRST_TOKEN_COUNTERS: usize = 1 << 10;
@@ -47,12 +47,8 @@ struct Counters<const N: usize>(Box<[u64; N]>);
 
 impl<const N: usize> Counters<N> {
     fn new(start: u64) -> Counters<N> {
-        let counters: Box<[u64]> = vec![start; N].into();
-        Counters(
-            counters
-                .try_into()
-                .expect("the vector has exactly N elements"),
-        )
+        let counters = vec![start; N].into_boxed_slice().try_into();
+        Counters(counters.expect("the vector has exactly N elements"))
     }
 
     #[inline]
@@ -104,17 +100,16 @@ impl Epochs {
     /// Invalidates the account's answers that `pattern` could affect.
     pub(super) fn advance(&mut self, account: AccountId, pattern: Pattern<'_>) {
         let prefix = literal_prefix(pattern);
-        match subject::tokens(prefix).take(2).count() {
-            _ if prefix.is_empty() => self.accounts.advance(account.index()),
-            1 => {
-                let counter = self.counter_index(account, prefix);
-                self.first_tokens.advance(usize::from(counter));
-            }
-            _ => {
-                let [_, token_pair] = first_tokens(prefix);
-                let counter = self.counter_index(account, token_pair);
-                self.token_pairs.advance(usize::from(counter));
-            }
+        if prefix.is_empty() {
+            return self.invalidate_account(account);
+        }
+
+        let [first, token_pair] = first_tokens(prefix);
+        let counter = usize::from(self.counter_index(account, token_pair));
+        if first.len() == prefix.len() {
+            self.first_tokens.advance(counter);
+        } else {
+            self.token_pairs.advance(counter);
         }
     }
 

@@ -102,9 +102,9 @@ pub struct Fanout {
     /// The cost of the local deliveries, excluding the message's tail ([`Fanout::local_cost`]).
     pub(super) heads_cost: usize,
     /// The number of plain subscriptions on the busiest other shard, or 0 if it is small.
-    /// `other_shards_cost` is the cost of their heads, plus that of choosing queue members on other
-    /// shards if there are many such groups.
     pub(super) busiest_shard_subscriptions: usize,
+    /// The cost of their heads, plus that of choosing queue members on other shards if there are
+    /// many such groups.
     pub(super) other_shards_cost: usize,
 }
 
@@ -127,8 +127,8 @@ pub struct GroupFanout {
     pub name: Box<[u8]>,
     /// Members on this shard. Empty if there are too many to list.
     pub members: Vec<Target>,
-    /// Locates unlisted members: the underlying groups, each with the index of its first member.
-    pub(super) parts: Vec<(GroupId, u32)>,
+    /// Locates unlisted members.
+    pub(super) parts: Vec<GroupPart>,
     /// The number of members on this shard.
     pub local_count: u32,
     /// Whether the local members are listed, and each belongs to a different connection.
@@ -147,6 +147,14 @@ pub struct GroupFanout {
     pub peer_far_links: Vec<(LinkLocation, u32)>,
     /// The total member count, from which a random pick is drawn.
     pub weight: u32,
+}
+
+/// One pattern's queue group, as part of a [`GroupFanout`].
+#[derive(Debug)]
+pub(super) struct GroupPart {
+    pub(super) id: GroupId,
+    /// The number of its first local member in the merged group.
+    pub(super) first_member: u32,
 }
 
 /// A subscription of this shard.
@@ -192,6 +200,7 @@ impl Answer {
         head.clear();
         head.reserve_exact(client::head_len(subject, sid));
         client::write_head(subject, sid, &mut head);
+
         self.head = Head::Heap(head.into_boxed_slice());
         self.subject_len = u16::try_from(subject.len()).expect("a subject's length fits in a u16");
         self.recipients = recipients;
@@ -293,18 +302,19 @@ impl Fanout {
 
     /// The queue group, if it is the only recipient and no local link is involved.
     pub fn sole_group(&self) -> Option<&GroupFanout> {
-        match &*self.groups {
-            [group] if self.targets.is_empty() && self.shards.is_empty() && !self.has_links => {
-                Some(group).filter(|group| group.weight > 0)
-            }
-            _ => None,
-        }
+        let [group] = &*self.groups else {
+            return None;
+        };
+        let is_alone = self.targets.is_empty() && self.shards.is_empty() && !self.has_links;
+        (is_alone && group.weight > 0).then_some(group)
     }
 
     /// The link, if it is the only recipient.
     pub fn sole_link(&self) -> Option<Slot> {
-        let is_alone = self.width() == 1 && self.shards.is_empty() && self.hops.is_none();
-        self.links.first().copied().filter(|_| is_alone)
+        if self.width() != 1 || !self.shards.is_empty() || self.hops.is_some() {
+            return None;
+        }
+        self.links.first().copied()
     }
 
     /// The cost charged to a message's publisher: the local deliveries, plus the work on the
@@ -338,8 +348,11 @@ impl Fanout {
         self.busiest_shard_subscriptions = peer_load;
         self.other_shards_cost =
             peer_load * (cost::DELIVERY + subject.len() / cost::COPIED_BYTES_PER_STEP);
-        let has_peer_members = |group: &&GroupFanout| !group.peer_weights.is_empty();
-        let picks = self.groups.iter().filter(has_peer_members).count();
+
+        let groups = self.groups.iter();
+        let picks = groups
+            .filter(|group| !group.peer_weights.is_empty())
+            .count();
         // With few such groups, the work is already bounded by the size of the messages.
         if picks > SCAN_THRESHOLD as usize {
             self.other_shards_cost += picks * cost::QUEUE_PICK;
@@ -403,7 +416,7 @@ impl GroupFanout {
     fn heap_bytes(&self) -> usize {
         self.name.len()
             + self.members.capacity() * size_of::<Target>()
-            + self.parts.capacity() * size_of::<(GroupId, u32)>()
+            + self.parts.capacity() * size_of::<GroupPart>()
             + (self.links.capacity() + self.far_links.capacity()) * size_of::<(Slot, u32)>()
             + self.peer_weights.capacity() * size_of::<(ShardId, u32)>()
             + (self.peer_links.capacity() + self.peer_far_links.capacity())

@@ -77,10 +77,7 @@ impl Groups {
     }
 
     pub(super) fn ids_of(&self, pattern: PatternId) -> &[GroupId] {
-        self.by_pattern
-            .get(pattern)
-            .map(Vec::as_slice)
-            .unwrap_or_default()
+        self.by_pattern.get(pattern).map_or(&[], Vec::as_slice)
     }
 
     pub(super) fn count(&self, pattern: PatternId) -> usize {
@@ -92,11 +89,10 @@ impl Groups {
     }
 
     pub(super) fn find(&self, pattern: PatternId, name: &[u8]) -> Option<GroupId> {
-        let is_match = |id: u32| {
+        self.by_name.find(self.hash(pattern, name), |id| {
             let group = &self.groups[id];
             group.pattern == pattern && *group.name == *name
-        };
-        self.by_name.find(self.hash(pattern, name), is_match)
+        })
     }
 
     /// Adds a member, creating the group if needed. Returns the group and the member's index in it.
@@ -154,11 +150,14 @@ impl Groups {
         if !group.members.is_empty() || !group.peer_weights.is_empty() || has_links {
             return;
         }
+
         let pattern = group.pattern;
         let index = group.index;
         self.by_name.remove(self.hash(pattern, &group.name), id);
         self.name_bytes -= group.name.len();
         self.groups.remove(id);
+
+        // Remove it from its pattern's list, whose last group takes its index.
         let Some(ids) = self.by_pattern.get_mut(pattern) else {
             unreachable!("the groups of a pattern are listed");
         };
@@ -177,6 +176,7 @@ impl Groups {
         if let Some(id) = self.find(pattern, name) {
             return id;
         }
+
         let ids = self.by_pattern.get_or_default(pattern);
         let id = self.groups.insert(Group {
             name: name.into(),
@@ -187,6 +187,7 @@ impl Groups {
             pattern,
             index: ids.len(),
         });
+
         ids.push(id);
         self.name_bytes += name.len();
         self.by_name.insert(self.hash(pattern, name), id);

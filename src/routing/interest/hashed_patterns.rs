@@ -51,7 +51,10 @@ impl Interest {
     /// [`Interest::start_full_patterns`].
     pub fn finish_full_patterns(&mut self) {
         let remaining = self.hashed.take().map_or(0, |hashed| hashed.len());
-        debug_assert_eq!(remaining, 0, "each hash has got its name, or has ended");
+        debug_assert_eq!(
+            remaining, 0,
+            "every hash was replaced by its text, or withdrawn"
+        );
     }
 
     /// Announces pattern `id` again, if other shards may know it only by its hash. Returns the next
@@ -62,12 +65,10 @@ impl Interest {
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> Option<PatternId> {
         self.budget.charge(cost::NODE);
-        let local_entry = self.patterns.get(id).filter(|entry| {
-            let layer = entry.layer();
-            layer == Layer::clients(layer.account()) && entry.first_plain != NONE
-        });
-        if let Some(entry) =
-            local_entry.filter(|_| self.subscription_counts.local_count(id) <= SCAN_THRESHOLD)
+        if let Some(entry) = self.patterns.get(id)
+            && entry.layer() == Layer::clients(entry.layer().account())
+            && entry.first_plain != NONE
+            && self.subscription_counts.local_count(id) <= SCAN_THRESHOLD
         {
             self.budget.charge(cost::SUBSCRIPTION);
             announce(&InterestUpdate {

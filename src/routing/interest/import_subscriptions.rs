@@ -30,12 +30,21 @@ use trunkline_base::keyed::KeyedHasher;
 /// The import subscriptions of one shard.
 #[derive(Debug)]
 pub(super) struct ImportSubscriptions {
-    /// The importing account, and the import. `None` for an alias.
-    imports: KeyMap<SubscriptionId, Option<(AccountId, Arc<StreamImport>)>>,
+    imports: KeyMap<SubscriptionId, Origin>,
     /// Import subscriptions by parent.
     children: KeyMap<SubscriptionId, Vec<SubscriptionId>>,
     /// Per exporting account, the number of patterns with import subscriptions on any shard.
     pattern_counts: HashMap<AccountId, usize, KeyedHasher>,
+}
+
+/// Why the server created a subscription.
+#[derive(Debug)]
+pub(super) enum Origin {
+    Import {
+        importer: AccountId,
+        import: Arc<StreamImport>,
+    },
+    Alias,
 }
 
 impl ImportSubscriptions {
@@ -56,16 +65,9 @@ impl ImportSubscriptions {
         self.imports.is_empty() && self.children.is_empty() && self.pattern_counts.is_empty()
     }
 
-    pub(super) fn add(
-        &mut self,
-        parent: SubscriptionId,
-        import_subscription: SubscriptionId,
-        import: Option<(AccountId, Arc<StreamImport>)>,
-    ) {
-        self.imports.insert(import_subscription, import);
-        self.children
-            .get_or_default(parent)
-            .push(import_subscription);
+    pub(super) fn add(&mut self, parent: SubscriptionId, child: SubscriptionId, origin: Origin) {
+        self.imports.insert(child, origin);
+        self.children.get_or_default(parent).push(child);
     }
 
     /// The import subscriptions of a subscription.
@@ -93,12 +95,14 @@ impl ImportSubscriptions {
     /// The importing account and the import that created an import subscription. `None` for other
     /// subscriptions.
     pub(super) fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
-        let (importer, import) = self.imports.get(id)?.as_ref()?;
-        Some((*importer, import))
+        match self.imports.get(id)? {
+            Origin::Import { importer, import } => Some((*importer, import)),
+            Origin::Alias => None,
+        }
     }
 
     pub(super) fn is_alias(&self, id: SubscriptionId) -> bool {
-        matches!(self.imports.get(id), Some(None))
+        matches!(self.imports.get(id), Some(Origin::Alias))
     }
 
     /// Records that a pattern got its first import subscription.

@@ -45,12 +45,9 @@ impl Interest {
     ) {
         let layer = Layer::moved_groups(subscription.layer.account());
         let group = link_group_name(&subscription.queue, link);
-        announce(&InterestUpdate::new(
-            layer,
-            &subscription.pattern,
-            &group,
-            new_shard.0.into(),
-        ));
+        let pattern = &subscription.pattern;
+        let weight = u32::from(new_shard.0);
+        announce(&InterestUpdate::new(layer, pattern, &group, weight));
     }
 
     /// Applies an update from [`Interest::announce_moved_group`], if it is addressed to
@@ -65,11 +62,11 @@ impl Interest {
         if update.weight != u32::from(this_shard.0) {
             return;
         }
-        for layer in LinkLayer::ALL.map(|layer| layer.layer(update.layer.account())) {
-            self.apply_peer_link_update(
-                peer,
-                &InterestUpdate::new(layer, update.pattern, update.queue, 0),
-            );
+
+        for link_layer in LinkLayer::ALL {
+            let layer = link_layer.layer(update.layer.account());
+            let removal = InterestUpdate::new(layer, update.pattern, update.queue, 0);
+            self.apply_peer_link_update(peer, &removal);
         }
     }
 
@@ -89,6 +86,7 @@ impl Interest {
             None if weight == 0 => return,
             None => self.add_pattern(key),
         };
+
         let groups = &mut self.local.groups;
         let group = groups.get_or_create(pattern, queue);
         groups.set_peer_link_weight(group, link, weight);

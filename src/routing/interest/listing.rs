@@ -51,24 +51,22 @@ impl Interest {
         &self,
         range: Range<SubscriptionId>,
     ) -> impl Iterator<Item = (SubscriptionId, Slot)> {
-        let entries = range.filter_map(|id| Some((id, self.local.subscriptions.get(id)?.slot)));
-        entries.filter(|(id, _)| !self.local.imported.contains(*id))
+        range
+            .filter_map(|id| Some((id, self.local.subscriptions.get(id)?.slot)))
+            .filter(|(id, _)| !self.local.imported.contains(*id))
     }
 
     /// The combined length of a subscription's subject, queue group and SID.
     pub fn text_bytes(&self, id: SubscriptionId) -> usize {
-        let sid = &self.local.subscriptions[id].sid;
-        self.pattern_of_subscription(id).1.len()
-            + self.local.queue_of(id).len()
-            + sid.as_slice().len()
+        let (_, pattern) = self.pattern_of_subscription(id);
+        let sid = self.local.subscriptions[id].sid.as_slice();
+        pattern.len() + self.local.queue_of(id).len() + sid.len()
     }
 
     /// The number of subscriptions held by an account's clients.
     pub fn subscription_count_of(&self, account: AccountId) -> usize {
-        self.subscriptions_by_account
-            .get(account)
-            .copied()
-            .unwrap_or_default()
+        let count = self.subscriptions_by_account.get(account);
+        count.copied().unwrap_or_default()
     }
 
     /// The number of an account's patterns and queue groups that other servers have announced on
@@ -100,9 +98,11 @@ impl Interest {
     pub fn list(&self, mut ids: Vec<SubscriptionId>) -> Vec<SubscriptionView<'_>> {
         ids.retain(|id| self.local.subscriptions.get(*id).is_some());
         ids.sort_unstable();
-        let views = ids.into_iter().map(|id| {
+
+        let mut views = Vec::with_capacity(ids.len());
+        for id in ids {
             let subscription = &self.local.subscriptions[id];
-            SubscriptionView {
+            views.push(SubscriptionView {
                 id,
                 slot: subscription.slot,
                 subject: self.patterns[subscription.pattern].text(),
@@ -111,18 +111,16 @@ impl Interest {
                 delivered: self.delivery_counts.delivered(id),
                 imported_deliveries: self.imported_deliveries(id),
                 limit: self.delivery_counts.limit_of(id),
-            }
-        });
-        views.collect()
+            });
+        }
+        views
     }
 
     /// The number of messages delivered through stream imports since the imports were last
     /// configured.
     fn imported_deliveries(&self, id: SubscriptionId) -> u64 {
-        let import_subscriptions = self.local.imported.children_of(id).iter();
-        import_subscriptions
-            .map(|import_subscription| self.delivery_counts.delivered(*import_subscription))
-            .sum()
+        let children = self.local.imported.children_of(id);
+        children.iter().map(|child| self.delivered(*child)).sum()
     }
 
     pub fn stats(&self) -> InterestStats {

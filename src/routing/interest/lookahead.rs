@@ -70,6 +70,7 @@ impl Lookahead {
             *tag = interest.cache.tag(scope, subject);
             self.count += 1;
         }
+
         // One short loop per step, so that the CPU overlaps the memory accesses of several
         // messages.
         for (hint, tag) in self.hints.iter_mut().zip(&tags[..self.count]) {

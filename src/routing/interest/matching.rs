@@ -9,7 +9,7 @@ use super::cache::CacheLookup;
 use super::delivery_counts::DeliveryCounts;
 use super::fanout::{Answer, AnswerKind, GroupFanout, Hop, Recipients};
 use super::patterns::Patterns;
-use super::space::{Layer, LinkLayer, Scope};
+use super::space::{Layer, Scope};
 use super::stream_leaders::{RemoteStream, is_direct_get};
 use super::subscribers::Subscribers;
 use super::subscription_counts::{SCAN_THRESHOLD, SubscriptionCounts};
@@ -18,7 +18,7 @@ use super::{CacheHint, Interest, NONE, PatternId, SYSTEM_QUEUE, SubscriptionId};
 use crate::account::Accounts;
 use std::sync::Arc;
 use trunkline_base::budget::{Budget, cost};
-use trunkline_base::ids::{ShardSet, Slot};
+use trunkline_base::ids::{AccountId, ShardSet, Slot};
 use trunkline_base::limits::{SCRATCH_CAPACITY, SHARDS_MAX};
 use trunkline_base::subject::{Subject, relayed};
 use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, is_copy};
@@ -49,6 +49,13 @@ pub(super) struct Scratch {
     pub(super) wildcard_hint: CacheHint,
     /// Counts replies that missed the cache, for sampling.
     pub(super) reply_misses: u8,
+}
+
+/// The recipients of a subject, apart from the subscriptions and links that [`Scratch`] lists.
+struct OtherRecipients {
+    shards: ShardSet,
+    has_groups: bool,
+    remote_stream: RemoteStream,
 }
 
 /// Where a newly built answer is stored.
@@ -132,10 +139,14 @@ impl Interest {
         self.budget.charge(subject.len() / cost::SUBJECT_BYTES);
         let subject = Subject::new(subject)?;
         let hash = self.hasher.hash_bytes(subject.as_bytes());
+
         let is_absent = matches!(miss, CacheLookup::Absent);
         if is_absent && self.try_bucket_answer(scope, subject.as_bytes(), hash) {
             return Some(AnswerLocation::Uncached);
         }
+
+        // Cache a subject that may recur. For any other, prefer an answer that it shares with
+        // similar subjects to building one.
         let is_one_off = is_absent && self.is_one_off(subject.as_bytes());
         if !is_one_off && let Some(cached) = self.resolve_and_cache(scope, subject, hash, miss) {
             match cached {
@@ -161,6 +172,7 @@ impl Interest {
             let answer = self.resolve(scope, subject, hash);
             return Some(self.cache.refresh(hint, answer, hash, &self.epochs));
         }
+
         if !self.cache.admits(scope, subject.as_bytes(), hash) {
             return None;
         }
@@ -172,34 +184,74 @@ impl Interest {
     /// hash.
     pub(super) fn resolve(&mut self, scope: Scope, subject: Subject<'_>, hash: u64) -> Answer {
         debug_assert!(!self.is_on_standby, "a shard that stands by routes nothing");
-        let Interest {
-            patterns,
-            local,
-            remote,
-            routed_replies,
-            subscription_counts,
-            scratch,
-            ..
-        } = self;
+        let bytes = subject.as_bytes();
+        let visited_before = self.scratch.walk.visited;
+        let shards = self.match_patterns(scope, subject, hash);
+        let others = self.collect_recipients(scope.account(), shards);
+
+        // Charge for the nodes visited and for the recipients found.
+        let scratch = &mut self.scratch;
+        let visited = usize::try_from(scratch.walk.visited - visited_before).unwrap_or(usize::MAX);
+        let found = scratch.patterns.len() + scratch.plain.len() + scratch.links.len();
+        self.budget
+            .charge(cost::LOOKUP + cost::LOOKUP_PER_MATCH * (visited + found));
+        scratch.walk.visited += found as u64;
+
+        // A link gets one copy, however many of its patterns match.
+        if scratch.links.len() > 1 {
+            scratch.links.sort_unstable();
+            scratch.links.dedup();
+        }
+
+        let mut kind = if scratch.walk.depends_on_last_token {
+            AnswerKind::Specific
+        } else if scratch.walk.consumed_last_token {
+            AnswerKind::General
+        } else {
+            AnswerKind::OpenEnded
+        };
+        if self.local.has_denied_subjects() {
+            self.local
+                .retain_permitted(&mut scratch.plain, &mut scratch.denied, bytes);
+            if !scratch.denied.is_empty() {
+                kind = AnswerKind::Filtered;
+            }
+        }
+
+        let mut answer = self.build_answer(scope, bytes, &others);
+        answer.kind = kind;
+
+        let account = self.local.accounts.get(scope.account());
+        let imports_cost = account.map_or(0, |account| account.services.cost());
+        self.budget.charge(self.local.meter.take() + imports_cost);
+        answer
+    }
+
+    /// Resets `scratch`, and lists there the patterns that match a subject and the links of its
+    /// reply route. Returns the other shards that a hash or the reply route selects.
+    #[inline]
+    fn match_patterns(&mut self, scope: Scope, subject: Subject<'_>, hash: u64) -> ShardSet {
+        let patterns = &self.patterns;
+        let scratch = &mut self.scratch;
         let bytes = subject.as_bytes();
         let account = scope.account();
-        let visited = scratch.walk.visited;
-        scratch.walk.depends_on_last_token = false;
-        scratch.walk.consumed_last_token = false;
-        scratch.patterns.clear();
-        scratch.plain.clear();
-        scratch.links.clear();
+        scratch.reset();
+
+        // The clients of this server.
         scratch.match_layer(patterns, Layer::clients(account), subject, hash);
-        if scope.audience().has_importers() && local.imported.has_importers(account) {
+        if scope.audience().has_importers() && self.local.imported.has_importers(account) {
             scratch.match_layer(patterns, Layer::importers(account), subject, hash);
         }
         let mut shards = match &self.hashed {
             Some(hashed) => hashed.shards_for(Layer::clients(account), bytes, hash),
             None => ShardSet::EMPTY,
         };
+
+        // Other servers.
+        let remote = &self.remote;
         if remote.has_patterns() {
-            let in_audience = |layer: &LinkLayer| scope.audience().includes(*layer);
-            for layer in remote.layers().filter(in_audience) {
+            let audience = scope.audience();
+            for layer in remote.layers().filter(|layer| audience.includes(*layer)) {
                 let layer = layer.layer(account);
                 let digest_shards = remote.digest.shards_for(layer, bytes);
                 shards = shards.union(remote.retain_linked(layer, digest_shards));
@@ -207,19 +259,9 @@ impl Interest {
                 patterns.match_prefixed(layer, bytes, &mut scratch.patterns);
             }
         }
-        // No wildcard pattern matches a private subject.
-        if bytes.starts_with(PRIVATE_PREFIX.as_bytes()) {
-            scratch.patterns.retain(|id| !patterns[*id].is_wildcard());
-        } else if is_copy(bytes) {
-            scratch
-                .patterns
-                .retain(|id| patterns[*id].text().starts_with(b"$"));
-        } else if let Some(prefix) = relayed::frontend_prefix(bytes) {
-            scratch
-                .patterns
-                .retain(|id| patterns[*id].text().starts_with(prefix));
-        }
-        if let Some(route) = routed_replies.get(scope, bytes) {
+        drop_unentitled_patterns(&mut scratch.patterns, patterns, bytes);
+
+        if let Some(route) = self.routed_replies.get(scope, bytes) {
             // On a detour, the route's links are the only recipients.
             if route.is_detour {
                 scratch.patterns.clear();
@@ -228,108 +270,101 @@ impl Interest {
             scratch.links.extend(&route.links);
             shards = shards.union(route.shards);
         }
-        let visited = usize::try_from(scratch.walk.visited - visited).unwrap_or(usize::MAX);
+        shards
+    }
+
+    /// Adds the plain subscriptions and links of the matched patterns to `scratch`. The result
+    /// includes `shards`.
+    #[inline]
+    fn collect_recipients(&mut self, account: AccountId, mut shards: ShardSet) -> OtherRecipients {
+        let remote = &self.remote;
+        let scratch = &mut self.scratch;
         let mut has_groups = false;
         let mut remote_stream = RemoteStream::None;
+
         for id in &scratch.patterns {
-            let entry = &patterns[*id];
+            let entry = &self.patterns[*id];
             shards = shards.union(remote.retain_linked(entry.layer(), entry.shards));
-            has_groups |= local.groups.count(*id) > 0;
+            has_groups |= self.local.groups.count(*id) > 0;
+
             if entry.layer().is_links() {
                 let first = scratch.links.len();
-                remote.add_links(entry.first_plain, &mut scratch.links);
+                scratch.links.extend(remote.links(entry.first_plain));
                 let links = &scratch.links[first..];
                 if !links.is_empty() {
+                    let leaders = &remote.leaders;
                     remote_stream =
-                        (remote.leaders).merge_stream(account, entry.text(), links, remote_stream);
+                        leaders.merge_stream(account, entry.text(), links, remote_stream);
                 }
-                continue;
-            }
-            let mut cursor = entry.first_plain;
-            while cursor != NONE {
-                scratch.plain.push(cursor);
-                cursor = local.subscriptions[cursor].position.next();
-            }
-        }
-        let recipients = scratch.patterns.len() + scratch.plain.len() + scratch.links.len();
-        if scratch.links.len() > 1 {
-            scratch.links.sort_unstable();
-            scratch.links.dedup();
-        }
-        let work_units = visited + recipients;
-        self.budget
-            .charge(cost::LOOKUP + cost::LOOKUP_PER_MATCH * work_units);
-        scratch.walk.visited += recipients as u64;
-        let mut kind = match (
-            scratch.walk.depends_on_last_token,
-            scratch.walk.consumed_last_token,
-        ) {
-            (true, _) => AnswerKind::Specific,
-            (false, true) => AnswerKind::General,
-            (false, false) => AnswerKind::OpenEnded,
-        };
-        if !local.denied.is_empty() {
-            local.retain_permitted(&mut scratch.plain, &mut scratch.denied, bytes);
-            if !scratch.denied.is_empty() {
-                kind = AnswerKind::Filtered;
-            }
-        }
-        let peer_load = max_peer_load(patterns, subscription_counts, &scratch.patterns);
-        let hops = hops(&local.accounts, &self.response_prefix, scope, bytes);
-        let has_groups_or_links = has_groups || !scratch.links.is_empty();
-        let is_local_only = shards.is_empty() && !has_groups_or_links;
-        let (mut recipients, sid) = match scratch.plain.as_slice() {
-            _ if hops.is_some() => {
-                let mut fanout = local.build_fanout(bytes, scratch, shards);
-                fanout.set_peer_load(peer_load, bytes);
-                fanout.hops = hops;
-                (Recipients::Many(Box::new(fanout)), &b""[..])
-            }
-            [] if is_local_only => (Recipients::None, &b""[..]),
-            [sole_id] if is_local_only && !local.imported.contains(*sole_id) => {
-                let subscription = &local.subscriptions[*sole_id];
-                let single = Recipients::One {
-                    slot: subscription.slot,
-                    subscription: *sole_id,
-                };
-                (single, subscription.sid.as_slice())
-            }
-            [] if !has_groups_or_links && peer_load == 0 => (Recipients::Shards(shards), &b""[..]),
-            _ => {
-                let mut fanout = local.build_fanout(bytes, scratch, shards);
-                fanout.set_peer_load(peer_load, bytes);
-                (Recipients::Many(Box::new(fanout)), &b""[..])
-            }
-        };
-        if let Recipients::Many(fanout) = &mut recipients {
-            let is_remote_direct_get =
-                has_groups && fanout.has_links && is_direct_get(bytes, SYSTEM_QUEUE);
-            fanout.remote_stream = if is_remote_direct_get {
-                RemoteStream::DirectGet
             } else {
-                remote_stream
-            };
-            scratch.walk.visited += fanout.groups.iter().map(group_work).sum::<u64>();
+                let mut cursor = entry.first_plain;
+                while cursor != NONE {
+                    scratch.plain.push(cursor);
+                    cursor = self.local.subscriptions[cursor].position.next();
+                }
+            }
         }
-        let mut answer = Answer::new(bytes, sid, recipients, &mut scratch.head);
-        let importer = local.accounts.get(account);
-        let imports = importer.map_or(0, |importer| importer.services.cost());
-        self.budget.charge(local.meter.take() + imports);
-        answer.kind = kind;
-        answer
+        OtherRecipients {
+            shards,
+            has_groups,
+            remote_stream,
+        }
+    }
+
+    /// Builds the answer for the collected recipients, in the smallest form that can hold them.
+    #[inline]
+    fn build_answer(&mut self, scope: Scope, subject: &[u8], others: &OtherRecipients) -> Answer {
+        let local = &self.local;
+        let scratch = &mut self.scratch;
+        let shards = others.shards;
+        let peer_load = max_peer_load(&self.patterns, &self.subscription_counts, &scratch.patterns);
+        let hops = hops(&local.accounts, &self.response_prefix, scope, subject);
+        let is_plain = hops.is_none() && !others.has_groups && scratch.links.is_empty();
+
+        let mut sid: &[u8] = b"";
+        let recipients = match scratch.plain[..] {
+            [] if is_plain && shards.is_empty() => Recipients::None,
+            [] if is_plain && peer_load == 0 => Recipients::Shards(shards),
+            [id] if is_plain && shards.is_empty() && !local.imported.contains(id) => {
+                let subscription = &local.subscriptions[id];
+                sid = subscription.sid.as_slice();
+                Recipients::One {
+                    slot: subscription.slot,
+                    subscription: id,
+                }
+            }
+            _ => {
+                let mut fanout = local.build_fanout(subject, scratch, shards);
+                fanout.set_peer_load(peer_load, subject);
+                fanout.hops = hops;
+                fanout.remote_stream = others.remote_stream;
+                if others.has_groups && fanout.has_links && is_direct_get(subject, SYSTEM_QUEUE) {
+                    fanout.remote_stream = RemoteStream::DirectGet;
+                }
+                scratch.walk.visited += fanout.groups.iter().map(group_work).sum::<u64>();
+                Recipients::Many(Box::new(fanout))
+            }
+        };
+        Answer::new(subject, sid, recipients, &mut scratch.head)
     }
 }
 
 impl Scratch {
     #[inline]
+    fn reset(&mut self) {
+        self.walk.depends_on_last_token = false;
+        self.walk.consumed_last_token = false;
+        self.patterns.clear();
+        self.plain.clear();
+        self.links.clear();
+    }
+
+    #[inline]
     fn match_layer(&mut self, patterns: &Patterns, layer: Layer, subject: Subject<'_>, hash: u64) {
-        let Scratch {
-            patterns: found,
-            walk,
-            ..
-        } = self;
-        found.extend(patterns.find_literal(layer, subject.as_bytes(), hash));
-        patterns.match_wildcards(layer, subject, walk, found);
+        let literal = patterns.find_literal(layer, subject.as_bytes(), hash);
+        self.patterns.extend(literal);
+        let trie = &patterns.wildcards;
+        trie.matches(layer, subject, &mut self.walk, &mut self.patterns);
     }
 
     pub(super) fn is_large(&self) -> bool {
@@ -346,6 +381,20 @@ impl Scratch {
     }
 }
 
+/// Removes from `found` the patterns that match one of the server's internal subjects only through
+/// a wildcard that is too wide. No wildcard pattern at all matches a private subject.
+#[inline]
+fn drop_unentitled_patterns(found: &mut Vec<PatternId>, patterns: &Patterns, subject: &[u8]) {
+    if subject.starts_with(PRIVATE_PREFIX.as_bytes()) {
+        found.retain(|id| !patterns[*id].is_wildcard());
+    } else if is_copy(subject) {
+        found.retain(|id| patterns[*id].text().starts_with(b"$"));
+    } else if let Some(prefix) = relayed::frontend_prefix(subject) {
+        found.retain(|id| patterns[*id].text().starts_with(prefix));
+    }
+}
+
+/// The lookup work of a group, for [`Interest::take_work`].
 fn group_work(group: &GroupFanout) -> u64 {
     let links = group.links.len() + group.far_links.len();
     let peer_links = group.peer_links.len() + group.peer_far_links.len();
@@ -363,6 +412,7 @@ fn max_peer_load(
     if subscription_counts.has_no_peer_counts() && found.len() <= threshold {
         return 0;
     }
+
     let mut loads = [0; SHARDS_MAX];
     for id in found {
         for shard in patterns[*id].shards.iter() {
@@ -372,6 +422,7 @@ fn max_peer_load(
             loads[shard.index()] += *count as usize;
         }
     }
+
     let max_load = loads.into_iter().max().unwrap_or(0);
     if max_load > threshold { max_load } else { 0 }
 }
@@ -387,10 +438,8 @@ pub(super) fn hops(
     let mut hops = Vec::new();
     if !scope.audience().is_from_peer() {
         accounts.services_for(scope.account(), subject, &mut |import, subject| {
-            hops.push(Hop::Request {
-                import,
-                subject: subject.into(),
-            });
+            let subject = subject.into();
+            hops.push(Hop::Request { import, subject });
         });
     }
     if !response_prefix.is_empty() && subject.starts_with(response_prefix) {

@@ -23,7 +23,7 @@
 //! | `linked_groups` | queue group members behind the links of other shards |
 //! | `reply_routes` | replies sent to a link that has not announced interest |
 //! | `delivery_counts`, `subscription_counts` | counts of deliveries and equal subscriptions |
-//! | `matching`, `fanout` | resolving a subject to its recipients |
+//! | `matching`, `fanout`, `fanout_builder` | resolving a subject to its recipients |
 //! | `cache`, `epochs`, `admission_filter`, `lookahead` | caching answers |
 //! | `one_off_subjects`, `stems` | one answer for many reply subjects |
 //! | `queries` | recipient queries without a message |
@@ -43,6 +43,7 @@ mod delivery_permissions;
 mod digest;
 mod epochs;
 mod fanout;
+mod fanout_builder;
 mod groups;
 mod hashed_patterns;
 mod import_subscriptions;
@@ -189,12 +190,8 @@ impl Interest {
     /// hash.
     #[inline]
     fn has_hashed(&self, account: AccountId, hash: u64) -> bool {
-        let has_pattern = |hashed: &HashedPatterns| {
-            !hashed
-                .shards_for_literal(Layer::clients(account), hash)
-                .is_empty()
-        };
-        self.hashed.as_ref().is_some_and(has_pattern)
+        let layer = Layer::clients(account);
+        matches!(&self.hashed, Some(hashed) if !hashed.shards_for_literal(layer, hash).is_empty())
     }
 
     /// Sets the memory limit of the answer cache.
@@ -303,12 +300,16 @@ impl Interest {
     /// search to the budget.
     #[inline]
     pub fn withholds(&mut self, id: SubscriptionId, shown_subject: &[u8], reply: &[u8]) -> bool {
-        self.local.is_outside_grants(id, shown_subject, reply)
-            || self.local.has_denied_subjects() && {
-                let is_denied = self.local.is_shown_denied(id, shown_subject);
-                self.charge_deny_checks();
-                is_denied
-            }
+        if self.local.is_outside_grants(id, shown_subject, reply) {
+            return true;
+        }
+        if !self.local.has_denied_subjects() {
+            return false;
+        }
+
+        let is_denied = self.local.is_shown_denied(id, shown_subject);
+        self.charge_deny_checks();
+        is_denied
     }
 
     /// Counts deliveries to a subscription without a delivery limit.
@@ -349,11 +350,8 @@ impl Interest {
 
     /// The remaining deliveries of a subscription with a limit.
     pub fn deliveries_left(&self, id: SubscriptionId) -> Option<u64> {
-        Some(
-            self.delivery_counts
-                .limit_of(id)?
-                .saturating_sub(self.delivered(id)),
-        )
+        let limit = self.delivery_counts.limit_of(id)?;
+        Some(limit.saturating_sub(self.delivered(id)))
     }
 
     /// Makes a subscription end after `max` deliveries. It must have had fewer so far.

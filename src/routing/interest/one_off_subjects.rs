@@ -25,7 +25,7 @@
 use super::cache::CacheLookup;
 use super::fanout::{AnswerKind, Recipients};
 use super::matching::hops;
-use super::space::{Layer, Scope};
+use super::space::{Layer, LinkLayer, Scope};
 use super::{CacheHint, Interest};
 use trunkline_base::budget::cost;
 use trunkline_base::subject::{INBOX_PREFIX, Subject};
@@ -74,6 +74,7 @@ impl Interest {
         if !subject.starts_with(b"$") || !self.cache.is_selective() || self.remote.has_patterns() {
             return false;
         }
+
         let Some(recipients) = self.bucket_recipients(scope, subject, hash) else {
             return false;
         };
@@ -82,12 +83,13 @@ impl Interest {
     }
 
     fn bucket_recipients(&mut self, scope: Scope, subject: &[u8], hash: u64) -> Option<Recipients> {
-        let suffix =
-            (KEY_SUBJECT_PREFIXES.iter()).find_map(|start| subject.strip_prefix(*start))?;
+        let mut prefixes = KEY_SUBJECT_PREFIXES.iter();
+        let suffix = prefixes.find_map(|prefix| subject.strip_prefix(*prefix))?;
         let dot = subject.len() - suffix.len() + suffix.iter().position(|byte| *byte == b'.')?;
         if self.has_specific_rule(scope, subject, hash) {
             return None;
         }
+
         let hint = self.general_answer(scope, &subject[..=dot], true)?;
         let general = self.cache.answer(hint);
         match (general.kind, general.recipients()) {
@@ -132,17 +134,17 @@ impl Interest {
         if self.has_specific_rule(scope, subject, hash) {
             return None;
         }
+
         // Some patterns of other servers are not in the trie, so the walk cannot tell how deep they
         // reach.
         let is_ack = subject.starts_with(ACK_PREFIX) && !self.remote.has_patterns();
         let dot = if is_ack {
-            ACK_PREFIX.len()
-                + subject[ACK_PREFIX.len()..]
-                    .iter()
-                    .position(|byte| *byte == b'.')?
+            let suffix = &subject[ACK_PREFIX.len()..];
+            ACK_PREFIX.len() + suffix.iter().position(|byte| *byte == b'.')?
         } else {
             memchr::memrchr(b'.', subject)?
         };
+
         let hint = self.general_answer(scope, &subject[..=dot], true)?;
         let general = self.cache.answer(hint);
         match general.kind {
@@ -150,6 +152,7 @@ impl Interest {
             AnswerKind::General if !is_ack => {}
             _ => return None,
         }
+
         Some(match general.recipients() {
             Recipients::None => Recipients::None,
             Recipients::Shards(shards) => Recipients::Shards(*shards),
@@ -162,13 +165,15 @@ impl Interest {
     pub(super) fn has_literal(&self, scope: Scope, subject: &[u8], hash: u64) -> bool {
         let account = scope.account();
         let is_in_layer = |layer| self.patterns.find_literal(layer, subject, hash).is_some();
+        let is_in_links = |link_layer: LinkLayer| {
+            let layer = link_layer.layer(account);
+            is_in_layer(layer) || self.remote.digest.has_literal(layer, subject)
+        };
+
         is_in_layer(Layer::clients(account))
             || self.has_hashed(account, hash)
             || self.local.imported.has_importers(account) && is_in_layer(Layer::importers(account))
-            || self.remote.has_patterns()
-                && (self.remote.layers().map(|layer| layer.layer(account))).any(|layer| {
-                    is_in_layer(layer) || self.remote.digest.has_literal(layer, subject)
-                })
+            || self.remote.has_patterns() && self.remote.layers().any(is_in_links)
             || self.routed_replies.get(scope, subject).is_some()
     }
 
@@ -185,6 +190,7 @@ impl Interest {
         general.clear();
         general.extend_from_slice(stem);
         general.push(b'*');
+
         let last_hint = self.scratch.wildcard_hint;
         let hint = match self.cache.lookup(scope, &general, last_hint, &self.epochs) {
             CacheLookup::Current(hint) => Some(hint),

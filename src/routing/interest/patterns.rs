@@ -4,10 +4,9 @@
 //!
 //! Invariant: a pattern is stored exactly as long as it has a subscription.
 
-use super::branches::Depth;
 use super::prefixed::{Depths, PrefixPattern};
 use super::space::Layer;
-use super::trie::{Trie, Walk};
+use super::trie::Trie;
 use super::{NONE, PatternId, SubscriptionId};
 use std::ops::{Index, IndexMut};
 use trunkline_base::bytes::bytes_eq;
@@ -16,14 +15,14 @@ use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::slab::Slab;
 use trunkline_base::small_bytes::SmallBytes;
-use trunkline_base::subject::{Pattern, Subject};
+use trunkline_base::subject::Pattern;
 
 /// The patterns of all accounts.
 #[derive(Debug)]
 pub(super) struct Patterns {
     entries: Slab<PatternEntry>,
     literals: KeyTable,
-    wildcards: Trie,
+    pub(super) wildcards: Trie,
     /// Wildcard patterns of links that can be found by hash, at a third of the trie's memory.
     prefixed: KeyTable,
     depths: Depths,
@@ -75,6 +74,11 @@ impl PatternEntry {
 
     pub(super) fn is_wildcard(&self) -> bool {
         self.layer_and_flag & WILDCARD != 0
+    }
+
+    /// Whether any shard has a plain subscription to the pattern.
+    pub(super) fn has_plain(&self) -> bool {
+        self.first_plain != NONE || !self.shards.is_empty()
     }
 
     fn as_pattern(&self) -> Pattern<'_> {
@@ -169,19 +173,17 @@ impl Patterns {
     }
 
     fn find_prefixed(&self, layer: Layer, pattern: PrefixPattern<'_>) -> Option<PatternId> {
-        let is_match =
-            |id: u32| self.entries[id].layer() == layer && pattern.equals(self.entries[id].text());
-        self.prefixed
-            .find(pattern.hash(layer, &self.hasher), is_match)
+        self.prefixed.find(pattern.hash(layer, &self.hasher), |id| {
+            self.entries[id].layer() == layer && pattern.equals(self.entries[id].text())
+        })
     }
 
     /// Finds the literal pattern that equals a subject. `hash` is the subject's hash.
     pub(super) fn find_literal(&self, layer: Layer, bytes: &[u8], hash: u64) -> Option<PatternId> {
-        let is_match = |id: u32| {
+        self.literals.find(hash ^ layer.salt(), |id| {
             let entry = &self.entries[id];
             entry.layer_and_flag == layer.number() && bytes_eq(entry.text(), bytes)
-        };
-        self.literals.find(hash ^ layer.salt(), is_match)
+        })
     }
 
     /// Adds a pattern, which must not exist yet.
@@ -197,6 +199,7 @@ impl Patterns {
             layer_and_flag: key.layer.number() | flag,
         });
         self.entry_bytes += entry_bytes(&self.entries[id]);
+
         match key.text {
             PatternText::Literal { hash, .. } => self.literals.insert(hash ^ key.layer.salt(), id),
             PatternText::Wildcard(pattern) => match as_prefixed(key.layer, pattern) {
@@ -217,6 +220,7 @@ impl Patterns {
             return;
         };
         self.entry_bytes -= entry_bytes(&removed);
+
         let layer = removed.layer();
         if !removed.is_wildcard() {
             self.literals.remove(hash ^ layer.salt(), id);
@@ -229,23 +233,6 @@ impl Patterns {
         } else {
             self.wildcards.remove(layer, pattern);
         }
-    }
-
-    /// Finds the wildcard patterns of a layer that a subject matches.
-    #[inline]
-    pub(super) fn match_wildcards(
-        &self,
-        layer: Layer,
-        subject: Subject<'_>,
-        walk: &mut Walk,
-        found: &mut Vec<PatternId>,
-    ) {
-        self.wildcards.matches(layer, subject, walk, found);
-    }
-
-    /// See [`Trie::depth`].
-    pub(super) fn depth(&self, layer: Layer, subject: Subject<'_>, walk: &mut Walk) -> Depth {
-        self.wildcards.depth(layer, subject, walk)
     }
 
     /// Finds the wildcard patterns of links that a subject matches, and that are not in the trie.
@@ -266,16 +253,12 @@ impl Patterns {
         if as_prefixed(layer, pattern).is_some() {
             return (before, before);
         }
+
         // Insert the pattern temporarily, with a dummy ID, to measure its effect.
         self.wildcards.insert(layer, pattern, 0);
         let after = self.wildcards.visits_max(layer);
         self.wildcards.remove(layer, pattern);
         (before, after)
-    }
-
-    /// The worst-case number of trie nodes that a lookup visits.
-    pub(super) fn visits_max(&self, layer: Layer) -> usize {
-        self.wildcards.visits_max(layer)
     }
 
     #[cfg(test)]
@@ -303,7 +286,10 @@ fn entry_bytes(entry: &PatternEntry) -> usize {
 /// often, and one trie walk is cheaper than several hashes.
 #[inline]
 fn as_prefixed(layer: Layer, pattern: Pattern<'_>) -> Option<PrefixPattern<'_>> {
-    layer.is_links().then(|| PrefixPattern::new(pattern))?
+    if !layer.is_links() {
+        return None;
+    }
+    PrefixPattern::new(pattern)
 }
 
 impl Index<PatternId> for Patterns {

@@ -40,6 +40,7 @@ impl<'a> PrefixPattern<'a> {
             [prefix @ .., b'.', b'>'] => (prefix, Suffix::FullWildcard),
             _ => return None,
         };
+
         let prefixed = PrefixPattern { prefix, suffix };
         let has_literal_prefix = suffix == Suffix::Literal || Pattern::new(prefix)?.is_literal();
         (has_literal_prefix && prefixed.depth_index() < DEPTH_MAX).then_some(prefixed)
@@ -47,9 +48,10 @@ impl<'a> PrefixPattern<'a> {
 
     /// The pattern that is equal to a subject.
     pub(super) fn literal(subject: &'a [u8]) -> PrefixPattern<'a> {
-        let prefix = subject;
-        let suffix = Suffix::Literal;
-        PrefixPattern { prefix, suffix }
+        PrefixPattern {
+            prefix: subject,
+            suffix: Suffix::Literal,
+        }
     }
 
     pub(super) fn hash(self, layer: Layer, hasher: &KeyedHasher) -> u64 {
@@ -90,9 +92,9 @@ impl Depths {
         &self,
         subject: &'s [u8],
     ) -> impl Iterator<Item = PrefixPattern<'s>> {
-        let depths = memchr::memchr_iter(b'.', subject).zip(&self.0);
-        let full_wildcards =
-            depths.filter_map(|(dot, count)| (*count > 0).then_some((dot, Suffix::FullWildcard)));
+        let full_wildcards = memchr::memchr_iter(b'.', subject)
+            .zip(&self.0)
+            .filter_map(|(dot, count)| (*count > 0).then_some((dot, Suffix::FullWildcard)));
         let star = memchr::memrchr(b'.', subject).map(|dot| (dot, Suffix::Star));
         full_wildcards
             .chain(star)

@@ -12,21 +12,21 @@ impl Interest {
 
     /// Whether a subject may have several recipients, or one on another shard.
     pub fn has_wide_interest(&mut self, scope: Scope, subject: &[u8]) -> bool {
-        let resolved = self.answer(scope, subject, &mut CacheHint::default());
-        resolved.is_some_and(|resolved| {
-            !matches!(
-                resolved.answer.recipients(),
-                Recipients::None | Recipients::One { .. }
-            )
-        })
+        let Some(resolved) = self.answer(scope, subject, &mut CacheHint::default()) else {
+            return false;
+        };
+        let recipients = resolved.answer.recipients();
+        matches!(recipients, Recipients::Shards(_) | Recipients::Many(_))
     }
 
     /// Whether the queue group `name` has a member that matches the subject.
     pub fn has_group_interest(&mut self, scope: Scope, subject: &[u8], name: &[u8]) -> bool {
         let resolved = self.answer(scope, subject, &mut CacheHint::default());
-        resolved.is_some_and(|resolved| match resolved.answer.recipients() {
-            Recipients::Many(fanout) => resolved.subscribers.find_group(fanout, name).is_some(),
-            Recipients::None | Recipients::One { .. } | Recipients::Shards(_) => false,
+        resolved.is_some_and(|resolved| {
+            let subscribers = resolved.subscribers;
+            subscribers
+                .index_of_group_in(resolved.answer, name)
+                .is_some()
         })
     }
 
@@ -34,12 +34,7 @@ impl Interest {
     /// subject is invalid.
     pub fn hops(&mut self, scope: Scope, subject: &[u8], hint: &mut CacheHint) -> Option<Vec<Hop>> {
         let resolved = self.answer(scope, subject, hint)?;
-        Some(
-            resolved
-                .answer
-                .hops()
-                .map_or_else(Vec::new, <[Hop]>::to_vec),
-        )
+        Some(resolved.answer.hops().unwrap_or_default().to_vec())
     }
 
     /// The other shards that get a subject's messages for their plain subscriptions.
@@ -53,6 +48,7 @@ impl Interest {
         let Some(resolved) = self.answer(scope, subject, &mut CacheHint::default()) else {
             return ShardSet::EMPTY;
         };
+
         let mut shards = resolved.answer.shards();
         if let Recipients::Many(fanout) = resolved.answer.recipients() {
             for (shard, _) in fanout.groups.iter().flat_map(|group| &group.peer_weights) {

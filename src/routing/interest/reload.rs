@@ -22,6 +22,7 @@ impl Interest {
     pub fn reload(&mut self, accounts: &Arc<Accounts>) -> BTreeSet<AccountId> {
         let previous = std::mem::replace(&mut self.local.accounts, Arc::clone(accounts));
         let changed = accounts.changed_since(&previous);
+
         // All accounts import services from the system account.
         if changed.contains(&accounts.system()) {
             self.invalidate_all_answers();
@@ -29,6 +30,7 @@ impl Interest {
         for account in &*changed {
             self.epochs.invalidate_account(*account);
         }
+
         let changed = changed.iter().copied();
         changed
             .filter(|id| !accounts.has_same_stream_imports(&previous, *id))
@@ -76,10 +78,12 @@ impl Interest {
             queue: &queue,
             sid: sid.as_slice(),
         };
-        let old_import_subscriptions = self.local.imported.take_children(id);
+
+        // Add before removing, so that nothing is announced for a pattern that both sets have.
+        let old_children = self.local.imported.take_children(id);
         self.add_imported(id, &request, announce);
-        for import_subscription in old_import_subscriptions {
-            self.remove(import_subscription, announce);
+        for child in old_children {
+            self.remove(child, announce);
         }
     }
 }

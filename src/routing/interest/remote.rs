@@ -33,9 +33,9 @@ pub const FAR: u32 = 1 << 31;
 /// The links with plain interest in each pattern.
 #[derive(Debug)]
 pub(super) struct RemoteInterest {
-    /// The nodes of linked lists, each a link and the index of the next node. There is one list per
-    /// pattern. A list has at most one node per link on this shard.
-    entries: Slab<(Slot, u32)>,
+    /// The nodes of linked lists. There is one list per pattern, with at most one node per link on
+    /// this shard.
+    entries: Slab<LinkNode>,
     /// The interest of other shards' links.
     pub(super) digest: Digest,
     pub(super) leaders: Leaders,
@@ -49,6 +49,13 @@ pub(super) struct RemoteInterest {
     /// `announced_count` is the total.
     pub(super) by_account: KeyMap<AccountId, usize>,
     pub(super) announced_count: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct LinkNode {
+    link: Slot,
+    /// The next node of the pattern's list, or `NONE`.
+    next: u32,
 }
 
 /// The patterns and queue groups that one link has announced.
@@ -121,10 +128,10 @@ impl RemoteInterest {
     /// Filters out of `shards` those that no longer have links in `layer`.
     #[inline]
     pub(super) fn retain_linked(&self, layer: Layer, shards: ShardSet) -> ShardSet {
-        let linkless_shards = layer
-            .link_layer_index()
-            .map(|index| self.linkless_shards[index]);
-        shards.without(linkless_shards.unwrap_or(ShardSet::EMPTY))
+        match layer.link_layer_index() {
+            Some(index) => shards.without(self.linkless_shards[index]),
+            None => shards,
+        }
     }
 
     /// Counts a new pattern, if it is in a layer of links.
@@ -158,33 +165,27 @@ impl RemoteInterest {
         }
     }
 
-    /// Appends the links of the list that starts at `cursor`.
-    pub(super) fn add_links(&self, cursor: u32, links: &mut Vec<Slot>) {
-        links.extend(self.links(cursor));
-    }
-
-    fn links(&self, cursor: u32) -> impl Iterator<Item = Slot> {
-        let nodes = std::iter::successors(self.entries.get(cursor), |(_, next)| {
-            self.entries.get(*next)
-        });
-        nodes.map(|(link, _)| *link)
+    /// The links of the list that starts at `first`.
+    pub(super) fn links(&self, first: u32) -> impl Iterator<Item = Slot> {
+        std::iter::successors(self.entries.get(first), |node| self.entries.get(node.next))
+            .map(|node| node.link)
     }
 
     /// Removes a link from the list that starts at `first`. Returns the new head.
     fn unlink(&mut self, first: u32, link: Slot) -> u32 {
         let mut previous = NONE;
         let mut cursor = first;
-        while let Some(&(node_link, next)) = self.entries.get(cursor) {
-            if node_link == link {
+        while let Some(&node) = self.entries.get(cursor) {
+            if node.link == link {
                 self.entries.remove(cursor);
                 match self.entries.get_mut(previous) {
-                    Some((_, previous_next)) => *previous_next = next,
-                    None => return next,
+                    Some(previous) => previous.next = node.next,
+                    None => return node.next,
                 }
                 break;
             }
             previous = cursor;
-            cursor = next;
+            cursor = node.next;
         }
         first
     }
@@ -198,6 +199,12 @@ impl Interest {
             linkless_shards.set(shard, !has_links);
             self.invalidate_all_answers();
         }
+    }
+
+    /// Counts that a link has withdrawn its plain interest in `pattern`, or one of its groups.
+    fn count_withdrawn_from(&mut self, pattern: PatternId) {
+        let account = self.patterns[pattern].layer().account();
+        self.remote.count_withdrawn(account);
     }
 }
 
@@ -279,13 +286,8 @@ impl LinkInterest {
         let pattern = Pattern::new(&subscription.pattern)
             .expect("the link's previous shard validated the pattern");
         let key = interest.patterns.key(subscription.layer, pattern);
-        self.set_within_limits(
-            interest,
-            key,
-            &subscription.queue,
-            subscription.weight,
-            announce,
-        );
+        let queue = &subscription.queue;
+        self.set_within_limits(interest, key, queue, subscription.weight, announce);
     }
 
     pub fn layer(&self) -> LinkLayer {
@@ -310,12 +312,13 @@ impl LinkInterest {
             None if weight == 0 => return false,
             None => interest.add_pattern(key),
         };
-        let (table, id) = match queue {
-            b"" => (&mut self.plain, pattern),
-            queue => (
-                &mut self.groups,
-                interest.local.groups.get_or_create(pattern, queue),
-            ),
+
+        // Update this link's own table of patterns or of groups.
+        let (table, id) = if queue.is_empty() {
+            (&mut self.plain, pattern)
+        } else {
+            let group = interest.local.groups.get_or_create(pattern, queue);
+            (&mut self.groups, group)
         };
         let was_listed = contains_id(table, interest, id);
         match (was_listed, weight > 0) {
@@ -329,6 +332,8 @@ impl LinkInterest {
             }
             (false, false) | (true, true) => {}
         }
+
+        // Update the shard's index, which also notifies the other shards.
         if !queue.is_empty() {
             self.set_group_weight(interest, id, weight, announce);
         } else if was_listed != (weight > 0) {
@@ -344,43 +349,52 @@ impl LinkInterest {
         interest: &mut Interest,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> bool {
-        let count_removal = |interest: &mut Interest, pattern: PatternId| {
-            let account = interest.patterns[pattern].layer().account();
-            interest.remote.count_withdrawn(account);
-        };
-        let total = (interest.remote.announced_count).max(interest.patterns.id_bound() as usize);
+        let total = interest
+            .remote
+            .announced_count
+            .max(interest.patterns.id_bound() as usize);
         if !self.plain.is_empty() && self.plain.len() * SWEEP_DIVISOR >= total {
             self.sweep.remaining = std::mem::take(&mut self.plain).len();
         }
+
         if self.sweep.remaining > 0 {
-            let pattern = self.sweep.next;
-            assert!(
-                pattern < interest.patterns.id_bound(),
-                "what is left is still to come"
-            );
-            self.sweep.next += 1;
-            let record = interest
-                .patterns
-                .get(pattern)
-                .filter(|entry| entry.layer().is_links());
-            let first = record.map_or(NONE, |entry| entry.first_plain);
-            interest.budget.charge(cost::NODE);
-            if interest.remote.links(first).any(|link| link == self.link) {
-                self.sweep.remaining -= 1;
-                count_removal(interest, pattern);
+            if let Some(pattern) = self.advance_sweep(interest) {
+                interest.count_withdrawn_from(pattern);
                 self.set_listed(interest, pattern, false, announce);
             }
         } else if let Some(pattern) = self.plain.pop() {
-            count_removal(interest, pattern);
+            interest.count_withdrawn_from(pattern);
             self.set_listed(interest, pattern, false, announce);
         } else if let Some(group) = self.groups.pop() {
-            let pattern = interest.local.groups.get(group).pattern;
-            count_removal(interest, pattern);
+            interest.count_withdrawn_from(interest.local.groups.get(group).pattern);
             self.set_group_weight(interest, group, 0, announce);
         } else {
             return false;
         }
         true
+    }
+
+    /// Visits the sweep's next pattern. Returns it if this link has plain interest in it.
+    fn advance_sweep(&mut self, interest: &mut Interest) -> Option<PatternId> {
+        let pattern = self.sweep.next;
+        assert!(
+            pattern < interest.patterns.id_bound(),
+            "the remaining patterns are ahead of the sweep"
+        );
+        self.sweep.next += 1;
+        interest.budget.charge(cost::NODE);
+
+        let entry = interest.patterns.get(pattern)?;
+        if !entry.layer().is_links()
+            || !interest
+                .remote
+                .links(entry.first_plain)
+                .any(|link| link == self.link)
+        {
+            return None;
+        }
+        self.sweep.remaining -= 1;
+        Some(pattern)
     }
 
     /// Calls `on_entry` with the account, pattern and queue group of the link's interest, scanning
@@ -396,11 +410,13 @@ impl LinkInterest {
         let bound = interest.patterns.id_bound();
         let end = from.saturating_add(count);
         let mut groups = 0;
+
         for id in from..end.min(bound) {
             if groups >= count as usize {
                 return Some(id);
             }
             groups += interest.local.groups.count(id);
+
             let entry = interest.patterns.get(id);
             let Some(entry) = entry.filter(|entry| entry.layer().is_links()) else {
                 continue;
@@ -435,11 +451,15 @@ impl LinkInterest {
     ) {
         let old_head = interest.patterns[pattern].first_plain;
         let new_head = if has_interest {
-            interest.remote.entries.insert((self.link, old_head))
+            interest.remote.entries.insert(LinkNode {
+                link: self.link,
+                next: old_head,
+            })
         } else {
             interest.remote.unlink(old_head, self.link)
         };
         interest.patterns[pattern].first_plain = new_head;
+
         let should_announce = old_head == NONE || new_head == NONE;
         let weight = should_announce.then_some(u32::from(has_interest));
         interest.handle_pattern_change(pattern, b"", weight, announce);

@@ -60,6 +60,7 @@ impl Interest {
         if routes.is_empty() {
             self.routed_replies.0.remove(&account);
         }
+
         self.watches.record_change(account, subject);
         let hash = self.hasher.hash_bytes(subject);
         self.cache.invalidate(account, subject, hash);

@@ -38,28 +38,28 @@ impl Interest {
     /// For a queue group, its member count. For plain subscriptions, the number of shards and
     /// layers that have any.
     pub fn announced_weight(&self, entry: AnnouncedPattern<'_>) -> u32 {
-        let Interest {
-            patterns, local, ..
-        } = self;
         let Some(pattern) = Pattern::new(entry.pattern) else {
             return 0;
         };
-        let layers = [
+
+        let mut total: u32 = 0;
+        for layer in [
             Layer::clients(entry.account),
             Layer::importers(entry.account),
-        ];
-        let keys = layers.map(|layer| patterns.key(layer, pattern));
-        let found = keys.into_iter().filter_map(|key| patterns.find(key));
-        let weights = found.map(|id| match entry.queue {
-            b"" => u32::from(patterns[id].first_plain != NONE) + patterns[id].shards.len(),
-            queue => local.groups.find(id, queue).map_or(0, |group| {
-                let group = local.groups.get(group);
-                group
-                    .weight()
-                    .saturating_add(total_weight(&group.peer_weights))
-            }),
-        });
-        weights.fold(0, u32::saturating_add)
+        ] {
+            let Some(id) = self.patterns.find(self.patterns.key(layer, pattern)) else {
+                continue;
+            };
+            if entry.queue.is_empty() {
+                let stored = &self.patterns[id];
+                total += u32::from(stored.first_plain != NONE) + stored.shards.len();
+            } else if let Some(group) = self.local.groups.find(id, entry.queue) {
+                let group = self.local.groups.get(group);
+                total = total.saturating_add(group.weight());
+                total = total.saturating_add(total_weight(&group.peer_weights));
+            }
+        }
+        total
     }
 
     /// Whether `entry` is the pattern for the responses that this shard expects. It has no
@@ -80,6 +80,8 @@ impl Interest {
         mut on_entry: impl FnMut(AnnouncedPattern<'_>, u32),
     ) -> bool {
         debug_assert!(self.hashed.is_none(), "a shard with links keeps all names");
+
+        // The patterns for responses come first.
         if let Some(account) = self.response_accounts.get(cursor.response_index) {
             cursor.response_index += 1;
             let entry = AnnouncedPattern {
@@ -90,40 +92,42 @@ impl Interest {
             on_entry(entry, 1);
             return true;
         }
+
         let id = cursor.pattern;
         if id >= self.patterns.id_bound() {
             return false;
         }
         cursor.pattern += 1;
         let groups_left = cursor.groups_left.take();
-        let pattern_entry = self.patterns.get(id);
-        if let Some(pattern_entry) =
-            pattern_entry.filter(|pattern_entry| !pattern_entry.layer().is_links())
-        {
-            let plain = AnnouncedPattern {
-                account: pattern_entry.layer().account(),
-                pattern: pattern_entry.text(),
-                queue: b"",
-            };
-            if groups_left.is_none()
-                && (pattern_entry.first_plain != NONE || !pattern_entry.shards.is_empty())
-            {
-                on_entry(plain, 1);
+        let stored = match self.patterns.get(id) {
+            Some(stored) if !stored.layer().is_links() => stored,
+            _ => return true,
+        };
+
+        // Report the plain subscriptions, unless this call resumes among the pattern's groups.
+        let plain = AnnouncedPattern {
+            account: stored.layer().account(),
+            pattern: stored.text(),
+            queue: b"",
+        };
+        if groups_left.is_none() && stored.has_plain() {
+            on_entry(plain, 1);
+        }
+
+        let groups = self.local.groups.ids_of(id);
+        let mut bytes = 0;
+        let remaining = groups_left.unwrap_or(usize::MAX).min(groups.len());
+        for (index, group) in groups[..remaining].iter().enumerate().rev() {
+            if bytes >= STEP_BYTES {
+                cursor.pattern = id;
+                cursor.groups_left = Some(index + 1);
+                break;
             }
-            let groups = self.local.groups.ids_of(id);
-            let mut bytes = 0;
-            let remaining = groups_left.unwrap_or(usize::MAX).min(groups.len());
-            for (index, group) in groups[..remaining].iter().enumerate().rev() {
-                if bytes >= STEP_BYTES {
-                    cursor.pattern = id;
-                    cursor.groups_left = Some(index + 1);
-                    break;
-                }
-                let queue = &*self.local.groups.get(*group).name;
-                bytes += ENTRY_BYTES + plain.pattern.len() + queue.len();
-                let entry = AnnouncedPattern { queue, ..plain };
-                on_entry(entry, self.announced_weight(entry));
-            }
+
+            let queue = &*self.local.groups.get(*group).name;
+            bytes += ENTRY_BYTES + plain.pattern.len() + queue.len();
+            let entry = AnnouncedPattern { queue, ..plain };
+            on_entry(entry, self.announced_weight(entry));
         }
         true
     }

@@ -27,6 +27,17 @@ pub enum RemoteStream {
     Disputed,
 }
 
+impl RemoteStream {
+    /// Adds another claim to the stream.
+    fn merge(&mut self, claim: RemoteStream) {
+        if *self == RemoteStream::None {
+            *self = claim;
+        } else if *self != claim {
+            *self = RemoteStream::Disputed;
+        }
+    }
+}
+
 /// The links with a leader marker for each pattern.
 type LeaderMarkers = HashMap<Box<[u8]>, Vec<Slot>, KeyedHasher>;
 
@@ -48,23 +59,15 @@ impl Leaders {
         links: &[Slot],
         mut found: RemoteStream,
     ) -> RemoteStream {
-        let mut add = |stream: RemoteStream| {
-            let is_unique = found == RemoteStream::None || found == stream;
-            found = if is_unique {
-                stream
-            } else {
-                RemoteStream::Disputed
-            };
-        };
         if is_ack_pattern(pattern) {
             for link in links {
-                add(RemoteStream::Acks(*link));
+                found.merge(RemoteStream::Acks(*link));
             }
-        } else if let Some(leader_links) =
-            self.0.get(account).and_then(|markers| markers.get(pattern))
+        } else if let Some(markers) = self.0.get(account)
+            && let Some(leader_links) = markers.get(pattern)
         {
             for link in leader_links.iter().filter(|link| links.contains(link)) {
-                add(RemoteStream::Ingest(*link));
+                found.merge(RemoteStream::Ingest(*link));
             }
         }
         found
@@ -79,19 +82,25 @@ impl Interest {
         if !by_account.contains(account) {
             by_account.insert(account, LeaderMarkers::with_hasher(self.hasher.clone()));
         }
+
         let markers = by_account.get_or_default(account);
         let mut links = markers.remove(pattern).unwrap_or_default();
         links.retain(|other| *other != link);
-        links.extend(is_leader.then_some(link));
+        if is_leader {
+            links.push(link);
+        }
         if !links.is_empty() {
             markers.insert(pattern.into(), links);
         } else if markers.is_empty() {
             by_account.remove(account);
         }
+
         // Invalidate the cached lookup results that include this pattern.
-        let key =
-            Pattern::new(pattern).map(|parsed| self.patterns.key(Layer::links(account), parsed));
-        if let Some(id) = key.and_then(|key| self.patterns.find(key)) {
+        if let Some(pattern) = Pattern::new(pattern)
+            && let Some(id) = self
+                .patterns
+                .find(self.patterns.key(Layer::links(account), pattern))
+        {
             self.handle_pattern_change(id, b"", None, &mut |_| ());
         }
     }
@@ -99,7 +108,10 @@ impl Interest {
 
 /// The stream subject that a subscription advertises, if it is a leader marker.
 pub fn marker_subject<'a>(pattern: &'a [u8], queue: &[u8]) -> Option<&'a [u8]> {
-    leaders::marked_subject(pattern).filter(|_| queue == SYSTEM_QUEUE)
+    if queue != SYSTEM_QUEUE {
+        return None;
+    }
+    leaders::marked_subject(pattern)
 }
 
 /// Whether a message for a queue group is a direct get for the replicas of a stream.
@@ -107,7 +119,9 @@ pub(crate) fn is_direct_get(subject: &[u8], queue: &[u8]) -> bool {
     const DIRECT_GET: &[u8] = b".API.DIRECT.GET.";
     queue == SYSTEM_QUEUE
         && subject.starts_with(b"$JS.")
-        && (subject.windows(DIRECT_GET.len())).any(|part| part == DIRECT_GET)
+        && subject
+            .windows(DIRECT_GET.len())
+            .any(|part| part == DIRECT_GET)
 }
 
 /// Whether a pattern is for the acks of a single stream. A client that monitors acks subscribes to

@@ -4,19 +4,17 @@
 //! instead of the subject that it was routed by.
 
 use super::delivery_permissions::DeliveryPermissions;
-use super::fanout::{Answer, Fanout, GroupFanout, Recipients, Target};
-use super::groups::{GroupId, Groups, coalesce_weights, merge_weights, total_weight};
+use super::fanout::{Answer, Fanout, GroupFanout, Recipients};
+use super::groups::{GroupId, Groups};
 use super::import_subscriptions::ImportSubscriptions;
-use super::{FAR, NONE, PatternId, Scratch, SubscriptionId};
+use super::{NONE, PatternId, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
 use hashbrown::HashMap;
 use std::borrow::Cow;
 use std::sync::Arc;
-use trunkline_base::budget::{Meter, cost};
-use trunkline_base::ids::{AccountId, ShardSet, Slot};
-use trunkline_base::key_table::KeyTable;
+use trunkline_base::budget::Meter;
+use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::keyed::KeyedHasher;
-use trunkline_base::limits::{GROUP_MEMBERS_LISTED, RENDERED_HEADS_BYTES_MAX};
 use trunkline_base::slab::Slab;
 use trunkline_base::small_bytes::SmallBytes;
 use trunkline_base::subject::PatternSet;
@@ -146,10 +144,13 @@ impl Subscribers {
         number: u32,
         subject: &[u8],
     ) -> Option<(Slot, SubscriptionId)> {
-        let parts_up_to = group.parts.partition_point(|(_, first)| *first <= number);
-        let (group_id, first) = group.parts.get(parts_up_to.checked_sub(1)?)?;
-        let members = &self.groups.get(*group_id).members;
-        let id = *members.get((number - first) as usize)?;
+        let parts_up_to = group
+            .parts
+            .partition_point(|part| part.first_member <= number);
+        let part = group.parts.get(parts_up_to.checked_sub(1)?)?;
+        let members = &self.groups.get(part.id).members;
+        let id = *members.get((number - part.first_member) as usize)?;
+
         let is_allowed = self.denied.is_empty() || !self.is_denied(id, subject, &group.name);
         is_allowed.then(|| (self.subscriptions[id].slot, id))
     }
@@ -206,11 +207,11 @@ impl Subscribers {
 
     /// Whether a subscription must not get a delivery that shows this subject.
     pub fn is_shown_denied(&self, id: SubscriptionId, shown_subject: &[u8]) -> bool {
-        let denied = self.denied.get(&self.subscriptions[id].slot);
-        denied.is_some_and(|denied| {
-            self.meter.count(denied.cost());
-            denied.matches(shown_subject, self.queue_of(id))
-        })
+        let Some(denied) = self.denied.get(&self.subscriptions[id].slot) else {
+            return false;
+        };
+        self.meter.count(denied.cost());
+        denied.matches(shown_subject, self.queue_of(id))
     }
 
     /// Whether a delivery falls outside the grants of the subscription's user.
@@ -221,12 +222,14 @@ impl Subscribers {
         shown_subject: &[u8],
         reply: &[u8],
     ) -> bool {
-        !self.delivery_permissions.is_empty()
-            && (self
-                .delivery_permissions
-                .withholds(self.slot_of(id), shown_subject, reply)
-                // An alias receives only the deliveries of consumers.
-                || !reply.starts_with(b"$JS.ACK.") && self.is_alias(id))
+        let permissions = &self.delivery_permissions;
+        if permissions.is_empty() {
+            return false;
+        }
+
+        // An alias receives only the deliveries of consumers.
+        permissions.withholds(self.slot_of(id), shown_subject, reply)
+            || !reply.starts_with(b"$JS.ACK.") && self.is_alias(id)
     }
 
     /// Whether a subscription is an alias: the inbox subject as a client with grants wrote it.
@@ -251,205 +254,39 @@ impl Subscribers {
         plain.retain(|id| {
             let slot = self.subscriptions[*id].slot;
             let is_allowed = || !self.is_denied(*id, subject, b"");
+            // An import subscription sees another subject, so it cannot share the verdict.
             let keep = if self.denied.contains_key(&slot) && self.import_of(*id).is_none() {
                 *verdicts.entry(slot).or_insert_with(is_allowed)
             } else {
                 is_allowed()
             };
-            denied_ids.extend((!keep).then_some(*id));
+            if !keep {
+                denied_ids.push(*id);
+            }
             keep
         });
     }
 
     /// A subject as the client of a subscription sees it.
-    fn client_subject<'s>(&'s self, id: SubscriptionId, subject: &'s [u8]) -> Cow<'s, [u8]> {
+    pub(super) fn client_subject<'s>(
+        &'s self,
+        id: SubscriptionId,
+        subject: &'s [u8],
+    ) -> Cow<'s, [u8]> {
         match self.import_of(id) {
             None => subject.into(),
             Some((_, import)) => import.local_subject(subject),
         }
     }
 
-    /// Builds the fanout for a subject from `shards` and from the plain subscriptions, links and
-    /// patterns in `scratch`.
-    pub(super) fn build_fanout(
-        &self,
-        subject: &[u8],
-        scratch: &Scratch,
-        shards: ShardSet,
-    ) -> Fanout {
-        let mut fanout = Fanout {
-            shards,
-            links: scratch.links.clone(),
-            has_links: !scratch.links.is_empty(),
-            ..Fanout::default()
-        };
-        fanout.targets.reserve_exact(scratch.plain.len());
-        let mut head_bytes = subject.len() * fanout.links.len();
-        for id in &scratch.plain {
-            let previous = fanout.targets.last().copied();
-            let target = self.build_target(&mut fanout, previous, *id, subject);
-            fanout.targets.push(target);
-            head_bytes += subject.len() + self.subscriptions[*id].sid.as_slice().len();
-        }
-        let groups = scratch
-            .patterns
-            .iter()
-            .map(|id| self.groups.for_pattern(*id));
-        for (id, group) in groups.flatten() {
-            // Groups with the same name are one group, whatever patterns their members have
-            // (nats-server, `sublist.go`).
-            let index = self.index_of_group(&fanout, &group.name);
-            let index = index.unwrap_or_else(|| self.add_group(&mut fanout, &group.name));
-            let merged = &mut fanout.groups[index];
-            self.meter
-                .count(cost::NODE + group.name.len() / cost::SUBJECT_BYTES);
-            merged.parts.push((id, merged.local_count));
-            merged.local_count = merged.local_count.saturating_add(group.weight());
-            merge_weights(&mut merged.peer_weights, group.peer_weights.iter().copied());
-            merge_weights(&mut merged.links, near_links(&group.links));
-            merge_weights(&mut merged.far_links, far_links(&group.links));
-            merge_weights(&mut merged.peer_links, near_links(&group.peer_links));
-            merge_weights(&mut merged.peer_far_links, far_links(&group.peer_links));
-        }
-        let mut groups = std::mem::take(&mut fanout.groups);
-        for group in &mut groups {
-            if group.local_count as usize <= GROUP_MEMBERS_LISTED {
-                let count_before_denials = group.local_count;
-                self.list_members(&mut fanout, group, subject);
-                fanout.may_deny_members |= group.local_count < count_before_denials;
-            } else {
-                fanout.may_deny_members |= self.has_denied_subjects();
-                fanout.unlisted_members = fanout.unlisted_members.saturating_add(group.local_count);
-            }
-            if !group.peer_links.is_empty() {
-                let links = group.peer_links.iter();
-                (group.peer_weights).extend(links.map(|(link, weight)| (link.shard, *weight)));
-                coalesce_weights(&mut group.peer_weights);
-            }
-            group.link_weight = total_weight(&group.links);
-            let remote_weight = total_weight(&group.peer_weights).saturating_add(group.link_weight);
-            group.weight = remote_weight.saturating_add(group.local_count);
-            fanout.has_links |= group.link_weight > 0 || !group.far_links.is_empty();
-        }
-        let has_members = |group: &GroupFanout| {
-            group.weight > 0 || !group.far_links.is_empty() || !group.peer_far_links.is_empty()
-        };
-        if !groups.iter().all(has_members) {
-            // The subject is denied to all members of some groups.
-            groups.retain(has_members);
-            fanout.group_index = self.build_group_index(&groups);
-        }
-        fanout.groups = groups;
-        fanout.heads_cost = (fanout.targets.len() + fanout.links.len()) * cost::DELIVERY
-            + fanout.groups.len() * cost::QUEUE_PICK
-            + head_bytes / cost::COPIED_BYTES_PER_STEP;
-        fanout.heads.shrink_to_fit();
-        fanout
-    }
-
-    /// Lists a group's local members in the answer.
-    fn list_members(&self, fanout: &mut Fanout, group: &mut GroupFanout, subject: &[u8]) {
-        let parts = std::mem::take(&mut group.parts);
-        group.members.reserve_exact(group.local_count as usize);
-        let members = parts
-            .iter()
-            .flat_map(|(part, _)| &self.groups.get(*part).members);
-        for id in members {
-            if self.denied.is_empty() || !self.is_denied(*id, subject, &group.name) {
-                let previous = group.members.last().copied();
-                group
-                    .members
-                    .push(self.build_target(fanout, previous, *id, subject));
-            }
-        }
-        group.local_count = u32::try_from(group.members.len()).unwrap_or(u32::MAX);
-        let mut slots: Vec<Slot> = group.members.iter().map(|member| member.slot).collect();
-        slots.sort_unstable();
-        group.has_distinct_connections = slots.windows(2).all(|pair| pair[0] != pair[1]);
-    }
-
-    /// Builds the target for a subscription. Its head is stored if the size limit allows, and is
-    /// shared with the target `previous` if they are equal.
-    fn build_target(
-        &self,
-        fanout: &mut Fanout,
-        previous: Option<Target>,
-        id: SubscriptionId,
-        subject: &[u8],
-    ) -> Target {
-        let subscription = &self.subscriptions[id];
-        let has_capacity = fanout.heads.len() < RENDERED_HEADS_BYTES_MAX;
-        fanout.lacks_heads |= !has_capacity;
-        let start = fanout.heads.len();
-        if has_capacity {
-            let sid = subscription.sid.as_slice();
-            client::write_head(&self.client_subject(id, subject), sid, &mut fanout.heads);
-        }
-        let head = start..fanout.heads.len();
-        match previous {
-            Some(previous) if fanout.heads[head.clone()] == *fanout.head(&previous) => {
-                fanout.heads.truncate(start);
-                previous.with_same_head(subscription.slot, id)
-            }
-            _ => Target::new(subscription.slot, id, head),
-        }
-    }
-
-    fn add_group(&self, fanout: &mut Fanout, name: &[u8]) -> usize {
-        let index = fanout.groups.len();
-        fanout.groups.push(GroupFanout {
-            name: name.into(),
-            ..GroupFanout::default()
-        });
-        if fanout.group_index.is_empty() {
-            fanout.group_index = self.build_group_index(&fanout.groups);
-        } else {
-            let index = u32::try_from(index).expect("groups have numbers of 32 bits");
-            fanout
-                .group_index
-                .insert(self.groups.name_hash(name), index);
-        }
-        index
-    }
-
-    /// Indexes groups by name. Returns an empty table for a few groups, which are searched
-    /// linearly.
-    fn build_group_index(&self, groups: &[GroupFanout]) -> KeyTable {
-        let mut index_by_name = KeyTable::new();
-        if groups.len() > LINEAR_SEARCH_GROUPS_MAX {
-            for (index, group) in (0..).zip(groups) {
-                index_by_name.insert(self.groups.name_hash(&group.name), index);
-            }
-        }
-        index_by_name
-    }
-
-    fn index_of_group(&self, fanout: &Fanout, name: &[u8]) -> Option<usize> {
+    pub(super) fn index_of_group(&self, fanout: &Fanout, name: &[u8]) -> Option<usize> {
         let groups = &fanout.groups;
         if fanout.group_index.is_empty() {
             return groups.iter().position(|group| *group.name == *name);
         }
+
+        let hash = self.groups.name_hash(name);
         let is_match = |index: u32| *groups[index as usize].name == *name;
-        let found = fanout
-            .group_index
-            .find(self.groups.name_hash(name), is_match);
-        found.map(|index| index as usize)
+        Some(fanout.group_index.find(hash, is_match)? as usize)
     }
 }
-
-/// The links whose members are in this cluster.
-fn near_links<K: Copy>(links: &[(K, u32)]) -> impl Iterator<Item = (K, u32)> {
-    links
-        .iter()
-        .copied()
-        .filter(|(_, weight)| weight & FAR == 0)
-}
-
-/// The links whose members are outside this cluster, with their member counts.
-fn far_links<K: Copy>(links: &[(K, u32)]) -> impl Iterator<Item = (K, u32)> {
-    let far_links = links.iter().filter(|(_, weight)| weight & FAR != 0);
-    far_links.map(|(link, weight)| (*link, weight & !FAR))
-}
-
-/// Maximum number of groups in an answer that are searched linearly.
-const LINEAR_SEARCH_GROUPS_MAX: usize = 8;

@@ -65,6 +65,8 @@ impl SubscriptionCounts {
                 (to_u32(others.clone().count()) + 1, is_duplicate)
             }
         };
+
+        // Past the threshold, switch from scanning to counting per connection.
         if count > SCAN_THRESHOLD && !self.local.contains(pattern) {
             self.local.insert(pattern, count);
             for member in others.chain([slot]) {
@@ -86,21 +88,18 @@ impl SubscriptionCounts {
         others: impl Iterator<Item = Slot> + Clone,
     ) -> u32 {
         let Some(count) = self.local.get_mut(pattern) else {
-            let was_duplicate = others.clone().any(|other| other == slot);
-            self.remove_duplicate(slot, was_duplicate);
+            if others.clone().any(|other| other == slot) {
+                self.duplicates[slot.index()] -= 1;
+            }
             return to_u32(others.count());
         };
+
         *count -= 1;
         let count = *count;
-        let connection_count = self.by_connection.get_mut((pattern, slot));
-        let remaining = connection_count.map_or(0, |connection_count| {
-            *connection_count -= 1;
-            *connection_count
-        });
-        if remaining == 0 {
-            self.by_connection.remove((pattern, slot));
+        if decrement(&mut self.by_connection, pattern, slot) {
+            self.duplicates[slot.index()] -= 1;
         }
-        self.remove_duplicate(slot, remaining > 0);
+
         // Stop counting only at half the threshold, so that a count near the threshold does not
         // switch back and forth.
         if count <= SCAN_THRESHOLD / 2 {
@@ -123,15 +122,9 @@ impl SubscriptionCounts {
 
     /// Counts the removal of a queue subscription. The pattern may be literal.
     pub(super) fn leave_group(&mut self, pattern: PatternId, slot: Slot) {
-        let Some(count) = self.queue_counts.get_mut((pattern, slot)) else {
-            return;
-        };
-        *count -= 1;
-        let is_last = *count == 0;
-        if is_last {
-            self.queue_counts.remove((pattern, slot));
+        if decrement(&mut self.queue_counts, pattern, slot) {
+            self.duplicates[slot.index()] -= 1;
         }
-        self.remove_duplicate(slot, !is_last);
     }
 
     /// Whether a connection has a queue subscription to a wildcard pattern.
@@ -164,6 +157,7 @@ impl SubscriptionCounts {
         if count <= 1 && !self.peer_counts.contains(pattern) {
             return;
         }
+
         let counts = self.peer_counts.get_or_default(pattern);
         counts.retain(|(shard, _)| *shard != peer);
         if count > 1 {
@@ -206,12 +200,20 @@ impl SubscriptionCounts {
         }
         self.duplicates[index] += 1;
     }
+}
 
-    fn remove_duplicate(&mut self, slot: Slot, was_duplicate: bool) {
-        if was_duplicate {
-            self.duplicates[slot.index()] -= 1;
-        }
+/// Decrements a connection's count for a pattern, if it has one. Returns whether the connection
+/// has further such subscriptions, in which case the removed one was a duplicate.
+fn decrement(counts: &mut KeyMap<(PatternId, Slot), u32>, pattern: PatternId, slot: Slot) -> bool {
+    let Some(count) = counts.get_mut((pattern, slot)) else {
+        return false;
+    };
+    *count -= 1;
+    if *count == 0 {
+        counts.remove((pattern, slot));
+        return false;
     }
+    true
 }
 
 /// The weight to announce for `count` plain subscriptions. It is 1 for a few, and then changes only

@@ -2,7 +2,7 @@
 //! shard or on another server. *Off the hot path.*
 
 use super::prefixed::PrefixPattern;
-use super::{Interest, Layer, NONE};
+use super::{Interest, Layer};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_base::ids::{AccountId, Slot};
@@ -45,10 +45,8 @@ impl Watches {
     #[inline]
     pub(super) fn record_change(&mut self, account: AccountId, pattern: &[u8]) {
         if self.watched.contains(&account) {
-            self.changed
-                .entry(account)
-                .or_default()
-                .push(fnv_1a_64(pattern));
+            let hashes = self.changed.entry(account).or_default();
+            hashes.push(fnv_1a_64(pattern));
         }
     }
 
@@ -75,13 +73,12 @@ impl Interest {
         if link_layers().any(in_digest) || self.has_hashed(account, hash) {
             return true;
         }
-        let client_layers = [Layer::clients(account), Layer::importers(account)];
-        let layers = client_layers.into_iter().chain(link_layers());
-        let mut found = layers.filter_map(|layer| self.patterns.find_literal(layer, subject, hash));
-        found.any(|id| {
-            let entry = &self.patterns[id];
-            !plain_only || entry.first_plain != NONE || !entry.shards.is_empty()
-        })
+
+        [Layer::clients(account), Layer::importers(account)]
+            .into_iter()
+            .chain(link_layers())
+            .filter_map(|layer| self.patterns.find_literal(layer, subject, hash))
+            .any(|id| !plain_only || self.patterns[id].has_plain())
     }
 
     /// Whether another server has announced exactly this pattern, to any shard.

@@ -85,6 +85,15 @@ pub(super) struct Walk {
     pub(super) consumed_last_token: bool,
 }
 
+/// A change in the `visits` of a node's child. 0 means that the child does not exist.
+#[derive(Clone, Copy)]
+struct ChildChange {
+    parent: u32,
+    is_star: bool,
+    old_visits: u32,
+    new_visits: u32,
+}
+
 impl LiteralVisits {
     fn max(&self) -> u32 {
         match self {
@@ -143,9 +152,9 @@ impl LiteralVisits {
                         counts.remove(&removed);
                     }
                 }
-                if let (1, Some((visits, count))) = (counts.len(), counts.first_key_value()) {
-                    let visits = *visits;
-                    let count = *count;
+                if counts.len() == 1
+                    && let Some((&visits, &count)) = counts.first_key_value()
+                {
                     *self = LiteralVisits::Equal { visits, count };
                 }
             }
@@ -170,11 +179,12 @@ impl Node {
         self.token.as_slice() == b"*"
     }
 
+    fn has_pattern_or_star(&self) -> bool {
+        self.star != NONE || self.terminal != NONE || self.full_wildcard != NONE
+    }
+
     fn is_unused(&self) -> bool {
-        self.star == NONE
-            && self.literals.is_none()
-            && self.terminal == NONE
-            && self.full_wildcard == NONE
+        self.literals.is_none() && !self.has_pattern_or_star()
     }
 }
 
@@ -204,6 +214,7 @@ impl Trie {
         if node_id == NONE {
             return None;
         }
+
         for token in pattern.tokens() {
             match token {
                 b">" => return Some(self.nodes[node_id].full_wildcard).filter(|id| *id != NONE),
@@ -234,7 +245,9 @@ impl Trie {
             node_id = self.nodes.insert(Node::new(NONE, b"", 1));
             self.set_root(layer, node_id);
         }
-        // For the first new node: its parent, whether it is a `*`, and its `visits`.
+
+        // Follow the pattern's tokens, and add the nodes that are missing. Only the first new node
+        // changes the `visits` of existing ones.
         let mut first_new = None;
         for (index, token) in pattern.tokens().take(depth).enumerate() {
             let hash = self.token_hash(token);
@@ -246,6 +259,7 @@ impl Trie {
                 node_id = child;
                 continue;
             }
+
             // All nodes below a new one are new, and a walk visits each of them.
             let visits = u32::try_from(depth - index).unwrap_or(u32::MAX);
             let child = self.nodes.insert(Node::new(node_id, token, visits));
@@ -255,32 +269,35 @@ impl Trie {
             } else {
                 self.edges.insert(edge_hash(node_id, hash), child);
             }
-            if first_new.is_some() {
-                let parent = &mut self.nodes[node_id];
-                parent.literals.update(0, if is_star { 0 } else { visits });
-            } else {
-                first_new = Some((node_id, is_star, visits));
+            if first_new.is_none() {
+                first_new = Some(ChildChange {
+                    parent: node_id,
+                    is_star,
+                    old_visits: 0,
+                    new_visits: visits,
+                });
+            } else if !is_star {
+                self.nodes[node_id].literals.add(visits);
             }
             node_id = child;
         }
+
         let node = &mut self.nodes[node_id];
         if is_open_ended {
             node.full_wildcard = id;
         } else {
             node.terminal = id;
         }
-        if let Some((parent, is_star, visits)) = first_new {
-            self.propagate_visits(parent, is_star, 0, visits);
+        if let Some(change) = first_new {
+            self.propagate_visits(change);
         }
     }
 
     /// Removes a pattern, which must be in the layer, and prunes unused nodes.
     pub(super) fn remove(&mut self, layer: Layer, pattern: Pattern<'_>) {
         let mut node_id = self.root(layer);
-        assert!(
-            node_id != NONE,
-            "the layer of the pattern to remove has patterns"
-        );
+        assert!(node_id != NONE, "the pattern to remove has a root");
+
         let mut is_open_ended = false;
         for token in pattern.tokens() {
             match token {
@@ -290,6 +307,7 @@ impl Trie {
             }
             assert!(node_id != NONE, "the pattern to remove is in the trie");
         }
+
         let node = &mut self.nodes[node_id];
         if is_open_ended {
             node.full_wildcard = NONE;
@@ -311,8 +329,11 @@ impl Trie {
         if root == NONE {
             return;
         }
+
         walk.current.clear();
         walk.current.push(root);
+
+        // Each token advances all current nodes to their matching children.
         let mut tokens = subject.tokens();
         let mut has_literal_child = false;
         while let Some(token) = tokens.next() {
@@ -336,28 +357,34 @@ impl Trie {
                     }
                 }
             }
+
             std::mem::swap(&mut walk.current, &mut walk.next);
             if walk.current.is_empty() {
                 walk.depends_on_last_token |= has_literal_child && tokens.next().is_none();
                 return;
             }
         }
+
         walk.depends_on_last_token |= has_literal_child;
         walk.consumed_last_token = true;
         walk.visited += walk.current.len() as u64;
-        let terminals = walk
-            .current
-            .iter()
-            .map(|node_id| self.nodes[*node_id].terminal);
-        found.extend(terminals.filter(|id| *id != NONE));
+        for node_id in &walk.current {
+            let terminal = self.nodes[*node_id].terminal;
+            if terminal != NONE {
+                found.push(terminal);
+            }
+        }
     }
 
     /// How many of a subject's tokens the patterns of a layer examine.
     pub(super) fn depth(&self, layer: Layer, subject: Subject<'_>, walk: &mut Walk) -> Depth {
         let mut depth = Depth::default();
         walk.current.clear();
-        walk.current
-            .extend(Some(self.root(layer)).filter(|node_id| *node_id != NONE));
+        let root = self.root(layer);
+        if root != NONE {
+            walk.current.push(root);
+        }
+
         let mut tokens = subject.tokens();
         while !walk.current.is_empty() {
             let Some(token) = tokens.next() else {
@@ -368,15 +395,19 @@ impl Trie {
             let hash = self.token_hash(token);
             walk.next.clear();
             walk.visited += walk.current.len() as u64;
+
             for node_id in &walk.current {
                 let node = &self.nodes[*node_id];
-                let mut children = [node.star, NONE];
+                if node.star != NONE {
+                    walk.next.push(node.star);
+                }
                 if !node.literals.is_none() {
                     depth.literal_tokens = depth.ignored_from;
-                    children[1] = self.child(*node_id, token, hash);
+                    let child = self.child(*node_id, token, hash);
+                    if child != NONE {
+                        walk.next.push(child);
+                    }
                 }
-                walk.next
-                    .extend(children.into_iter().filter(|node_id| *node_id != NONE));
             }
             std::mem::swap(&mut walk.current, &mut walk.next);
         }
@@ -404,55 +435,50 @@ impl Trie {
     /// The child for a literal token, or `NONE`.
     #[inline]
     fn child(&self, parent: u32, token: &[u8], token_hash: u64) -> u32 {
-        let is_match = |key: u32| {
+        let found = self.edges.find(edge_hash(parent, token_hash), |key| {
             let node = &self.nodes[key];
             node.parent == parent && node.token.as_slice() == token
-        };
-        let found = self.edges.find(edge_hash(parent, token_hash), is_match);
+        });
         found.unwrap_or(NONE)
     }
 
-    /// Propagates a change in the `visits` of a child of `node_id` towards the root. 0 means that
-    /// the child does not exist.
-    fn propagate_visits(
-        &mut self,
-        mut node_id: u32,
-        mut is_star: bool,
-        mut old_visits: u32,
-        mut new_visits: u32,
-    ) {
-        while node_id != NONE {
-            let star = self.nodes[node_id].star;
-            let star_visits = if star == NONE {
-                0
-            } else {
-                self.nodes[star].visits
+    /// Propagates a change towards the root, as far as it changes the `visits` of a node.
+    fn propagate_visits(&mut self, mut change: ChildChange) {
+        while change.parent != NONE {
+            let star_visits = match self.nodes[change.parent].star {
+                NONE => 0,
+                star => self.nodes[star].visits,
             };
-            let node = &mut self.nodes[node_id];
-            if !is_star {
-                node.literals.update(old_visits, new_visits);
+            let node = &mut self.nodes[change.parent];
+            if !change.is_star {
+                node.literals.update(change.old_visits, change.new_visits);
             }
-            let sum = star_visits.saturating_add(node.literals.max());
-            old_visits = node.visits;
-            new_visits = sum.saturating_add(1);
-            if old_visits == new_visits {
+
+            let visits = star_visits
+                .saturating_add(node.literals.max())
+                .saturating_add(1);
+            if visits == node.visits {
                 return;
             }
-            node.visits = new_visits;
-            is_star = node.is_star();
-            node_id = node.parent;
+            change = ChildChange {
+                parent: node.parent,
+                is_star: node.is_star(),
+                old_visits: node.visits,
+                new_visits: visits,
+            };
+            node.visits = visits;
         }
     }
 
+    /// Removes a node if it is unused, and then each ancestor that this leaves unused.
     fn prune(&mut self, layer: Layer, mut node_id: u32) {
         while self.nodes[node_id].is_unused() {
-            let Some(node) = self.nodes.remove(node_id) else {
-                unreachable!("the node was just looked at");
-            };
+            let node = self.nodes.remove(node_id).expect("the node was just read");
             let parent = node.parent;
             if parent == NONE {
                 return self.set_root(layer, NONE);
             }
+
             let is_star = node.is_star();
             if is_star {
                 self.nodes[parent].star = NONE;
@@ -460,21 +486,24 @@ impl Trie {
                 let hash = edge_hash(parent, self.token_hash(node.token.as_slice()));
                 self.edges.remove(hash, node_id);
             }
+
             // If the parent is about to be removed too, its `visits` need no update.
-            let parent_node = &self.nodes[parent];
-            let terminal = parent_node.terminal;
-            let full_wildcard = parent_node.full_wildcard;
-            let star = parent_node.star;
-            let is_last_child = match &parent_node.literals {
-                LiteralVisits::None => true,
-                LiteralVisits::Equal { count, .. } => !is_star && *count == 1,
-                LiteralVisits::Unequal(_) => false,
+            let parent_node = &mut self.nodes[parent];
+            let has_other_literals = match &parent_node.literals {
+                LiteralVisits::None => false,
+                LiteralVisits::Equal { count, .. } => is_star || *count > 1,
+                LiteralVisits::Unequal(_) => true,
             };
-            if terminal == NONE && full_wildcard == NONE && star == NONE && is_last_child {
-                self.nodes[parent].literals = LiteralVisits::None;
-            } else {
-                return self.propagate_visits(parent, is_star, node.visits, 0);
+            if has_other_literals || parent_node.has_pattern_or_star() {
+                let change = ChildChange {
+                    parent,
+                    is_star,
+                    old_visits: node.visits,
+                    new_visits: 0,
+                };
+                return self.propagate_visits(change);
             }
+            parent_node.literals = LiteralVisits::None;
             node_id = parent;
         }
     }
