@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_api::errors::ApiError;
 use trunkline_api::patterns::Comparison;
-use trunkline_configuration::config::mqtt::extra_store_index;
 use trunkline_consensus::Peer;
 use trunkline_consensus::replica::StateMachine;
 use trunkline_jetstream::catalog::{Claims, reservation};
@@ -35,8 +34,6 @@ pub(super) struct Catalog {
     pub(super) changed: BTreeSet<u64>,
     pub(super) have_servers_changed: bool,
     pub(super) definitions: Definitions,
-    /// The number of MQTT session store streams beyond the first of each account.
-    pub(super) extra_session_stores: usize,
     /// States that this version cannot read.
     pub(super) unreadable: BTreeSet<Box<[u8]>>,
 }
@@ -168,7 +165,6 @@ impl Catalog {
             changed: BTreeSet::new(),
             have_servers_changed: false,
             definitions: Definitions::default(),
-            extra_session_stores: 0,
             unreadable: BTreeSet::new(),
         };
         for (name, state) in &states {
@@ -274,11 +270,6 @@ impl Catalog {
     fn update_indexes(&mut self, stream: &Assignment, is_added: bool) {
         if stream.phase == Phase::Deleted {
             return;
-        }
-        match extra_store_index(stream.name()) {
-            Some(_) if is_added => self.extra_session_stores += 1,
-            Some(_) => self.extra_session_stores -= 1,
-            None => {}
         }
         let account = self.accounts.entry(stream.account.clone()).or_default();
         if let Some(origin) = stream

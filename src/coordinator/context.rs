@@ -93,7 +93,7 @@ impl Context {
     }
 
     /// Handles the free space report in another server's heartbeat.
-    pub(super) fn handle_free_space(&mut self, peer: Peer, report: Option<FreeSpaceReport>) {
+    pub(super) fn handle_free_space(&mut self, peer: Peer, report: FreeSpaceReport) {
         let capacity = &self.setup.server.capacity;
         let now = self.time.now;
         if (self.free_space).handle_report(peer, report, capacity, &self.known_peers, now) {

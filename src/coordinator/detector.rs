@@ -87,7 +87,6 @@ impl FailureDetector {
     pub(super) fn handle_heartbeat(
         &mut self,
         bytes: &[u8],
-        has_multiple_session_stores: bool,
         context: &mut Context,
     ) -> Option<(Peer, &mut Heartbeat)> {
         let Some(heartbeat) = messages::decode::<Heartbeat>(bytes) else {
@@ -97,14 +96,6 @@ impl FailureDetector {
             return None;
         };
         if heartbeat.boot == context.boot_id {
-            return None;
-        } else if has_multiple_session_stores && !heartbeat.spreads_sessions {
-            // That server would treat an account's first session stream as the only one.
-            context.outbox.log_once(&format!(
-                "Server {:?} runs an earlier release, and is excluded from JetStream: this cluster \
-                 has an account with several MQTT session stores",
-                heartbeat.name
-            ));
             return None;
         }
         let peer = Peer::named(&heartbeat.name);

@@ -105,12 +105,11 @@ impl FreeSpaceReports {
         self.is_low_on_space.contains(&true)
     }
 
-    /// Handles the report in a heartbeat. Earlier versions send none. Returns whether this server
-    /// should report soon.
+    /// Handles the report in a heartbeat. Returns whether this server should report soon.
     pub(super) fn handle_report(
         &mut self,
         from: Peer,
-        report: Option<FreeSpaceReport>,
+        report: FreeSpaceReport,
         capacity: &Capacity,
         known_peers: &Peers,
         now: MonoTime,
@@ -118,21 +117,17 @@ impl FreeSpaceReports {
         let Some(peer_space) = capacity.peer_free_space.for_peer(from) else {
             return false;
         };
-        if let Some(report) = report.map(FreeSpaceReport::clamped) {
-            let covered = [0, FILES].map(|storage| {
-                let total = &peer_space.led[storage];
-                let (bytes, digest) = find_sum(&report.followed, known_peers.me, storage);
-                if total.digest.load(Relaxed) == digest {
-                    bytes - total.initial_bytes.load(Relaxed)
-                } else {
-                    total.growth.load(Relaxed)
-                }
-            });
-            self.reports.insert(from, (report, covered));
-        } else {
-            self.reports.remove(&from);
-            peer_space.has_reported.store(false, Relaxed);
-        }
+        let report = report.clamped();
+        let covered = [0, FILES].map(|storage| {
+            let total = &peer_space.led[storage];
+            let (bytes, digest) = find_sum(&report.followed, known_peers.me, storage);
+            if total.digest.load(Relaxed) == digest {
+                bytes - total.initial_bytes.load(Relaxed)
+            } else {
+                total.growth.load(Relaxed)
+            }
+        });
+        self.reports.insert(from, (report, covered));
         self.update(capacity, known_peers, now)
     }
 
@@ -362,7 +357,7 @@ mod tests {
             {
                 (value.reports).handle_report(
                     PEERS[from],
-                    Some(report.clone()),
+                    report.clone(),
                     &value.capacity,
                     &value.known_peers,
                     MonoTime::ZERO,

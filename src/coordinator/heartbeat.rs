@@ -49,8 +49,8 @@ pub(super) struct Heartbeat {
     /// If it is the meta leader: its term and commit index.
     pub(super) lead: Option<(u64, u64)>,
     pub(super) is_rescuing: bool,
-    /// Its state in a vote on a new meta group. Releases up to 0.6 do not vote.
-    pub(super) ballot: Option<Ballot>,
+    /// Its state in a vote on a new meta group.
+    pub(super) ballot: Ballot,
     /// The number of replicated streams that it leads.
     pub(super) leads: usize,
     /// The number of streams from its time as a standalone server that it offers to the cluster for
@@ -63,28 +63,25 @@ pub(super) struct Heartbeat {
     pub(super) plain_servers: usize,
     /// Usage of the streams that it leads, where that has changed since its last heartbeat.
     pub(super) figures: Vec<StreamUsage>,
-    /// Its API request counts that have changed, by account. Since 0.6.
+    /// Its API request counts that have changed, by account.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) requests: Vec<(String, ApiCounts)>,
     /// The streams whose leadership it is transferring at an operator's request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) stepdowns: Vec<u64>,
-    /// Whether it can read consumer definitions from other coordinators. Earlier versions cannot.
+    /// These three are always `true`. Release 0.7 takes a server without them for an earlier
+    /// release.
     pub(super) takes_definitions: bool,
-    /// Whether it can spread an account's MQTT sessions over several streams. Earlier versions
-    /// cannot.
     pub(super) spreads_sessions: bool,
-    /// Whether it supports per-key ordering and consistent reads. Earlier versions ignore both.
     pub(super) has_metadata_settings: bool,
-    /// The id of its meta group member, or 0. Releases before 0.6 omit this. They also neither
-    /// repair individual messages nor record losses.
-    pub(super) member: Option<u64>,
+    /// The id of its meta group member, or 0.
+    pub(super) member: u64,
     /// It has catalog files and a Raft log, but cannot continue from them.
     pub(super) has_damaged_catalog: bool,
-    /// Its free space. Omitted by earlier versions.
-    pub(super) room: Option<FreeSpaceReport>,
-    /// Its wall clock. Omitted by releases before 0.5.
-    pub(super) clock: Option<ClockReading>,
+    /// Its free space.
+    pub(super) room: FreeSpaceReport,
+    /// Its wall clock.
+    pub(super) clock: ClockReading,
 }
 
 /// A stream that the cluster has declined to adopt, as reported in heartbeats.

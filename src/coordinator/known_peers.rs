@@ -7,7 +7,7 @@ use super::detector::FailureDetector;
 use std::collections::BTreeMap;
 use trunkline_base::clock::WallClock;
 use trunkline_base::log::Level;
-use trunkline_consensus::{ABSENT_WAIT, PeerInfo, PeerLiveness, Peers};
+use trunkline_consensus::{ABSENT_WAIT, PeerInfo, Peers};
 
 /// Builds the current peer list of the JetStream cluster with the id `cluster`.
 pub(super) fn derive(
@@ -41,11 +41,9 @@ pub(super) fn derive(
                     tags: heartbeat.tags.clone(),
                     boot: heartbeat.boot,
                     is_up: up_since.is_some(),
-                    is_overdue: false,
                     is_leaving: heartbeat.is_leaving,
-                    is_earlier_release: !heartbeat.has_metadata_settings,
-                    lacks_repairs: heartbeat.member.is_none(),
                     liveness: detector.liveness(peer),
+                    ..PeerInfo::default()
                 },
             );
         }
@@ -58,18 +56,15 @@ pub(super) fn derive(
             tags: setup.tags.clone(),
             boot: context.boot_id,
             is_up: true,
-            is_overdue: false,
             is_leaving: context.is_leaving(),
-            is_earlier_release: false,
-            lacks_repairs: false,
-            liveness: PeerLiveness::default(),
+            ..PeerInfo::default()
         },
     );
     for (peer, server) in servers.iter_mut().filter(|(_, info)| !info.is_up) {
         server.is_overdue = detector.absent_for(*peer, context.time.now) >= ABSENT_WAIT;
     }
-    // Earlier versions report no cluster name, and do not support gateways. So if there are no
-    // gateways and no other cluster is known, assume that they are in this server's cluster.
+    // A stored server record may lack its cluster name. If there are no gateways and no other
+    // cluster is known, that server is in this server's cluster.
     if setup.gateways.is_empty() {
         let is_local_cluster =
             |info: &PeerInfo| ["", &setup.cluster_name].contains(&&*info.cluster_name);

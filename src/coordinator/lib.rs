@@ -339,20 +339,15 @@ impl Coordinator {
     }
 
     fn handle_heartbeat(&mut self, bytes: &[u8]) {
-        let catalog = self.membership.catalog();
-        let has_multiple_session_stores = catalog.is_some_and(|it| it.extra_session_stores > 0);
-        let Some((peer, heartbeat)) =
-            self.detector
-                .handle_heartbeat(bytes, has_multiple_session_stores, &mut self.context)
+        let Some((peer, heartbeat)) = self.detector.handle_heartbeat(bytes, &mut self.context)
         else {
             return;
         };
-        if let Some(reading) = heartbeat.clock {
-            self.clocks
-                .handle_reading(peer, reading, self.context.time.now);
-        }
+        self.clocks
+            .handle_reading(peer, heartbeat.clock, self.context.time.now);
         if heartbeat.cluster == self.context.known_peers.cluster {
-            self.context.handle_free_space(peer, heartbeat.room.take());
+            self.context
+                .handle_free_space(peer, std::mem::take(&mut heartbeat.room));
             let catalog = self.membership.catalog();
             let usage = std::mem::take(&mut heartbeat.figures);
             self.usage.handle_usage_reports(
@@ -684,18 +679,10 @@ impl Coordinator {
         }
     }
 
-    /// Forwards a local host's consumer definitions to the meta leader, unless the leader runs an
-    /// earlier version that cannot read them.
+    /// Forwards a local host's consumer definitions to the meta leader.
     fn send_definitions(&mut self, changes: DefinitionChanges) {
         let local_peer = self.context.known_peers.me;
-        let can_read = |peer: &Peer| {
-            *peer == local_peer
-                || self
-                    .detector
-                    .last_heartbeat(*peer)
-                    .is_some_and(|heartbeat| heartbeat.takes_definitions)
-        };
-        if let Some(leader) = self.meta_leader().filter(can_read) {
+        if let Some(leader) = self.meta_leader() {
             self.send_control(leader, ControlMessage::Redefined(local_peer, changes));
         }
     }

@@ -54,7 +54,7 @@ impl Coordinator {
             log: self.membership.stale_position().unwrap_or_default(),
             offer: self.founding.offer(),
             is_rescuing: self.membership.is_rescuing(now),
-            ballot: Some(self.membership.ballot()),
+            ballot: self.membership.ballot(),
             leads: self.usage.replicated_leader_count(),
             offers: found.offer_count(self.membership.catalog()),
             declined: found.declined(),
@@ -65,14 +65,13 @@ impl Coordinator {
             takes_definitions: true,
             spreads_sessions: true,
             has_metadata_settings: true,
-            member: Some(
-                self.membership
-                    .replica()
-                    .map_or(0, |it| it.group().identity().member),
-            ),
+            member: self
+                .membership
+                .replica()
+                .map_or(0, |it| it.group().identity().member),
             has_damaged_catalog: self.membership.has_damaged_catalog(),
-            room: Some(free_space),
-            clock: Some(self.clocks.reading(now)),
+            room: free_space,
+            clock: self.clocks.reading(now),
             ..Heartbeat::default()
         };
         if let Some(catalog_replica) = self.membership.replica() {

@@ -391,14 +391,9 @@ fn unsettled<'a>(round: &'a RoundContext<'_>) -> impl Iterator<Item = &'a Arc<As
 }
 
 fn reason_to_pause(round: &RoundContext<'_>) -> Option<String> {
-    let peers = &round.context.known_peers;
-    let members = round.catalog.servers.iter();
-    let mut members = members.filter(|(_, record)| record.dismissed.is_none());
-    members.find_map(|(peer, record)| match peers.servers.get(peer) {
-        Some(it) if it.is_up && it.lacks_repairs => {
-            Some(format!("server {:?} runs an earlier release", record.name))
-        }
-        Some(it) if it.is_up => None,
-        _ => Some(format!("server {:?} is down", record.name)),
-    })
+    let mut servers = round.catalog.servers.iter();
+    let (_, down) = servers.find(|(peer, record)| {
+        record.dismissed.is_none() && !round.context.known_peers.is_up(**peer)
+    })?;
+    Some(format!("server {:?} is down", down.name))
 }

@@ -93,31 +93,6 @@ impl RoundContext<'_> {
         (1..stream.active.len()).contains(&up.count())
     }
 
-    /// Whether an account's MQTT sessions may be spread over several streams. That requires that no
-    /// server of an earlier release is a member or can become one.
-    pub(super) fn can_spread_sessions(&self) -> bool {
-        let peers = &self.context.known_peers;
-        let supports = |peer: Peer| {
-            let heartbeat = self.view.detector.last_heartbeat(peer);
-            peer == peers.me || peers.is_up(peer) && heartbeat.is_some_and(|it| it.spreads_sessions)
-        };
-        let mut servers = self.catalog.servers.iter();
-        self.catalog.extra_session_stores > 0
-            || servers
-                .all(|(peer, record)| supports(*peer) || record.is_removed && !peers.is_up(*peer))
-    }
-
-    /// The name of a member whose last heartbeat came from a release without consistent reads.
-    pub(super) fn server_without_consistent_reads(&self) -> Option<&str> {
-        let lacks_support = |peer: Peer| {
-            let heartbeat = self.view.detector.last_heartbeat(peer);
-            heartbeat.is_some_and(|it| !it.has_metadata_settings)
-        };
-        let mut servers = self.catalog.servers.iter();
-        let found = servers.find(|(peer, record)| !record.is_removed && lacks_support(**peer));
-        found.map(|(_, record)| &*record.name)
-    }
-
     /// Whether a server is up, or went down only moments ago.
     pub(super) fn may_return(&self, server: Peer) -> bool {
         let silence = self

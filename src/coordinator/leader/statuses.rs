@@ -9,14 +9,13 @@ use super::round::RoundContext;
 use crate::catalog::CatalogChangeSet;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_api::config::Storage;
 use trunkline_base::backoff::Backoff;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
 use trunkline_consensus::{ABSENT_WAIT, Peer, Peers};
 use trunkline_jetstream::cluster::messages::ReplicaStatus;
 use trunkline_jetstream::cluster::report::LeaderlessReport;
-use trunkline_jetstream::cluster::{Assignment, Phase, TailLoss};
+use trunkline_jetstream::cluster::{Assignment, Phase};
 
 #[derive(Debug, Default)]
 pub(super) struct ReplicaStatuses {
@@ -124,29 +123,6 @@ impl ReplicaStatuses {
         // Witnesses are the absent voters whose logs could later rule out the loss. If the stream
         // already has a loss, they cannot rule out both, so none are recorded.
         let witnesses = situation.witnesses().filter(|_| stream.loss.is_none());
-        let records_losses = |peer| {
-            known_peers
-                .servers
-                .get(&peer)
-                .is_some_and(|it| !it.lacks_repairs)
-        };
-        let verdict = match verdict {
-            // A founder of an earlier release would continue without reporting the loss.
-            Verdict::FoundGroup {
-                founder,
-                loss: Some(TailLoss::Unknown),
-                ..
-            } if !records_losses(founder)
-                && !stream.is_forced
-                && stream.config.storage == Storage::File =>
-            {
-                Verdict::Wait(Wait::Operator {
-                    empty: Vec::new(),
-                    absent: Vec::new(),
-                })
-            }
-            verdict => verdict,
-        };
         match verdict {
             Verdict::Wait(wait) => {
                 entry.record_wait(wait, &stream, round);

@@ -147,11 +147,11 @@ impl LostMajority {
 }
 
 fn voter_state(heartbeat: &Heartbeat, voter: Member) -> VoterState {
-    match heartbeat.member {
-        // Releases before 0.6 do not report their member id.
-        None => VoterState::Voting,
-        Some(id) if id == voter.id => VoterState::Voting,
-        Some(_) if heartbeat.has_damaged_catalog => VoterState::Damaged,
-        Some(_) => VoterState::Empty,
+    if heartbeat.member == voter.id {
+        VoterState::Voting
+    } else if heartbeat.has_damaged_catalog {
+        VoterState::Damaged
+    } else {
+        VoterState::Empty
     }
 }

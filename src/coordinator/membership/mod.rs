@@ -468,10 +468,9 @@ impl Membership {
             has_won: self.rescue.is_between_groups(),
         };
         let supporters = self.vote.update(status, detector, context);
-        let cluster = context.known_peers.cluster;
         let wins_by_policy =
             is_allowed_by_policy && local.is_some_and(|log| log.is_won_by(&supporters));
-        let wins_by_request = is_requested && self.rescue.is_won_by(&supporters, detector, cluster);
+        let wins_by_request = is_requested && self.rescue.is_won_by(&supporters);
         (wins_by_policy || wins_by_request) && !supporters.is_empty()
     }
 

@@ -88,19 +88,10 @@ impl Rescue {
         rescue.is_some_and(|(_, needed)| others().count() + 1 >= needed) && others().all(is_behind)
     }
 
-    /// Whether as many servers support this one as the operator required. A server of an earlier
-    /// release, which does not vote, counts once it has received the request.
-    pub(super) fn is_won_by(
-        &self,
-        supporters: &[Peer],
-        detector: &FailureDetector,
-        cluster: u64,
-    ) -> bool {
-        let non_voting = detector
-            .up_in(cluster)
-            .filter(|(_, heartbeat)| heartbeat.ballot.is_none());
-        let count = supporters.len() + non_voting.count();
-        !supporters.is_empty() && self.request.is_some_and(|(_, needed)| count >= needed)
+    /// Whether as many servers support this one as the operator required.
+    pub(super) fn is_won_by(&self, supporters: &[Peer]) -> bool {
+        self.request
+            .is_some_and(|(_, needed)| supporters.len() >= needed)
     }
 
     /// Writes the next group's number to the catalog's log.

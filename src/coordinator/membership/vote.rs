@@ -95,7 +95,12 @@ impl Vote {
             .up()
             .filter(|(_, heartbeat)| is_same_cluster(heartbeat));
         let sees_leader = status.has_leader || others.clone().any(|(_, it)| it.lead.is_some());
-        let others = others.filter_map(|(peer, heartbeat)| voter_from_heartbeat(peer, heartbeat));
+        let others = others.map(|(peer, heartbeat)| Voter {
+            peer,
+            boot: heartbeat.boot,
+            position: heartbeat.log,
+            ballot: heartbeat.ballot,
+        });
 
         // A promise ends once this server is in a later group than the one that the promise is
         // about.
@@ -205,15 +210,4 @@ impl Vote {
             context.heartbeat_timer.send_soon();
         }
     }
-}
-
-/// Reads a server's voting state from its heartbeat. Returns `None` for a release up to 0.6, which
-/// does not vote.
-fn voter_from_heartbeat(peer: Peer, heartbeat: &Heartbeat) -> Option<Voter> {
-    Some(Voter {
-        peer,
-        boot: heartbeat.boot,
-        position: heartbeat.log,
-        ballot: heartbeat.ballot?,
-    })
 }

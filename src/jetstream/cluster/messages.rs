@@ -43,7 +43,7 @@ pub struct ClientRequest {
     pub body: Base64Bytes,
     /// The requesting client, if the request gets an audit advisory.
     pub audited: Option<Box<ClientInfo>>,
-    /// The client to name in the stream's history. Servers before 0.7 do not send it.
+    /// The client to name in the stream's history.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub actor: Option<Box<crate::history::Actor>>,
     /// The account's limits, because the meta leader may not have loaded the account.
@@ -82,13 +82,12 @@ pub enum ControlMessage {
     /// To the meta leader.
     #[serde(rename = "Notes")]
     Updates(Peer, Vec<StatusUpdate>),
-    /// To the meta leader, if its heartbeat says that it accepts definitions.
+    /// To the meta leader.
     Redefined(Peer, DefinitionChanges),
     /// The response to a usage query (`Survey`). Holds the query's number, the stream's usage and,
     /// for a list request, the stream's info.
     Surveyed(u64, StreamUsage, Option<serde_json::Value>),
     /// Asks the leader of the stream with this number to transfer leadership to the given server.
-    /// Since 0.6.
     HandOver(u64, Peer),
 }
 
@@ -103,7 +102,7 @@ pub enum ToReplica {
         with_info: bool,
     },
     /// The reply subjects of the pull requests waiting at the leader of `term`, each followed by a
-    /// space. Earlier versions ignore this message.
+    /// space.
     Pulls {
         term: u64,
         replies: String,
@@ -189,8 +188,7 @@ pub struct ReplicaStatus {
     /// Its member id in that group, and the term and index of its last entry, unless they are lost.
     pub log: Option<(u64, (u64, u64))>,
     pub members: Members,
-    /// The membership as of the replica's last entry, which may or may not be committed. `None`
-    /// from earlier versions.
+    /// The membership as of the replica's last entry, which may or may not be committed.
     pub last_members: Option<Members>,
     /// Whether the replica's files are intact, and it votes under the id in `log`.
     pub is_whole: bool,
@@ -200,15 +198,14 @@ pub struct ReplicaStatus {
     /// never acknowledged.
     pub is_torn: bool,
     /// The term and index up to which the replica can supply a new group with every entry, without
-    /// gaps. `None` if its files do not match its Raft log, and from releases before 0.6.
+    /// gaps. `None` if its files are not open, or do not match its Raft log.
     pub reach: Option<(u64, u64)>,
     /// Its files have damage that cannot be repaired.
     pub is_damaged: bool,
     /// Whether the meta leader chose this replica to found a new group, but the replica will not do
     /// so.
     pub has_given_up_founding: bool,
-    /// Whether the replica has found a leader, so all statuses of its stream are obsolete. `knows`
-    /// is then zero, which makes releases before 0.6 ignore the status.
+    /// Whether the replica has found a leader, so all statuses of its stream are obsolete.
     pub has_leader: bool,
     /// The replica's stream is open, so it can found a new group.
     pub can_found: bool,
@@ -220,8 +217,8 @@ impl ReplicaStatus {
         (self.applied > 0, self.group, self.reach(), self.applied)
     }
 
+    /// The field `reach` or, for a voting replica that reports none, the end of its Raft log.
     pub fn reach(&self) -> Option<(u64, u64)> {
-        // Releases before 0.6 do not report `reach`.
         let intact_log = self.log.filter(|_| self.is_whole);
         self.reach.or_else(|| intact_log.map(|(_, last)| last))
     }

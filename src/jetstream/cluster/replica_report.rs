@@ -56,13 +56,10 @@ impl ReplicaView<'_> {
             leader: leader
                 .map(|leader| known_peers.name(leader))
                 .unwrap_or_default(),
-            leader_since: None,
             system_account: true,
             traffic_account: known_peers.system_account.clone(),
             replicas,
-            desired: None,
-            alternates: Vec::new(),
-            earlier_release: None,
+            ..Cluster::default()
         }
     }
 

@@ -33,7 +33,6 @@ use trunkline_api::history::{Action, Event, changed_fields, initial_fields};
 use trunkline_api::json::{self, Time};
 use trunkline_api::patterns::Comparison;
 use trunkline_base::budget::Meter;
-use trunkline_configuration::config::mqtt::extra_store_index;
 use trunkline_jetstream::api::{self, Call, Kind, Success, requires_higher_level};
 use trunkline_jetstream::catalog::{parse_new_config, read_config, reservation};
 use trunkline_jetstream::cluster::DELETED_PREFIX;
@@ -94,12 +93,6 @@ impl Decider<'_> {
         }
         api::reject_dry_run(call.kind, request.headers)?;
         match call.kind {
-            Kind::StreamCreate | Kind::Restore
-                if extra_store_index(call.stream).is_some()
-                    && !self.round.can_spread_sessions() =>
-            {
-                Err(errors::REQUIRED_API_LEVEL)
-            }
             Kind::StreamCreate | Kind::StreamUpdate if api::is_dry_run(request.headers) => {
                 self.dry_run(client_request, &request, &limits, network)
             }
@@ -219,25 +212,6 @@ impl Decider<'_> {
         Ok(config)
     }
 
-    /// Rejects enabling consistent reads while any server would ignore the setting.
-    fn check_servers_for_reads(
-        &self,
-        old: Option<&StreamConfig>,
-        new: &StreamConfig,
-    ) -> Result<(), ApiError> {
-        let is_enabled = |config: &StreamConfig| config::consistent_reads(config) == Some(true);
-        if is_enabled(new)
-            && !old.is_some_and(is_enabled)
-            && let Some(server) = self.round.server_without_consistent_reads()
-        {
-            return Err(errors::STREAM_INVALID_CONFIG.with(format_args!(
-                "{} needs a later release on the server {server}",
-                config::CONSISTENT_READS_KEY
-            )));
-        }
-        Ok(())
-    }
-
     fn create(
         &mut self,
         client_request: &ClientRequest,
@@ -269,7 +243,6 @@ impl Decider<'_> {
                 Err(errors::STREAM_NAME_IN_USE)
             };
         }
-        self.check_servers_for_reads(None, &config)?;
         self.check_account(&client_request.account, &config, &tier, &[])?;
         let servers = self.round.placer().place(
             &config,
@@ -339,7 +312,6 @@ impl Decider<'_> {
             .cloned();
         let old = old.ok_or(errors::STREAM_NOT_FOUND)?;
         let config = config::update(&old.config, config)?;
-        self.check_servers_for_reads(Some(&old.config), &config)?;
         if !old
             .active
             .iter()

@@ -242,8 +242,7 @@ impl StreamReplica {
     }
 }
 
-/// Splits a list into one or more parts. The final, shortest part is sent first, because a follower
-/// of release 0.5 keeps only the last part.
+/// Splits a list into one or more parts.
 fn split_list(mut list: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     while list.len() > MAX_PART_BYTES
@@ -255,7 +254,6 @@ fn split_list(mut list: &str) -> Vec<&str> {
         list = rest;
     }
     parts.push(list);
-    parts.reverse();
     parts
 }
 
@@ -281,6 +279,6 @@ mod tests {
                 .all(|it| it.len() <= MAX_PART_BYTES && it.ends_with(' '))
         );
         assert_eq!(parts.len(), 3);
-        assert_eq!(String::from_iter(parts.into_iter().rev()), list);
+        assert_eq!(parts.concat(), list);
     }
 }

@@ -37,13 +37,8 @@ impl StreamReplica {
         let streams = this_stream.into_iter().chain(&self.mirrors);
         let mut alternates: Vec<Alternate> = streams.map(alternate).collect();
         alternates.sort_cold_by_key(|entry| entry.cluster != known_peers.cluster_of(&[server]));
-        let earlier_release_server = known_peers
-            .servers
-            .values()
-            .find(|it| it.is_earlier_release);
         Cluster {
             alternates,
-            earlier_release: earlier_release_server.map(|server| server.name.clone()),
             ..self.describe(
                 known_peers,
                 view.slot.is_serving,

@@ -228,15 +228,8 @@ impl StreamReplica {
         // If this replica founded the group with damaged files, the others got their copies from
         // it. It is then only replaced once they can continue without it.
         let is_needed = group.is_leader() || group.members().voters().count() < 3;
-        let known_peers = view.context.known_peers();
-        let mut donors = self
-            .assignment
-            .wanted
-            .iter()
-            .filter_map(|it| known_peers.servers.get(it));
         let now = view.context.responder.time.now;
         let needs_snapshot = log.needs_snapshot()
-            || log.is_repairing() && donors.any(|it| it.is_up && it.lacks_repairs)
             || (self.repairs.as_ref()).is_some_and(|it| it.lacks_leaders_message(now));
         let may_be_replaced = has_other_replicas() && !(self.accepts_damage && is_needed);
         (needs_snapshot && may_be_replaced).then_some("its files are damaged")
@@ -296,8 +289,7 @@ impl StreamReplica {
                     SliceStatus::Idle => {}
                     state => return state,
                 }
-                // A meta leader of an earlier release does not record a cause, so derive it from
-                // this replica's status.
+                // A suspect founder reports a possible loss even if the meta leader recorded none.
                 cause = cause.or_else(|| stale.status.is_suspect.then_some(TailLoss::Unflushed));
                 lost_ranges = std::mem::take(&mut stale.lost_in_holes);
                 if cause == Some(TailLoss::Unknown) {

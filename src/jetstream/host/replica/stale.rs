@@ -42,7 +42,7 @@ pub(super) struct StaleReplica {
     pub(super) has_padded: bool,
 }
 
-/// How long a fork is reported. A leader of an earlier release never responds.
+/// How long a fork is reported, if the leader does not respond.
 const FORK_REPORT_DURATION: Duration = Duration::from_secs(5);
 
 /// A state machine for the entries after a hole. It applies only messages and removals, because a
