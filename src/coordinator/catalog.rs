@@ -189,14 +189,9 @@ impl Catalog {
         let Some(account) = self.accounts.get_mut(account) else {
             return Ok(());
         };
-        // Try to add the claims, then undo every change.
-        account.claims.remove(own_subjects);
-        let result = account.claims.add(subjects, comparison);
-        if result.is_ok() {
-            account.claims.remove(subjects);
-        }
-        account.claims.restore(own_subjects);
-        result
+        account
+            .claims
+            .check_free(subjects, own_subjects, comparison)
     }
 
     /// The stream with this name, unless it is deleted.
@@ -226,6 +221,12 @@ impl Catalog {
             .into_iter()
             .flat_map(|entry| entry.names.values());
         numbers.filter_map(|number| self.streams.get(number))
+    }
+
+    /// The streams of an account that clients may know of, ordered by name.
+    pub(super) fn created_streams(&self, account: &str) -> impl Iterator<Item = &Arc<Assignment>> {
+        self.account_streams(account)
+            .filter(|stream| stream.phase != Phase::Creating)
     }
 
     fn set_state(&mut self, name: &[u8], value: Option<&[u8]>) {
@@ -295,7 +296,7 @@ impl Catalog {
             account
                 .names
                 .insert(stream.name().to_owned(), stream.number);
-            account.claims.restore(&subjects);
+            account.claims.insert(&subjects);
             self.unfounded.extend(stream.founder.map(|_| stream.number));
         } else {
             // A snapshot may deliver a new stream before the deletion of an old one with the same

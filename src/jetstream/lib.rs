@@ -1,11 +1,11 @@
 //! The JetStream data path: streams, their consumers and their replicas, sans-IO. A stream's
-//! messages are in the crate `log`, the API types in `api`, and a cluster's catalog in
+//! messages are in the crate `log`, the API types in `api`, and a cluster's meta group in
 //! `coordinator`.
 //!
 //! | folder | what is in it |
 //! |---|---|
 //! | `host` | an account's JetStream on one shard: its API frontend and its streams |
-//! | `catalog` | the names, subjects and shards of an account's streams |
+//! | `catalog` | the names, subjects and shards of streams, and the decisions that change them |
 //! | `stream` | one stream: publishes, requests about its messages, and the service interface |
 //! | `consumer` | one consumer: deliveries, acks, and choosing the next message |
 //! | `cluster` | the types that hosts and coordinators share |

@@ -71,7 +71,7 @@ use super::context::Context;
 use super::decision_queue::DecisionQueue;
 use super::requests::PendingRequests;
 use super::setup::Network;
-use decider::Decider;
+use decider::RoundDecider;
 use gathering::StatsQueries;
 use outcome::Outcome;
 use rebalancing::Rebalancing;
@@ -248,7 +248,7 @@ impl MetaLeader {
             }
         }
         self.is_upkeep_due = changes.is_empty();
-        let mut decider = Decider {
+        let mut decider = RoundDecider {
             round,
             pending_responses: &mut self.pending_responses,
             rebalancing: &mut self.rebalancing,

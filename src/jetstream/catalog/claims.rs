@@ -11,26 +11,33 @@ pub struct Claims(Patterns);
 const OWNER: u32 = 0;
 
 impl Claims {
-    /// Claims all subjects of a stream. They must not overlap each other.
+    /// Checks that `subjects` overlap no claim, apart from `own_subjects`, which are the present
+    /// claims of the same stream. The claims are unchanged afterwards.
     ///
     /// # Errors
-    /// If a subject overlaps another stream's, or the overlap check exceeds the work limit of
-    /// `comparison`. Nothing is claimed in that case.
-    pub fn add(&mut self, subjects: &[String], comparison: Comparison<'_>) -> Result<(), ApiError> {
-        for subject in subjects {
+    /// If a subject overlaps another stream's, or the check exceeds the work limit of `comparison`.
+    pub fn check_free(
+        &mut self,
+        subjects: &[String],
+        own_subjects: &[String],
+        comparison: Comparison<'_>,
+    ) -> Result<(), ApiError> {
+        self.remove(own_subjects);
+        let result = subjects.iter().try_for_each(|subject| {
             if self
                 .0
                 .any_overlapping(subject.as_bytes(), comparison, |_| Ok(true))?
             {
                 return Err(STREAM_SUBJECT_OVERLAP);
             }
-        }
-        self.restore(subjects);
-        Ok(())
+            Ok(())
+        });
+        self.insert(own_subjects);
+        result
     }
 
-    /// Restores a stream's earlier claims, without checking for overlap.
-    pub fn restore(&mut self, subjects: &[String]) {
+    /// Claims subjects, without checking for overlap.
+    pub fn insert(&mut self, subjects: &[String]) {
         for subject in subjects {
             self.0.insert(subject.as_bytes(), OWNER);
         }

@@ -12,7 +12,7 @@ use crate::config::{Storage, StreamConfig};
 use crate::json::{Time, is_default};
 use serde::{Deserialize, Serialize};
 use trunkline_base::cold::SortCold;
-use trunkline_consensus::{Peer, Witnesses};
+use trunkline_consensus::{Peer, Peers, Witnesses};
 use trunkline_log::LossCause;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -163,6 +163,19 @@ impl Assignment {
     /// Whether a server must run a replica.
     pub fn is_active_on(&self, server: Peer) -> bool {
         self.phase != Phase::Deleted && self.active.contains(&server)
+    }
+
+    /// The servers that run a replica and are up.
+    pub fn live_servers(&self, known_peers: &Peers) -> impl Iterator<Item = Peer> {
+        self.active
+            .iter()
+            .copied()
+            .filter(|peer| known_peers.is_up(*peer))
+    }
+
+    /// Whether all servers that run a replica are down.
+    pub fn is_offline(&self, known_peers: &Peers) -> bool {
+        self.live_servers(known_peers).next().is_none()
     }
 
     /// Whether `server` lost its replica while it was absent, and may have more data than the

@@ -18,7 +18,7 @@ use crate::account_directory::fits_directory_name;
 use crate::advisory::{Action, Advisory};
 use crate::api::{Call, Kind};
 use crate::capacity::Shortage;
-use crate::catalog::{Catalog, Entry};
+use crate::catalog::{Entry, success_response};
 use crate::config::{Storage, StreamConfig, estimate_memory};
 use crate::consumer::Interest;
 use crate::errors::{
@@ -195,7 +195,7 @@ impl StreamHost {
             let reply = responder.response_subject(&message, request.audit_client.as_deref());
             DeletionReply {
                 subject: reply.into(),
-                payload: Catalog::delete_response(&parse_call(&subject)),
+                payload: success_response(&parse_call(&subject)),
                 is_error: false,
             }
         });

@@ -1,7 +1,7 @@
 //! Decides system account requests: about the meta leader, servers, and whole accounts. *Control
 //! path.*
 
-use super::Decider;
+use super::RoundDecider;
 use crate::catalog::{CatalogChangeSet, ServerRecord};
 use crate::leader::outcome::Outcome;
 use crate::leader::rebalancing::RebalanceRequest;
@@ -15,9 +15,8 @@ use trunkline_jetstream::api::{self, StreamInfo, Success};
 use trunkline_jetstream::catalog::read;
 use trunkline_jetstream::cluster::messages::ClientRequest;
 use trunkline_jetstream::cluster::stepdown::successor;
-use trunkline_jetstream::cluster::{Assignment, Phase};
 
-impl Decider<'_> {
+impl RoundDecider<'_> {
     pub(super) fn decide_for_operator(
         &mut self,
         client_request: &ClientRequest,
@@ -52,11 +51,7 @@ impl Decider<'_> {
                 );
                 let mut events = Vec::new();
                 for stream in self.round.catalog.account_streams(account) {
-                    events.push(self.deletion_event(client_request, stream));
-                    changes.put(Assignment {
-                        phase: Phase::Deleted,
-                        ..(**stream).clone()
-                    });
+                    events.push(self.delete(client_request, stream, changes));
                 }
                 let payload =
                     api::serialize_response(response_type, Ok(PurgeResponse { initiated: true }));

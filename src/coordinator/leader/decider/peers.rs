@@ -1,6 +1,6 @@
 //! Decides an account's requests about the peers of one of its streams. *Control path.*
 
-use super::Decider;
+use super::RoundDecider;
 use crate::catalog::CatalogChangeSet;
 use crate::leader::outcome::Outcome;
 use crate::setup::Network;
@@ -18,7 +18,7 @@ struct PeerRequest {
     peer: String,
 }
 
-impl Decider<'_> {
+impl RoundDecider<'_> {
     /// Decides a request to remove or evacuate a peer, or to cancel a move.
     pub(super) fn decide_peer_request(
         &self,

@@ -11,6 +11,7 @@
 //! - The catalog decides about a stream only after opening its files has succeeded or failed. Until
 //!   then, requests about that stream wait at the host. Only a deletion does not need open files.
 
+mod decisions;
 mod sharing;
 mod stats_query;
 mod status;
@@ -23,14 +24,14 @@ use super::requests::REQUEST_BYTES_MAX;
 use super::responder::Responder;
 use crate::api::{Call, Handler, Kind, Server};
 use crate::capacity::AccountCapacity;
-use crate::catalog::{Catalog, Decision, HostOperation, Placement, StreamLocation};
+use crate::catalog::{CatalogTable, Placement, StreamLocation};
 use crate::config::{AccountLimits, StreamConfig};
 use crate::consumer::Interest;
 use crate::errors::{ApiError, INVALID_JSON, STREAM_OFFLINE, STREAM_TOO_MANY_REQUESTS};
 use crate::host::messages::{ForwardReason, ForwardedRequest, StreamChange, ToFrontend, ToHost};
 use crate::ids::StreamId;
 use crate::interest::InterestId;
-use crate::stream::{Publication, Request, error_response};
+use crate::stream::{Publication, error_response};
 use stats_query::StatsQuery;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -44,7 +45,7 @@ pub(super) struct Frontend {
     pub(super) interests: Interests<Purpose>,
     /// Messages for the hosts.
     pub(super) outbox: VecDeque<(ShardId, ToHost)>,
-    pub(super) catalog: Catalog,
+    pub(super) catalog: CatalogTable,
     placement: Placement,
     /// The capacity that all of the account's hosts share.
     pub(super) capacity: Arc<AccountCapacity>,
@@ -132,7 +133,7 @@ impl Frontend {
             &api_patterns(&server.domain, &REQUEST_PATTERNS),
         );
         Frontend {
-            catalog: Catalog::new(limits, Arc::clone(&server.capacity)),
+            catalog: CatalogTable::new(limits, Arc::clone(&server.capacity)),
             responder: Responder::new(account, server, rng.next_u64()),
             interests,
             outbox: VecDeque::new(),
@@ -230,7 +231,6 @@ impl Frontend {
             && let Some((id, name)) = self.failed_restores.pop()
             && self.placement.get_mut(&name, id).is_some()
         {
-            self.catalog.remove(&name);
             self.delete(&name, None);
         }
         self.run_requests();
@@ -284,24 +284,6 @@ impl Frontend {
                     self.moves.push_back((id, name, target));
                 }
             }
-        }
-    }
-
-    fn handle_confirmation(&mut self, is_applied: bool) {
-        let pending_change = self.pending_change.take();
-        match pending_change.expect("a host confirms only the change that it has got") {
-            PendingChange::Create(name) if !is_applied => {
-                self.catalog.remove(&name);
-                self.placement.remove(&name);
-            }
-            PendingChange::Update(old) if !is_applied => self.catalog.revert_update(*old),
-            PendingChange::Move(name, target) => {
-                if is_applied {
-                    self.placement.relocate(&name, target);
-                }
-                self.refresh_sharing(&name);
-            }
-            _ => {}
         }
     }
 
@@ -371,54 +353,6 @@ impl Frontend {
         }
     }
 
-    fn decide(&mut self, call: &Call<'_>, forwarded: ForwardedRequest) {
-        let message = forwarded.message.as_publication();
-        let request = Request {
-            call: *call,
-            reply: message.reply,
-            headers: message.headers,
-            body: message.payload,
-        };
-        let old_config = self.catalog.entry(call.stream);
-        let old_config = old_config.filter(|_| call.kind == Kind::StreamUpdate);
-        let old_config = old_config.map(|entry| Box::new(entry.config.clone()));
-        let Responder {
-            server,
-            time,
-            meter,
-            ..
-        } = &self.responder;
-        let decision = self.catalog.decide(&request, server, time.wall);
-        meter.count(self.catalog.meter.take() + message.payload.len() * cost::JSON_BYTE);
-        match decision {
-            Decision::Respond(payload) => self.respond(&forwarded, &payload),
-            Decision::Reject(error) => self.reject(call, &forwarded, error),
-            Decision::List { page, names } => self.gather_list(forwarded, page, &names),
-            Decision::AccountInfo => self.gather_account_info(forwarded),
-            Decision::HostOperation(HostOperation::Create(entry)) => {
-                let id = StreamId(self.rng.next_u64());
-                let host = self.placement.choose(&entry.config);
-                self.placement.insert(call.stream, id, host, true);
-                let change = StreamChange::Create(entry, Arc::clone(&self.capacity), forwarded);
-                let pending_change = PendingChange::Create(call.stream.to_owned());
-                self.send_change(self.location_of(call.stream), change, pending_change);
-                self.refresh_sharing(call.stream);
-            }
-            Decision::HostOperation(HostOperation::Describe(name)) => {
-                self.forward(self.location_of(&name), ForwardReason::Describe, forwarded);
-            }
-            Decision::HostOperation(HostOperation::Update(config)) => {
-                let pending_change =
-                    PendingChange::Update(old_config.expect("the catalog has the stream"));
-                let change = StreamChange::Update(config, forwarded);
-                self.send_change(self.location_of(call.stream), change, pending_change);
-            }
-            Decision::HostOperation(HostOperation::Delete(name)) => {
-                self.delete(&name, Some(forwarded))
-            }
-        }
-    }
-
     fn location_of(&self, name: &str) -> StreamLocation {
         let location = self.placement.get(name);
         location.expect("each stream of the catalog has a host")
@@ -434,14 +368,6 @@ impl Frontend {
         assert!(previous.is_none(), "one change at a time");
         let message = ToHost::Change(location.id, change);
         self.outbox.push_back((location.host, message));
-    }
-
-    /// Asks the host to delete a stream that the catalog has already removed.
-    fn delete(&mut self, name: &str, request: Option<ForwardedRequest>) {
-        let location = self.location_of(name);
-        self.placement.remove(name);
-        let pending_change = PendingChange::Delete(location.id);
-        self.send_change(location, StreamChange::Delete(request), pending_change);
     }
 
     fn respond(&mut self, request: &ForwardedRequest, payload: &[u8]) {

@@ -31,7 +31,7 @@ impl Frontend {
         outage: Option<&'static str>,
     ) -> Result<ClaimStatus, &'static str> {
         let name = entry.config.name.clone();
-        let status = self.catalog.restore(entry)?;
+        let status = self.catalog.restore(entry, &self.responder.meter)?;
         self.placement.insert(&name, id, host, false);
         if let Some(reason) = outage {
             self.catalog.set_offline(&name, reason);
@@ -102,7 +102,7 @@ impl Frontend {
         self.catalog.remove(name);
         let status = self
             .catalog
-            .restore(entry)
+            .restore(entry, &self.responder.meter)
             .expect("the stream's old entry was just removed");
         let text = match (was_offline, status) {
             (true, ClaimStatus::Exclusive) => "is online again",
@@ -126,7 +126,6 @@ impl Frontend {
         }
         match self.catalog.first_name().map(str::to_owned) {
             Some(name) => {
-                self.catalog.remove(&name);
                 self.delete(&name, None);
                 PurgeProgress::More
             }
