@@ -83,7 +83,7 @@ impl StreamView<'_> {
                 let failures = &mut self.context.responder.failures;
                 failures.add(failure.with_stream(&stream, &name));
             }
-            let is_new = matches!(event, Event::Created) && self.context.cluster.is_some();
+            let is_new = matches!(event, Event::Created) && self.context.rules.announces_leaders;
             if is_new && let Some(cluster) = &open.stream.consumer_cluster_info(&name) {
                 let leader_event = ClusterEvent::Leader {
                     stream: &stream,

@@ -29,9 +29,7 @@ impl JetStreamAccount {
         let mut last = None;
         for (id, key) in streams.by_id(after).take(MAX_LIST_PAGE) {
             let slot = &streams[key];
-            let state = slot
-                .tap_state()
-                .filter(|_| context.is_responsible_for(slot));
+            let state = slot.tap_state().filter(|_| context.rules.is_serving(slot));
             out.extend(state.map(|state| context.to_tapped_stream(slot, state)));
             last = Some(id);
         }
@@ -55,7 +53,7 @@ impl JetStreamAccount {
         if view.slot.is_leaving || view.slot.is_switching() {
             return Err(TapError::Wait);
         }
-        if !view.context.is_responsible_for(view.slot) {
+        if !view.context.rules.is_serving(view.slot) {
             return Err(TapError::NotServedHere);
         }
         if request == TapRequest::Peek {
@@ -96,10 +94,6 @@ impl HostContext {
             self.deleted_for_archive
                 .push(self.to_tapped_stream(slot, TapState::Deleted));
         }
-    }
-
-    fn is_responsible_for(&self, slot: &StreamSlot) -> bool {
-        self.cluster.is_none() || slot.is_serving
     }
 
     fn to_tapped_stream(&self, slot: &StreamSlot, state: TapState) -> TappedStream {

@@ -1,15 +1,14 @@
 //! The state shared by all streams of a host (the part that runs an account's streams on one
 //! shard). *Hot path.*
 //!
-//! Invariant: `cluster` is set before the first stream arrives, or never. A cluster enforces an
-//! account's limits across its servers, and its hosts do not report to a frontend (the part that
-//! takes an account's API requests).
+//! Invariant: `rules` and `cluster` change together, before the first stream arrives, or never.
 
 use super::FIRST_HOST_INTEREST;
 use super::commit_delay::CommitDelay;
 use super::deletions::Deletions;
 use super::interests::{Interests, SubscriptionRole};
 use super::messages::ToFrontend;
+use super::mode_rules::ModeRules;
 use super::open_stream::OpenStream;
 use super::rejections::Rejections;
 use super::replica::ClusterContext;
@@ -50,6 +49,7 @@ pub(super) struct HostContext {
     pub(super) deleted_for_archive: Vec<TappedStream>,
     /// The streams that were opened with damage on which a user must decide.
     pub(super) damaged: BTreeSet<String>,
+    pub(super) rules: ModeRules,
     /// `None` on a standalone server.
     pub(super) cluster: Option<Box<ClusterContext>>,
 }
@@ -89,6 +89,7 @@ impl HostContext {
             deletions: Deletions::default(),
             deleted_for_archive: Vec::new(),
             damaged: BTreeSet::new(),
+            rules: ModeRules::STANDALONE,
             cluster: None,
         }
     }
@@ -96,7 +97,7 @@ impl HostContext {
     pub(super) fn set_limits(&mut self, limits: AccountLimits, server: &Arc<Server>) {
         self.limits = limits;
         self.responder.set_server(server);
-        if self.cluster.is_none() {
+        if self.rules.limits_local_usage {
             self.usage.set_limits(&limits);
         }
     }
@@ -143,7 +144,7 @@ impl HostContext {
     /// Queues a message for the frontend. In a cluster, the catalog needs none of these messages,
     /// so they are dropped.
     pub(super) fn send_to_frontend(&mut self, message: ToFrontend) {
-        if self.cluster.is_none() {
+        if self.rules.reports_to_frontend {
             self.outbox.push_back(message);
         }
     }

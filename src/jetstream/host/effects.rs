@@ -69,7 +69,8 @@ impl StreamView<'_> {
     /// Runs one slice (a bounded amount of work) of the stream's feeds, service and transfers.
     #[inline(never)]
     pub(super) fn run_background(&mut self, mut quota: Quota, clients: &mut dyn Interest) {
-        let is_serving = self.is_serving() && !self.context.scheduler.is_closing;
+        let is_serving =
+            self.context.rules.is_serving(self.slot) && !self.context.scheduler.is_closing;
         let slot = &mut *self.slot;
         let time = self.context.responder.time;
         let stream = &mut slot.as_open_mut().expect("only an open stream runs").stream;

@@ -52,7 +52,7 @@ impl StreamView<'_> {
         };
         let deletion = events.last_mut().expect("the deletion is the last event");
         deletion.by = actor.cloned();
-        if self.context.cluster.is_some() {
+        if self.context.rules.shares_deletion_events {
             deletion.id = Event::deletion_id(self.slot.id.0);
         }
         self.context.responder.events.append(&mut events);

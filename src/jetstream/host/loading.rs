@@ -158,7 +158,7 @@ impl StreamView<'_> {
     /// Keeps the log of a replica whose configuration is lost, so that other replicas can repair
     /// from it.
     fn salvage(&mut self, mut log: Log, applied: Option<Applied>) {
-        let Some(applied) = applied.filter(|_| self.context.cluster.is_some()) else {
+        let (Some(applied), true) = (applied, self.context.rules.salvages_logs) else {
             return self.fail_without_config(Salvage::Nothing);
         };
         if !log.is_replicated() {

@@ -21,6 +21,7 @@
 //! | `stream_host` | dispatches messages to streams, and runs them |
 //! | `table`, `slot` | the streams, and the life cycle of each |
 //! | `context` | the state that all streams share |
+//! | `mode_rules` | how a host differs between a standalone server and a cluster |
 //! | `view` | operations on one stream |
 //! | `scheduler`, `ready_queue` | schedules the streams' work, and the queues in which they wait |
 //!
@@ -111,6 +112,7 @@ mod limit_rejections;
 mod loading;
 mod message_batch;
 mod messages;
+mod mode_rules;
 mod open_failure;
 mod open_stream;
 mod outputs;

@@ -83,7 +83,7 @@ impl Scrub {
 
     /// When the next round starts. A server without replicas sleeps until its next full round.
     fn next_round_at(&self, context: &HostContext, pause: Duration) -> Option<MonoTime> {
-        if context.cluster.is_some() {
+        if context.rules.scrubs_between_full_rounds {
             Some(context.responder.time.now.after(pause))
         } else {
             self.full_round_at

@@ -13,6 +13,7 @@ use crate::file_work::{WalEvent, WalRequest};
 use crate::host::backlog::{BACKLOG_BYTES_MAX, QueuedMessage};
 use crate::host::context::HostContext;
 use crate::host::interests::SubscriptionRole;
+use crate::host::mode_rules::ModeRules;
 use crate::host::open_failure::Salvage;
 use crate::host::replica::{ClusterContext, Replicas};
 use crate::host::scrubbing::Scrub;
@@ -75,6 +76,7 @@ impl StreamHost {
     pub(super) fn join_cluster(&mut self, account: AccountId) {
         assert!(self.streams.is_empty(), "a stream has no replica");
         self.context.usage.set_limits(&AccountLimits::default());
+        self.context.rules = ModeRules::CLUSTER;
         self.context.cluster = Some(Box::new(ClusterContext::new(account)));
         self.replicas = Some(Box::new(Replicas::new()));
     }
@@ -173,7 +175,8 @@ impl StreamHost {
         let responder = &self.context.responder;
         let subject = responder.without_domain(message.subject.as_bytes());
         let kind = Call::parse(&subject).map(|call| call.kind);
-        self.replicas.is_some() && matches!(kind, Some(Kind::DirectGet | Kind::DirectGetLast))
+        self.context.rules.shares_direct_gets
+            && matches!(kind, Some(Kind::DirectGet | Kind::DirectGetLast))
     }
 
     /// Passes a message to its stream, or rejects it if the stream is not open.

@@ -31,9 +31,10 @@ impl StreamView<'_> {
                 (slot.config()).map_or((false, false), |config| (true, config.allow_direct))
             }
         };
-        let (serves_consumers, serves_direct_gets) = match self.context.cluster {
-            Some(_) => (slot.is_serving, serves_direct_gets && slot.serves_reads),
-            None => (serves_consumers, serves_direct_gets),
+        let (serves_consumers, serves_direct_gets) = if self.context.rules.always_serves {
+            (serves_consumers, serves_direct_gets)
+        } else {
+            (slot.is_serving, serves_direct_gets && slot.serves_reads)
         };
         if (serves_consumers, serves_direct_gets)
             != (slot.serves_consumers, slot.serves_direct_gets)
@@ -50,7 +51,7 @@ impl StreamView<'_> {
         let has_origin_name = slot
             .config()
             .is_some_and(|config| config.has_name_of_origin());
-        if self.context.cluster.is_some() || has_origin_name || slot.has_sharing_mirror {
+        if self.context.rules.shares_direct_gets || has_origin_name || slot.has_sharing_mirror {
             InterestKind::Shared
         } else {
             InterestKind::Plain
@@ -116,11 +117,6 @@ impl StreamView<'_> {
         }
     }
 
-    /// Whether the stream accepts messages, and runs its mirror, sources and service.
-    pub(super) fn is_serving(&self) -> bool {
-        self.context.cluster.is_none() || self.slot.is_serving
-    }
-
     /// Subscribes to the stream's subjects and requests in a cluster, or ends these subscriptions
     /// if the replica does not serve. If it acknowledges publishes, advertises that to other
     /// servers, and subscribes to their inquiries.
@@ -159,7 +155,7 @@ impl StreamView<'_> {
     /// Subscribes to the stream's subjects on a standalone server. In a cluster, its replica does
     /// that.
     pub(super) fn subscribe_standalone(&mut self, subjects: &[String]) {
-        if self.context.cluster.is_none() {
+        if self.context.rules.always_serves {
             self.context
                 .interests
                 .set((self.key, SubscriptionRole::Messages), subjects);

@@ -209,7 +209,8 @@ impl Moves {
     ) {
         let leaving = self.leaving.get_mut(&key);
         if let Some(leaving) = leaving.filter(|it| it.stage == MoveStage::FlushingWal) {
-            if context.cluster.is_some() {
+            // A replica first completes its updates, and then asks the coordinator.
+            if !context.rules.reports_to_frontend {
                 leaving.stage = MoveStage::Draining;
                 return context.scheduler.busy.push(key);
             }
@@ -453,7 +454,7 @@ impl Moves {
 fn can_leave(slot: &StreamSlot, context: &HostContext) -> bool {
     // The subscriptions of feeds (mirrors and sources) and of transfers (backups and restores)
     // change too often to be switched by a gate. A follower runs no feeds.
-    let is_follower = context.cluster.is_some() && !slot.is_serving;
+    let is_follower = !context.rules.is_serving(slot);
     let is_movable = |open: &OpenStream| {
         !open.stream.log().needs_retry()
             && (is_follower || !open.stream.config().has_origins())
