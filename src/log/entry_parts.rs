@@ -37,6 +37,7 @@ impl EntryParts {
         {
             self.start_part(needed_bytes, estimated_bytes());
         }
+
         let old_len = self.open_part.len();
         change.write(&mut self.open_part);
         self.bytes += self.open_part.len() - old_len;
@@ -48,6 +49,7 @@ impl EntryParts {
             Vec::with_capacity(1 + remaining.min(EntryParts::PART_BYTES).max(needed_bytes));
         // The byte reserved for the Raft group.
         part.push(0);
+
         let previous = std::mem::replace(&mut self.open_part, part);
         if !previous.is_empty() {
             self.full_parts.push(previous);
@@ -57,7 +59,7 @@ impl EntryParts {
     /// Returns the parts in order. Excess capacity is trimmed, because memory accounting only
     /// counts the parts' lengths.
     pub fn into_parts(self) -> impl Iterator<Item = Vec<u8>> {
-        let last = Some(self.open_part).filter(|part| !part.is_empty());
+        let last = (!self.open_part.is_empty()).then_some(self.open_part);
         self.full_parts.into_iter().chain(last).map(|mut part| {
             if part.capacity() > 2 * part.len() + 64 {
                 part.shrink_to_fit();

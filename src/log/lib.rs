@@ -120,8 +120,7 @@ pub use recovery::opening::{LogOpener, OpenStep, OpenedLog};
 pub use recovery::salvage::Salvage;
 pub use replication::{APPLIED_STATE, Applied, RELEASED_SEQUENCES_MAX, Replication, Replicator};
 pub use report::{DamageReport, FileOffset, Suspicion};
-pub use states::CONFIG_STATE;
-pub use states::REMOVED_IDS_PREFIX;
+pub use states::{CONFIG_STATE, REMOVED_IDS_PREFIX};
 
 use trunkline_base::subject::Subject;
 
@@ -182,6 +181,17 @@ impl<'a> Stored<'a> {
     /// The headers, payload and CR LF as one slice, ready for delivery.
     pub fn body(&self) -> &'a [u8] {
         self.body
+    }
+
+    /// The message as it was appended. `None` if its subject is invalid.
+    #[inline]
+    fn to_message(self) -> Option<NewMessage<'a>> {
+        Some(NewMessage {
+            subject: Subject::new(self.subject)?,
+            headers: self.headers(),
+            payload: self.payload(),
+            time: self.time,
+        })
     }
 }
 

@@ -156,24 +156,28 @@ impl Losses {
         let mut rest = states
             .get(LOSSES_STATE)
             .map_or(&[][..], |state| &state.value);
-        let dropped_count = rest.take_varint().unwrap_or(0);
-        let next_loss = || {
-            let [cause, first, last, found_at, last_time] = rest.take_varints()?;
+        let mut losses = Losses {
+            list: Vec::new(),
+            dropped_sequences: rest.take_varint().unwrap_or(0),
+        };
+
+        while losses.list.len() < LOSSES_MAX
+            && let Some([cause, first, last, found_at, last_time]) = rest.take_varints()
+            && first <= last
+            && last < u64::MAX
+        {
             let (cause, last_time) = match (LossCause::from_number(cause), last_time) {
                 (LossCause::LostMajority, UNCOMMITTED_TIME) => (LossCause::Uncommitted, 0),
                 stored => stored,
             };
-            (first <= last && last < u64::MAX).then_some(Loss {
+            losses.list.push(Loss {
                 cause,
                 sequences: first..=last,
                 found_at,
                 last_time,
-            })
-        };
-        Losses {
-            list: std::iter::from_fn(next_loss).take(LOSSES_MAX).collect(),
-            dropped_sequences: dropped_count,
+            });
         }
+        losses
     }
 
     /// Encodes the list as the value of [`LOSSES_STATE`].
@@ -219,11 +223,10 @@ impl Losses {
     /// The lost ranges, in which the stream has no messages. Ranges whose sequences may refer
     /// to other messages are excluded.
     pub fn gaps(&self) -> impl Iterator<Item = &RangeInclusive<Sequence>> + Clone {
-        let losses = self
-            .list
+        self.list
             .iter()
-            .filter(|loss| !loss.cause.reuses_sequences());
-        losses.map(|loss| &loss.sequences)
+            .filter(|loss| !loss.cause.reuses_sequences())
+            .map(|loss| &loss.sequences)
     }
 
     /// The first sequence at or after `from` that is not in a gap.
@@ -240,9 +243,8 @@ impl Losses {
         let mut first = self.first_unlisted(*range.start());
         while first <= *range.end() {
             let starts = self.gaps().map(|gap| *gap.start());
-            let next_listed = starts.filter(|start| *start > first).min();
-            let last =
-                next_listed.map_or_else(|| *range.end(), |next| (next - 1).min(*range.end()));
+            let next_gap = starts.filter(|start| *start > first).min();
+            let last = next_gap.map_or(u64::MAX, |gap| gap - 1).min(*range.end());
             parts.push(first..=last);
             first = self.first_unlisted(last + 1);
         }

@@ -80,8 +80,16 @@ pub(crate) struct LeaderState {
     /// Whether the open entry must not be released before its commit.
     needs_commit: bool,
     pub(crate) committed: Boundary,
-    /// Undo data for a memory log, with the position of each change.
-    pub(crate) undo: VecDeque<(u64, Undo)>,
+    /// Undo data for a memory log, oldest first.
+    pub(crate) undo: VecDeque<UndoEntry>,
+}
+
+/// The undo data of one change.
+#[derive(Debug)]
+pub(crate) struct UndoEntry {
+    /// The log's position after the change.
+    position: u64,
+    pub(crate) undo: Undo,
 }
 
 /// The state of the log at the end of an entry, or at a read.
@@ -139,23 +147,26 @@ impl Replication {
         stored: Option<Applied>,
         changes: u64,
     ) -> Replication {
-        assert!(
-            previous.as_ref().is_none_or(|it| it.leader.is_none()),
-            "it does not lead"
-        );
-        let position = previous.as_ref().map_or(changes, |it| it.position);
-        let submitted = previous.as_ref().map(|it| it.submitted).or(stored);
-        Replication {
+        let mut replication = Replication {
             applied,
-            submitted: submitted.unwrap_or_default(),
+            submitted: stored.unwrap_or_default(),
             stored: stored.unwrap_or_default(),
-            position,
+            position: changes,
             leader: None,
             held_requests: Vec::new(),
-            scrubbed_at: previous.as_ref().map_or(0, |it| it.scrubbed_at),
+            scrubbed_at: 0,
             is_mid_entry: false,
-            states: previous.map(|it| it.states).unwrap_or_default(),
+            states: StateValues::default(),
+        };
+
+        if let Some(previous) = previous {
+            assert!(previous.leader.is_none(), "it does not lead");
+            replication.submitted = previous.submitted;
+            replication.position = previous.position;
+            replication.scrubbed_at = previous.scrubbed_at;
+            replication.states = previous.states;
         }
+        replication
     }
 
     pub(crate) fn end(&self) -> Position {
@@ -183,6 +194,7 @@ impl Replication {
         let Some(leader) = &self.leader else {
             return self.end();
         };
+
         let mut boundaries =
             std::iter::once(leader.last_acked()).chain(leader.closed.range(leader.released..));
         let first = boundaries.find(|boundary| sequence < boundary.next);
@@ -191,11 +203,8 @@ impl Replication {
 
     /// Whether the log has changes that are not part of a complete entry.
     pub fn has_open_changes(&self) -> bool {
-        self.is_mid_entry
-            || self
-                .leader
-                .as_ref()
-                .is_some_and(|leader| !leader.open_entry.is_empty())
+        let leader = self.leader.as_ref();
+        self.is_mid_entry || leader.is_some_and(|leader| !leader.open_entry.is_empty())
     }
 
     pub(crate) fn uncommitted_bytes(&self) -> u64 {
@@ -237,12 +246,10 @@ impl Replication {
 
     /// The end position and index of each closed entry that is neither committed nor released.
     pub fn unacknowledged_entries(&self) -> Vec<(Position, u64)> {
-        let closed = self
-            .leader
+        self.leader
             .iter()
-            .flat_map(|leader| leader.closed.range(leader.released..));
-        let entries = closed.filter(|boundary| boundary.read_id == 0);
-        entries
+            .flat_map(|leader| leader.closed.range(leader.released..))
+            .filter(|boundary| boundary.read_id == 0)
             .map(|boundary| (Position(boundary.position), boundary.applied.index))
             .collect()
     }
@@ -280,29 +287,33 @@ impl Replication {
         let leader = self.leader.as_mut().expect("the log is the leader");
         self.position += 1;
         leader.open_entry.push(change, || {
-            // Estimate the size from recent entries, which are similar in a busy stream, and add 25
-            // %.
-            let recent = leader
-                .closed
-                .range(leader.released.saturating_sub(1)..)
-                .chain([&leader.committed]);
-            recent.map(|boundary| boundary.bytes).max().unwrap_or(0) / 4 * 5
+            // Recent entries are similar in a busy stream, so estimate the size from the largest of
+            // them, plus a quarter.
+            let recent = leader.closed.range(leader.released.saturating_sub(1)..);
+            let sizes = recent.map(|boundary| boundary.bytes);
+            sizes.fold(leader.committed.bytes, usize::max) / 4 * 5
         });
+
         leader.has_erased |= matches!(change, Change::Erase(_));
-        leader.undo.extend(undo.map(|undo| (self.position, undo)));
+        if let Some(undo) = undo {
+            let position = self.position;
+            leader.undo.push_back(UndoEntry { position, undo });
+        }
     }
 
     /// Records that a batch is starting, and returns the value that the batch stores in
     /// [`APPLIED_STATE`].
     pub(crate) fn submit_applied(&mut self) -> Vec<u8> {
         self.submitted = self.applied;
-        let Applied {
-            group,
-            index,
-            erased_at,
-        } = self.applied;
+
+        let applied = self.applied;
         let mut value = Vec::new();
-        value.put_varints(&[group, index, erased_at, self.scrubbed_at]);
+        value.put_varints(&[
+            applied.group,
+            applied.index,
+            applied.erased_at,
+            self.scrubbed_at,
+        ]);
         value
     }
 
@@ -310,10 +321,10 @@ impl Replication {
     pub(crate) fn hold_uncommitted(&mut self, requests: &mut Vec<FileOp>, from: usize) {
         let leader = self.leader.as_ref();
         if leader.is_some_and(|leader| leader.committed.applied.index < self.submitted.index) {
-            self.held_requests
-                .extend(requests.extract_if(from.., |request| request.is_append))
+            let appends = requests.extract_if(from.., |request| request.is_append);
+            self.held_requests.extend(appends);
         } else {
-            requests.append(&mut self.held_requests)
+            requests.append(&mut self.held_requests);
         }
     }
 
@@ -326,8 +337,8 @@ impl Replication {
         let Self {
             applied,
             stored,
-            position: end_position,
-            leader: leader_state,
+            position,
+            leader,
             // No invariants are checked for these.
             submitted: _,
             held_requests: _,
@@ -335,47 +346,40 @@ impl Replication {
             is_mid_entry: _,
             states: _,
         } = self;
-        let is_behind =
-            |boundary: &Applied| boundary.group != applied.group || boundary.index <= applied.index;
         assert!(
-            is_behind(stored),
+            stored.group != applied.group || stored.index <= applied.index,
             "the files have only entries that the log has had"
         );
-        let Some(leader) = leader_state else {
+        let Some(leader) = leader else {
             return;
         };
+
         let boundaries = || std::iter::once(&leader.committed).chain(&leader.closed);
         assert!(
             boundaries().is_sorted_by_key(|boundary| boundary.position),
             "entries are committed in order"
         );
         assert!(
-            boundaries()
-                .all(|boundary| boundary.position <= *end_position && boundary.next <= next)
+            boundaries().all(|boundary| boundary.position <= *position && boundary.next <= next)
         );
-        assert_eq!(
-            leader.closed_bytes,
-            leader
-                .closed
-                .iter()
-                .map(|boundary| boundary.bytes)
-                .sum::<usize>()
-        );
+        let closed_bytes: usize = leader.closed.iter().map(|boundary| boundary.bytes).sum();
+        assert_eq!(leader.closed_bytes, closed_bytes);
         assert!(
             leader.last_acked().next - leader.committed.next <= RELEASED_SEQUENCES_MAX,
             "a loss is bounded"
         );
-        assert!(
-            leader
-                .undo
-                .iter()
-                .is_sorted_by_key(|(position, _)| position)
-        );
+        assert!(leader.undo.iter().is_sorted_by_key(|entry| entry.position));
+
         let committed = leader.committed.applied;
         assert!(
             stored.group != committed.group || stored.index <= committed.index,
             "the files of a leader have only committed entries"
         );
+    }
+
+    #[inline]
+    fn expect_leader(&mut self) -> &mut LeaderState {
+        self.leader.as_mut().expect("the log is the leader")
     }
 }
 
@@ -440,15 +444,18 @@ impl Replicator<'_> {
         let replication = &mut *self.replication;
         let leader = replication.leader.as_mut().expect("the log is the leader");
         let bytes = leader.open_entry.len();
-        let mut read_id = 0;
+
         let index_or_read_id = propose(std::mem::take(&mut leader.open_entry));
-        match bytes {
-            0 => read_id = index_or_read_id,
-            _ => replication.applied.index = index_or_read_id,
+        let mut read_id = 0;
+        if bytes == 0 {
+            read_id = index_or_read_id;
+        } else {
+            replication.applied.index = index_or_read_id;
         }
         if std::mem::take(&mut leader.has_erased) {
             replication.applied.erased_at = index_or_read_id;
         }
+
         leader.closed_bytes += bytes;
         leader.closed.push_back(Boundary {
             position: replication.position,
@@ -464,11 +471,7 @@ impl Replicator<'_> {
     /// Marks the entries up to `index` as committed, and the reads up to `read_id` as confirmed.
     /// Returns whether anything changed.
     pub fn commit(&mut self, index: u64, read_id: u64) -> bool {
-        let leader = self
-            .replication
-            .leader
-            .as_mut()
-            .expect("the log is the leader");
+        let leader = self.replication.expect_leader();
         let old_len = leader.closed.len();
         while let Some(boundary) = leader.closed.front().copied()
             && boundary.applied.index <= index
@@ -479,46 +482,39 @@ impl Replicator<'_> {
             leader.committed = boundary;
             leader.released = leader.released.saturating_sub(1);
         }
+
+        // A committed change is never rolled back.
+        let position = leader.committed.position;
         let committed_count = leader
             .undo
-            .partition_point(|(position, _)| *position <= leader.committed.position);
+            .partition_point(|entry| entry.position <= position);
         leader.undo.drain(..committed_count);
+
         leader.closed.len() < old_len
     }
 
     /// Like [`Replicator::commit`], for entries that a majority has written but not fsynced.
     pub fn release(&mut self, index: u64, read_id: u64) -> bool {
-        let leader = self
-            .replication
-            .leader
-            .as_mut()
-            .expect("the log is the leader");
-        let can_release = |boundary: &&Boundary| {
-            let is_within_limit = boundary.next - leader.committed.next <= RELEASED_SEQUENCES_MAX;
-            boundary.applied.index <= index
-                && boundary.read_id <= read_id
-                && is_within_limit
-                && !boundary.needs_commit
-        };
-        let count = leader
-            .closed
-            .range(leader.released..)
-            .take_while(can_release)
-            .count();
-        leader.released += count;
-        count > 0
+        let leader = self.replication.expect_leader();
+        let old_released = leader.released;
+        while let Some(boundary) = leader.closed.get(leader.released)
+            && boundary.applied.index <= index
+            && boundary.read_id <= read_id
+            && boundary.next - leader.committed.next <= RELEASED_SEQUENCES_MAX
+            && !boundary.needs_commit
+        {
+            leader.released += 1;
+        }
+        leader.released > old_released
     }
 
     /// Starts leading, with the log's entire content as one uncommitted entry. Only the changes
     /// before the position `durable`, and the messages before `next`, count as committed.
     pub(crate) fn lead_with_first_entry(&mut self, durable: Position, next: Sequence) {
         self.become_leader();
+
         let position = self.replication.position;
-        let leader = self
-            .replication
-            .leader
-            .as_mut()
-            .expect("the log is the leader");
+        let leader = self.replication.expect_leader();
         leader.closed.push_back(Boundary {
             position,
             ..leader.committed
@@ -529,15 +525,13 @@ impl Replicator<'_> {
 
     /// Adds the changes so far to entry 1.
     pub(crate) fn extend_first_entry(&mut self) {
-        let leader = self
-            .replication
-            .leader
-            .as_mut()
-            .expect("the log is the leader");
+        let position = self.replication.position;
+        let leader = self.replication.expect_leader();
         assert_eq!(leader.closed.len(), 1, "the group has not begun");
         leader.open_entry = EntryParts::default();
+
         let first = &mut leader.closed[0];
-        first.position = self.replication.position;
+        first.position = position;
         first.next = self.messages.next;
         first.last_time = self.messages.last_time;
     }

@@ -80,13 +80,11 @@ impl DamageReport {
     /// Records that `bytes` damaged bytes of `file` have been repaired.
     pub(crate) fn remove_damaged(&mut self, file: FileNumber, mut bytes: u64) {
         self.damaged.retain_mut(|(number, total)| {
-            let repaired = if *number == file {
-                bytes.min(*total)
-            } else {
-                0
-            };
-            bytes -= repaired;
-            *total -= repaired;
+            if *number == file {
+                let repaired = bytes.min(*total);
+                bytes -= repaired;
+                *total -= repaired;
+            }
             *total > 0
         });
     }
@@ -106,8 +104,7 @@ impl DamageReport {
 
     /// Clears a range of messages that were removed, and so are not lost.
     pub(crate) fn remove_lost(&mut self, removed: &RangeInclusive<Sequence>) {
-        let lost = std::mem::take(&mut self.lost);
-        for range in lost {
+        for range in std::mem::take(&mut self.lost) {
             let (start, end) = range.into_inner();
             let before = start..=end.min(removed.start().saturating_sub(1));
             let after = start.max(removed.end().saturating_add(1))..=end;

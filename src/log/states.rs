@@ -39,6 +39,26 @@ fn state_memory_bytes(state: &SavedState) -> usize {
     values.map(|value| value.len() + VALUE_OVERHEAD_BYTES).sum()
 }
 
+/// Applies a state record to the states that were read so far. Other records are ignored.
+pub(crate) fn apply_to_saved(states: &mut BTreeMap<Box<[u8]>, SavedState>, record: &Record<'_>) {
+    match *record {
+        Record::PutState { name, value } => {
+            let state = states.entry(name.into()).or_default();
+            state.value = value.to_vec();
+            state.changes.clear();
+        }
+        Record::ChangeState { name, change } => {
+            // Ignore a change without a value. The changes of a removed state may outlive the files
+            // that held its value and its removal.
+            if let Some(state) = states.get_mut(name) {
+                state.changes.push(change.to_vec());
+            }
+        }
+        Record::RemoveState { name } => drop(states.remove(name)),
+        _ => {}
+    }
+}
+
 impl StateValues {
     pub(crate) fn all(&self) -> &BTreeMap<Box<[u8]>, SavedState> {
         &self.values
@@ -80,9 +100,8 @@ impl StateValues {
         let bytes_before = self.values_bytes;
         self.apply_record(record);
 
-        if record
-            .state_name()
-            .is_some_and(|name| name.starts_with(REMOVED_IDS_PREFIX))
+        if let Some(name) = record.state_name()
+            && name.starts_with(REMOVED_IDS_PREFIX)
         {
             self.ids_count = self.ids_count + self.values.len() - count_before;
             self.ids_bytes = self.ids_bytes + self.values_bytes - bytes_before;
@@ -109,14 +128,17 @@ impl StateValues {
         let Some(state) = self.values.get_mut(name) else {
             return;
         };
+
         state.changes.push(change.to_vec());
         self.values_bytes += change.len() + VALUE_OVERHEAD_BYTES;
-        let changes_bytes = || state.changes.iter().map(Vec::len).sum::<usize>();
+
         // Summing the changes takes linear time, so do it only periodically, or after a large
         // change.
         let should_check = change.len() > 1024 || state.changes.len() % CHANGES_CHECK_INTERVAL == 0;
-        let is_listed = || self.overgrown.last().is_some_and(|last| **last == *name);
-        if should_check && changes_bytes() > state.value.len() && !is_listed() {
+        if should_check
+            && state.changes.iter().map(Vec::len).sum::<usize>() > state.value.len()
+            && self.overgrown.last().is_none_or(|last| **last != *name)
+        {
             self.overgrown.push(name.into());
         }
     }

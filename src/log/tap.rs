@@ -13,6 +13,7 @@
 //!
 //! Invariant: a reader that has applied all chunks up to a [`Cut`] has the log as of that moment.
 
+use crate::format::ranges::add_range;
 use crate::replication::APPLIED_STATE;
 use crate::{Position, Sequence};
 use std::collections::BTreeSet;
@@ -174,11 +175,10 @@ pub enum TapState {
 impl TappedStream {
     /// Describes a deleted stream that no shard reports.
     pub fn deleted(number: u64, erasures: Vec<Sequence>) -> TappedStream {
-        let (account, name) = Default::default();
         TappedStream {
             number,
-            account,
-            name,
+            account: String::new(),
+            name: String::new(),
             created: 0,
             state: TapState::Deleted,
             erasures,
@@ -210,12 +210,4 @@ impl Tap {
 /// Whether a state belongs to the stream, rather than to one replica or to the tap.
 pub(crate) fn is_tapped(state_name: &[u8]) -> bool {
     state_name != APPLIED_STATE && state_name != ERASED_STATE
-}
-
-#[inline]
-pub(crate) fn add_range(ranges: &mut Vec<(Sequence, Sequence)>, first: Sequence, last: Sequence) {
-    match ranges.last_mut() {
-        Some(range) if range.1 + 1 == first => range.1 = last,
-        _ => ranges.push((first, last)),
-    }
 }

@@ -23,9 +23,10 @@ use super::indexing::Pinned;
 use super::read_ahead::SequentialReads;
 use super::requests::{FileOpQueue, Purpose};
 use crate::Sequence;
-use crate::format::file_op::FileNumber;
+use crate::format::file_op::{FileNumber, FileRange};
 use crate::messages::Messages;
 use crate::messages::content::{CHUNK_BYTES, EvictionReason};
+use crate::messages::segment::Segment;
 use crate::messages::segments::Segments;
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -33,7 +34,7 @@ use std::ops::Range;
 
 #[derive(Debug)]
 pub(crate) struct Cache {
-    chunks: VecDeque<(FileNumber, Range<u32>)>,
+    chunks: VecDeque<FileRange>,
     bytes: u64,
     /// Number of chunks that the current sweep has yet to visit. 0 if no sweep is in progress.
     unvisited: usize,
@@ -45,7 +46,7 @@ pub(crate) struct Cache {
     pending_misses: Cell<u64>,
     hits: Cell<u64>,
     /// The most recently written chunks, and their total size. Some may already be evicted.
-    written: VecDeque<(FileNumber, Range<u32>)>,
+    written: VecDeque<FileRange>,
     written_bytes: u64,
     /// Bytes written since the last message lookup.
     unread_bytes: Cell<u64>,
@@ -94,31 +95,39 @@ impl Cache {
     pub(crate) fn add_written(&mut self, file: FileNumber, range: Range<u32>) {
         self.written_bytes += chunk_cost(&range);
         *self.unread_bytes.get_mut() += chunk_cost(&range);
-        self.written.push_back((file, range.clone()));
-        self.add_read(file, range);
+        let chunk = FileRange { file, range };
+        self.written.push_back(chunk.clone());
+        self.add_read(file, chunk.range);
     }
 
     /// Registers a chunk that was read.
     pub(super) fn add_read(&mut self, file: FileNumber, range: Range<u32>) {
         self.bytes += chunk_cost(&range);
-        self.chunks.push_back((file, range));
+        self.chunks.push_back(FileRange { file, range });
     }
 
     fn remove(&mut self, position: usize) {
-        let (_, range) = self
-            .chunks
-            .remove(position)
-            .expect("the position is that of a cached chunk");
+        let chunk = self.chunks.remove(position).expect("the chunk is cached");
         self.unvisited -= usize::from(position < self.unvisited);
-        self.bytes -= chunk_cost(&range);
+        self.bytes -= chunk_cost(&chunk.range);
+    }
+
+    /// Evicts the chunk at `position`, which belongs to `segment`, even if it was used since its
+    /// last visit.
+    fn evict_even_if_used(&mut self, position: usize, segment: &mut Segment) {
+        let start = self.chunks[position].range.start;
+        let reason = EvictionReason::NeedBytes(1);
+        // The first attempt may only clear the reference bit.
+        if (0..2).any(|_| segment.content.try_evict(start, reason)) {
+            self.remove(position);
+        }
     }
 
     /// Unregisters the chunk that starts at `start`.
     pub(super) fn remove_chunk(&mut self, file: FileNumber, start: u32) {
         let mut chunks = self.chunks.iter();
-        if let Some(position) =
-            chunks.position(|(number, range)| (*number, range.start) == (file, start))
-        {
+        let position = chunks.position(|chunk| chunk.file == file && chunk.range.start == start);
+        if let Some(position) = position {
             self.remove(position);
         }
     }
@@ -127,10 +136,10 @@ impl Cache {
     pub(crate) fn remove_files(&mut self, is_removed: impl Fn(FileNumber) -> bool) {
         let mut position = 0;
         let unvisited = self.unvisited;
-        self.chunks.retain(|(number, range)| {
-            let keep = !is_removed(*number);
+        self.chunks.retain(|chunk| {
+            let keep = !is_removed(chunk.file);
             if !keep {
-                self.bytes -= chunk_cost(range);
+                self.bytes -= chunk_cost(&chunk.range);
                 self.unvisited -= usize::from(position < unvisited);
             }
             position += 1;
@@ -162,23 +171,17 @@ impl Cache {
             self.written = VecDeque::new();
             self.written_bytes = 0;
             self.sequential_reads
-                .take_if(|sequential_reads| !sequential_reads.has_reads_in_flight());
+                .take_if(|reads| !reads.has_reads_in_flight());
         }
     }
 
     /// Evicts a durable chunk, if it is cached and was not used since its last visit.
-    pub(super) fn evict_if_unused(
-        &mut self,
-        chunk: &(FileNumber, Range<u32>),
-        segments: &mut Segments,
-    ) {
-        let (number, range) = chunk;
-        let newest = self.chunks.iter().enumerate().rev();
-        let found = newest
-            .take(VISITS_PER_SLICE)
-            .find(|(_, other)| *other == chunk);
-        if let (Some((position, _)), Some(index)) = (found, segments.index_of_file(*number))
-            && (segments[index].content).try_evict(range.start, EvictionReason::NeedBytes(1))
+    pub(super) fn evict_if_unused(&mut self, chunk: &FileRange, segments: &mut Segments) {
+        let mut newest = self.chunks.iter().enumerate().rev().take(VISITS_PER_SLICE);
+        let reason = EvictionReason::NeedBytes(1);
+        if let Some((position, _)) = newest.find(|(_, other)| *other == chunk)
+            && let Some(segment) = segments.by_file_mut(chunk.file)
+            && segment.content.try_evict(chunk.range.start, reason)
         {
             self.remove(position);
         }
@@ -197,6 +200,7 @@ impl Cache {
             self.unvisited = self.chunks.len();
             self.is_full_sweep = is_full_sweep;
         }
+
         let target_bytes = self.bytes.checked_sub(bytes_to_free);
         let mut evicted_chunks = 0;
         for _ in 0..self.unvisited.min(VISITS_PER_SLICE) {
@@ -205,17 +209,19 @@ impl Cache {
             {
                 break;
             }
-            let Some((file, range)) = self.chunks.pop_front() else {
+            let Some(chunk) = self.chunks.pop_front() else {
                 break;
             };
+
             self.unvisited -= 1;
-            if try_evict(file, &range) {
-                self.bytes -= chunk_cost(&range);
+            if try_evict(chunk.file, &chunk.range) {
+                self.bytes -= chunk_cost(&chunk.range);
                 evicted_chunks += 1;
             } else {
-                self.chunks.push_back((file, range));
+                self.chunks.push_back(chunk);
             }
         }
+
         self.shrink();
         self.unvisited == 0
     }
@@ -244,6 +250,7 @@ impl Cache {
         if self.was_read.get() && self.unread_bytes.get() <= TAIL_BYTES_WITH_READERS {
             return;
         }
+
         if let Some(open) = segments.back_mut()
             && let Some(file) = &open.file
             && file.durable == open.content.end()
@@ -251,6 +258,7 @@ impl Cache {
         {
             self.add_written(file.number, closed);
         }
+
         self.trim_written(0, segments);
         self.shrink();
     }
@@ -260,28 +268,17 @@ impl Cache {
         while self.written_bytes > max_bytes
             && let Some(chunk) = self.written.front().cloned()
         {
-            let (number, range) = &chunk;
-            let position = self.chunks.iter().rposition(|other| *other == chunk);
-            if let Some((position, index)) = position.zip(segments.index_of_file(*number)) {
-                let segment = &mut segments[index];
-                if segment
-                    .file
-                    .as_ref()
-                    .is_none_or(|file| file.durable < range.end)
-                {
+            if let Some(position) = self.chunks.iter().rposition(|other| *other == chunk)
+                && let Some(segment) = segments.by_file_mut(chunk.file)
+            {
+                if segment.durable() < chunk.range.end {
                     return;
                 }
-                // The first attempt may only clear the reference bit.
-                if (0..2).any(|_| {
-                    segment
-                        .content
-                        .try_evict(range.start, EvictionReason::NeedBytes(1))
-                }) {
-                    self.remove(position);
-                }
+                self.evict_even_if_used(position, segment);
             }
+
             self.written.pop_front();
-            self.written_bytes -= chunk_cost(range);
+            self.written_bytes -= chunk_cost(&chunk.range);
         }
     }
 }
@@ -338,61 +335,58 @@ impl LogCache<'_> {
     /// Evicts the chunk of a message that its reader will not read again. This keeps a backup from
     /// growing the cache or displacing what others use.
     pub fn evict_consumed(&mut self, sequence: Sequence) {
-        let (Some(files), Some(index)) =
-            (&mut self.files, self.messages.segments.index_of(sequence))
-        else {
+        let segments = &mut self.messages.segments;
+        let (Some(files), Some(index)) = (&mut self.files, segments.index_of(sequence)) else {
             return;
         };
-        let cache = &mut files.cache;
-        let segment = &mut self.messages.segments[index];
-        let number = segment.number();
-        let offset = segment.entry(sequence).map(|entry| entry.offset);
-        let durable = segment.file.as_ref().map_or(0, |file| file.durable);
-        let newest = cache
-            .chunks
-            .iter()
-            .enumerate()
-            .rev()
-            .take(EVICTIONS_PER_SLICE);
-        let mut candidates =
-            newest.filter(|(_, (file, range))| *file == number && range.end <= durable);
-        let found = candidates.find(|(_, (_, range))| offset.is_some_and(|at| range.contains(&at)));
-        if let Some((position, range)) = found.map(|(position, (_, range))| (position, range.clone()))
-            // Try twice, because the first attempt may only clear the reference bit.
-            && (0..2).any(|_| segment.content.try_evict(range.start, EvictionReason::NeedBytes(1)))
-        {
-            cache.remove(position);
+        let segment = &mut segments[index];
+        let Some(entry) = segment.entry(sequence) else {
+            return;
+        };
+
+        // The chunk was read recently, so search only the newest ones.
+        let chunks = files.cache.chunks.iter().enumerate();
+        let found = chunks.rev().take(EVICTIONS_PER_SLICE).find(|(_, chunk)| {
+            chunk.file == segment.number()
+                && chunk.range.contains(&entry.offset)
+                && chunk.range.end <= segment.durable()
+        });
+        if let Some((position, _)) = found {
+            files.cache.evict_even_if_used(position, segment);
         }
     }
 
     /// Runs one slice of a sweep. Returns whether the sweep is complete.
     pub fn evict(&mut self, reason: EvictionReason) -> bool {
-        let (Some(files), segments) = (&mut self.files, &mut self.messages.segments) else {
+        let Some(files) = &mut self.files else {
             return true;
         };
+
         let bytes_to_free = match reason {
             EvictionReason::NeedBytes(bytes) => bytes,
             EvictionReason::Periodic => u64::MAX,
         };
+        let segments = &mut self.messages.segments;
         let is_sweep_done = files.cache.sweep(bytes_to_free, |number, range| {
-            let index = segments.index_of_file(number);
-            let Some(segment) = index.and_then(|index| segments.get_mut(index)) else {
-                return true;
-            };
-            let durable = segment.file.as_ref().map_or(0, |file| file.durable);
-            range.end <= durable && segment.content.try_evict(range.start, reason)
+            segments.by_file_mut(number).is_none_or(|segment| {
+                range.end <= segment.durable() && segment.content.try_evict(range.start, reason)
+            })
         });
-        if let Some(open) = segments.back_mut().filter(|_| is_sweep_done)
+        if !is_sweep_done {
+            return false;
+        }
+
+        // Close the open segment's tail into a chunk, so that a later sweep can evict it.
+        if let Some(open) = segments.back_mut()
             && let Some(file) = &open.file
             && file.durable == open.content.end()
             && let Some(closed) = open.content.close_early()
         {
             files.cache.add_written(file.number, closed);
         }
-        if is_sweep_done {
-            files.indexer(self.messages).sweep(reason);
-        }
-        is_sweep_done
+
+        files.indexer(self.messages).sweep(reason);
+        true
     }
 }
 

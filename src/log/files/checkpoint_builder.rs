@@ -33,8 +33,8 @@ pub(crate) struct CheckpointDraft {
     /// The numbers of the cold subjects that remain to be written. These are the subjects of cold
     /// segments, which keep no per-subject data in memory.
     cold_subjects: Range<u32>,
-    /// The closed segments that remain to be written, each with its length and encoded field.
-    closed_segments: VecDeque<(FileNumber, u32, Vec<u8>)>,
+    /// The closed segments that remain to be written.
+    closed_segments: VecDeque<CapturedSegment>,
     names: NameEncoder,
     /// The parts captured at the start, which follow the closed segments.
     captured_parts: VecDeque<Vec<u8>>,
@@ -42,6 +42,15 @@ pub(crate) struct CheckpointDraft {
     owner_state: Option<OwnerStateCursor>,
     /// The number of changes that must be durable for the checkpoint to be valid.
     changes: u64,
+}
+
+/// A segment as it was when the draft started.
+#[derive(Debug)]
+struct CapturedSegment {
+    number: FileNumber,
+    end: u32,
+    /// The encoded field that starts the segment's part.
+    field: Vec<u8>,
 }
 
 const NAMES_PER_PART: u32 = 4096;
@@ -61,35 +70,30 @@ impl CheckpointDraft {
     }
 
     pub(super) fn with_body(mut self, source: CheckpointSource<'_>) -> CheckpointDraft {
-        let files = source.files;
-        let describe = |segment: &Segment| {
-            (
-                segment.number(),
-                segment.content.end(),
-                encode_segment_field(segment),
-            )
-        };
-        self.closed_segments = source.messages.segments.iter().map(describe).collect();
+        let segments = &source.messages.segments;
+        let open_index = segments.len() - 1;
+        let closed = segments.range(..open_index).map(|segment| CapturedSegment {
+            number: segment.number(),
+            end: segment.content.end(),
+            field: encode_segment_field(segment),
+        });
+        self.closed_segments = closed.collect();
         self.cold_subjects = 0..source.messages.cold.number_bound();
-        let (.., mut open_segment_part) = self
-            .closed_segments
-            .pop_back()
-            .expect("a log has a segment");
+
         // The open segment's subjects may be gone by the time it is written, so it carries its own
         // names.
-        save_messages(
-            source,
-            self.closed_segments.len(),
-            &mut NameEncoder::default(),
-            &mut open_segment_part,
-        );
+        let mut open_segment_part = encode_segment_field(segments.open());
+        let mut names = NameEncoder::default();
+        save_messages(source, open_index, &mut names, &mut open_segment_part);
+
         let mut locations = Vec::new();
+        source.files.states.save(&mut locations);
         let mut manifest = Vec::new();
-        files.states.save(&mut locations);
-        if let Some(last_manifest) = &files.manifests.last_written {
+        if let Some(last_manifest) = &source.files.manifests.last_written {
             manifest.extend(last_manifest.file.0.to_le_bytes());
             manifest.extend(last_manifest.to_bytes());
         }
+
         self.captured_parts = [open_segment_part, locations, manifest].into();
         self.owner_state = Some(OwnerStateCursor::before(source.messages.next));
         self.has_body = true;
@@ -103,25 +107,22 @@ impl CheckpointDraft {
         owner_state: &mut OwnerStateSource<'_>,
     ) -> bool {
         if !self.cold_subjects.is_empty() {
-            let numbers = self.cold_subjects.start
-                ..self
-                    .cold_subjects
-                    .end
-                    .min(self.cold_subjects.start + NAMES_PER_PART);
+            let Range { start, end } = self.cold_subjects;
+            let numbers = start..end.min(start + NAMES_PER_PART);
             self.cold_subjects.start = numbers.end;
             self.writer.add_part(|out| {
                 add_field(out, |_| {});
                 source.messages.save_cold_names(numbers, out);
             });
-        } else if let Some((number, end, field)) = self.closed_segments.pop_front() {
-            let index = source.messages.segments.index_of_file(number);
-            let is_unchanged = |index: usize| source.messages.segments[index].content.end() == end;
+        } else if let Some(captured) = self.closed_segments.pop_front() {
+            let segments = &source.messages.segments;
+            let index = segments.index_of_file(captured.number);
             assert!(
-                index.is_none_or(is_unchanged),
+                index.is_none_or(|index| segments[index].content.end() == captured.end),
                 "a segment changes under a draft"
             );
             self.writer.add_part(|out| {
-                out.extend(field);
+                out.extend(captured.field);
                 if let Some(index) = index {
                     save_messages(source, index, &mut self.names, out);
                 }
@@ -135,6 +136,7 @@ impl CheckpointDraft {
         } else {
             return false;
         }
+
         self.changes = source.changes;
         true
     }
@@ -144,17 +146,18 @@ impl CheckpointDraft {
     pub(crate) fn finish(&mut self, source: CheckpointSource<'_>) -> bool {
         // Wait until the changes are durable and their erasures are done. A start from this
         // checkpoint would not know about pending erasures.
-        if source.files.writer.durable() < self.changes
-            || source
-                .files
-                .eraser
-                .has_any_up_to(self.changes, &source.files.requests)
+        let files = source.files;
+        if files.writer.durable() < self.changes
+            || files.eraser.has_any_up_to(self.changes, &files.requests)
         {
             return false;
         }
+
         if self.has_body {
-            let (file, bytes) = source.messages.segments.durable_end();
-            let durable_end = [file.0, bytes].into_iter().flat_map(u32::to_le_bytes);
+            let end = source.messages.segments.durable_end();
+            let durable_end = [end.file.0, end.offset]
+                .into_iter()
+                .flat_map(u32::to_le_bytes);
             self.writer.add_part(|out| out.extend(durable_end));
         }
         true

@@ -24,8 +24,6 @@ use crate::format::checkpoint::{Checkpoint, SavedState};
 use crate::format::file_op::{FileError, FileNumber, FileOpKind};
 use crate::format::record::Record;
 use crate::messages::Messages;
-use crate::messages::segment::Segment;
-use crate::report::DamageReport;
 use crate::states::{CONFIG_STATE, StateValues};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -40,9 +38,9 @@ pub(crate) struct Checkpoints {
     pub(crate) has_draft_file: bool,
     /// Whether a checkpoint is due, but waiting for a segment's compaction.
     is_waiting: bool,
-    /// The change count and total segment length at the last checkpoint, if that checkpoint is good
-    /// enough for a stop. A stop writes no new one while both still match.
-    pub(crate) last: Option<(u64, u64)>,
+    /// The log's extent at the last checkpoint, if that checkpoint is good enough for a stop. A
+    /// stop writes no new one while the extent still matches.
+    pub(crate) last: Option<LogExtent>,
     /// The size of the last checkpoint, if it has a body.
     pub(crate) last_bytes: u64,
     /// Bytes written to segments since the last checkpoint.
@@ -64,6 +62,14 @@ pub(crate) struct Checkpoints {
     is_eager: bool,
     /// The owner's derived state, from the checkpoint that the log was opened from.
     pub(crate) owner_state: Option<OwnerState>,
+}
+
+/// How far a log has advanced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LogExtent {
+    pub(crate) changes: u64,
+    /// The total length of the segments.
+    pub(crate) bytes: u64,
 }
 
 /// Data that a log's owner has derived from the messages before `next`.
@@ -134,6 +140,7 @@ impl Checkpoints {
     pub(crate) fn is_voided(&self) -> bool {
         self.is_void && !self.is_outdated && self.draft.is_none() && self.in_flight.is_none()
     }
+
     /// Tracks a state record (a change to one of the named values in the log).
     pub(crate) fn apply_state_record(&mut self, record: &Record<'_>) {
         if let Record::PutState { name, value } = *record
@@ -153,12 +160,8 @@ impl Checkpoints {
             (Purpose::CommitBatch(_), Some(_)) => self.abandon(),
             (Purpose::Checkpoint, _) => {
                 self.is_truncating = false;
-                match (
-                    self.in_flight
-                        .take()
-                        .expect("a checkpoint operation is in flight"),
-                    error,
-                ) {
+                let op = self.in_flight.take();
+                match (op.expect("a checkpoint operation is in flight"), error) {
                     (CheckpointOp::LastSlice, None) => {
                         self.has_draft_file &= !self.is_large;
                         self.failures = 0;
@@ -204,47 +207,49 @@ impl CheckpointSource<'_> {
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
         let checkpoints = &self.files.checkpoints;
-        let has_work =
-            || checkpoints.is_pending() || checkpoints.has_draft_file || self.due_kind().is_some();
-        checkpoints.in_flight.is_none() && !self.files.is_deleted && has_work()
+        checkpoints.in_flight.is_none()
+            && !self.files.is_deleted
+            && (checkpoints.is_pending() || checkpoints.has_draft_file || self.due_kind().is_some())
     }
 
     #[inline]
     fn due_kind(&self) -> Option<CheckpointKind> {
         let files = self.files;
         let checkpoints = &files.checkpoints;
-        if files
-            .damage_report
-            .as_deref()
-            .is_some_and(DamageReport::is_persistent)
-        {
-            return (!checkpoints.is_void || checkpoints.is_outdated)
-                .then_some(CheckpointKind::Void);
+        if files.has_persistent_damage() {
+            let is_due = !checkpoints.is_void || checkpoints.is_outdated;
+            return is_due.then_some(CheckpointKind::Void);
         }
+
         if files.end_mark.is_stopping {
-            let bytes = self.messages.segments.bytes();
-            let is_due = checkpoints.is_outdated || checkpoints.last != Some((self.changes, bytes));
-            return is_due.then_some(if checkpoints.is_eager || bytes > SMALL_LOG_BYTES {
-                CheckpointKind::Full
-            } else {
-                CheckpointKind::HeadOnly
-            });
+            let extent = self.extent();
+            if !checkpoints.is_outdated && checkpoints.last == Some(extent) {
+                return None;
+            }
+            if checkpoints.is_eager || extent.bytes > SMALL_LOG_BYTES {
+                return Some(CheckpointKind::Full);
+            }
+            return Some(CheckpointKind::HeadOnly);
         }
+
         if checkpoints.is_eager {
             let is_due =
                 checkpoints.is_outdated || checkpoints.bytes_since_last > checkpoints.last_bytes;
             return is_due.then_some(CheckpointKind::Full);
         }
+
         let has_become_large = !checkpoints.is_large && self.messages.bytes() > SMALL_LOG_BYTES;
         let is_oversized = checkpoints.last_bytes > SMALL_LOG_BYTES + self.messages.bytes();
         let must_replace = checkpoints.is_outdated || has_become_large || is_oversized;
         if !must_replace && checkpoints.bytes_since_last <= INTERVAL_BYTES_MIN {
             return None;
         }
+
         let index_bytes = self.messages.index_bytes(files.index.totals) + self.views.bytes();
         let expected_bytes = index_bytes / INDEX_FACTOR;
         let interval_bytes =
             INTERVAL_BYTES_MIN.max(INTERVAL_FACTOR * checkpoints.last_bytes.max(expected_bytes));
+
         // A log no larger than `interval_bytes` needs no body, because startup can simply read all
         // of it.
         if self.messages.bytes() > interval_bytes {
@@ -253,6 +258,49 @@ impl CheckpointSource<'_> {
         } else {
             must_replace.then_some(CheckpointKind::HeadOnly)
         }
+    }
+
+    fn extent(&self) -> LogExtent {
+        LogExtent {
+            changes: self.changes,
+            bytes: self.messages.segments.bytes(),
+        }
+    }
+
+    /// Whether a draft that describes the segments can start now.
+    fn can_start_draft(&self) -> bool {
+        let files = self.files;
+        let mut numbers = self
+            .messages
+            .segments
+            .iter()
+            .map(|segment| segment.number());
+        if !files.writer.has_submitted_all(self.changes)
+            || numbers.any(|number| files.compactor.is_working_on(number))
+        {
+            return false;
+        }
+
+        // At a stop, also wait for the operations that may still change the segments.
+        let mut purposes = files.requests.purposes();
+        !files.end_mark.is_stopping
+            || purposes.all(|purpose| matches!(purpose, Purpose::MarkEnd | Purpose::Read(..)))
+    }
+
+    fn build_head(&self, kind: CheckpointKind) -> Checkpoint {
+        let segments = &self.messages.segments;
+        let mut listed_files = Vec::new();
+        if kind != CheckpointKind::Void {
+            for segment in segments.iter() {
+                listed_files.push((segment.number(), segment.content.end().into()));
+            }
+        }
+
+        let states = self.files.checkpoints.state_values.all();
+        let mut head = Checkpoint::new(listed_files, self.messages.state(), states);
+        head.is_large = kind == CheckpointKind::Full
+            || segments.bytes().max(self.messages.bytes()) > SMALL_LOG_BYTES;
+        head
     }
 }
 
@@ -296,23 +344,23 @@ impl Checkpointer<'_> {
         let Some(files) = &mut self.files else {
             return;
         };
-        let checkpoints = &mut files.checkpoints;
-        let is_superseded = if files
-            .damage_report
-            .as_deref()
-            .is_some_and(DamageReport::is_persistent)
-        {
-            !checkpoints.is_void
+
+        // A draft that started before damage was found, or before the stop, is of the wrong kind.
+        let is_superseded = if files.has_persistent_damage() {
+            !files.checkpoints.is_void
         } else {
-            files.end_mark.is_stopping && checkpoints.last.is_none()
+            files.end_mark.is_stopping && files.checkpoints.last.is_none()
         };
+        let checkpoints = &mut files.checkpoints;
         if is_superseded {
             checkpoints.abandon();
         }
+
         let slice_bytes = if checkpoints.is_eager { 1 } else { SLICE_BYTES };
         let Some(mut draft) = checkpoints.draft.take().or_else(|| self.start_draft()) else {
             return self.remove_draft_file();
         };
+
         let mut has_more = draft.add_part(self.source(), owner_state);
         while has_more && draft.writer.buffered_bytes() < slice_bytes {
             has_more = draft.add_part(self.source(), owner_state);
@@ -324,64 +372,44 @@ impl Checkpointer<'_> {
                 .count(draft.writer.buffered_bytes() / cost::COPIED_BYTES_PER_STEP);
             self.submit_slice(&mut draft, is_finished);
         }
-        if let Some(files) = self.files.as_mut().filter(|_| !is_finished) {
-            // If more parts remain but no write was submitted, the draft has grown too large.
-            files.checkpoints.draft =
-                (!has_more || files.checkpoints.in_flight.is_some()).then_some(draft);
+
+        // If more parts remain but no write was submitted, the draft has grown too large, and is
+        // dropped.
+        if !is_finished
+            && let Some(files) = &mut self.files
+            && (!has_more || files.checkpoints.in_flight.is_some())
+        {
+            files.checkpoints.draft = Some(draft);
         }
     }
 
     /// Starts a draft. Returns `None` if no checkpoint is due, or one cannot start yet.
     fn start_draft(&mut self) -> Option<Box<CheckpointDraft>> {
         let open = self.messages.segments.back()?;
-        let is_written = open.file.as_ref()?.durable > 0 && !open.must_stay_open();
+        let is_written = open.durable() > 0 && !open.must_stay_open();
         let can_write = is_written && self.files.as_ref()?.writer.error().is_none();
-        let kind = self
-            .source()
-            .due_kind()
-            .filter(|kind| can_write || *kind == CheckpointKind::Void);
-        let files = self.files.as_mut()?;
-        let all_batched = files.writer.has_submitted_all(self.changes);
-        files.checkpoints.is_waiting = can_write && kind.is_some();
+        let kind = self.source().due_kind();
+        self.files.as_mut()?.checkpoints.is_waiting = can_write && kind.is_some();
+
+        // A void checkpoint describes no segments, so it waits for nothing.
         let kind = kind?;
-        let is_stopping = files.end_mark.is_stopping;
-        let is_compacting = |segment: &Segment| files.compactor.is_working_on(segment.number());
-        let is_io_idle = || {
-            let mut purposes = files.requests.purposes();
-            purposes.all(|purpose| matches!(purpose, Purpose::MarkEnd | Purpose::Read(..)))
-        };
-        let can_start = || {
-            all_batched
-                && !self.messages.segments.iter().any(is_compacting)
-                && (!is_stopping || is_io_idle())
-        };
-        if kind != CheckpointKind::Void && !can_start() {
+        let source = self.source();
+        if kind != CheckpointKind::Void && !(can_write && source.can_start_draft()) {
             return None;
         }
-        let files = self.files.as_ref()?;
-        let bytes = self.messages.segments.bytes();
-        let listed_files = self
-            .messages
-            .segments
-            .iter()
-            .filter(|_| kind != CheckpointKind::Void);
-        let listed_files =
-            listed_files.map(|segment| (segment.number(), segment.content.end().into()));
-        let mut head = Checkpoint::new(
-            listed_files.collect(),
-            self.messages.state(),
-            files.checkpoints.state_values.all(),
-        );
-        head.is_large =
-            kind == CheckpointKind::Full || bytes.max(self.messages.bytes()) > SMALL_LOG_BYTES;
-        let mut draft =
-            CheckpointDraft::from_head(self.changes, &head, files.requests.directory.number);
+
+        let extent = source.extent();
+        let is_stopping = source.files.end_mark.is_stopping;
+        let head = source.build_head(kind);
+        let stream = source.files.requests.directory.number;
+        let mut draft = CheckpointDraft::from_head(self.changes, &head, stream);
         if kind == CheckpointKind::Full {
-            draft = draft.with_body(self.source());
+            draft = draft.with_body(source);
         }
+
         let checkpoints = &mut self.files.as_mut()?.checkpoints;
         // A background checkpoint leaves the preallocated space in place, so a stop needs another.
-        checkpoints.last = is_stopping.then_some((self.changes, bytes));
+        checkpoints.last = is_stopping.then_some(extent);
         checkpoints.last_bytes = 0;
         checkpoints.is_large = head.is_large;
         checkpoints.is_void = kind == CheckpointKind::Void;
@@ -389,7 +417,7 @@ impl Checkpointer<'_> {
         checkpoints.is_waiting = false;
         checkpoints.bytes_since_last = match kind {
             CheckpointKind::Full => 0,
-            CheckpointKind::HeadOnly | CheckpointKind::Void => bytes,
+            CheckpointKind::HeadOnly | CheckpointKind::Void => extent.bytes,
         };
         Some(Box::new(draft))
     }
@@ -406,6 +434,7 @@ impl Checkpointer<'_> {
         let Some((offset, bytes)) = draft.writer.take() else {
             return;
         };
+
         let mut ops = Vec::new();
         if is_last
             && files.end_mark.is_stopping
@@ -423,18 +452,22 @@ impl Checkpointer<'_> {
             ops.push((file.number, FileOpKind::Truncate { bytes }));
             checkpoints.is_truncating = true;
         }
+
         // A large log's checkpoint replaces the previous one atomically and durably.
         let file = if checkpoints.is_large {
             FileNumber::CHECKPOINT_DRAFT
         } else {
             FileNumber::CHECKPOINT
         };
-        ops.extend((offset == 0).then_some((file, FileOpKind::Create)));
+        if offset == 0 {
+            ops.push((file, FileOpKind::Create));
+        }
         let chunks = vec![bytes];
         ops.push((file, FileOpKind::Write { offset, chunks }));
         if is_last && checkpoints.is_large {
             ops.push((FileNumber::CHECKPOINT, FileOpKind::Replace { source: file }));
         }
+
         checkpoints.has_draft_file |= checkpoints.is_large;
         checkpoints.in_flight = Some(if is_last {
             CheckpointOp::LastSlice

@@ -26,16 +26,13 @@ impl Files {
         let segments = &mut messages.segments;
         let to_erase = self.eraser.take_unrecorded();
         if !to_erase.is_empty() {
-            let mut bytes = Vec::new();
-            ranges::write(&to_erase, &mut bytes);
-            self.append_record(segments, &Record::ToErase(&bytes));
+            self.append_record(segments, &Record::ToErase(&ranges::encode(&to_erase)));
         }
         if !removed.is_empty() {
-            let mut bytes = Vec::new();
-            ranges::write(removed, &mut bytes);
-            self.append_record(segments, &Record::Removed(&bytes));
+            self.append_record(segments, &Record::Removed(&ranges::encode(removed)));
             segments.record_removal_location(removed);
         }
+
         // A manifest (the list of files that the log needs) allows other files to be removed, so it
         // must be in a synced batch.
         if kind == BatchKind::Synced
@@ -47,21 +44,16 @@ impl Files {
             let name = manifest::NAME;
             self.append_record(segments, &Record::ChangeState { name, change });
         }
+
         self.holes.committed_first = first_seq;
-        self.writer.submit(
-            kind,
-            messages,
-            first_seq,
-            &mut self.cache,
-            &mut self.requests,
-        );
+        let requests = &mut self.requests;
+        self.writer
+            .submit(kind, messages, first_seq, &mut self.cache, requests);
     }
 
     /// Appends a record to the open segment.
     fn append_record(&mut self, segments: &mut Segments, record: &Record<'_>) {
-        let segment = segments
-            .back_mut()
-            .expect("a log always has an open segment");
+        let segment = segments.open_mut();
         if let Some(closed_chunk) = segment.append_record(record) {
             self.cache.add_written(segment.number(), closed_chunk);
         }
@@ -82,75 +74,85 @@ impl Files {
         error: FileError,
         segments: &mut Segments,
     ) {
-        let index = segments.index_of_file(batch.file);
-        let index = index.expect("a segment stays while its batch is in flight");
+        let index = segments
+            .index_of_file(batch.file)
+            .expect("a segment stays while its batch is in flight");
         let mut affected = segments.split_off(index);
         self.writer.mark_failed(error);
-        let (durable_next, _) = self.writer.durable_end();
-        let base = durable_next.max(affected[0].base);
-        let mut new_segment = Segment::new(base, Some(self.names.next_file()));
-        let number = new_segment.number();
-        let mut removed = Vec::new();
+
         // At most two segments are affected: the batch's own, from the batch's start, and one that
         // was opened after it.
+        let base = self.writer.durable_next().max(affected[0].base);
+        let mut new_segment = Segment::new(base, Some(self.names.next_file()));
+        let mut removed = Vec::new();
         for (old, from) in affected.iter().zip([batch.start, HEAD_BYTES]) {
-            let content = old.content.bytes_from(from).concat();
-            let mut rest = &content[..];
-            while let Some(bytes) = record::first(rest) {
-                rest = &rest[bytes.len()..];
-                match record::parse(bytes) {
-                    Some(Record::Message(message)) => {
-                        if let Some(entry) = old.entry(message.sequence) {
-                            let message = Some((&message, entry.subject()));
-                            new_segment.append_copy(bytes, message);
-                        }
-                    }
-                    Some(Record::Commit(_)) | None => {}
-                    // The next batch writes its own manifest.
-                    Some(record) if record.state_name() == Some(manifest::NAME) => {}
-                    Some(record) => {
-                        if let Record::Removed(ranges) = record {
-                            removed.extend(ranges::read(ranges));
-                        }
-                        self.states.track_record(&record, number);
-                        new_segment.append_copy(bytes, None);
-                    }
-                }
-            }
+            self.move_records(old, from, &mut new_segment, &mut removed);
         }
+
         // If the failed file has durable bytes, keep it: its header may be the only record of the
         // next sequence.
-        if affected[0]
-            .file
-            .as_ref()
-            .is_some_and(|file| file.durable > 0)
+        if let Some(mut old) = affected.pop_front()
+            && old.durable() > 0
         {
-            let mut old = affected.swap_remove_front(0);
-            if let Some(old) = &mut old {
-                old.truncate(batch.start);
-                if let Some(file) = &mut old.file {
-                    file.has_leftovers = true;
-                }
-                if old.alive() == 0 {
-                    self.empty_files.add(batch.file);
-                }
+            old.truncate(batch.start);
+            if let Some(file) = &mut old.file {
+                file.has_leftovers = true;
             }
-            segments.extend(old);
+            if old.alive() == 0 {
+                self.empty_files.add(batch.file);
+            }
+            segments.push_back(old);
             self.leftovers.add_tail(batch.file);
             self.index.queue_write(batch.file);
         } else {
             self.leftovers.add_stray(batch.file);
         }
         segments.push_back(new_segment);
+
+        // The chunks of these segments have changed, so register them with the cache again.
         self.cache.remove_files(|number| number >= batch.file);
-        for new_segment in segments.range_mut(index..) {
-            if new_segment.number() == batch.file {
-                new_segment.content.close_early();
+        for segment in segments.range_mut(index..) {
+            if segment.number() == batch.file {
+                segment.content.close_early();
             }
-            let number = new_segment.number();
-            let chunks = new_segment.content.chunks();
-            chunks.for_each(|chunk| self.cache.add_written(number, chunk));
+            for chunk in segment.content.chunks() {
+                self.cache.add_written(segment.number(), chunk);
+            }
         }
         segments.record_removal_location(&removed);
+    }
+
+    /// Copies the records of `old` from offset `from` on to `new`, without removed messages. Adds
+    /// the ranges that those records remove to `removed`.
+    fn move_records(
+        &mut self,
+        old: &Segment,
+        from: u32,
+        new: &mut Segment,
+        removed: &mut Vec<RangeInclusive<Sequence>>,
+    ) {
+        let content = old.content.bytes_from(from).concat();
+        let mut rest = &content[..];
+        while let Some(bytes) = record::first(rest) {
+            rest = &rest[bytes.len()..];
+
+            match record::parse(bytes) {
+                Some(Record::Message(message)) => {
+                    if let Some(entry) = old.entry(message.sequence) {
+                        new.append_copy(bytes, Some((&message, entry.subject())));
+                    }
+                }
+                Some(Record::Commit(_)) | None => {}
+                // The next batch writes its own manifest.
+                Some(record) if record.state_name() == Some(manifest::NAME) => {}
+                Some(record) => {
+                    if let Record::Removed(ranges) = record {
+                        removed.extend(ranges::read(ranges));
+                    }
+                    self.states.track_record(&record, new.number());
+                    new.append_copy(bytes, None);
+                }
+            }
+        }
     }
 }

@@ -175,11 +175,7 @@ impl Compactor {
 
     /// Whether `file` is being compacted or compressed, or was just replaced.
     pub(crate) fn is_working_on(&self, file: FileNumber) -> bool {
-        self.compressing == Some(file)
-            || self
-                .current
-                .as_ref()
-                .is_some_and(|compaction| compaction.old_file == file)
+        self.compressing == Some(file) || self.current_file() == Some(file)
     }
 
     /// Whether a compressed file of up to `bytes` may be written next to its segment now.
@@ -192,11 +188,9 @@ impl Compactor {
 
     /// Whether `file` is being replaced, and so cannot be read right now.
     pub(super) fn is_replacing(&self, file: FileNumber) -> bool {
-        let compaction = self
-            .current
-            .as_ref()
-            .filter(|compaction| compaction.old_file == file);
-        compaction.is_some_and(|compaction| compaction.stage == Stage::Replacing)
+        self.current.as_ref().is_some_and(|compaction| {
+            compaction.old_file == file && compaction.stage == Stage::Replacing
+        })
     }
 
     /// The file being compacted.
@@ -227,45 +221,36 @@ impl Compactor {
         if self.sparse.is_empty() && self.current.is_none() && self.scarce_free_bytes.is_none() {
             return false;
         }
-        let is_compaction_op = |purpose: &Purpose| matches!(purpose, Purpose::Compact(_));
-        if requests.purposes().any(is_compaction_op) {
+        if requests.has_any(|purpose| matches!(purpose, Purpose::Compact(_))) {
             return false;
         }
-        if let Some(compaction) = &self.current
-            && compaction.stage == Stage::Complete
-            && files_in_views.contains(compaction.old_file)
-        {
-            // The copy may lack a message that a view (a point-in-time reader) still needs.
-            self.sparse.insert(compaction.old_file);
-            // `false`: this is not a failure, so there is no backoff.
-            self.abort(false, leftovers);
-            return false;
-        }
-        let is_backing_off = self.is_backing_off();
         let Some(compaction) = &mut self.current else {
             return true;
         };
+
         let old = compaction.old_file;
-        let new = compaction.new_file;
         match compaction.stage {
-            Stage::Copying => {}
+            Stage::Complete if files_in_views.contains(old) => {
+                // The copy may lack a message that a view (a point-in-time reader) still needs.
+                self.sparse.insert(old);
+                self.abort(leftovers);
+            }
             Stage::Complete | Stage::Replacing
                 if durable_changes >= compaction.required_changes =>
             {
+                // This stage blocks new reads. The rename waits for those in flight.
                 compaction.stage = Stage::Replacing;
-                let is_read =
-                    |purpose: &Purpose| matches!(purpose, Purpose::Read(file, _) if *file == old);
-                if !requests.purposes().any(is_read) {
-                    let ops = vec![(old, FileOpKind::Replace { source: new })];
+                if !requests.has_read_of(old) {
+                    let source = compaction.new_file;
+                    let ops = vec![(old, FileOpKind::Replace { source })];
                     requests.add(Purpose::Compact(CompactionOp::Replace), ops);
                 }
             }
-            Stage::Complete | Stage::Replacing => {}
-            Stage::Replaced if !is_backing_off => {
+            Stage::Replaced if self.backoff_ticks == 0 => {
                 let ops = vec![(old, FileOpKind::SyncDirectory)];
                 requests.add(Purpose::Compact(CompactionOp::SyncDirectory), ops);
             }
-            Stage::Replaced => {}
+            Stage::Copying | Stage::Complete | Stage::Replacing | Stage::Replaced => {}
         }
         false
     }
@@ -283,40 +268,37 @@ impl Compactor {
         if self.is_backing_off() || is_checkpoint_pending || self.compressing.is_some() {
             return None;
         }
+
         // Skip the open segment and the newest closed one.
         let newest_closed = segments.len().checked_sub(2)?;
-        let successors_durable = segments.iter().skip(newest_closed).all(|segment| {
-            let file = segment.file.as_ref();
-            file.is_some_and(|file| file.durable > HEAD_BYTES)
-        });
-        if !successors_durable {
+        if segments
+            .range(newest_closed..)
+            .any(|segment| segment.durable() <= HEAD_BYTES)
+        {
             return None;
         }
+
         let oldest = segments.oldest_index();
         let mut no_longer_sparse = Vec::new();
         let mut sparse = self.sparse.range(..segments[newest_closed].number());
         let index = sparse.find_map(|number| {
-            let index = segments.index_of_file(*number);
-            let segment = index.map(|index| &segments[index]);
-            let Some((index, segment)) = index.zip(segment) else {
+            let index = segments.index_of_file(*number).filter(|index| {
+                segments[*index].alive() > 0 && segments[*index].is_sparse(bytes_max, 1)
+            });
+            let Some(index) = index else {
                 no_longer_sparse.push(*number);
                 return None;
             };
-            if segment.alive() == 0 || !segment.is_sparse(bytes_max, 1) {
-                no_longer_sparse.push(*number);
-                return None;
-            }
-            let factor = if Some(index) == oldest {
-                OLDEST_FACTOR
-            } else {
-                1
-            };
-            let can_start = is_settled(segment) && segment.is_sparse(bytes_max, factor);
-            can_start.then_some(index)
+
+            let segment = &segments[index];
+            let is_oldest = Some(index) == oldest;
+            let factor = if is_oldest { OLDEST_FACTOR } else { 1 };
+            (is_settled(segment) && segment.is_sparse(bytes_max, factor)).then_some(index)
         });
         for number in no_longer_sparse {
             self.sparse.remove(&number);
         }
+
         index.or_else(|| self.sparsest(segments, newest_closed, bytes_max, is_settled))
     }
 
@@ -329,20 +311,19 @@ impl Compactor {
         is_settled: impl Fn(&Segment) -> bool,
     ) -> Option<usize> {
         let free_bytes = self.scarce_free_bytes? + FULL_DISK_FREE_BYTES;
-        let gains = segments
-            .range(..end)
-            .enumerate()
-            .filter_map(|(index, segment)| {
-                let removed = u64::from(segment.removed_bytes());
-                let live_bytes = u64::from(segment.alive_bytes());
-                // Limits and work queues empty the oldest segment anyway.
-                let divisor = if index == 0 { 1 } else { SCARCE_GAIN_DIVISOR };
-                let is_worthwhile = removed > (bytes_max / MIN_GAIN_DIVISOR) as u64
-                    && removed * divisor > live_bytes;
-                let can_start = (1..=free_bytes).contains(&live_bytes) && is_settled(segment);
-                // The gain per byte written, as a fixed-point number with 16 fractional bits.
-                (is_worthwhile && can_start).then(|| ((removed << 16) / live_bytes, index))
-            });
+        let candidates = segments.range(..end).enumerate();
+        let gains = candidates.filter_map(|(index, segment)| {
+            let removed = u64::from(segment.removed_bytes());
+            let live_bytes = u64::from(segment.alive_bytes());
+            // Limits and work queues empty the oldest segment anyway.
+            let divisor = if index == 0 { 1 } else { SCARCE_GAIN_DIVISOR };
+            let is_worthwhile =
+                removed > (bytes_max / MIN_GAIN_DIVISOR) as u64 && removed * divisor > live_bytes;
+            let can_start = (1..=free_bytes).contains(&live_bytes) && is_settled(segment);
+
+            // The gain per byte written, as a fixed-point number with 16 fractional bits.
+            (is_worthwhile && can_start).then(|| ((removed << 16) / live_bytes, index))
+        });
         gains.max().map(|(_, index)| index)
     }
 
@@ -367,22 +348,16 @@ impl Compactor {
             return messages.index_requests.add(old_file, IndexPart::Whole);
         }
         self.sparse.remove(&old_file);
-        let depends_on_old = |index: &usize| {
-            let file = segments[*index].file.as_ref();
-            file.is_some_and(|file| file.removed_in.contains(&old_file))
-        };
-        let older = (0..index).filter(depends_on_old);
-        let older = older.map(|older| segments[older].base..=segments[older + 1].base - 1);
-        let header = SegmentHeader {
-            stream: requests.directory.number,
-            number: old_file,
-            salt,
-            base: segments[index].base,
-            // The timestamps are in the commit records.
-            last_time: 0,
-            previous: segments.previous_of(index),
-            is_compacted: true,
-        };
+
+        let mut older_ranges = Vec::new();
+        for (older, segment) in segments.range(..index).enumerate() {
+            if let Some(file) = &segment.file
+                && file.removed_in.contains(&old_file)
+            {
+                older_ranges.push(segment.base..=segments[older + 1].base - 1);
+            }
+        }
+
         let new_file = names.next_number();
         let compaction = Compaction {
             old_file,
@@ -399,11 +374,22 @@ impl Compactor {
                 next: segments[index].base,
                 last_time: 0,
             },
-            older_ranges: older.collect(),
-            open_file: segments[segments.len() - 1].number(),
+            older_ranges,
+            open_file: segments.open().number(),
             required_changes: 0,
             slice_bytes: length((bytes_max / SLICE_DIVISOR).max(1)),
             stage: Stage::Copying,
+        };
+
+        let header = SegmentHeader {
+            stream: requests.directory.number,
+            number: old_file,
+            salt,
+            base: segments[index].base,
+            // The timestamps are in the commit records.
+            last_time: 0,
+            previous: segments.previous_of(index),
+            is_compacted: true,
         };
         let chunks = vec![Bytes::from(header.to_bytes())];
         // Write the header first, since recovery identifies the file by it. The name must be
@@ -447,14 +433,13 @@ impl Compactor {
         if segment.alive() == 0 {
             return AfterSlice::Abort;
         }
+
         compaction.required_changes = changes;
-        match compaction.copy(slice, segment, states, first_seq) {
-            Some(ops) => AfterSlice::Submit(ops),
-            None => {
-                segment.exclude_from_compaction();
-                AfterSlice::Abort
-            }
-        }
+        let Some(ops) = compaction.copy(slice, segment, states, first_seq) else {
+            segment.exclude_from_compaction();
+            return AfterSlice::Abort;
+        };
+        AfterSlice::Submit(ops)
     }
 
     /// Handles the completed rename. Returns the messages' new offsets.
@@ -474,28 +459,26 @@ impl Compactor {
 
     /// Completes the compaction, once no crash can bring the old file back.
     pub(crate) fn finish(&mut self, segment: &mut Segment) {
-        let open_file = self
-            .current
-            .take()
-            .expect("a compaction is in progress")
-            .open_file;
+        let compaction = self.current.take().expect("a compaction is in progress");
         if let Some(file) = &mut segment.file {
             file.removed_in
-                .retain(|removed_in| *removed_in >= open_file);
+                .retain(|removed_in| *removed_in >= compaction.open_file);
         }
         self.failures = 0;
     }
 
-    /// Aborts the compaction and removes the copy. After a failure, it is retried later.
-    pub(super) fn abort(&mut self, has_failed: bool, leftovers: &mut Leftovers) {
-        let Some(compaction) = self.current.take() else {
-            return;
-        };
-        if has_failed {
-            self.sparse.insert(compaction.old_file);
-            self.back_off();
+    /// Aborts the compaction and removes the copy.
+    pub(super) fn abort(&mut self, leftovers: &mut Leftovers) {
+        if let Some(compaction) = self.current.take() {
+            leftovers.add_stray(compaction.new_file);
         }
-        leftovers.add_stray(compaction.new_file);
+    }
+
+    /// Like [`Compactor::abort`], after a failed operation. The compaction is retried later.
+    pub(super) fn abort_and_back_off(&mut self, leftovers: &mut Leftovers) {
+        self.sparse.extend(self.current_file());
+        self.back_off();
+        self.abort(leftovers);
     }
 
     pub(crate) fn back_off(&mut self) {
@@ -528,57 +511,14 @@ impl Compaction {
         states: &StateLocations,
         first_seq: Sequence,
     ) -> Option<Vec<(FileNumber, FileOpKind)>> {
-        let start = self.write_offset;
         let mut rest = slice;
         let mut out = Vec::new();
         while let Some(bytes) = record::first(rest) {
-            let offset = self.read_offset;
-            let bytes = record::verified(bytes, self.salt, offset)?;
-            let is_kept = match record::parse(bytes)? {
-                Record::Message(message) => {
-                    self.commit.next = self.commit.next.max(message.sequence + 1);
-                    self.commit.last_time = message.time;
-                    let entry = segment.entry(message.sequence);
-                    let is_live = entry.is_some_and(|entry| entry.offset == offset);
-                    if is_live {
-                        let new_offset = start + length(out.len());
-                        self.copied.add(offset, new_offset, length(bytes.len()));
-                    }
-                    is_live
-                }
-                Record::Removed(removed) => {
-                    let removed = self.still_needed(removed, first_seq);
-                    if !removed.is_empty() {
-                        let mut content = Vec::new();
-                        ranges::write(&removed, &mut content);
-                        self.append(&mut out, start, |out| {
-                            record::write(out, &Record::Removed(&content));
-                        });
-                    }
-                    false
-                }
-                // Never copy the value of a removed state. The log can forget a removed state
-                // between two slices, and the copy would then have the value without its removal,
-                // which would resurrect the state.
-                Record::PutState { name, .. } | Record::ChangeState { name, .. } => {
-                    let latest = states.latest(name).filter(|_| !states.is_removed(name));
-                    let is_in_use = latest.is_some_and(|latest| latest <= self.old_file);
-                    self.state_bytes += length(bytes.len()) * u32::from(is_in_use);
-                    is_in_use
-                }
-                Record::RemoveState { name } => states.needs_removal(name, self.old_file),
-                Record::Commit(commit) => {
-                    self.commit = commit;
-                    false
-                }
-                Record::ToErase(_) | Record::Erased => false,
-            };
-            if is_kept {
-                self.append(&mut out, start, |out| out.extend_from_slice(bytes));
-            }
-            rest = rest.get(bytes.len()..)?;
+            self.copy_record(bytes, segment, states, first_seq, &mut out)?;
+            rest = &rest[bytes.len()..];
             self.read_offset += length(bytes.len());
         }
+
         if slice.len() == rest.len() {
             // The next record is longer than a slice.
             let record_len = record::u32_at(rest, 0)?;
@@ -586,19 +526,20 @@ impl Compaction {
                 record_len > length(slice.len()) && record_len <= self.end - self.read_offset;
             return is_plausible.then(|| vec![self.read_next(record_len)]);
         }
+
         let is_last = self.read_offset == self.end;
         if out.is_empty() && !is_last {
             return Some(vec![self.read_next(self.slice_bytes)]);
         }
-        let commit = Commit {
-            start,
-            ..self.commit
-        };
-        self.append(&mut out, start, |out| {
-            record::write(out, &Record::Commit(commit));
+
+        // Each slice becomes one commit batch of the new file.
+        let offset = self.write_offset;
+        self.commit.start = offset;
+        self.append(&mut out, |out| {
+            record::write(out, &Record::Commit(self.commit))
         });
         self.write_offset += length(out.len());
-        let offset = start;
+
         let chunks = vec![Bytes::from(out)];
         let mut ops = vec![
             (self.new_file, FileOpKind::Write { offset, chunks }),
@@ -610,27 +551,86 @@ impl Compaction {
         Some(ops)
     }
 
-    /// Appends a record and its checksum. `out` will be written at offset `start` of the new file.
-    fn append(&self, out: &mut Vec<u8>, start: u32, write: impl FnOnce(&mut Vec<u8>)) {
+    /// Appends what is still needed of the record `bytes`, which is at the read offset, to `out`.
+    /// Returns `None` if the record is damaged.
+    fn copy_record(
+        &mut self,
+        bytes: &[u8],
+        segment: &Segment,
+        states: &StateLocations,
+        first_seq: Sequence,
+        out: &mut Vec<u8>,
+    ) -> Option<()> {
+        let offset = self.read_offset;
+        let is_kept = match record::parse(record::verified(bytes, self.salt, offset)?)? {
+            Record::Message(message) => {
+                self.commit.next = self.commit.next.max(message.sequence + 1);
+                self.commit.last_time = message.time;
+                let entry = segment.entry(message.sequence);
+                let is_live = entry.is_some_and(|entry| entry.offset == offset);
+                if is_live {
+                    let new_offset = self.write_offset + length(out.len());
+                    self.copied.add(offset, new_offset, length(bytes.len()));
+                }
+                is_live
+            }
+            Record::Removed(removed) => {
+                let removed = self.still_needed(removed, first_seq);
+                if !removed.is_empty() {
+                    let content = ranges::encode(&removed);
+                    self.append(out, |out| record::write(out, &Record::Removed(&content)));
+                }
+                false
+            }
+            // Never copy the value of a removed state. The log can forget a removed state between
+            // two slices, and the copy would then have the value without its removal, which would
+            // resurrect the state.
+            Record::PutState { name, .. } | Record::ChangeState { name, .. } => {
+                let is_in_use = !states.is_removed(name)
+                    && states
+                        .latest(name)
+                        .is_some_and(|latest| latest <= self.old_file);
+                self.state_bytes += length(bytes.len()) * u32::from(is_in_use);
+                is_in_use
+            }
+            Record::RemoveState { name } => states.needs_removal(name, self.old_file),
+            Record::Commit(commit) => {
+                self.commit = commit;
+                false
+            }
+            Record::ToErase(_) | Record::Erased => false,
+        };
+
+        if is_kept {
+            self.append(out, |out| out.extend_from_slice(bytes));
+        }
+        Some(())
+    }
+
+    /// Appends a record and its checksum. `out` will be written at the end of the new file.
+    fn append(&self, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
         let position = out.len();
         write(out);
-        record::seal(&mut out[position..], self.salt, start + length(position));
+        let offset = self.write_offset + length(position);
+        record::seal(&mut out[position..], self.salt, offset);
     }
 
     /// Returns the removed sequences, from `first_seq` on, that lie in older segments.
     fn still_needed(&self, removed: &[u8], first_seq: Sequence) -> Vec<RangeInclusive<Sequence>> {
         let mut needed = Vec::new();
         for removed in ranges::read(removed) {
-            let start_index = self
-                .older_ranges
-                .partition_point(|older| older.end() < removed.start());
-            let older = self.older_ranges[start_index..].iter();
-            let older = older.take_while(|older| older.start() <= removed.end());
-            needed.extend(older.filter_map(|older| {
+            let ranges = &self.older_ranges;
+            let first_overlap = ranges.partition_point(|older| older.end() < removed.start());
+            for older in &ranges[first_overlap..] {
+                if older.start() > removed.end() {
+                    break;
+                }
                 let start = *removed.start().max(older.start()).max(&first_seq);
                 let end = *removed.end().min(older.end());
-                (start <= end).then_some(start..=end)
-            }));
+                if start <= end {
+                    needed.push(start..=end);
+                }
+            }
         }
         needed
     }

@@ -9,7 +9,6 @@ use super::requests::{FileOpQueue, Purpose};
 use crate::Sequence;
 use crate::format::file_op::{FileNumber, FileOpKind};
 use crate::messages::Messages;
-use crate::messages::segment::Segment;
 use crate::messages::segments::Segments;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -32,6 +31,14 @@ pub(crate) struct EmptyFiles {
     pub(crate) unexpected: BTreeSet<FileNumber>,
 }
 
+/// A closed file without live messages.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RemovalCandidate {
+    pub(crate) number: FileNumber,
+    /// The number of changes that must be durable first, once the removal is scheduled.
+    pub(crate) required_changes: Option<u64>,
+}
+
 /// Size at which an open segment without messages is replaced by a new file.
 const DRAINED_SEGMENT_BYTES: u32 = 256 << 10;
 
@@ -52,10 +59,8 @@ impl EmptyFiles {
 
     /// The newest empty file before `file`.
     pub(super) fn newest_before(&self, file: FileNumber) -> Option<FileNumber> {
-        self.pending
-            .range(..file)
-            .next_back()
-            .map(|(file, _)| *file)
+        let (newest, _) = self.pending.range(..file).next_back()?;
+        Some(*newest)
     }
 
     /// Whether the open segment is drained (large, but without live messages), and already was at
@@ -67,30 +72,30 @@ impl EmptyFiles {
         drained_at.is_some() && previous == drained_at
     }
 
-    /// Returns the closed files that may be removed next, each with the changes that must be
-    /// durable first. Returns `None` if there are none, or another removal is in flight. Resubmits
-    /// a failed removal.
+    /// Returns the closed files that may be removed next. Returns `None` if there are none, or
+    /// another removal is in flight. Resubmits a failed removal.
     pub(crate) fn candidates(
         &mut self,
         segments: &Segments,
         requests: &mut FileOpQueue,
-    ) -> Option<Vec<(FileNumber, Option<u64>)>> {
+    ) -> Option<Vec<RemovalCandidate>> {
         if !self.failed.is_empty() {
             let failed = std::mem::take(&mut self.failed);
             self.remove(failed, requests);
             return None;
         }
-        let is_removal = |purpose: &Purpose| matches!(purpose, Purpose::Remove(_));
-        if self.pending.is_empty() || requests.purposes().any(is_removal) {
+        if self.pending.is_empty()
+            || requests.has_any(|purpose| matches!(purpose, Purpose::Remove(_)))
+        {
             return None;
         }
-        let open_file = segments.back().map_or(FileNumber(0), Segment::number);
-        Some(
-            self.pending
-                .range(..open_file)
-                .map(|(number, required_changes)| (*number, *required_changes))
-                .collect(),
-        )
+
+        let closed = self.pending.range(..segments.open().number());
+        let candidates = closed.map(|(&number, &required_changes)| RemovalCandidate {
+            number,
+            required_changes,
+        });
+        Some(candidates.collect())
     }
 
     /// Allows `file` to be removed once `changes` changes are durable.
@@ -106,18 +111,17 @@ impl EmptyFiles {
         let Some(first) = numbers.first().copied() else {
             return;
         };
+
+        let mut ops = Vec::with_capacity(numbers.len() + 1);
         for number in &numbers {
             self.pending.remove(number);
-        }
-        let unexpected = &self.unexpected;
-        let ops = numbers.iter().map(|number| {
-            if unexpected.contains(number) {
-                (*number, FileOpKind::Quarantine)
+            if self.unexpected.contains(number) {
+                ops.push((*number, FileOpKind::Quarantine));
             } else {
-                (*number, FileOpKind::Remove)
+                ops.push((*number, FileOpKind::Remove));
             }
-        });
-        let ops = ops.chain([(first, FileOpKind::SyncDirectory)]).collect();
+        }
+        ops.push((first, FileOpKind::SyncDirectory));
         requests.add(Purpose::Remove(numbers), ops);
     }
 }
@@ -138,8 +142,7 @@ impl Files {
         let number = segments[index].number();
         let previous = index
             .checked_sub(1)
-            .and_then(|previous| segments.get(previous));
-        let previous = previous.and_then(|segment| segment.file.as_ref());
+            .and_then(|previous| segments[previous].file.as_ref());
         let gap = previous.map_or(FileNumber(0), |file| file.number)..number;
         previous.is_some_and(|file| file.has_leftovers)
             || self.leftovers.has_stray_in(gap)

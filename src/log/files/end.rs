@@ -21,7 +21,6 @@ use crate::Sequence;
 use crate::format::file_op::{FileNumber, FileOpKind};
 use crate::format::head::{PreviousSegment, SegmentHeader};
 use crate::format::record::{self, COMMIT_BYTES, Record, Salt, length};
-use crate::messages::segment::Segment;
 use crate::messages::segments::Segments;
 use bytes::Bytes;
 
@@ -100,8 +99,7 @@ pub(crate) fn build_mark(
     base: u64,
     last_time: u64,
 ) -> Option<SegmentHeader> {
-    let is_written = |segment: &Segment| segment.file.as_ref().is_some_and(|file| file.durable > 0);
-    let newest = segments.iter().rposition(is_written)?;
+    let newest = segments.iter().rposition(|segment| segment.durable() > 0)?;
     Some(SegmentHeader {
         stream,
         number: FileNumber::END_MARK,
@@ -140,7 +138,7 @@ impl EndMark {
         if !self.is_stopping {
             return;
         }
-        let is_in_flight = requests.purposes().any(|it| matches!(it, Purpose::MarkEnd));
+        let is_in_flight = requests.has_any(|purpose| matches!(purpose, Purpose::MarkEnd));
         if is_in_flight || requests.batch().is_some() || self.failures >= MAX_ATTEMPTS {
             return;
         }
@@ -149,8 +147,10 @@ impl EndMark {
         if writer.has_unsynced_acks() {
             return;
         }
-        let (base, last_time) = writer.durable_end();
-        let Some(mark) = build_mark(requests.directory.number, segments, base, last_time) else {
+
+        let stream = requests.directory.number;
+        let base = writer.durable_next();
+        let Some(mark) = build_mark(stream, segments, base, writer.durable_last_time()) else {
             return;
         };
         // Until the log has durably skipped the lost sequences, the old mark is their only record.
@@ -161,12 +161,16 @@ impl EndMark {
         if previous_mark == Some(mark) {
             return;
         }
+
+        let mut ops = Vec::new();
+        if previous_mark.is_none() {
+            ops.push((FileNumber::END_MARK, FileOpKind::Create));
+        }
         let chunks = vec![mark.to_bytes().into()];
-        let create = previous_mark.is_none().then_some(FileOpKind::Create);
-        let ops = create
-            .into_iter()
-            .chain([FileOpKind::Write { offset: 0, chunks }]);
-        let ops = ops.map(|op| (FileNumber::END_MARK, op));
-        requests.add(Purpose::MarkEnd, ops.collect());
+        ops.push((
+            FileNumber::END_MARK,
+            FileOpKind::Write { offset: 0, chunks },
+        ));
+        requests.add(Purpose::MarkEnd, ops);
     }
 }

@@ -15,9 +15,9 @@
 use super::holes::{Patch, ShortSegment};
 use super::requests::{FileOpQueue, Purpose};
 use crate::Sequence;
-use crate::format::file_op::{FileNumber, FileOpKind};
+use crate::format::file_op::{FileNumber, FileOpKind, FilePosition, FileRange};
 use crate::format::ranges::Ranges;
-use crate::format::record;
+use crate::format::record::{self, Salt};
 use crate::messages::segment::OffsetMap;
 use crate::messages::segments::Segments;
 use std::ops::{Range, RangeInclusive};
@@ -29,8 +29,8 @@ pub(crate) struct Eraser {
     pending: Vec<Erasure>,
     /// The sequences to erase that no commit batch has recorded yet.
     unrecorded: Ranges,
-    /// The file and offset at which the last durable commit batch starts.
-    last_batch: (FileNumber, u32),
+    /// Where the last durable commit batch starts.
+    last_batch: FilePosition,
 }
 
 /// A byte range to overwrite: a removed message's record, or part of a hole.
@@ -44,28 +44,49 @@ pub(crate) struct Erasure {
     patch: Option<Box<Patch>>,
 }
 
+impl Erasure {
+    fn from_patch(file: FileNumber, patch: Patch, required_changes: u64) -> Erasure {
+        Erasure {
+            file,
+            range: patch.range(),
+            required_changes,
+            patch: Some(Box::new(patch)),
+        }
+    }
+
+    fn is_before(&self, position: FilePosition) -> bool {
+        (self.file, self.range.start) < (position.file, position.offset)
+    }
+
+    /// The write that performs the erasure in a segment with this `salt`.
+    fn to_write(&self, salt: Salt) -> FileOpKind {
+        let offset = self.range.start;
+        let bytes = match &self.patch {
+            None => record::erased(self.range.len(), salt, offset),
+            Some(patch) => {
+                let mut bytes = patch.records.clone();
+                record::seal_all(&mut bytes, salt, offset);
+                bytes.extend_from_slice(&patch.trailer);
+                bytes
+            }
+        };
+        let chunks = vec![bytes.into()];
+        FileOpKind::Write { offset, chunks }
+    }
+}
+
 impl Eraser {
     /// Schedules a message to be overwritten once `required_changes` changes are durable.
-    pub(crate) fn add(
-        &mut self,
-        sequence: Sequence,
-        location: (FileNumber, Range<u32>),
-        required_changes: u64,
-    ) {
+    pub(crate) fn add(&mut self, sequence: Sequence, location: FileRange, required_changes: u64) {
         self.unrecorded.add(sequence, sequence);
         self.add_recorded(location, required_changes);
     }
 
     /// Schedules an erasure that is already recorded in the files.
-    pub(crate) fn add_recorded(
-        &mut self,
-        location: (FileNumber, Range<u32>),
-        required_changes: u64,
-    ) {
-        let (file, range) = location;
+    pub(crate) fn add_recorded(&mut self, location: FileRange, required_changes: u64) {
         self.pending.push(Erasure {
-            file,
-            range,
+            file: location.file,
+            range: location.range,
             required_changes,
             patch: None,
         });
@@ -73,14 +94,8 @@ impl Eraser {
 
     /// Schedules a patch to be written once `required_changes` changes are durable.
     pub(crate) fn add_patch(&mut self, file: FileNumber, patch: Patch, required_changes: u64) {
-        let range = patch.range();
-        let patch = Some(Box::new(patch));
-        self.pending.push(Erasure {
-            file,
-            range,
-            required_changes,
-            patch,
-        });
+        self.pending
+            .push(Erasure::from_patch(file, patch, required_changes));
     }
 
     /// Extends each of `segments` to its former length by writing its last byte. This counts as a
@@ -91,25 +106,21 @@ impl Eraser {
             // Not zero, because opening a log removes a file that holds only zeros.
             let padding = vec![u8::MAX];
             let chunks = vec![padding.clone().into()];
-            let create = segment.is_missing.then_some(FileOpKind::Create);
-            let write = [
-                FileOpKind::Write { offset, chunks },
-                FileOpKind::Sync,
-                FileOpKind::SyncDirectory,
-            ];
-            let ops = create.into_iter().chain(write).map(|op| (segment.file, op));
+            let mut ops = Vec::new();
+            if segment.is_missing {
+                ops.push((segment.file, FileOpKind::Create));
+            }
+            ops.push((segment.file, FileOpKind::Write { offset, chunks }));
+            ops.push((segment.file, FileOpKind::Sync));
+            ops.push((segment.file, FileOpKind::SyncDirectory));
+
             let patch = Patch {
                 offset,
                 records: Vec::new(),
                 trailer: padding,
             };
-            let erasure = Erasure {
-                file: segment.file,
-                range: patch.range(),
-                required_changes: 0,
-                patch: Some(Box::new(patch)),
-            };
-            requests.add(Purpose::Erase(vec![erasure]), ops.collect());
+            let erasure = Erasure::from_patch(segment.file, patch, 0);
+            requests.add(Purpose::Erase(vec![erasure]), ops);
         }
     }
 
@@ -140,15 +151,13 @@ impl Eraser {
     /// batch is in flight.
     #[inline]
     pub(crate) fn needs_batch(&self, durable_changes: u64, requests: &FileOpQueue) -> bool {
-        let is_in_last_batch = |erasure: &Erasure| {
-            erasure.required_changes <= durable_changes
-                && (erasure.file, erasure.range.start) >= self.last_batch
-        };
-        self.pending.iter().any(is_in_last_batch) && requests.batch().is_none()
+        self.pending.iter().any(|erasure| {
+            erasure.required_changes <= durable_changes && !erasure.is_before(self.last_batch)
+        }) && requests.batch().is_none()
     }
 
-    pub(crate) fn handle_batch_durable(&mut self, file: FileNumber, start: u32) {
-        self.last_batch = (file, start);
+    pub(crate) fn handle_batch_durable(&mut self, file: FileNumber, offset: u32) {
+        self.last_batch = FilePosition { file, offset };
     }
 
     pub(super) fn retry_later(&mut self, erasures: Vec<Erasure>) {
@@ -162,27 +171,13 @@ impl Eraser {
             if erasure.file != file {
                 return true;
             }
-            let new_offset = copied.new_offset(erasure.range.start);
-            if let Some(new_offset) = new_offset {
-                erasure.range = new_offset..new_offset + (erasure.range.end - erasure.range.start);
-            }
-            new_offset.is_some()
+            let Some(new_offset) = copied.new_offset(erasure.range.start) else {
+                // The copy does not have the record.
+                return false;
+            };
+            erasure.range = new_offset..new_offset + (erasure.range.end - erasure.range.start);
+            true
         });
-    }
-
-    /// Takes the erasures that are due, except those in busy files.
-    fn take_due(
-        &mut self,
-        durable_changes: u64,
-        is_busy: impl Fn(FileNumber) -> bool,
-    ) -> Vec<Erasure> {
-        let last_batch = self.last_batch;
-        let is_due = |erasure: &mut Erasure| {
-            erasure.required_changes <= durable_changes
-                && (erasure.file, erasure.range.start) < last_batch
-                && !is_busy(erasure.file)
-        };
-        self.pending.extract_if(.., is_due).collect()
     }
 
     /// Submits the erasures that are due once `durable_changes` changes are durable, except those
@@ -197,42 +192,36 @@ impl Eraser {
         if self.pending.is_empty() || requests.erasures().next().is_some() {
             return;
         }
-        let mut due = self.take_due(durable_changes, is_busy);
-        let file_of = |erasure: &Erasure| {
-            let segment = &segments[segments.index_of_file(erasure.file)?];
-            segment.file.as_ref()
-        };
+
+        let due = self.pending.extract_if(.., |erasure| {
+            erasure.required_changes <= durable_changes
+                && erasure.is_before(self.last_batch)
+                && !is_busy(erasure.file)
+        });
+        let mut due: Vec<Erasure> = due.collect();
+        let file_of = |erasure: &Erasure| segments.by_file(erasure.file)?.file.as_ref();
         // The data of a failed batch is already gone.
         due.retain(|erasure| {
             file_of(erasure).is_some_and(|file| erasure.range.end <= file.durable)
         });
         due.sort_cold_by_key(|erasure| erasure.file);
+
         let mut ops = Vec::new();
-        for file_erasures in due.chunk_by(|left, right| left.file == right.file) {
-            let number = file_erasures[0].file;
-            let Some(salt) = file_of(&file_erasures[0]).map(|file| file.salt) else {
+        for erasures in due.chunk_by(|left, right| left.file == right.file) {
+            let Some(file) = file_of(&erasures[0]) else {
                 continue;
             };
+
             // Before a patch, a void checkpoint was written, which forces the next start to read
             // all segments. Sync the directory, so that this checkpoint survives any crash that the
             // patch survives.
-            if file_erasures.iter().any(|erasure| erasure.patch.is_some()) {
-                ops.push((number, FileOpKind::SyncDirectory));
+            if erasures.iter().any(|erasure| erasure.patch.is_some()) {
+                ops.push((file.number, FileOpKind::SyncDirectory));
             }
-            for Erasure { range, patch, .. } in file_erasures {
-                let offset = range.start;
-                let bytes = match patch {
-                    None => record::erased((range.end - offset) as usize, salt, offset),
-                    Some(patch) => {
-                        let mut bytes = patch.records.clone();
-                        record::seal_all(&mut bytes, salt, offset);
-                        [bytes, patch.trailer.clone()].concat()
-                    }
-                };
-                let chunks = vec![bytes.into()];
-                ops.push((number, FileOpKind::Write { offset, chunks }));
+            for erasure in erasures {
+                ops.push((file.number, erasure.to_write(file.salt)));
             }
-            ops.push((number, FileOpKind::Sync));
+            ops.push((file.number, FileOpKind::Sync));
         }
         if !ops.is_empty() {
             requests.add(Purpose::Erase(due), ops);

@@ -132,12 +132,12 @@ impl Hole {
         for range in &self.ranges {
             let mut patch = Patch::empty_at(range.start);
             let mut remaining = range.len();
+
             // A record must fill the range exactly or leave space for another record's header. A
             // shorter remainder could never be filled.
-            let fits = |bytes: usize, remaining: usize| {
-                remaining == bytes || remaining >= bytes + record::HEAD_BYTES
-            };
-            while let Some(replacement) = records.next_if(|it| fits(it.bytes(), remaining)) {
+            while let Some(replacement) = records.next_if(|next| {
+                remaining == next.bytes() || remaining >= next.bytes() + record::HEAD_BYTES
+            }) {
                 remaining -= replacement.bytes();
                 match replacement {
                     Replacement::Message(record) => patch.records.extend_from_slice(record),
@@ -148,14 +148,19 @@ impl Hole {
                     }
                 }
             }
-            match filler {
-                _ if remaining == 0 => {}
-                _ if remaining < record::HEAD_BYTES => return None,
-                Filler::Empty => patch.records.extend(record::empty(remaining)),
-                Filler::DamagedMessage => patch.trailer = record::damaged_message(remaining),
-                Filler::Gap => patch.trailer = vec![0; record::HEAD_BYTES],
+
+            if remaining >= record::HEAD_BYTES {
+                match filler {
+                    Filler::Empty => patch.records.extend(record::empty(remaining)),
+                    Filler::DamagedMessage => patch.trailer = record::damaged_message(remaining),
+                    Filler::Gap => patch.trailer = vec![0; record::HEAD_BYTES],
+                }
+            } else if remaining > 0 {
+                return None;
             }
-            patches.extend(Some(patch).filter(|it| !it.range().is_empty()));
+            if !patch.range().is_empty() {
+                patches.push(patch);
+            }
         }
         records.peek().is_none().then_some(patches)
     }
@@ -169,12 +174,18 @@ impl Patch {
             trailer: Vec::new(),
         }
     }
+
     pub(crate) fn range(&self) -> Range<u32> {
         self.offset..self.offset + length(self.records.len() + self.trailer.len())
     }
 }
 
 impl Holes {
+    /// The hole that is being repaired.
+    pub(crate) fn current(&self) -> &Hole {
+        self.queue.front().expect("a hole is being repaired")
+    }
+
     fn reset_progress(&mut self) {
         self.next_unresolved = 0;
         self.replacements = Vec::new();
@@ -189,6 +200,7 @@ impl Holes {
         self.parked.clear();
         self.needs_reopening = true;
     }
+
     /// Dequeues and returns the current hole.
     pub(crate) fn advance(&mut self) -> Hole {
         self.reset_progress();

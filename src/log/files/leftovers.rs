@@ -44,7 +44,8 @@ impl Leftovers {
     pub(super) fn mark_truncated(&mut self, number: FileNumber, segments: &mut Segments) {
         self.tails.remove(&number);
         if let Some(file) = segments.file_mut(number) {
-            (file.has_leftovers, file.allocated) = (false, file.durable);
+            file.has_leftovers = false;
+            file.allocated = file.durable;
         }
     }
 
@@ -59,25 +60,27 @@ impl Leftovers {
         if !self.tails.is_empty() {
             self.truncate_tail(segments, requests);
         }
-        let is_removing = |purpose: &Purpose| matches!(purpose, Purpose::RemoveStrays(_));
+
         if let Some(first) = self.strays.first().copied()
-            && !requests.purposes().any(is_removing)
+            && !requests.has_any(|purpose| matches!(purpose, Purpose::RemoveStrays(_)))
         {
-            let strays = self.strays.iter().take(STRAYS_PER_SYNC);
-            let strays: Vec<FileNumber> = strays.copied().collect();
-            let ops = strays.iter().map(|stray| (*stray, FileOpKind::Remove));
-            let ops = ops.chain([(first, FileOpKind::SyncDirectory)]).collect();
+            let strays: Vec<_> = self.strays.iter().take(STRAYS_PER_SYNC).copied().collect();
+            let ops = strays
+                .iter()
+                .map(|stray| (*stray, FileOpKind::Remove))
+                .chain([(first, FileOpKind::SyncDirectory)])
+                .collect();
             requests.add(Purpose::RemoveStrays(strays), ops);
         }
     }
 
     fn truncate_tail(&mut self, segments: &Segments, requests: &mut FileOpQueue) {
-        let is_truncating = |purpose: &Purpose| matches!(purpose, Purpose::TruncateTail(_));
-        if requests.purposes().any(is_truncating) {
+        if requests.has_any(|purpose| matches!(purpose, Purpose::TruncateTail(_))) {
             return;
         }
+
         while let Some(number) = self.tails.first().copied() {
-            let segment = segments.index_of_file(number).map(|index| &segments[index]);
+            let segment = segments.by_file(number);
             let Some(file) = segment.and_then(|segment| segment.file.as_ref()) else {
                 // The file's first batch failed, so the file is a stray and needs no truncation.
                 self.tails.remove(&number);
@@ -86,11 +89,14 @@ impl Leftovers {
             if requests.batch().is_some_and(|batch| batch.file == number) {
                 return;
             }
+
             let bytes = file.durable;
             let mut ops = vec![(number, FileOpKind::Truncate { bytes })];
             // No fsync is needed for preallocated space, which is harmless if a crash brings it
             // back.
-            ops.extend(file.has_leftovers.then_some((number, FileOpKind::Sync)));
+            if file.has_leftovers {
+                ops.push((number, FileOpKind::Sync));
+            }
             return requests.add(Purpose::TruncateTail(number), ops);
         }
     }

@@ -18,9 +18,8 @@ impl Maintenance<'_> {
     /// Sets the disk space available for new messages.
     pub fn set_free_space(&mut self, free_bytes: u64) {
         if let Some(files) = &mut self.files {
-            files
-                .compactor
-                .set_free_space(free_bytes, self.messages.bytes());
+            let bytes = self.messages.bytes();
+            files.compactor.set_free_space(free_bytes, bytes);
         }
     }
 
@@ -38,12 +37,9 @@ impl Maintenance<'_> {
         let segments = &mut self.messages.segments;
         let states = &mut files.states;
         let compactor = &mut files.compactor;
-        let in_empty_file = states.find_in_empty_file(
-            segments,
-            &files.empty_files,
-            files.checkpoints.state_values.bytes(),
-        );
-        in_empty_file
+        let values_bytes = files.checkpoints.state_values.bytes();
+        states
+            .find_in_empty_file(segments, &files.empty_files, values_bytes)
             .or_else(|| states.find_in_outdated_file(segments, compactor, self.segment_bytes_max))
     }
 

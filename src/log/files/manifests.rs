@@ -15,10 +15,17 @@ use std::collections::BTreeMap;
 pub(crate) struct Manifests {
     /// The last manifest that was added to a batch.
     pub(crate) last_written: Option<Manifest>,
-    /// The files that should exist but are missing, each with the next file that exists.
-    pub(crate) missing: Vec<(FileNumber, FileNumber)>,
+    pub(crate) missing: Vec<MissingFile>,
     /// The inputs of the last manifest. The manifest only changes if these do.
     inputs: Option<ManifestInputs>,
+}
+
+/// A file that should exist, but does not.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MissingFile {
+    pub(crate) number: FileNumber,
+    /// The next file that exists.
+    pub(crate) next_file: FileNumber,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,10 +40,8 @@ struct ManifestInputs {
 impl Manifests {
     /// Whether removing `file` must wait for a new manifest. If so, the next batch includes one.
     pub(crate) fn requires_new_manifest(&mut self, file: FileNumber) -> bool {
-        let status = self
-            .last_written
-            .as_ref()
-            .and_then(|last| last.closed.get(&file));
+        let last = self.last_written.as_ref();
+        let status = last.and_then(|last| last.closed.get(&file));
         let is_needed = status == Some(&SegmentStatus::Needed);
         if is_needed {
             self.inputs = None;
@@ -56,6 +61,7 @@ impl Manifests {
         if segments.len() == 1 && self.last_written.is_none() {
             return None;
         }
+
         let inputs = ManifestInputs {
             open_file,
             segment_count: segments.len(),
@@ -65,12 +71,14 @@ impl Manifests {
         if self.inputs.replace(inputs) == Some(inputs) {
             return None;
         }
+
         let oldest = segments[0].number();
-        self.missing.retain(|(_, next_file)| *next_file >= oldest);
+        self.missing.retain(|missing| missing.next_file >= oldest);
         let mut closed = BTreeMap::new();
-        for (number, next_file) in self.missing.iter().copied() {
+        for &MissingFile { number, next_file } in &self.missing {
             closed.insert(number, SegmentStatus::Missing { next_file });
         }
+
         for segment in segments.range(..inputs.segment_count - 1) {
             let number = segment.number();
             let has_states = inputs.oldest_value.is_some_and(|oldest| oldest <= number);
@@ -83,6 +91,7 @@ impl Manifests {
                 closed.insert(number, status);
             }
         }
+
         let manifest = Manifest {
             file: open_file,
             closed,

@@ -39,7 +39,7 @@ pub(crate) mod holes;
 pub(crate) mod indexing;
 mod leftovers;
 pub(crate) mod maintenance;
-mod manifests;
+pub(crate) mod manifests;
 mod names;
 mod read_ahead;
 pub(crate) mod reading;
@@ -144,15 +144,18 @@ impl Files {
         self.requests.set_next_ticket(next_ticket);
         self.writer.start_after(messages.next, messages.last_time);
         self.index.pin_all();
+
         for segment in messages.segments.iter() {
             if segment.has_tail() {
                 self.leftovers.add_tail(segment.number());
             }
-            match segment.alive() {
-                0 => self.empty_files.add(segment.number()),
-                _ => self.compactor.queue_if_sparse(segment, segment::BYTES_MAX),
+            if segment.alive() == 0 {
+                self.empty_files.add(segment.number());
+            } else {
+                self.compactor.queue_if_sparse(segment, segment::BYTES_MAX);
             }
         }
+
         self.index.recheck(&mut messages.segments);
         if cfg!(debug_assertions) {
             messages.check_invariants();
@@ -176,12 +179,14 @@ impl Files {
         {
             self.writer.mark_written_early(batch);
         }
+
         let Some((purpose, error)) = self.requests.handle_completion(ticket, &result) else {
             return false;
         };
         if self.is_deleted && !matches!(purpose, Purpose::RemoveStream) {
             return false;
         }
+
         self.checkpoints.handle_completion(&purpose, error);
         let segments = &mut messages.segments;
         match (purpose, error) {
@@ -222,22 +227,25 @@ impl Files {
             (Purpose::TruncateTail(_) | Purpose::RemoveStrays(_), Some(_)) => {
                 self.is_backing_off = true
             }
-            (Purpose::Erase(erasures), None) => erasures
-                .iter()
-                .for_each(|erasure| self.compressor.requeue(erasure.file)),
+            (Purpose::Erase(erasures), None) => {
+                for erasure in erasures {
+                    self.compressor.requeue(erasure.file);
+                }
+            }
+            (Purpose::Erase(erasures), Some(_)) => {
+                self.eraser.retry_later(erasures);
+                self.is_backing_off = true;
+            }
             (Purpose::Compress(number), error) => {
                 self.compressor
                     .finish(number, error.is_some(), &mut self.compactor)
             }
             (Purpose::MarkEnd, None) | (Purpose::Checkpoint, _) => {}
             (Purpose::MarkEnd, Some(_)) => self.end_mark.record_failure(),
+
             (Purpose::Compact(op), error) => {
                 let result = error.map_or(result, Err);
                 self.handle_compaction_result(messages, views, op, result, changes);
-            }
-            (Purpose::Erase(erasures), Some(_)) => {
-                self.eraser.retry_later(erasures);
-                self.is_backing_off = true;
             }
             (Purpose::RemoveStream, error) => self.writer.handle_stream_removed(error, changes),
         }
@@ -247,12 +255,24 @@ impl Files {
     /// Submits the removal of the stream's directory once nothing else is in flight, since a late
     /// operation could recreate the directory.
     pub(crate) fn remove_stream(&mut self) {
-        if self.requests.is_idle() && self.writer.error().is_none() {
-            let quarantine = self.is_quarantined.then_some(FileOpKind::QuarantineStream);
-            let ops = quarantine.into_iter().chain([FileOpKind::RemoveStream]);
-            let ops = ops.map(|op| (FileNumber(0), op)).collect();
-            self.requests.add(Purpose::RemoveStream, ops);
+        if !self.requests.is_idle() || self.writer.error().is_some() {
+            return;
         }
+
+        // Both operations ignore the file number.
+        let mut ops = Vec::new();
+        if self.is_quarantined {
+            ops.push((FileNumber(0), FileOpKind::QuarantineStream));
+        }
+        ops.push((FileNumber(0), FileOpKind::RemoveStream));
+        self.requests.add(Purpose::RemoveStream, ops);
+    }
+
+    /// Whether the next start would find damage again.
+    #[inline]
+    pub(crate) fn has_persistent_damage(&self) -> bool {
+        let report = self.damage_report.as_deref();
+        report.is_some_and(DamageReport::is_persistent)
     }
 
     /// Whether failed work is waiting for [`Files::retry`].

@@ -6,7 +6,7 @@
 //! stay cached, unless another reader has used them since. A long replay thus keeps reusing the
 //! same memory, and does not displace what others use.
 //!
-//! Gain: a replay from disk takes about 20 % longer without read-ahead.
+//! Gain: without read-ahead, a replay from disk takes about 20 % longer.
 //!
 //! Invariants:
 //!
@@ -15,14 +15,13 @@
 //! - A read-ahead uses only free cache space, and pins no chunk.
 
 use super::Files;
-use crate::format::file_op::FileNumber;
+use crate::format::file_op::{FileNumber, FilePosition, FileRange};
 use crate::messages::Messages;
 use crate::messages::content::ReadOrigin;
 use crate::messages::index_requests::IndexPart;
 use crate::messages::segments::Segments;
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::ops::Range;
 
 /// Size of one read-ahead. Verifying its checksums takes about 50 µs.
 const READ_BYTES: usize = 512 << 10;
@@ -45,13 +44,18 @@ const ENTERED_MAX: usize = 64;
 /// The state of a log's sequential reads. Allocated only once a reader appears to be sequential.
 #[derive(Debug, Default)]
 pub(super) struct SequentialReads {
-    /// The reads in flight, by file and offset.
-    in_flight: Vec<(FileNumber, u32, ReadOrigin)>,
-    /// The chunks that cursors have entered since the last read-ahead, by file and offset.
-    entered: RefCell<Vec<(FileNumber, u32)>>,
+    in_flight: Vec<InFlightRead>,
+    /// The starts of the chunks that cursors have entered since the last read-ahead.
+    entered: RefCell<Vec<FilePosition>>,
     /// The passed chunks, oldest first. Some may already be evicted.
-    passed: VecDeque<(FileNumber, Range<u32>)>,
+    passed: VecDeque<FileRange>,
     passed_bytes: usize,
+}
+
+#[derive(Debug)]
+struct InFlightRead {
+    start: FilePosition,
+    origin: ReadOrigin,
 }
 
 impl SequentialReads {
@@ -59,46 +63,40 @@ impl SequentialReads {
         !self.in_flight.is_empty()
     }
 
-    pub(super) fn record_read(&mut self, file: FileNumber, start: u32, origin: ReadOrigin) {
-        self.in_flight.push((file, start, origin));
+    pub(super) fn record_read(&mut self, start: FilePosition, origin: ReadOrigin) {
+        self.in_flight.push(InFlightRead { start, origin });
     }
 
     /// Records that a reader has caught up with an in-flight read, and is waiting for it.
-    pub(super) fn record_awaited(&mut self, file: FileNumber, start: u32) {
-        if let Some(position) = self.position_of(file, start) {
-            self.in_flight[position].2 = ReadOrigin::Sequential;
+    pub(super) fn record_awaited(&mut self, start: FilePosition) {
+        if let Some(read) = self.in_flight.iter_mut().find(|read| read.start == start) {
+            read.origin = ReadOrigin::Sequential;
         }
     }
 
     /// Records a completed read. Returns `None` if it was not part of a replay.
-    pub(super) fn finish_read(&mut self, file: FileNumber, start: u32) -> Option<ReadOrigin> {
-        let position = self.position_of(file, start)?;
-        Some(self.in_flight.swap_remove(position).2)
+    pub(super) fn finish_read(&mut self, start: FilePosition) -> Option<ReadOrigin> {
+        let index = self.in_flight.iter().position(|read| read.start == start)?;
+        Some(self.in_flight.swap_remove(index).origin)
     }
 
-    fn position_of(&self, file: FileNumber, start: u32) -> Option<usize> {
-        self.in_flight
-            .iter()
-            .position(|read| (read.0, read.1) == (file, start))
-    }
-
-    fn take_excess_passed(&mut self) -> Option<(FileNumber, Range<u32>)> {
+    fn take_excess_passed(&mut self) -> Option<FileRange> {
         if self.passed_bytes <= PASSED_BYTES_MAX {
             return None;
         }
         let oldest = self.passed.pop_front()?;
-        self.passed_bytes -= oldest.1.len();
+        self.passed_bytes -= oldest.range.len();
         Some(oldest)
     }
 }
 
 impl Files {
-    /// Records that a cursor has entered the chunk that starts at `start`.
-    pub(crate) fn record_entered(&self, file: FileNumber, start: u32) {
+    /// Records that a cursor has entered the chunk that starts at `offset`.
+    pub(crate) fn record_entered(&self, file: FileNumber, offset: u32) {
         if let Some(sequential_reads) = &self.cache.sequential_reads {
             let mut entered = sequential_reads.entered.borrow_mut();
             if entered.len() < ENTERED_MAX {
-                entered.push((file, start));
+                entered.push(FilePosition { file, offset });
             }
         }
     }
@@ -107,11 +105,11 @@ impl Files {
     #[inline]
     pub(crate) fn read_ahead(&mut self, messages: &mut Messages) {
         while let Some(sequential_reads) = &mut self.cache.sequential_reads
-            && let Some((file, start)) = sequential_reads.entered.get_mut().pop()
+            && let Some(start) = sequential_reads.entered.get_mut().pop()
         {
-            if let Some(index) = messages.segments.index_of_file(file) {
-                self.evict_passed(&mut messages.segments, index, start);
-                self.submit_read_ahead(messages, index, start);
+            if let Some(index) = messages.segments.index_of_file(start.file) {
+                self.evict_passed(&mut messages.segments, index, start.offset);
+                self.submit_read_ahead(messages, index, start.offset);
             }
         }
     }
@@ -119,13 +117,13 @@ impl Files {
     fn evict_passed(&mut self, segments: &mut Segments, index: usize, start: u32) {
         let segment = &segments[index];
         if let Some(sequential_reads) = &mut self.cache.sequential_reads
-            && let Some(passed) = segment.content.mark_previous_passed(start)
+            && let Some(range) = segment.content.mark_previous_passed(start)
         {
-            sequential_reads.passed_bytes += passed.len();
-            sequential_reads
-                .passed
-                .push_back((segment.number(), passed));
+            let file = segment.number();
+            sequential_reads.passed_bytes += range.len();
+            sequential_reads.passed.push_back(FileRange { file, range });
         }
+
         while let Some(sequential_reads) = &mut self.cache.sequential_reads
             && let Some(chunk) = sequential_reads.take_excess_passed()
         {
@@ -150,26 +148,27 @@ impl Files {
                 break;
             }
             if segment.is_evicted() {
-                messages
-                    .index_requests
-                    .add(segment.number(), IndexPart::Whole);
+                let number = segment.number();
+                messages.index_requests.add(number, IndexPart::Whole);
                 break;
             }
+
             let Some(offset) = segment.first_record_from(position) else {
                 index += 1;
                 position = 0;
                 continue;
             };
-            position = match segment.content.end_of_chunk(offset) {
-                Some(end) => end,
-                None => {
-                    let range = segment.read_range(offset, READ_BYTES);
-                    // Stop if the read would exceed the budget.
-                    (range.len() <= bytes_max).then_some(())?;
-                    self.reader()
-                        .submit_read(segment, range, ReadOrigin::ReadAhead)?
-                        .end
+
+            // Skip a cached chunk, or read the next one if that stays within the budget.
+            position = if let Some(end) = segment.content.end_of_chunk(offset) {
+                end
+            } else {
+                let range = segment.read_range(offset, READ_BYTES);
+                if range.len() > bytes_max {
+                    break;
                 }
+                let origin = ReadOrigin::ReadAhead;
+                self.reader().submit_read(segment, range, origin)?.end
             };
             bytes_ahead += (position - offset) as usize;
         }

@@ -8,11 +8,10 @@ use super::cache::Cache;
 use super::compaction::Compactor;
 use super::holes::{Hole, HoleContent, Holes};
 use super::requests::{FileOpQueue, Purpose};
-use crate::format::file_op::{FileNumber, FileOpKind, FileResult};
+use crate::format::file_op::{FileNumber, FileOpKind, FilePosition, FileResult};
 use crate::format::record;
 use crate::messages::Messages;
 use crate::messages::content::{CHUNK_BYTES, ReadOrigin, Usage};
-use crate::messages::index_requests::IndexPart;
 use crate::messages::segment::{Entry, Segment};
 use crate::messages::segments::Segments;
 use crate::report::DamageReport;
@@ -25,9 +24,9 @@ use std::ops::{Range, RangeInclusive};
 #[derive(Debug, Default)]
 pub(crate) struct ReadState {
     /// Where the last read ended.
-    last_end: Option<(FileNumber, u32)>,
-    /// Number of failed reads per file and offset since the last `Log::retry`.
-    failed: BTreeMap<(FileNumber, u32), u32>,
+    last_end: Option<FilePosition>,
+    /// Number of failed reads per position since the last `Log::retry`.
+    failed: BTreeMap<FilePosition, u32>,
     damaged: BTreeSet<Sequence>,
     /// The range of damaged messages not yet reported to the owner.
     unreported: Option<RangeInclusive<Sequence>>,
@@ -51,7 +50,8 @@ impl ReadState {
     }
 
     fn failures(&self, file: FileNumber, offset: u32) -> u32 {
-        self.failed.get(&(file, offset)).copied().unwrap_or(0)
+        let position = FilePosition { file, offset };
+        self.failed.get(&position).copied().unwrap_or(0)
     }
 
     /// Whether the next read at this offset must wait for `Log::retry`.
@@ -77,27 +77,24 @@ pub(crate) fn lookup<'a>(
     sequence: Sequence,
     count_hit: bool,
 ) -> Lookup<'a> {
-    let Some(segment) = messages
-        .segments
-        .index_of(sequence)
-        .map(|index| &messages.segments[index])
-    else {
+    let Some(segment) = messages.segments.by_sequence(sequence) else {
         return Lookup::NotFound;
     };
+
     let entry = match (segment.entry(sequence), &mut files) {
         (Some(entry), Some(files)) if entry.is_lost() => {
             return files.reader().read_lost(segment.number(), sequence, entry);
         }
         (Some(entry), _) => entry,
         (None, Some(_)) if segment.contains(sequence) => {
-            let part = segment
-                .block_for(sequence)
-                .map_or(IndexPart::Whole, IndexPart::Block);
+            // The entry is evicted.
+            let part = segment.index_part_for(sequence);
             messages.index_requests.add(segment.number(), part);
             return Lookup::Reading;
         }
         (None, _) => return Lookup::NotFound,
     };
+
     segment.usage.set(Usage::Used);
     match (segment.read(entry), files) {
         (Some(message), Some(files)) if count_hit => {
@@ -147,40 +144,26 @@ impl Files {
     /// Clears the damage of a message whose record was repaired.
     pub(crate) fn clear_damage(&mut self, hole: &Hole, segments: &mut Segments) {
         self.reads.damaged.remove(&hole.sequences.start);
-        let Some(index) = segments.index_of_file(hole.file) else {
-            return;
-        };
-        if let Some(chunk) = segments[index].content.drop_chunk(hole.ranges[0].start) {
+        if let Some(segment) = segments.by_file_mut(hole.file)
+            && let Some(chunk) = segment.content.drop_chunk(hole.ranges[0].start)
+        {
             self.cache.remove_chunk(hole.file, chunk);
         }
     }
 }
 
 impl Reader<'_> {
-    /// Chooses how much to read from `offset`. A sequential reader gets a whole chunk. A reader
-    /// counts as sequential if the preceding chunk is cached, or if little was skipped since the
-    /// last read.
-    fn read_size(&self, segment: &Segment, offset: u32) -> (usize, ReadOrigin) {
-        if self.reads.failures(segment.number(), offset) > 0 {
-            // A bad block may follow the message, so read only the message.
-            return (0, ReadOrigin::Random);
+    /// Whether the reader of the record at `offset` counts as sequential: little was skipped since
+    /// the last read, or the preceding chunk is cached.
+    fn is_sequential(&self, segment: &Segment, offset: u32) -> bool {
+        if let Some(last_end) = self.reads.last_end
+            && last_end.file == segment.number()
+            && let Some(skipped) = offset.checked_sub(last_end.offset)
+            && (skipped as usize) < CHUNK_BYTES / 4
+        {
+            return true;
         }
-        let last_end = self
-            .reads
-            .last_end
-            .filter(|(file, _)| *file == segment.number());
-        let skipped = last_end.and_then(|(_, end)| offset.checked_sub(end));
-        let is_near = skipped.is_some_and(|bytes| (bytes as usize) < CHUNK_BYTES / 4);
-        if is_near || segment.content.has_chunk_before(offset) {
-            (
-                self.cache
-                    .read_ahead_budget
-                    .clamp(RANDOM_READ_BYTES, CHUNK_BYTES),
-                ReadOrigin::Sequential,
-            )
-        } else {
-            (RANDOM_READ_BYTES, ReadOrigin::Random)
-        }
+        segment.content.has_chunk_before(offset)
     }
 
     /// Handles a lookup of a message whose record is missing from the segment.
@@ -214,7 +197,17 @@ impl Reader<'_> {
         if self.reads.is_damaged(sequence) {
             return self.damaged_lookup();
         }
-        let (bytes_max, origin) = self.read_size(segment, offset);
+
+        let (bytes_max, origin) = if self.reads.failures(segment.number(), offset) > 0 {
+            // A bad block may follow the message, so read only the message.
+            (0, ReadOrigin::Random)
+        } else if self.is_sequential(segment, offset) {
+            let budget = self.cache.read_ahead_budget;
+            let bytes_max = budget.clamp(RANDOM_READ_BYTES, CHUNK_BYTES);
+            (bytes_max, ReadOrigin::Sequential)
+        } else {
+            (RANDOM_READ_BYTES, ReadOrigin::Random)
+        };
         self.submit_read(segment, segment.read_range(offset, bytes_max), origin);
         Lookup::Reading
     }
@@ -227,27 +220,29 @@ impl Reader<'_> {
         mut range: Range<u32>,
         origin: ReadOrigin,
     ) -> Option<Range<u32>> {
-        let number = segment.number();
+        let file = segment.number();
         let offset = range.start;
         let has_failed = match origin {
-            ReadOrigin::ReadAhead => self.reads.failures(number, offset) > 0,
+            ReadOrigin::ReadAhead => self.reads.failures(file, offset) > 0,
             ReadOrigin::Random | ReadOrigin::Sequential => {
-                self.reads.attempts_exhausted(number, offset)
+                self.reads.attempts_exhausted(file, offset)
             }
         };
-        if has_failed || self.compactor.is_replacing(number) {
+        if has_failed || self.compactor.is_replacing(file) {
             return None;
         }
+
+        // Join a read in flight, or stop before it. Chunks must not overlap.
+        let at = |offset| FilePosition { file, offset };
         for purpose in self.requests.purposes() {
-            if let Purpose::Read(file, in_flight) = purpose
-                && *file == number
+            if let Purpose::Read(number, in_flight) = purpose
+                && *number == file
             {
                 if in_flight.contains(&offset) {
-                    if let (Some(sequential_reads), false) = (
-                        &mut self.cache.sequential_reads,
-                        origin == ReadOrigin::ReadAhead,
-                    ) {
-                        sequential_reads.record_awaited(number, in_flight.start);
+                    if origin != ReadOrigin::ReadAhead
+                        && let Some(sequential_reads) = &mut self.cache.sequential_reads
+                    {
+                        sequential_reads.record_awaited(at(in_flight.start));
                     }
                     return Some(in_flight.clone());
                 }
@@ -256,89 +251,97 @@ impl Reader<'_> {
                 }
             }
         }
-        let op = FileOpKind::Read {
-            offset,
-            bytes: range.end - offset,
-        };
+
         self.cache.read_ahead_budget = self.cache.read_ahead_budget.saturating_sub(range.len());
-        self.reads.last_end = Some((number, range.end));
+        self.reads.last_end = Some(at(range.end));
         if origin != ReadOrigin::Random {
             let sequential_reads = self.cache.sequential_reads.get_or_insert_default();
-            sequential_reads.record_read(number, offset, origin);
+            sequential_reads.record_read(at(offset), origin);
         }
-        let purpose = Purpose::Read(number, range.clone());
-        self.requests.add(purpose, vec![(number, op)]);
+
+        let bytes = range.end - offset;
+        let ops = vec![(file, FileOpKind::Read { offset, bytes })];
+        self.requests.add(Purpose::Read(file, range.clone()), ops);
         Some(range)
     }
 
     pub(super) fn finish_read(
         &mut self,
         segments: &mut Segments,
-        number: FileNumber,
+        file: FileNumber,
         range: Range<u32>,
         result: FileResult,
     ) {
+        let offset = range.start;
+        let start = FilePosition { file, offset };
         let sequential_reads = self.cache.sequential_reads.as_mut();
         let origin = sequential_reads
-            .and_then(|sequential_reads| sequential_reads.finish_read(number, range.start));
-        let origin = origin.unwrap_or(ReadOrigin::Random);
-        let index = segments.index_of_file(number);
-        let Some(segment) = index.and_then(|index| segments.get_mut(index)) else {
+            .and_then(|reads| reads.finish_read(start))
+            .unwrap_or(ReadOrigin::Random);
+
+        let Some(segment) = segments.by_file_mut(file) else {
             return;
         };
-        let expected_len = (range.end - range.start) as usize;
-        let messages = segment.messages_in(range.start, expected_len);
         let Ok(bytes) = result else {
             // The caller will retry.
             if origin != ReadOrigin::ReadAhead {
-                *self.reads.failed.entry((number, range.start)).or_default() += 1;
+                *self.reads.failed.entry(start).or_default() += 1;
             }
             return;
         };
-        self.reads.failed.remove(&(number, range.start));
-        let bytes = zero_padded(bytes, expected_len);
-        let mut patched = None;
-        for (sequence, entry) in messages {
-            let start = (entry.offset - range.start) as usize;
-            if let Some(rest) = bytes.get(start..)
-                && !segment.is_intact(entry, rest)
-            {
-                // Zero the header, so that the bytes are never parsed as a record.
-                let patched = patched.get_or_insert_with(|| bytes.to_vec());
-                patched[start..]
-                    .iter_mut()
-                    .take(record::HEAD_BYTES)
-                    .for_each(|byte| *byte = 0);
-                self.record_damage(number, sequence, entry);
-            }
-        }
-        let bytes = patched.map_or(bytes, Bytes::from);
-        segment.content.insert(range.start, bytes, origin);
-        self.cache.add_read(number, range);
+        self.reads.failed.remove(&start);
+
+        let bytes = self.verify_messages(segment, offset, zero_padded(bytes, range.len()));
+        segment.content.insert(offset, bytes, origin);
+        self.cache.add_read(file, range);
         if origin != ReadOrigin::ReadAhead {
             segment.usage.set(Usage::Awaited);
             self.cache.record_miss();
         }
     }
 
+    /// Records the damaged messages in `bytes`, which were read at `offset`. Returns the bytes with
+    /// the headers of those messages zeroed, so that they are never parsed as records.
+    fn verify_messages(&mut self, segment: &Segment, offset: u32, bytes: Bytes) -> Bytes {
+        let mut patched = None;
+        for (sequence, entry) in segment.messages_in(offset, bytes.len()) {
+            let start = (entry.offset - offset) as usize;
+            if let Some(rest) = bytes.get(start..)
+                && !segment.is_intact(entry, rest)
+            {
+                let header = start..start + rest.len().min(record::HEAD_BYTES);
+                patched.get_or_insert_with(|| bytes.to_vec())[header].fill(0);
+                self.record_damage(segment.number(), sequence, entry);
+            }
+        }
+        patched.map_or(bytes, Bytes::from)
+    }
+
     fn record_damage(&mut self, file: FileNumber, sequence: Sequence, entry: &Entry) {
         if !self.reads.damaged.insert(sequence) {
             return;
         }
+
         let bytes = entry.record_bytes();
         self.holes.losses_are_listed = false;
-        // Only reopening the log can find where a lost entry's record was.
-        // A hole is a damaged byte range that a replica can repair.
-        self.holes.needs_reopening |= entry.is_lost();
-        self.holes.queue.extend((!entry.is_lost()).then(|| Hole {
-            file,
-            ranges: std::iter::once(entry.offset..entry.offset + record::length(bytes)).collect(),
-            sequences: sequence..sequence + 1,
-            content: HoleContent::Indexed { time: entry.time },
-        }));
+        if entry.is_lost() {
+            // Only reopening the log can find where a lost entry's record was.
+            self.holes.needs_reopening = true;
+        } else {
+            // A hole is a damaged byte range that a replica can repair.
+            let range = entry.offset..entry.offset + record::length(bytes);
+            self.holes.queue.push_back(Hole {
+                file,
+                ranges: vec![range],
+                sequences: sequence..sequence + 1,
+                content: HoleContent::Indexed { time: entry.time },
+            });
+        }
+
         let unreported = self.reads.unreported.take().unwrap_or(sequence..=sequence);
         self.reads.unreported =
             Some(sequence.min(*unreported.start())..=sequence.max(*unreported.end()));
+
         let report = self.report.get_or_insert_default();
         report.lost.push(sequence..=sequence);
         match report.damaged.last_mut() {

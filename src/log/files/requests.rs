@@ -103,8 +103,7 @@ impl FileOpQueue {
     }
 
     pub(super) fn add_index_op(&mut self, file: FileNumber, index_op: IndexOp, kind: FileOpKind) {
-        let index_op = Purpose::Index(file, index_op);
-        self.add(index_op, vec![(file, kind)]);
+        self.add(Purpose::Index(file, index_op), vec![(file, kind)]);
     }
 
     /// Continues after the tickets that recovery used.
@@ -125,6 +124,7 @@ impl FileOpQueue {
                 | Purpose::Checkpoint
         );
         let is_append = purpose.batch().is_some();
+
         for (file, kind) in ops {
             let ticket = Ticket(self.next_ticket);
             self.next_ticket += 1;
@@ -140,6 +140,7 @@ impl FileOpQueue {
                 marks_progress: false,
             });
         }
+
         self.chains.push(Chain {
             tickets: first..=last,
             purpose,
@@ -161,22 +162,35 @@ impl FileOpQueue {
         self.chains.iter().map(|chain| &chain.purpose)
     }
 
+    /// Whether the purpose of any chain in flight satisfies `predicate`.
+    pub(super) fn has_any(&self, predicate: impl Fn(&Purpose) -> bool) -> bool {
+        self.purposes().any(predicate)
+    }
+
+    /// Whether a read of records from `file` is in flight.
+    pub(super) fn has_read_of(&self, file: FileNumber) -> bool {
+        self.has_any(|purpose| matches!(purpose, Purpose::Read(number, _) if *number == file))
+    }
+
     /// Records a result. If it completes its chain, returns the chain's purpose and first error.
     pub(crate) fn handle_completion(
         &mut self,
         ticket: Ticket,
         result: &FileResult,
     ) -> Option<(Purpose, Option<FileError>)> {
-        let mut chains = self.chains.iter();
-        let index = chains.position(|chain| *chain.tickets.start() == ticket);
-        let index =
-            index.expect("each operation has one result, and linked operations complete in order");
+        let index = self
+            .chains
+            .iter()
+            .position(|chain| *chain.tickets.start() == ticket)
+            .expect("each operation has one result, and linked operations complete in order");
+
         let chain = &mut self.chains[index];
         chain.error = chain.error.or_else(|| result.as_ref().err().copied());
         if ticket != *chain.tickets.end() {
             chain.tickets = Ticket(ticket.0 + 1)..=*chain.tickets.end();
             return None;
         }
+
         let Chain { purpose, error, .. } = self.chains.swap_remove(index);
         Some((purpose, error))
     }

@@ -61,28 +61,26 @@ impl Files {
     /// Continues the current compaction, or starts one.
     pub(crate) fn compact(&mut self, messages: &Messages, bytes_max: usize) {
         let durable_changes = self.writer.durable();
+        let views = &self.files_in_views;
         let leftovers = &mut self.leftovers;
-        if !self.compactor.advance(
-            durable_changes,
-            &self.files_in_views,
-            leftovers,
-            &mut self.requests,
-        ) {
+        let requests = &mut self.requests;
+        let may_start = self
+            .compactor
+            .advance(durable_changes, views, leftovers, requests);
+        if !may_start {
             return;
         }
+
+        let segments = &messages.segments;
         let is_checkpoint_pending = self.checkpoints.is_pending();
         let (compactor, users) = self.compactor_and_users();
-        let is_settled = |segment: &Segment| users.is_settled(segment);
-        if let Some(index) = compactor.choose(
-            &messages.segments,
-            bytes_max,
-            is_checkpoint_pending,
-            is_settled,
-        ) {
-            let names = &mut self.names;
+        let chosen = compactor.choose(segments, bytes_max, is_checkpoint_pending, |segment| {
+            users.is_settled(segment)
+        });
+        if let Some(index) = chosen {
             let requests = &mut self.requests;
             self.compactor
-                .start(messages, index, bytes_max, names, requests);
+                .start(messages, index, bytes_max, &mut self.names, requests);
         }
     }
 
@@ -100,23 +98,20 @@ impl Files {
         let file = compactor
             .current_file()
             .expect("a compaction is in progress");
-        let Some(index) = messages.segments.index_of_file(file) else {
-            // The segment is gone. `false`: this is not a failure, so there is no backoff.
-            return compactor.abort(false, &mut self.leftovers);
+        let Some(segment) = messages.segments.by_file_mut(file) else {
+            return compactor.abort(&mut self.leftovers);
         };
-        let segment = &mut messages.segments[index];
+
         match (op, result) {
             (CompactionOp::Slice, Ok(slice)) => {
                 match compactor.finish_slice(segment, &slice, &self.states, changes, first_seq) {
-                    AfterSlice::Submit(ops) => self
-                        .requests
-                        .add(Purpose::Compact(CompactionOp::Slice), ops),
+                    AfterSlice::Submit(ops) => self.requests.add(Purpose::Compact(op), ops),
                     AfterSlice::Wait => {}
-                    AfterSlice::Abort => compactor.abort(false, &mut self.leftovers),
+                    AfterSlice::Abort => compactor.abort(&mut self.leftovers),
                 }
             }
             (CompactionOp::Slice | CompactionOp::Replace, Err(_)) => {
-                compactor.abort(true, &mut self.leftovers)
+                compactor.abort_and_back_off(&mut self.leftovers);
             }
             (CompactionOp::Replace, Ok(_)) => {
                 let copied = compactor.finish_replacing(segment, &mut self.states);
@@ -142,6 +137,7 @@ impl Files {
         let Some(segment) = self.compressor.next_due(segments) else {
             return;
         };
+
         let (compactor, users) = self.compactor_and_users();
         if users.is_settled(segment) && compactor.can_compress(segment.content.end()) {
             self.compressor

@@ -86,7 +86,7 @@ impl DiskSpace {
     /// Updates one WAL's surplus from `old` to `new` bytes.
     pub fn update_wal_surplus(&self, old: u64, new: u64) {
         if old != new {
-            (self.wal_surplus).fetch_add(new.wrapping_sub(old), Relaxed);
+            self.wal_surplus.fetch_add(new.wrapping_sub(old), Relaxed);
         }
     }
 

@@ -36,11 +36,18 @@ pub(crate) struct StateLocations {
     folded: BTreeMap<FileNumber, FileNumber>,
     /// The bytes needed to rewrite all states.
     bytes: u64,
-    /// Removals that are not yet durable, each with its change number.
-    pending_removals: VecDeque<(u64, Box<[u8]>)>,
+    /// Removals that are not yet durable, oldest first.
+    pending_removals: VecDeque<PendingRemoval>,
     /// Bytes of state values and changes in each compacted file, and their total.
     compacted_bytes: BTreeMap<FileNumber, u32>,
     compacted_bytes_total: u64,
+}
+
+#[derive(Debug)]
+struct PendingRemoval {
+    /// The number of the change that removed the state.
+    change: u64,
+    name: Box<[u8]>,
 }
 
 /// The memory for a removed state whose name has the maximum length.
@@ -85,11 +92,13 @@ impl StateLocations {
                 out.extend([file.0, *bytes].into_iter().flat_map(u32::to_le_bytes));
             }
         });
+
         for (file, oldest) in &self.folded {
             add_field(out, |out| {
                 out.extend([file.0, oldest.0].map(u32::to_le_bytes).as_flattened())
             });
         }
+
         for (_, name) in self.values.iter().chain(&self.removals) {
             let state = &self.by_name[name];
             add_field(out, |out| {
@@ -115,6 +124,7 @@ impl StateLocations {
                 states.add_compacted_bytes(file, u32_at(compacted, 4)?);
             }
         }
+
         while !rest.is_empty() {
             let field = next_field(&mut rest)?;
             // An 8-byte field is a file with folded removals. A state has 17 fixed bytes, followed
@@ -124,6 +134,7 @@ impl StateLocations {
                 states.folded.insert(file, oldest);
                 continue;
             }
+
             let (fields, name) = field.split_at_checked(17)?;
             let state = StateLocation {
                 latest: FileNumber(u32_at(fields, 0)?),
@@ -134,14 +145,11 @@ impl StateLocations {
             };
             states.untrack(name);
             if !state.is_removed || state.oldest < state.latest {
-                states.bytes += state.bytes;
-                states.by_name.insert(name.into(), state);
-                states
-                    .ordered_set_for(state)
-                    .insert((state.latest, name.into()));
+                states.track(name, state);
                 states.handle_removal_durable(name);
             }
         }
+
         Some(states)
     }
 
@@ -153,21 +161,11 @@ impl StateLocations {
     /// Records which file a state record is in.
     pub(crate) fn track_record(&mut self, record: &Record<'_>, file: FileNumber) {
         match record {
-            Record::PutState { name, value } => self.put(name, value, file),
-            Record::RemoveState { name } => self.remove(name, file),
+            Record::PutState { name, value } => self.set(name, Some(value), file),
+            Record::RemoveState { name } if self.by_name.contains_key(*name) => {
+                self.set(name, None, file)
+            }
             _ => {}
-        }
-    }
-
-    /// Registers a record with a state's complete value.
-    fn put(&mut self, name: &[u8], value: &[u8], file: FileNumber) {
-        self.set(name, Some(value), file);
-    }
-
-    /// Registers a record that removes a state.
-    fn remove(&mut self, name: &[u8], file: FileNumber) {
-        if self.by_name.contains_key(name) {
-            self.set(name, None, file);
         }
     }
 
@@ -189,7 +187,7 @@ impl StateLocations {
     /// removed until the log's owner has rewritten or removed the state.
     pub(crate) fn track_lost(&mut self, name: &[u8], file: FileNumber) {
         if self.latest(name).is_none() || self.is_removed(name) {
-            self.put(name, b"", file);
+            self.set(name, Some(b""), file);
         }
     }
 
@@ -212,39 +210,40 @@ impl StateLocations {
         {
             return Some(RemovalBlocker::Folded);
         }
+
         self.folded
             .retain(|latest, oldest| any_file_exists(*oldest..*latest));
-        loop {
-            let (latest, name) = self
-                .removals
-                .first()
-                .filter(|(latest, _)| *latest <= file)?;
+
+        // Forget each removal in this file or before it, unless an older file may have a value.
+        while let Some((latest, name)) = self.removals.first()
+            && *latest <= file
+        {
             let name = name.clone();
             if any_file_exists(self.by_name.get(&name)?.oldest..*latest) {
                 return Some(RemovalBlocker::Removal(name));
             }
             self.untrack(&name);
         }
+        None
     }
 
     /// The state with the oldest value, if that is in `file` or before it.
     fn oldest_value_up_to(&self, file: FileNumber) -> Option<&[u8]> {
-        let first = self.values.first().filter(|(latest, _)| *latest <= file);
-        first.map(|(_, name)| &**name)
+        let (latest, name) = self.values.first()?;
+        (*latest <= file).then_some(name)
     }
 
     /// Records that the first `changes` changes are durable.
     pub(super) fn mark_durable(&mut self, changes: u64) {
-        while let Some((change, _)) = self.pending_removals.front()
-            && *change <= changes
-            && let Some((change, name)) = self.pending_removals.pop_front()
+        while let Some(removal) = self
+            .pending_removals
+            .pop_front_if(|removal| removal.change <= changes)
         {
-            if self
-                .by_name
-                .get(&name)
-                .is_some_and(|state| state.removed_by == change)
+            // The state may have been created or removed again since.
+            if let Some(state) = self.by_name.get(&removal.name)
+                && state.removed_by == removal.change
             {
-                self.handle_removal_durable(&name);
+                self.handle_removal_durable(&removal.name);
             }
         }
     }
@@ -252,14 +251,10 @@ impl StateLocations {
     /// Handles a removal that has become durable. A state that was created and removed within one
     /// file is forgotten. Any other removal is folded if too many are tracked.
     pub(crate) fn handle_removal_durable(&mut self, name: &[u8]) {
-        let Some(state) = self
-            .by_name
-            .get(name)
-            .copied()
-            .filter(|location| location.is_removed)
-        else {
+        let Some(&state) = self.by_name.get(name).filter(|state| state.is_removed) else {
             return;
         };
+
         if state.oldest < state.latest {
             if self.removals.len() <= REMOVALS_MAX {
                 return;
@@ -283,10 +278,7 @@ impl StateLocations {
         if !self.by_name.contains_key(name) {
             self.set(name, None, file);
         }
-        let state = self
-            .by_name
-            .get_mut(name)
-            .expect("the state is tracked at this point");
+        let state = self.by_name.get_mut(name).expect("the state is tracked");
         state.oldest = state.oldest.min(oldest);
     }
 
@@ -310,8 +302,10 @@ impl StateLocations {
 
     /// The oldest compacted file with states, if most state bytes in compacted files are obsolete.
     fn outdated_compacted_file(&self) -> Option<FileNumber> {
-        let oldest = self.compacted_bytes.keys().next().copied();
-        oldest.filter(|_| self.compacted_bytes_total > 2 * self.bytes)
+        if self.compacted_bytes_total <= 2 * self.bytes {
+            return None;
+        }
+        self.compacted_bytes.keys().next().copied()
     }
 
     /// Sets a state's location. A `value` of `None` means that it was removed.
@@ -323,9 +317,14 @@ impl StateLocations {
             removed_by: 0,
             bytes: (STATE_OVERHEAD_BYTES + name.len() + value.map_or(0, <[u8]>::len)) as u64,
         };
+        self.track(name, state);
+    }
+
+    fn track(&mut self, name: &[u8], state: StateLocation) {
         self.bytes += state.bytes;
         self.by_name.insert(name.into(), state);
-        self.ordered_set_for(state).insert((file, name.into()));
+        self.ordered_set_for(state)
+            .insert((state.latest, name.into()));
     }
 
     fn untrack(&mut self, name: &[u8]) -> Option<StateLocation> {
@@ -348,7 +347,9 @@ impl StateLocations {
     pub(crate) fn record_removal_change(&mut self, name: &[u8], change: u64) {
         if let Some(state) = self.by_name.get_mut(name) {
             state.removed_by = change;
-            self.pending_removals.push_back((change, name.into()));
+            let name = name.into();
+            self.pending_removals
+                .push_back(PendingRemoval { change, name });
         }
     }
 
@@ -365,10 +366,11 @@ impl StateLocations {
             if let Some(name) = self.oldest_value_up_to(compacted) {
                 return Some(name.into());
             }
+
             let bytes = self.take_compacted_bytes(compacted);
-            if let Some(index) = segments.index_of_file(compacted) {
-                segments[index].discount_other_bytes(bytes);
-                compactor.queue_if_sparse(&segments[index], bytes_max);
+            if let Some(segment) = segments.by_file_mut(compacted) {
+                segment.discount_other_bytes(bytes);
+                compactor.queue_if_sparse(segment, bytes_max);
             }
         }
     }
@@ -388,12 +390,13 @@ impl StateLocations {
         let open_file = segments.back()?.number();
         let newest_empty = empty_files.newest_before(open_file)?;
         let name = self.oldest_value_up_to(newest_empty)?;
+
         let mut pinned_bytes = 0;
         for number in empty_files.files_in(self.latest(name)?..open_file) {
-            if let Some(index) = segments.index_of_file(number)
-                && segments[index].alive() == 0
+            if let Some(segment) = segments.by_file(number)
+                && segment.alive() == 0
             {
-                pinned_bytes += u64::from(segments[index].content.end());
+                pinned_bytes += u64::from(segment.content.end());
             }
             if pinned_bytes > 2 * self.bytes.max(bytes_with_changes) {
                 return Some(name.into());
@@ -418,21 +421,26 @@ mod tests {
     #[test]
     fn a_file_is_held_by_the_latest_value() {
         let mut states = StateLocations::default();
-        states.put(b"a", b"", FileNumber(1));
+        states.set(b"a", Some(b""), FileNumber(1));
         assert_eq!(held(&mut states, 0, &[]), None);
         // Any file after the value may hold changes to it.
         assert_eq!(held(&mut states, 2, &[1, 2]), Some(RemovalBlocker::Value));
-        states.put(b"a", b"", FileNumber(3));
+        states.set(b"a", Some(b""), FileNumber(3));
         assert_eq!(held(&mut states, 2, &[1, 2]), None);
     }
 
     #[test]
     fn a_removal_is_kept_while_an_older_file_has_the_value() {
         let mut states = StateLocations::default();
-        states.put(b"a", b"", FileNumber(1));
-        states.put(b"a", b"", FileNumber(2));
-        states.remove(b"a", FileNumber(3));
-        states.remove(b"never there", FileNumber(3));
+        states.set(b"a", Some(b""), FileNumber(1));
+        states.set(b"a", Some(b""), FileNumber(2));
+        states.track_record(&Record::RemoveState { name: b"a" }, FileNumber(3));
+        states.track_record(
+            &Record::RemoveState {
+                name: b"never there",
+            },
+            FileNumber(3),
+        );
         assert_eq!(
             held(&mut states, 3, &[1, 3]),
             Some(RemovalBlocker::Removal((*b"a").into()))

@@ -3,9 +3,8 @@
 use super::Files;
 use crate::Sequence;
 use crate::format::file_op::{FileNumber, StreamDirectory};
-use crate::messages::segment::{Entry, Segment};
+use crate::messages::segment::Segment;
 use crate::messages::segments::Segments;
-use crate::report::DamageReport;
 use std::sync::Arc;
 
 /// The status of a log's files. A memory log has nothing to report.
@@ -41,29 +40,23 @@ impl FileStatus<'_> {
     /// Whether this message cannot be read for now: its reads have failed too often, or it is
     /// damaged and its repair is stalled.
     pub fn is_unreadable(self, sequence: Sequence) -> bool {
-        if self
-            .files
-            .is_some_and(|files| files.holes.is_stalled && files.reads.is_damaged(sequence))
-        {
+        let Some(files) = self.files else {
+            return false;
+        };
+        if files.holes.is_stalled && files.reads.is_damaged(sequence) {
             return true;
         }
         if !self.has_failed_reads() {
             return false;
         }
-        let segment = self
-            .segments
-            .index_of(sequence)
-            .map(|index| &self.segments[index]);
-        let Some((files, segment)) = self.files.zip(segment) else {
+
+        let Some(segment) = self.segments.by_sequence(sequence) else {
             return false;
         };
-        let has_failed = |entry: &Entry| {
-            files
-                .reads
-                .attempts_exhausted(segment.number(), entry.offset)
-        };
-        segment.entry(sequence).is_some_and(has_failed)
-            || files.index.is_unreadable(segment.number()) && segment.contains(sequence)
+        let number = segment.number();
+        let entry = segment.entry(sequence);
+        entry.is_some_and(|entry| files.reads.attempts_exhausted(number, entry.offset))
+            || files.index.is_unreadable(number) && segment.contains(sequence)
     }
 
     /// Whether a read has found this message damaged.
@@ -85,8 +78,7 @@ impl FileStatus<'_> {
 
     /// Whether the next start would find damage again.
     pub fn has_persistent_damage(self) -> bool {
-        let report = self.files.and_then(|files| files.damage_report.as_deref());
-        report.is_some_and(DamageReport::is_persistent)
+        self.files.is_some_and(Files::has_persistent_damage)
     }
 
     /// Whether any removed messages still have to be overwritten.

@@ -55,10 +55,16 @@ struct View {
     selection: Option<Box<[Sequence]>>,
     /// Copies of the records of retained messages.
     copies: BTreeMap<Sequence, Box<[u8]>>,
-    /// The runs of retained messages, keyed by file and first sequence.
-    runs: BTreeMap<(FileNumber, Sequence), Run>,
+    /// The runs of retained messages.
+    runs: BTreeMap<RunStart, Run>,
     retained_bytes: usize,
     window: Window,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RunStart {
+    file: FileNumber,
+    first: Sequence,
 }
 
 /// Messages with consecutive sequences in one file.
@@ -155,10 +161,8 @@ impl<'a> LogViews<'a> {
 
     /// The memory that a view retains.
     pub fn retained_bytes(&self, id: ViewId) -> usize {
-        self.views
-            .open
-            .get(&id)
-            .map_or(0, |view| view.retained_bytes)
+        let view = self.views.open.get(&id);
+        view.map_or(0, |view| view.retained_bytes)
     }
 
     /// The first message that the view has not passed yet.
@@ -166,10 +170,12 @@ impl<'a> LogViews<'a> {
         let Some(view) = self.views.open.get(&id) else {
             return ViewItem::Lost;
         };
+
+        let first_run = view.runs.keys().next();
         let candidates = [
             self.messages.first_in(view.next, view.last),
             view.copies.keys().next().copied(),
-            (view.runs.keys().next()).map(|(_, first)| view.next.max(*first)),
+            first_run.map(|start| view.next.max(start.first)),
         ];
         let next = candidates.into_iter().flatten().min();
         next.map_or(ViewItem::End, ViewItem::Message)
@@ -181,23 +187,30 @@ impl<'a> LogViews<'a> {
             // `true`: count this as a cache hit.
             return lookup(self.messages, self.files, sequence, true);
         }
+
         let view = self.views.open.get_mut(&id).expect("the view is open");
         if view.copies.contains_key(&sequence) {
             return parse_message(Some(&*view.copies[&sequence]));
         }
+
         let oldest = view.runs.iter_mut().next();
-        let Some(((number, _), run)) = oldest.filter(|((_, first), _)| *first <= sequence) else {
+        let Some((start, run)) = oldest.filter(|(start, _)| start.first <= sequence) else {
             assert!(view.selection.is_some(), "the message is kept");
             return Lookup::NotFound;
         };
+
+        let number = start.file;
         let files = self.files.expect("only files have runs");
-        let index = self.messages.segments.index_of_file(*number);
-        let file = index.and_then(|index| self.messages.segments[index].file.as_ref());
-        let number = *number;
-        let file = file.expect("a file is not removed while a view has a run in it");
+        let file = self
+            .messages
+            .segments
+            .by_file(number)
+            .and_then(|segment| segment.file.as_ref())
+            .expect("a file is not removed while a view has a run in it");
         if files.compactor.is_replacing(number) {
             return Lookup::Reading;
         }
+
         match view.window.search(number, file.durable, run, sequence) {
             WindowSearch::Found => view.window.message_at(run.offset, file.salt),
             WindowSearch::Damaged => Lookup::Damaged,
@@ -223,6 +236,7 @@ impl<'a> LogViews<'a> {
         let view = self.views.open.get_mut(&id).expect("the view is open");
         assert!(view.next <= sequence, "a view goes forward");
         view.next = sequence + 1;
+
         if let Some(copy) = view.copies.remove(&sequence) {
             view.retained_bytes -= RETAINED_OVERHEAD_BYTES + copy.len();
         } else if let Some(run) = view.runs.first_entry()
@@ -254,10 +268,8 @@ impl Views {
     /// The memory that all views retain.
     #[inline]
     pub(crate) fn bytes(&self) -> u64 {
-        self.open
-            .values()
-            .map(|view| view.retained_bytes as u64)
-            .sum()
+        let views = self.open.values();
+        views.map(|view| view.retained_bytes as u64).sum()
     }
 
     /// Lets the views retain a message of `segment` that is about to be removed.
@@ -268,11 +280,16 @@ impl Views {
             if view.will_read(sequence) {
                 view.retain_message(segment, sequence);
             }
+
             if view.selection.is_none() {
                 return view.retained_bytes <= RETAINED_BYTES_MAX;
             }
+
+            // Views of selected messages share one limit.
             let fits = shared_bytes + view.retained_bytes <= RETAINED_BYTES_MAX;
-            shared_bytes += if fits { view.retained_bytes } else { 0 };
+            if fits {
+                shared_bytes += view.retained_bytes;
+            }
             fits
         });
     }
@@ -282,16 +299,18 @@ impl Views {
         self.open.values().filter_map(|view| {
             let first = view.runs.keys().next()?;
             let last = view.runs.keys().next_back()?;
-            Some(first.0..=last.0)
+            Some(first.file..=last.file)
         })
     }
 
     /// Updates the offsets after `file` was compacted.
     pub(super) fn handle_file_replaced(&mut self, file: FileNumber, copied: &OffsetMap) {
+        let start = |first| RunStart { file, first };
         for view in self.open.values_mut() {
-            for (_, run) in view.runs.range_mut((file, 0)..=(file, Sequence::MAX)) {
+            for (_, run) in view.runs.range_mut(start(0)..=start(Sequence::MAX)) {
+                // The copy was complete before the message was removed.
                 let new_offset = copied.new_offset(run.offset);
-                run.offset = new_offset.expect("the compacted copy was complete before the message was removed, so it has the message");
+                run.offset = new_offset.expect("the compacted copy has the message");
             }
             if view.window.file == file {
                 view.window.bytes = Bytes::new();
@@ -312,11 +331,10 @@ impl Views {
         window.is_read_in_flight = false;
         window.has_failed = result.is_err();
         if let Ok(bytes) = result {
-            // Bytes missing from the file count as damaged.
-            let bytes = zero_padded(bytes, range.len());
             window.file = file;
             window.start = range.start;
-            window.bytes = bytes;
+            // Bytes missing from the file count as damaged.
+            window.bytes = zero_padded(bytes, range.len());
         }
     }
 
@@ -334,36 +352,43 @@ impl Views {
 impl View {
     /// Whether the view includes this message and has not passed it yet.
     fn will_read(&self, sequence: Sequence) -> bool {
-        let is_selected = |selection: &[Sequence]| selection.binary_search(&sequence).is_ok();
+        let selection = self.selection.as_deref();
         (self.next..=self.last).contains(&sequence)
-            && self.selection.as_deref().is_none_or(is_selected)
+            && selection.is_none_or(|selection| selection.binary_search(&sequence).is_ok())
     }
 
     fn retain_message(&mut self, segment: &Segment, sequence: Sequence) {
         let Some(entry) = segment.indexed_entry(sequence) else {
             return;
         };
-        let offset = entry.offset;
-        let bytes = entry.record_bytes();
-        let file = segment.file.as_ref().filter(|_| !entry.is_lost());
+        if entry.is_lost() {
+            // An empty copy reads as damaged.
+            return self.retain_copy(sequence, &[]);
+        }
+
         // Copy a record that is not durable, because a failed batch moves such records and drops
         // removed ones.
-        let Some(file) = file.filter(|file| offset + length(bytes) <= file.durable) else {
-            let copy = segment.content.get(offset, bytes);
-            let copy = copy.filter(|_| !entry.is_lost()).unwrap_or_default();
-            self.retained_bytes += RETAINED_OVERHEAD_BYTES + copy.len();
-            self.copies.insert(sequence, copy.into());
-            return;
-        };
-        let key = (file.number, sequence);
-        match self.runs.range_mut((file.number, 0)..key).next_back() {
+        let offset = entry.offset;
+        if offset + length(entry.record_bytes()) > segment.durable() {
+            let record = segment.content.get(offset, entry.record_bytes());
+            return self.retain_copy(sequence, record.unwrap_or_default());
+        }
+
+        let file = segment.number();
+        let start = |first| RunStart { file, first };
+        match self.runs.range_mut(start(0)..start(sequence)).next_back() {
             Some((_, run)) if run.last + 1 == sequence => run.last = sequence,
             _ => {
                 let last = sequence;
-                self.runs.insert(key, Run { last, offset });
+                self.runs.insert(start(sequence), Run { last, offset });
                 self.retained_bytes += RETAINED_OVERHEAD_BYTES;
             }
         }
+    }
+
+    fn retain_copy(&mut self, sequence: Sequence, record: &[u8]) {
+        self.retained_bytes += RETAINED_OVERHEAD_BYTES + record.len();
+        self.copies.insert(sequence, record.into());
     }
 }
 
@@ -382,30 +407,37 @@ impl Window {
             if remaining < head_bytes {
                 return WindowSearch::Damaged;
             }
-            let rest = self.bytes_from(run.offset).filter(|_| self.file == file);
-            let Some((record_len, found_sequence)) = rest.and_then(record::peek) else {
+            if self.file != file {
+                return WindowSearch::NeedsRead(head_bytes);
+            }
+
+            let rest = self.bytes_from(run.offset);
+            let Some(head) = record::peek(rest) else {
                 return WindowSearch::NeedsRead(head_bytes);
             };
-            if !(head_bytes..=remaining).contains(&record_len) || found_sequence > Some(sequence) {
+            if !(head_bytes..=remaining).contains(&head.bytes) || head.sequence > Some(sequence) {
                 return WindowSearch::Damaged;
             }
-            if found_sequence == Some(sequence) {
-                return match rest.and_then(record::first) {
+            if head.sequence == Some(sequence) {
+                return match record::first(rest) {
                     Some(_) => WindowSearch::Found,
-                    None => WindowSearch::NeedsRead(record_len),
+                    None => WindowSearch::NeedsRead(head.bytes),
                 };
             }
-            run.offset += record_len;
+            run.offset += head.bytes;
         }
     }
 
     fn message_at(&self, offset: u32, salt: Salt) -> Lookup<'_> {
-        let rest = self.bytes_from(offset).unwrap_or_default();
-        parse_message(record::verified(rest, salt, offset))
+        parse_message(record::verified(self.bytes_from(offset), salt, offset))
     }
 
-    fn bytes_from(&self, offset: u32) -> Option<&[u8]> {
-        self.bytes.get(offset.checked_sub(self.start)? as usize..)
+    /// The window's bytes from the file offset `offset` on. Empty if that lies outside the window.
+    fn bytes_from(&self, offset: u32) -> &[u8] {
+        let start = offset.checked_sub(self.start);
+        start
+            .and_then(|start| self.bytes.get(start as usize..))
+            .unwrap_or_default()
     }
 }
 

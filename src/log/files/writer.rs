@@ -71,8 +71,7 @@ pub(crate) struct CommitWriter {
     durable: u64,
     durable_next: Sequence,
     durable_last_time: u64,
-    /// The change count and next sequence of a batch that is acknowledged but not durable.
-    early_ack: Option<(u64, Sequence)>,
+    early_ack: Option<EarlyAck>,
     /// Number of batches since the log was opened.
     batch_count: u32,
     /// Number of consecutive failed batches.
@@ -80,6 +79,13 @@ pub(crate) struct CommitWriter {
     error: Option<FileError>,
     /// Messages removed since the last batch.
     pub(crate) removed: Ranges,
+}
+
+/// The end of a batch that is acknowledged but not durable.
+#[derive(Clone, Copy, Debug)]
+struct EarlyAck {
+    changes: u64,
+    next: Sequence,
 }
 
 /// Whether a batch ends with an fsync.
@@ -129,7 +135,7 @@ impl CommitWriter {
     /// batch.
     #[inline]
     pub(crate) fn acked(&self) -> u64 {
-        self.early_ack.map_or(self.durable, |(changes, _)| changes)
+        self.early_ack.map_or(self.durable, |ack| ack.changes)
     }
 
     pub(crate) fn has_unsynced_acks(&self) -> bool {
@@ -153,9 +159,14 @@ impl CommitWriter {
         self.is_flush_requested |= self.error.take().is_some();
     }
 
-    /// The next sequence and the last message's time, as of the durable changes.
-    pub(crate) fn durable_end(&self) -> (Sequence, u64) {
-        (self.durable_next, self.durable_last_time)
+    /// The next sequence, as of the durable changes.
+    pub(crate) fn durable_next(&self) -> Sequence {
+        self.durable_next
+    }
+
+    /// The last message's time, as of the durable changes.
+    pub(super) fn durable_last_time(&self) -> u64 {
+        self.durable_last_time
     }
 
     /// Starts from files that contain all sequences before `next`.
@@ -195,12 +206,16 @@ impl CommitWriter {
 
     /// The change count at which a message is durable. `None` if it is not in any batch yet.
     pub(crate) fn changes_for(&self, sequence: Sequence, requests: &FileOpQueue) -> Option<u64> {
-        match (self.early_ack, requests.batch()) {
-            _ if sequence < self.durable_next => Some(self.durable),
-            (Some((changes, next)), _) if sequence < next => Some(changes),
-            (_, Some(batch)) if sequence < batch.next => Some(batch.changes),
-            _ => None,
+        if sequence < self.durable_next {
+            return Some(self.durable);
         }
+        if let Some(ack) = self.early_ack
+            && sequence < ack.next
+        {
+            return Some(ack.changes);
+        }
+        let batch = requests.batch()?;
+        (sequence < batch.next).then_some(batch.changes)
     }
 
     /// Returns the kind of batch to start now, if any. `is_truncating` means that a checkpoint is
@@ -215,11 +230,13 @@ impl CommitWriter {
         if !self.is_flush_requested || self.is_paused || self.error.is_some() || is_truncating {
             return None;
         }
+
         assert!(self.batched_changes <= changes, "positions ascend");
         let Some(in_flight) = requests.batch() else {
             self.is_flush_requested = false;
             return (self.submitted_changes < changes).then_some(BatchKind::Synced);
         };
+
         // Leave the flush requested, so that a synced batch follows as soon as possible.
         let can_ack_early = self.is_write_acked
             && self.allows_early_ack
@@ -260,75 +277,60 @@ impl CommitWriter {
         let next = messages.next;
         let last_time = messages.last_time;
         self.is_batch_acked_early &= next - self.durable_next <= EARLY_BATCH_SEQUENCES_MAX;
+
         let previous = messages.segments.previous_of(messages.segments.len() - 1);
-        let segment = messages
-            .segments
-            .back_mut()
-            .expect("a log always has an open segment");
-        let file = segment
-            .file
-            .as_ref()
-            .expect("every segment of a file log has a file");
+        let segment = messages.segments.open_mut();
+        let file = segment.file.as_ref().expect("the log uses file storage");
+        let number = file.number;
         let start = file.durable.max(HEAD_BYTES);
         assert!(
             kind == BatchKind::Unsynced || start == file.submitted,
             "the synced batch before is durable"
         );
         let mut offset = self.unsynced_end.unwrap_or(file.submitted);
-        let closed_chunk = segment.append_record(&Record::Commit(Commit {
+
+        // End the batch, and collect everything that is not written yet.
+        let commit = Commit {
             start,
             first: first_seq,
             next,
             last_time,
-        }));
+        };
+        if let Some(closed_chunk) = segment.append_record(&Record::Commit(commit)) {
+            cache.add_written(number, closed_chunk);
+        }
         let end = segment.content.end();
         segment.content.seal();
         let mut chunks = segment.content.bytes_from(offset);
-        let base = segment.base;
-        let file = segment
-            .file
-            .as_mut()
-            .expect("every segment of a file log has a file");
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
         assert_eq!(bytes, (end - offset) as usize, "a batch is whole in memory");
-        let number = file.number;
-        if let Some(closed_chunk) = closed_chunk {
-            cache.add_written(number, closed_chunk);
-        }
+
+        // A segment's first batch also creates the file, and writes its header.
+        let file = segment.file.as_mut().expect("the log uses file storage");
         let mut ops = Vec::with_capacity(2);
         if file.durable == 0 {
             let header = SegmentHeader {
                 stream: requests.directory.number,
                 number,
                 salt: file.salt,
-                base,
+                base: segment.base,
                 last_time: self.durable_last_time,
                 previous,
                 is_compacted: false,
             };
             chunks.insert(0, Bytes::from(header.to_bytes()));
             offset = 0;
-            ops.extend([
-                (number, FileOpKind::Create),
-                (number, FileOpKind::SyncDirectory),
-            ]);
+            ops.push((number, FileOpKind::Create));
+            ops.push((number, FileOpKind::SyncDirectory));
         }
+
         if end > file.allocated {
-            let target_bytes = if self.batch_count < PREALLOC_BATCHES {
-                0
-            } else if self.allows_early_ack {
-                end
-            } else {
-                (end / 2).min((end - start).saturating_mul(PREALLOC_BATCHES))
-            };
-            let prealloc_bytes = target_bytes
-                .min(PREALLOC_BYTES_MAX)
-                .max(end / PREALLOC_DIVISOR);
-            file.allocated = (end + prealloc_bytes).next_multiple_of(PREALLOC_UNIT);
+            file.allocated = self.preallocated_length(start, end);
             let bytes = file.allocated;
             ops.push((number, FileOpKind::Allocate { bytes }));
         }
         ops.push((number, FileOpKind::Write { offset, chunks }));
+
         let batch = CommitBatch {
             file: number,
             start,
@@ -349,6 +351,21 @@ impl CommitWriter {
         requests.add(purpose, ops);
     }
 
+    /// The length to allocate for a file that the batch at `start..end` has outgrown.
+    fn preallocated_length(&self, start: u32, end: u32) -> u32 {
+        let target_bytes = if self.batch_count < PREALLOC_BATCHES {
+            0
+        } else if self.allows_early_ack {
+            end
+        } else {
+            (end / 2).min((end - start).saturating_mul(PREALLOC_BATCHES))
+        };
+        let tail_bytes = target_bytes
+            .min(PREALLOC_BYTES_MAX)
+            .max(end / PREALLOC_DIVISOR);
+        (end + tail_bytes).next_multiple_of(PREALLOC_UNIT)
+    }
+
     /// Records that a batch is in the page cache, and may be acknowledged before its fsync.
     pub(super) fn mark_written_early(&mut self, batch: &CommitBatch) {
         // An unsynced batch can complete after the preceding fsync has failed.
@@ -359,7 +376,9 @@ impl CommitWriter {
             self.is_batch_acked_early,
             "the batch need not wait for its flush"
         );
-        self.early_ack = Some((batch.changes, batch.next));
+
+        let CommitBatch { changes, next, .. } = *batch;
+        self.early_ack = Some(EarlyAck { changes, next });
         self.is_write_acked = true;
     }
 
@@ -375,17 +394,20 @@ impl CommitWriter {
         assert!(self.durable <= batch.changes, "positions ascend");
         assert!(self.durable_next <= batch.next, "sequences ascend");
         self.durable = batch.changes;
-        let has_later_acks = self.acked() > batch.changes;
-        assert!(
-            !has_later_acks || self.unsynced_end.is_some(),
-            "only unsynced batches are answered beyond it"
-        );
-        self.early_ack = self.early_ack.filter(|_| has_later_acks);
         self.durable_next = batch.next;
         self.durable_last_time = batch.last_time;
-        (self.failures, self.batch_count) = (0, self.batch_count.saturating_add(1));
-        let file = segments.file_mut(batch.file);
-        let file = file.expect("a segment stays while its batch is in flight");
+        self.failures = 0;
+        self.batch_count = self.batch_count.saturating_add(1);
+
+        self.early_ack.take_if(|ack| ack.changes <= batch.changes);
+        assert!(
+            self.early_ack.is_none() || self.unsynced_end.is_some(),
+            "only unsynced batches are answered beyond it"
+        );
+
+        let file = segments
+            .file_mut(batch.file)
+            .expect("a segment stays while its batch is in flight");
         assert_eq!(
             file.durable.max(HEAD_BYTES),
             batch.start,
@@ -399,6 +421,7 @@ impl CommitWriter {
         self.failures += 1;
         // A first failure may be specific to one file, so it is not reported yet.
         self.error = (self.failures > 1).then_some(error);
+
         self.is_flush_requested = true;
         self.requires_sync = true;
         self.submitted_changes = self.durable;
@@ -410,10 +433,10 @@ impl CommitWriter {
     pub(crate) fn check_invariants(&self, changes: u64, next: Sequence) {
         let Self {
             submitted_changes,
-            batched_changes: batched,
+            batched_changes,
             durable,
             durable_next,
-            early_ack: acked,
+            early_ack,
             // No invariants are checked for these.
             is_flush_requested: _,
             is_paused: _,
@@ -428,8 +451,9 @@ impl CommitWriter {
             error: _,
             removed: _,
         } = self;
+
         assert!(
-            submitted_changes <= batched && *durable.max(batched) <= changes,
+            submitted_changes <= batched_changes && *durable.max(batched_changes) <= changes,
             "no later change counts as written"
         );
         assert!(
@@ -437,7 +461,7 @@ impl CommitWriter {
             "no durable sequence is given out again"
         );
         assert!(
-            acked.is_none_or(|ack| ack.0 <= changes && ack.1 <= next),
+            early_ack.is_none_or(|ack| ack.changes <= changes && ack.next <= next),
             "no answered change is taken back"
         );
     }

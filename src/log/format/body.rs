@@ -43,6 +43,7 @@ impl BodyWriter {
         let start = self.buffer.len();
         self.buffer.extend([0; PART_HEADER_BYTES]);
         write(&mut self.buffer);
+
         let (part_header, part) = self.buffer[start..].split_at_mut(PART_HEADER_BYTES);
         part_header[..4].copy_from_slice(&length(part.len()).to_le_bytes());
         self.crc = checksum(self.crc, &part_header[..4], part);
@@ -62,7 +63,11 @@ impl BodyWriter {
     /// Takes the buffered bytes, with their file offset. `None` if the file would be too long.
     pub(crate) fn take(&mut self) -> Option<(u32, Bytes)> {
         let offset = u32::try_from(self.taken_bytes).ok()?;
-        self.taken_bytes = Some(self.bytes()).filter(|bytes| *bytes <= CHECKPOINT_BYTES_MAX)?;
+        if self.bytes() > CHECKPOINT_BYTES_MAX {
+            return None;
+        }
+
+        self.taken_bytes = self.bytes();
         Some((offset, std::mem::take(&mut self.buffer).into()))
     }
 }
@@ -120,14 +125,15 @@ impl BodyReader {
 
     /// Reads the head at the start of the file. `stream` is the stream's number.
     pub(crate) fn read_head(&mut self, stream: u64) -> Result<Checkpoint, BodyReadError> {
-        let start = self.peek(Checkpoint::PREFIX_BYTES)?;
-        let bytes = Checkpoint::head_bytes(start).min(self.file_bytes.into());
-        let bytes = self.peek(bytes)?;
-        let head = Checkpoint::from_bytes(bytes, stream).ok_or(BodyReadError::Invalid)?;
-        let crc = bytes.last_chunk().ok_or(BodyReadError::Invalid)?;
-        let head_len = bytes.len();
-        self.crc = u32::from_le_bytes(*crc);
-        self.buffer.advance(head_len);
+        let prefix = self.peek(Checkpoint::PREFIX_BYTES)?;
+        let head_bytes = Checkpoint::head_bytes(prefix).min(self.file_bytes.into());
+        let encoded = self.peek(head_bytes)?;
+        let head = Checkpoint::from_bytes(encoded, stream).ok_or(BodyReadError::Invalid)?;
+
+        // The head's checksum seeds that of the first part.
+        let crc = u32::from_le_bytes(*encoded.last_chunk().ok_or(BodyReadError::Invalid)?);
+        self.buffer.advance(encoded.len());
+        self.crc = crc;
         Ok(head)
     }
 
@@ -143,11 +149,13 @@ impl BodyReader {
         if u32_at(framed, 4) != Some(crc) {
             return Err(BodyReadError::Invalid);
         }
+
         self.crc = crc;
         self.buffer.advance(PART_HEADER_BYTES);
         Ok(self.buffer.split_to(part_len as usize))
     }
 
+    /// The next `bytes` of the file, without consuming them.
     fn peek(&self, bytes: u64) -> Result<&[u8], BodyReadError> {
         let remaining = self.file_bytes.saturating_sub(self.read_bytes);
         match u32::try_from(bytes.saturating_sub(self.buffer.len() as u64)) {

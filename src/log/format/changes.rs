@@ -42,13 +42,7 @@ const REMOVE_STATE: u8 = 7;
 impl<'a> Change<'a> {
     /// Builds the change that appends `stored`. `None` if its subject is invalid.
     pub(crate) fn from_stored(stored: &Stored<'a>) -> Option<Change<'a>> {
-        let message = NewMessage {
-            subject: Subject::new(stored.subject)?,
-            headers: stored.headers(),
-            payload: stored.payload(),
-            time: stored.time,
-        };
-        Some(Change::Append(stored.sequence, message))
+        Some(Change::Append(stored.sequence, stored.to_message()?))
     }
 
     /// An upper bound on the bytes that [`Change::write`] appends.
@@ -96,17 +90,9 @@ impl<'a> Change<'a> {
     /// Decodes the first change in `rest`. `None` if it is malformed or out of range.
     #[inline]
     pub fn read(rest: &mut &'a [u8]) -> Option<Change<'a>> {
-        let take_sequence = |rest: &mut &[u8]| {
-            rest.take_varint()
-                .filter(|append_seq| *append_seq < SEQUENCE_MAX)
-        };
-        let take_name = |rest: &mut &'a [u8]| {
-            let take_name = rest.take_string();
-            take_name.filter(|take_name| (1..=usize::from(u16::MAX)).contains(&take_name.len()))
-        };
         Some(match rest.take_byte()? {
             APPEND => {
-                let append_seq = take_sequence(rest)?;
+                let sequence = take_sequence(rest)?;
                 let message = NewMessage {
                     time: u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?),
                     subject: Subject::new(take_name(rest)?)?,
@@ -114,7 +100,10 @@ impl<'a> Change<'a> {
                     payload: rest.take_string()?,
                 };
                 let bytes = message.headers.len() + message.payload.len();
-                (bytes <= MESSAGE_BYTES_MAX).then_some(Change::Append(append_seq, message))?
+                if bytes > MESSAGE_BYTES_MAX {
+                    return None;
+                }
+                Change::Append(sequence, message)
             }
             SKIP_TO => Change::SkipTo(take_sequence(rest)?, rest.take_varint()?),
             REMOVE => {
@@ -128,4 +117,17 @@ impl<'a> Change<'a> {
             _ => return None,
         })
     }
+}
+
+#[inline]
+fn take_sequence(rest: &mut &[u8]) -> Option<Sequence> {
+    rest.take_varint()
+        .filter(|sequence| *sequence < SEQUENCE_MAX)
+}
+
+/// Takes a subject or a state's name. A record stores the name's length in 16 bits.
+#[inline]
+fn take_name<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    rest.take_string()
+        .filter(|name| (1..=usize::from(u16::MAX)).contains(&name.len()))
 }

@@ -75,6 +75,7 @@ impl Checkpoint {
                 bytes.extend_from_slice(value);
             }
         }
+
         Checkpoint {
             files,
             state,
@@ -87,6 +88,7 @@ impl Checkpoint {
     pub fn to_bytes(&self, stream: u64) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
         bytes.extend(stream.to_le_bytes());
+
         let state = &self.state;
         let numbers = [
             state.first,
@@ -98,13 +100,12 @@ impl Checkpoint {
             state.subjects,
         ];
         bytes.extend(numbers.into_iter().flat_map(u64::to_le_bytes));
+
         bytes.extend(length(self.files.len()).to_le_bytes());
-        for (number, length) in &self.files {
-            bytes.extend(number.0.to_le_bytes());
-            bytes.extend(length.to_le_bytes());
-        }
+        bytes.extend_from_slice(&FileNumber::encode_listing(&self.files));
         bytes.extend_from_slice(&self.encoded_states);
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+
         if !self.is_large {
             return bytes;
         }
@@ -119,6 +120,7 @@ impl Checkpoint {
             Some(mut rest) => (next_field(&mut rest)?, true),
             None => (bytes, false),
         };
+
         let (content, crc) = bytes.split_last_chunk::<4>()?;
         let is_valid = content.starts_with(&MAGIC)
             && u64_at(content, 8)? == stream
@@ -126,6 +128,7 @@ impl Checkpoint {
         if !is_valid {
             return None;
         }
+
         let state = LogState {
             first: sequence_at(content, 16)?,
             first_time: u64_at(content, 24)?,
@@ -135,14 +138,13 @@ impl Checkpoint {
             bytes: u64_at(content, 56)?,
             subjects: u64_at(content, 64)?,
         };
+
         // The file count is at offset 72. Each file takes 12 bytes.
         let (files, states) = content
             .get(76..)?
             .split_at_checked(12 * u32_at(content, 72)? as usize)?;
-        let files = files.as_chunks::<12>().0.iter();
-        let files = files.map(|file| Some((FileNumber(u32_at(file, 0)?), u64_at(file, 4)?)));
         Some(Checkpoint {
-            files: files.collect::<Option<_>>()?,
+            files: FileNumber::decode_listing(files),
             state,
             is_large,
             encoded_states: states.into(),
@@ -155,9 +157,10 @@ impl Checkpoint {
     /// Returns how many bytes [`Checkpoint::from_bytes`] needs of a file that begins with `prefix`.
     /// `u64::MAX` means the whole file.
     pub fn head_bytes(prefix: &[u8]) -> u64 {
-        let head = prefix.strip_prefix(&LARGE_MAGIC);
-        let head = head.and_then(|rest| u32_at(rest, 0));
-        head.map_or(u64::MAX, |head| Checkpoint::PREFIX_BYTES + u64::from(head))
+        prefix
+            .strip_prefix(&LARGE_MAGIC)
+            .and_then(|rest| u32_at(rest, 0))
+            .map_or(u64::MAX, |head| Checkpoint::PREFIX_BYTES + u64::from(head))
     }
 
     /// Whether the checkpoint describes a log with exactly these files.
@@ -170,38 +173,22 @@ impl Checkpoint {
     /// Decodes the states.
     pub fn states(&self) -> BTreeMap<Box<[u8]>, SavedState> {
         let mut rest = &self.encoded_states[..];
-        let mut states = BTreeMap::new();
-        while let Some((name, state)) = next_state(&mut rest) {
-            states.insert(name, state);
-        }
-        states
+        std::iter::from_fn(|| next_state(&mut rest)).collect()
     }
 }
 
 fn next_state(rest: &mut &[u8]) -> Option<(Box<[u8]>, SavedState)> {
-    let name_length = u16::from_le_bytes(*rest.first_chunk()?);
-    let name = take(rest, 2, usize::from(name_length))?;
-    let count = u32_at(rest, 0)?;
-    *rest = rest.get(4..)?;
-    let mut next_value = || {
-        let length = u32_at(rest, 0)? as usize;
-        take(rest, 4, length).map(<[u8]>::to_vec)
-    };
-    let first = next_value()?;
-    // The count is covered by the checksum, so it can be trusted.
-    let changes = (1..count).map(|_| next_value()).collect::<Option<_>>()?;
-    let state = SavedState {
-        value: first,
-        changes,
-    };
-    Some((name.into(), state))
-}
-
-/// Skips `skip` bytes, and takes the next `length`.
-fn take<'a>(rest: &mut &'a [u8], skip: usize, length: usize) -> Option<&'a [u8]> {
-    let (taken, tail) = rest.get(skip..)?.split_at_checked(length)?;
+    let (name_length, tail) = rest.split_first_chunk()?;
+    let (name, tail) = tail.split_at_checked(u16::from_le_bytes(*name_length).into())?;
+    let (count, tail) = tail.split_first_chunk()?;
     *rest = tail;
-    Some(taken)
+
+    let value = next_field(rest)?.to_vec();
+    // The count is covered by the checksum, so it can be trusted.
+    let changes = (1..u32::from_le_bytes(*count))
+        .map(|_| next_field(rest).map(<[u8]>::to_vec))
+        .collect::<Option<_>>()?;
+    Some((name.into(), SavedState { value, changes }))
 }
 
 #[cfg(test)]

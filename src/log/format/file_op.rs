@@ -2,6 +2,7 @@
 
 use crate::format::record::{u32_at, u64_at};
 use bytes::Bytes;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Matches an operation with its result.
@@ -11,6 +12,20 @@ pub struct Ticket(pub(crate) u64);
 /// The number of a file in the stream's directory. Numbers are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileNumber(pub(crate) u32);
+
+/// An offset in one of a log's files. Positions are ordered like the log's records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FilePosition {
+    pub(crate) file: FileNumber,
+    pub(crate) offset: u32,
+}
+
+/// A range of bytes in one of a log's files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct FileRange {
+    pub(crate) file: FileNumber,
+    pub(crate) range: Range<u32>,
+}
 
 const END_MARK_NAME: &str = "end";
 const CHECKPOINT_NAME: &str = "checkpoint";
@@ -141,7 +156,7 @@ impl FileNumber {
         FileNumber::parse(&format!("{}.seg", name.strip_suffix(".idx")?))
     }
 
-    /// Encodes files and their lengths as the result of [`FileOpKind::List`].
+    /// Encodes files and their lengths, as the result of [`FileOpKind::List`] or for a checkpoint.
     pub fn encode_listing(files: &[(FileNumber, u64)]) -> Bytes {
         let mut bytes = Vec::new();
         for (number, length) in files {
@@ -153,16 +168,10 @@ impl FileNumber {
 
     /// The inverse of [`FileNumber::encode_listing`].
     pub(crate) fn decode_listing(listing: &[u8]) -> Vec<(FileNumber, u64)> {
-        let decode_entry = |decode_entry| {
-            Some((
-                FileNumber(u32_at(decode_entry, 0)?),
-                u64_at(decode_entry, 4)?,
-            ))
-        };
         let (entries, _) = listing.as_chunks::<12>();
         entries
             .iter()
-            .filter_map(|entry| decode_entry(entry))
+            .filter_map(|entry| Some((FileNumber(u32_at(entry, 0)?), u64_at(entry, 4)?)))
             .collect()
     }
 
@@ -174,8 +183,9 @@ impl FileNumber {
             CHECKPOINT_DRAFT_NAME => return Some(FileNumber::CHECKPOINT_DRAFT),
             _ => {}
         }
-        let number = u32::from_str_radix(name.strip_suffix(".seg")?, 16).ok()?;
-        let number = FileNumber(number);
+
+        // Accept only the canonical spelling, so that no two files have the same number.
+        let number = FileNumber(u32::from_str_radix(name.strip_suffix(".seg")?, 16).ok()?);
         (number.name() == name).then_some(number)
     }
 }

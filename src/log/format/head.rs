@@ -48,6 +48,7 @@ impl SegmentHeader {
         let previous = self.previous.map_or([0; 3], |previous| {
             [previous.number.0, previous.length, previous.salt.0]
         });
+
         let mut bytes = MAGIC.to_vec();
         bytes.extend(self.stream.to_le_bytes());
         bytes.extend(self.number.0.to_le_bytes());
@@ -56,6 +57,7 @@ impl SegmentHeader {
         bytes.extend(self.last_time.to_le_bytes());
         bytes.extend(previous.into_iter().flat_map(u32::to_le_bytes));
         bytes.push(u8::from(self.is_compacted));
+
         bytes.resize(HEAD_LEN - 4, 0);
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
         bytes
@@ -66,6 +68,7 @@ impl SegmentHeader {
         let bytes: &[u8; HEAD_LEN] = bytes.first_chunk()?;
         let is_valid = bytes.starts_with(&MAGIC)
             && u32_at(bytes, HEAD_LEN - 4)? == crc32c::crc32c(&bytes[..HEAD_LEN - 4]);
+
         let previous = PreviousSegment {
             number: FileNumber(u32_at(bytes, 40)?),
             length: u32_at(bytes, 44)?,

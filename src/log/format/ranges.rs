@@ -14,20 +14,17 @@ pub(crate) struct Ranges(Vec<(Sequence, Sequence)>);
 
 impl Ranges {
     pub(crate) fn add(&mut self, first: Sequence, last: Sequence) {
-        match self.0.last_mut() {
-            Some(range) if range.1 + 1 == first => range.1 = last,
-            _ => self.0.push((first, last)),
-        }
+        add_range(&mut self.0, first, last);
     }
 
     /// Takes all ranges, sorted and merged, omitting sequences below `from`.
     pub(crate) fn take(&mut self, from: Sequence) -> Vec<RangeInclusive<Sequence>> {
         let mut ranges = std::mem::take(&mut self.0);
         ranges.sort_unstable();
+
         let mut merged: Vec<RangeInclusive<Sequence>> = Vec::new();
-        for (first, last) in ranges {
+        for (first, last) in ranges.into_iter().filter(|(_, last)| *last >= from) {
             match merged.last_mut() {
-                _ if last < from => {}
                 Some(range) if range.end() + 1 >= first => {
                     *range = *range.start()..=last.max(*range.end());
                 }
@@ -38,17 +35,28 @@ impl Ranges {
     }
 }
 
-/// Writes sorted ranges.
-pub(crate) fn write(ranges: &[RangeInclusive<Sequence>], out: &mut Vec<u8>) {
+/// Appends `first..=last` to `ranges`, or extends the last range if the two are adjacent.
+#[inline]
+pub(crate) fn add_range(ranges: &mut Vec<(Sequence, Sequence)>, first: Sequence, last: Sequence) {
+    match ranges.last_mut() {
+        Some((_, previous_last)) if *previous_last + 1 == first => *previous_last = last,
+        _ => ranges.push((first, last)),
+    }
+}
+
+/// Encodes sorted ranges.
+pub(crate) fn encode(ranges: &[RangeInclusive<Sequence>]) -> Vec<u8> {
+    let mut out = Vec::new();
     let mut previous_end = 0;
     for range in ranges {
         out.put_varint(range.start() - previous_end);
         out.put_varint(range.end() - range.start());
         previous_end = *range.end();
     }
+    out
 }
 
-/// Decodes the output of [`write`], stopping at the first invalid range.
+/// Decodes the output of [`encode`], stopping at the first invalid range.
 pub(crate) fn read(mut bytes: &[u8]) -> impl Iterator<Item = RangeInclusive<Sequence>> {
     let mut previous_end: Sequence = 0;
     std::iter::from_fn(move || {
@@ -77,8 +85,7 @@ mod tests {
                 ranges.add(first, first + more);
                 model.extend((first..=first + more).filter(|sequence| *sequence >= from));
             }
-            let mut bytes = Vec::new();
-            write(&ranges.take(from), &mut bytes);
+            let bytes = encode(&ranges.take(from));
             let found: Vec<u64> = read(&bytes).flatten().collect();
             prop_assert_eq!(found, model.into_iter().collect::<Vec<_>>());
         }
@@ -91,8 +98,7 @@ mod tests {
 
     #[test]
     fn large_numbers_come_back() {
-        let mut bytes = Vec::new();
-        write(&[1..=u64::MAX - 1], &mut bytes);
+        let bytes = encode(&[1..=u64::MAX - 1]);
         assert_eq!(read(&bytes).next(), Some(1..=u64::MAX - 1));
     }
 }

@@ -108,6 +108,7 @@ pub(crate) fn write_message(out: &mut Vec<u8>, message: &NewMessage<'_>, sequenc
     head[12..16].copy_from_slice(&length(message.headers.len()).to_le_bytes());
     head[16..24].copy_from_slice(&sequence.to_le_bytes());
     head[24..].copy_from_slice(&message.time.to_le_bytes());
+
     out.extend_from_slice(&head);
     out.extend_from_slice(subject);
     if !message.headers.is_empty() {
@@ -119,7 +120,7 @@ pub(crate) fn write_message(out: &mut Vec<u8>, message: &NewMessage<'_>, sequenc
 
 /// Appends a record other than a message, without its checksum.
 pub(crate) fn write(out: &mut Vec<u8>, record: &Record<'_>) {
-    let commit_content: [u8; 12];
+    let mut commit_content = [0; 12];
     let (kind, name, content): (u8, &[u8], &[u8]) = match record {
         Record::Message(_) | Record::Erased => return,
         Record::Removed(ranges) => (REMOVED, b"", ranges),
@@ -128,11 +129,12 @@ pub(crate) fn write(out: &mut Vec<u8>, record: &Record<'_>) {
         Record::ChangeState { name, change } => (CHANGE_STATE, name, change),
         Record::RemoveState { name } => (REMOVE_STATE, name, b""),
         Record::Commit(commit) => {
-            let [start, first] = [u64::from(commit.start), commit.first].map(u64::to_le_bytes);
-            commit_content = std::array::from_fn(|i| if i < 4 { start[i] } else { first[i - 4] });
+            commit_content[..4].copy_from_slice(&commit.start.to_le_bytes());
+            commit_content[4..].copy_from_slice(&commit.first.to_le_bytes());
             (COMMIT, b"", &commit_content)
         }
     };
+
     let mut head = head(kind, name, HEAD_BYTES + name.len() + content.len());
     if let Record::Commit(commit) = record {
         head[16..24].copy_from_slice(&commit.next.to_le_bytes());
@@ -215,15 +217,27 @@ pub(crate) fn verified(bytes: &[u8], salt: Salt, offset: u32) -> Option<&[u8]> {
 /// Returns the first record in `bytes`, without verifying its checksum.
 pub(crate) fn first(bytes: &[u8]) -> Option<&[u8]> {
     let length = u32_at(bytes, 0)? as usize;
-    bytes.get(..length).filter(|_| length >= HEAD_BYTES)
+    if length < HEAD_BYTES {
+        return None;
+    }
+    bytes.get(..length)
 }
 
-/// Returns the first record's length, and its sequence if it is a message, without verifying the
-/// checksum. `None` if the header is incomplete.
-pub(crate) fn peek(bytes: &[u8]) -> Option<(u32, Option<Sequence>)> {
+/// The fields of a record's header that [`peek`] returns.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Peeked {
+    pub(crate) bytes: u32,
+    /// `None` unless the record is a message.
+    pub(crate) sequence: Option<Sequence>,
+}
+
+/// Reads the first record's header, without verifying the checksum. `None` if it is incomplete.
+pub(crate) fn peek(bytes: &[u8]) -> Option<Peeked> {
     let head = bytes.first_chunk::<HEAD_BYTES>()?;
-    let sequence = u64_at(head, 16).filter(|_| head[8] == MESSAGE);
-    Some((u32_at(head, 0)?, sequence))
+    Some(Peeked {
+        bytes: u32_at(head, 0)?,
+        sequence: (head[8] == MESSAGE).then_some(u64_at(head, 16)?),
+    })
 }
 
 /// Whether a possibly damaged record has a known kind byte, followed by the reserved zero.
@@ -271,12 +285,15 @@ pub(crate) fn correct_single_error(bytes: &[u8], salt: Salt, offset: u32) -> Opt
     if is_correctable(&bytes) && difference(bytes)? == 0 {
         return Some(bytes.to_vec());
     }
+
     let mut record = first(bytes).filter(is_correctable)?.to_vec();
     let difference = difference(&record)?;
+
     // The flipped bit is in the checksum field itself, so the content is intact.
     if difference.is_power_of_two() {
         return Some(record);
     }
+
     // A flipped bit's effect on the checksum depends only on its distance from the end. Try each
     // bit, except in the first 8 bytes (length and checksum).
     let mut crc_effect = 1;
@@ -310,6 +327,7 @@ pub(crate) fn parse(record: &[u8]) -> Option<Record<'_>> {
     let (header, content) = record.split_first_chunk::<HEAD_BYTES>()?;
     let name_length = u16::from_le_bytes([header[10], header[11]]);
     let (name, content) = content.split_at_checked(usize::from(name_length))?;
+
     Some(match header[8] {
         MESSAGE => Record::Message(message(header, name, content)?),
         REMOVED if name == TO_ERASE => Record::ToErase(content),
@@ -338,9 +356,13 @@ pub(crate) fn parse(record: &[u8]) -> Option<Record<'_>> {
 #[inline]
 pub(crate) fn parse_message(record: &[u8]) -> Option<Stored<'_>> {
     let (head, content) = record.split_first_chunk::<HEAD_BYTES>()?;
+    if head[8] != MESSAGE {
+        return None;
+    }
+
     let name_length = u16::from_le_bytes([head[10], head[11]]);
     let (name, content) = content.split_at_checked(usize::from(name_length))?;
-    message(head, name, content).filter(|_| head[8] == MESSAGE)
+    message(head, name, content)
 }
 
 #[inline]

@@ -54,18 +54,30 @@ pub(crate) struct SegmentScan {
 pub(crate) fn salt_at_end(data: &[u8]) -> Option<Salt> {
     // A commit record ends with a sequence, whose high bytes are zero like preallocated space.
     let written_end = data.iter().rposition(|byte| *byte != 0)? + 1;
-    (written_end..written_end + 8).find_map(|end| {
-        let at = end.checked_sub(COMMIT_BYTES)?;
-        let last = record::first(data.get(at..end)?)?;
-        let Record::Commit(commit) = record::parse(last)? else {
-            return None;
-        };
-        let salt = record::recover_salt(last, length(at))?;
-        let start = commit.start as usize;
-        let at = start.checked_sub(COMMIT_BYTES).filter(|_| start <= at)?;
-        let previous = record::verified(data.get(at..start)?, salt, length(at))?;
-        matches!(record::parse(previous)?, Record::Commit(_)).then_some(salt)
-    })
+    (written_end..written_end + 8)
+        .find_map(|end| salt_of_commit_at(data, end.checked_sub(COMMIT_BYTES)?))
+}
+
+/// The salt of the commit record at `offset`, if the commit record before its batch confirms it.
+fn salt_of_commit_at(data: &[u8], offset: usize) -> Option<Salt> {
+    let last = record::first(data.get(offset..offset + COMMIT_BYTES)?)?;
+    let batch_start = parse_commit(last)?.start as usize;
+    if batch_start > offset {
+        return None;
+    }
+
+    let salt = record::recover_salt(last, length(offset))?;
+    let previous_offset = batch_start.checked_sub(COMMIT_BYTES)?;
+    let previous = data.get(previous_offset..batch_start)?;
+    parse_commit(record::verified(previous, salt, length(previous_offset))?)?;
+    Some(salt)
+}
+
+fn parse_commit(record: &[u8]) -> Option<Commit> {
+    match record::parse(record)? {
+        Record::Commit(commit) => Some(commit),
+        _ => None,
+    }
 }
 
 impl SegmentScan {
@@ -132,9 +144,11 @@ impl SegmentScan {
     pub(crate) fn feed(&mut self, bytes: &[u8], requested: u32) {
         self.data.drain(..self.last_batch_offset - self.data_start);
         self.data_start = self.last_batch_offset;
+
         let remaining = self.limit.saturating_sub(self.read_end());
         self.data
             .extend_from_slice(&bytes[..bytes.len().min(remaining)]);
+
         if bytes.len() < requested as usize || self.read_end() >= self.limit {
             // Missing bytes count as damaged.
             self.limit = self.read_end();
@@ -147,13 +161,8 @@ impl SegmentScan {
 
     /// The commit record that ends where the next batch starts.
     pub(crate) fn commit_before(&self) -> Option<Commit> {
-        match record::parse(self.verified_record(
-            self.next_batch_offset.checked_sub(COMMIT_BYTES)?,
-            self.next_batch_offset,
-        )?)? {
-            Record::Commit(commit) => Some(commit),
-            _ => None,
-        }
+        let end = self.next_batch_offset;
+        parse_commit(self.verified_record(end.checked_sub(COMMIT_BYTES)?, end)?)
     }
 
     fn get(&self, range: Range<usize>) -> Option<&[u8]> {
@@ -198,7 +207,7 @@ impl SegmentScan {
         let mut at = start.max(self.verified_up_to);
         while let Some(record) = self.verified_record(at, self.read_end()) {
             at += record.len();
-            if let Some(Record::Commit(commit)) = record::parse(record)
+            if let Some(commit) = parse_commit(record)
                 && commit.start as usize <= start
             {
                 self.next_batch_offset = at;
@@ -208,38 +217,53 @@ impl SegmentScan {
                 return Some(std::iter::once(start..at).collect());
             }
         }
+
         if !self.unread().is_empty() {
+            // The rest of the batch may be in the next read.
             self.verified_up_to = at;
             return None;
         }
+
         self.verified_up_to = 0;
-        // The batch is incomplete.
+        let end = self.damaged_batch_end(at)?;
+        Some(self.salvage(end))
+    }
+
+    /// The end of the next batch, which has no valid record at offset `at`. `None` if the batch is
+    /// torn rather than damaged, or if there is none.
+    fn damaged_batch_end(&self, at: usize) -> Option<usize> {
+        let start = self.next_batch_offset;
         let corrected = self.correct_flipped_bit(at);
+
+        // Search for the commit record of a later batch, or of this one.
         let mut from = at;
         while let Some((commit, end)) = self.next_commit(from) {
             from = end;
             let durable_offset = commit.start as usize;
             if durable_offset > start && durable_offset < end {
-                return Some(self.salvage(durable_offset));
+                return Some(durable_offset);
             }
             let was_durable =
                 self.has_successor || end <= self.known_durable || self.is_proven_durable(end);
             if durable_offset <= start && (was_durable || corrected.is_some()) {
-                return Some(self.salvage(end));
+                return Some(end);
             }
         }
+
+        // The flipped bit may be in the batch's own commit record.
         if let Some(record) = corrected
-            && matches!(record::parse(&record), Some(Record::Commit(commit_record)) if commit_record.start as usize <= start)
+            && parse_commit(&record).is_some_and(|commit| commit.start as usize <= start)
         {
-            return Some(self.salvage(at + record.len()));
+            return Some(at + record.len());
         }
+
         let end = if self.has_successor && self.known_durable == 0 {
             // Unused preallocated space is zero.
             self.data_start + self.data.iter().rposition(|byte| *byte != 0)? + 1
         } else {
             self.known_durable
         };
-        (start < end).then(|| self.salvage(end))
+        (start < end).then_some(end)
     }
 
     /// Reconstructs the record at offset `at` if a single bit is flipped. A torn write leaves zeros
@@ -248,16 +272,19 @@ impl SegmentScan {
     fn correct_flipped_bit(&self, at: usize) -> Option<Vec<u8>> {
         let bytes = self.get(at..self.read_end())?;
         let corrected = record::correct_single_error(bytes, self.salt, length(at))?;
-        let bad_byte = corrected
+
+        if let Some(bad_byte) = corrected
             .iter()
             .zip(bytes)
-            .position(|(left, right)| left != right);
-        let is_torn = |bad_byte: usize| {
+            .position(|(good, read)| good != read)
+        {
             let sector_end = (at + bad_byte + 1).next_multiple_of(SECTOR_BYTES) - at;
             let rest = &bytes[bad_byte..sector_end.min(corrected.len())];
-            rest.iter().all(|byte| *byte == 0)
-        };
-        (!bad_byte.is_some_and(is_torn)).then_some(corrected)
+            if rest.iter().all(|byte| *byte == 0) {
+                return None;
+            }
+        }
+        Some(corrected)
     }
 
     /// Whether a valid commit record shows that the segment was durable up to `start`.
@@ -278,10 +305,7 @@ impl SegmentScan {
         let pattern = length(COMMIT_BYTES).to_le_bytes();
         memmem::find_iter(rest, &pattern).find_map(|at| {
             let record = self.verified_record(from + at, self.read_end())?;
-            match record::parse(record)? {
-                Record::Commit(commit) => Some((commit, from + at + record.len())),
-                _ => None,
-            }
+            Some((parse_commit(record)?, from + at + record.len()))
         })
     }
 
@@ -303,10 +327,12 @@ impl SegmentScan {
                 at = next;
                 continue;
             }
+
             let next = self.next_record(at, end, &mut budget);
             self.damaged_bytes += next - at;
             at = next;
         }
+
         self.next_batch_offset = at;
         ranges
     }
@@ -321,10 +347,12 @@ impl SegmentScan {
                 return next;
             }
         }
+
+        // Otherwise, try every offset.
         for at in damaged_offset + 1..end {
             let rest = self.get(at..end).unwrap_or_default();
-            if let Some(record) =
-                record::first(rest).filter(|record| record::has_known_kind(record))
+            if let Some(record) = record::first(rest)
+                && record::has_known_kind(record)
             {
                 let Some(remaining) = budget.checked_sub(record.len()) else {
                     return end;

@@ -49,15 +49,13 @@ impl Log {
             return RemovalProgress::Done;
         };
         let progress = self.unindex_some(&mut (first_live..=last));
+
+        // Every message before `end` is removed.
         let end = self
             .first_in(first_live, last)
             .unwrap_or_else(|| last.min(self.messages.next - 1) + 1);
         if end > first_live {
-            self.notify_removal(first_live, end - 1);
-            self.changes += 1;
-            if let Some(files) = &mut self.files {
-                files.writer.removed.add(first_live, end - 1);
-            }
+            self.finish_removal(first_live, end - 1);
         }
         progress
     }

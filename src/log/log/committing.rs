@@ -9,8 +9,7 @@ use crate::files::writer::BatchKind;
 use crate::format::file_op::{FileError, FileOp, FileResult, Ticket};
 use crate::format::head::HEAD_BYTES;
 use crate::format::record::Record;
-use crate::messages::segment::{Segment, SegmentFile};
-use crate::replication::APPLIED_STATE;
+use crate::replication::{APPLIED_STATE, Replication};
 use crate::report::DamageReport;
 use crate::{Position, Sequence};
 
@@ -46,18 +45,17 @@ impl Log {
 
     /// Makes [`Log::end`] durable only once all changes so far are fsynced. This may advance `end`.
     pub fn require_sync(&mut self) {
-        match (&mut self.replication, &mut self.files) {
-            (Some(replication), Some(files))
-                if files.writer.allows_early_ack
-                    || !replication.is_committed(replication.durable()) =>
-            {
-                replication.require_commit()
+        let Some(files) = &mut self.files else {
+            return;
+        };
+
+        if let Some(replication) = &mut self.replication {
+            if files.writer.allows_early_ack || !replication.is_committed(replication.durable()) {
+                replication.require_commit();
             }
-            (None, Some(files)) => {
-                // If a batch is needed without new changes, count an empty change to force one.
-                self.changes += u64::from(files.writer.require_sync(self.changes))
-            }
-            _ => {}
+        } else if files.writer.require_sync(self.changes) {
+            // A batch is needed without new changes, so count an empty change to force one.
+            self.changes += 1;
         }
     }
 
@@ -112,12 +110,13 @@ impl Log {
         if let (Some(replication), None) = (&self.replication, &self.files) {
             return replication.uncommitted_bytes();
         }
-        let durable = |file: &SegmentFile| file.durable.max(HEAD_BYTES);
-        let pending = |segment: &Segment| {
-            let durable = segment.file.as_ref().map(durable)?;
-            Some(u64::from(segment.content.end() - durable)).filter(|bytes| *bytes > 0)
-        };
-        self.messages.segments.iter().rev().map_while(pending).sum()
+
+        let pending = self.messages.segments.iter().rev().map_while(|segment| {
+            let durable = segment.file.as_ref()?.durable.max(HEAD_BYTES);
+            let bytes = segment.content.end() - durable;
+            (bytes > 0).then_some(u64::from(bytes))
+        });
+        pending.sum()
     }
 
     /// Why the log currently cannot write. Messages appended meanwhile wait in memory.
@@ -148,49 +147,26 @@ impl Log {
     /// Appends the file operations that are due to `ops`.
     pub fn take_requests(&mut self, ops: &mut Vec<FileOp>) {
         if self.files.as_ref().is_some_and(|files| files.is_deleted) {
-            let is_removed = self.durable() == self.end();
-            if let Some(files) = self.files.as_mut().filter(|_| !is_removed) {
+            if self.durable() != self.end()
+                && let Some(files) = &mut self.files
+            {
                 files.remove_stream();
             }
         } else {
             if let Some(files) = &mut self.files {
                 files.files_in_views.update(&self.views);
-                let durable = files.writer.durable();
-                if files.eraser.needs_batch(durable, &files.requests) {
-                    // An erasure needs a further batch. If nothing is pending, count an empty
-                    // change to force one.
-                    self.changes += u64::from(durable == self.changes);
-                    files.writer.request_flush();
-                }
             }
+            self.request_batch_for_erasure();
             self.submit_batch();
-            if let Some(files) = self.files.as_mut().filter(|files| !files.is_backing_off) {
-                files.erase(&self.messages.segments);
-                // After a failed fsync, the tail that would be truncated may hold the only copy of
-                // acknowledged messages.
-                if !files.writer.has_unsynced_acks() {
-                    let segments = &self.messages.segments;
-                    files
-                        .leftovers
-                        .submit_cleanup(segments, &mut files.requests);
-                }
-                self.remove_empty_files();
-            }
-            if let Some(files) = &mut self.files {
-                let segments = &self.messages.segments;
-                files
-                    .end_mark
-                    .write(segments, &files.writer, &mut files.requests);
-                files.compact(&self.messages, self.segment_bytes_max);
-                files.compress(segments);
-                files.read_ahead(&mut self.messages);
-                files.indexer(&mut self.messages).submit_due();
-            }
+            self.submit_removals();
+            self.submit_background_work();
         }
+
         let first_new = ops.len();
         if let Some(files) = &mut self.files {
             files.requests.take_unsubmitted(ops);
         }
+
         if let Some(replication) = &mut self.replication {
             replication.hold_uncommitted(ops, first_new);
         } else {
@@ -201,6 +177,54 @@ impl Log {
         }
     }
 
+    /// Requests a further batch if an erasure needs one.
+    fn request_batch_for_erasure(&mut self) {
+        let Some(files) = &mut self.files else {
+            return;
+        };
+
+        let durable = files.writer.durable();
+        if files.eraser.needs_batch(durable, &files.requests) {
+            // If nothing is pending, count an empty change to force a batch.
+            self.changes += u64::from(durable == self.changes);
+            files.writer.request_flush();
+        }
+    }
+
+    /// Submits the operations that destroy data: erasures, the cleanup of leftovers, and the
+    /// removal of empty files.
+    fn submit_removals(&mut self) {
+        let Some(files) = self.files.as_mut().filter(|files| !files.is_backing_off) else {
+            return;
+        };
+        let segments = &self.messages.segments;
+        files.erase(segments);
+
+        // After a failed fsync, the tail that would be truncated may hold the only copy of
+        // acknowledged messages.
+        if !files.writer.has_unsynced_acks() {
+            files
+                .leftovers
+                .submit_cleanup(segments, &mut files.requests);
+        }
+        self.remove_empty_files();
+    }
+
+    fn submit_background_work(&mut self) {
+        let Some(files) = &mut self.files else {
+            return;
+        };
+
+        let segments = &self.messages.segments;
+        files
+            .end_mark
+            .write(segments, &files.writer, &mut files.requests);
+        files.compact(&self.messages, self.segment_bytes_max);
+        files.compress(segments);
+        files.read_ahead(&mut self.messages);
+        files.indexer(&mut self.messages).submit_due();
+    }
+
     /// Reports the result of a file operation. Operations linked to a failed one must also be
     /// reported, as failed.
     pub fn handle_completion(&mut self, ticket: Ticket, result: FileResult) {
@@ -208,11 +232,15 @@ impl Log {
             .files
             .as_mut()
             .expect("only a file log submits file operations");
-        let messages = &mut self.messages;
-        let views = &mut self.views;
-        if files.handle_completion(ticket, result, messages, views, self.changes)
-            && let Some(replication) = &mut self.replication
-        {
+        let is_batch_durable = files.handle_completion(
+            ticket,
+            result,
+            &mut self.messages,
+            &mut self.views,
+            self.changes,
+        );
+
+        if is_batch_durable && let Some(replication) = &mut self.replication {
             replication.handle_batch_durable();
             files.requests.shrink();
             if replication.leader.is_none() {
@@ -267,13 +295,8 @@ impl Log {
     /// [`crate::PENDING_LOSS_STATE`] instead.
     pub fn end_mark_beyond(&self, count: u64, is_damage: bool) -> Option<Vec<u8>> {
         let stream = self.files.as_ref()?.requests.directory.number;
-        let messages = &self.messages;
-        let mut mark = build_mark(
-            stream,
-            &messages.segments,
-            messages.next + count,
-            messages.last_time,
-        )?;
+        let next = self.next + count;
+        let mut mark = build_mark(stream, &self.segments, next, self.last_time)?;
         if !is_damage {
             mark.salt = UNSYNCED_END;
         }
@@ -300,13 +323,14 @@ impl Log {
 
     /// Starts a batch, if one is requested and can start now.
     pub(crate) fn submit_batch(&mut self) {
+        // A replica's batch must end at an entry boundary.
         if self
-            .replication
-            .as_ref()
-            .is_some_and(|replication| replication.has_open_changes())
+            .replication()
+            .is_some_and(Replication::has_open_changes)
         {
             return;
         }
+
         let first = self.first_retained();
         let Some(files) = &mut self.files else {
             return;
@@ -318,29 +342,30 @@ impl Log {
         else {
             return;
         };
-        if let Some(value) = &self
-            .replication
-            .as_mut()
-            .map(|replication| replication.submit_applied())
-        {
+
+        if let Some(replication) = &mut self.replication {
             let name = APPLIED_STATE;
+            let value = &replication.submit_applied();
             self.write_state(&Record::PutState { name, value });
         }
         let files = self.files.as_mut().expect("the log uses file storage");
         let removed = files.writer.start_batch(kind, self.changes, first);
+
         if cfg!(debug_assertions) {
             self.messages.check_invariants();
             files.index.check_invariants(&self.messages.segments);
         }
-        let should_close = |last: &Segment| {
-            last.content.end() as usize > self.closing_bytes()
-                || last.should_close_early(self.segment_bytes_max)
-        };
-        if kind == BatchKind::Synced && self.messages.segments.back().is_some_and(should_close) {
-            // Otherwise, batches with only removals and skipped sequences would grow the segment
-            // forever.
+
+        // Close a full segment here too. Otherwise, batches with only removals and skipped
+        // sequences would grow it forever.
+        let open = self.messages.segments.open();
+        if kind == BatchKind::Synced
+            && (open.content.end() as usize > self.closing_bytes()
+                || open.should_close_early(self.segment_bytes_max))
+        {
             self.segment_for_append(0);
         }
+
         let files = self.files.as_mut().expect("the log uses file storage");
         files.write_batch(kind, &mut self.messages, first, &removed);
     }

@@ -36,6 +36,7 @@ impl Log {
                 *from = end.max(*from);
                 return CopyStatus::Done;
             };
+
             *from = sequence;
             if self.files().is_damaged(sequence) {
                 return CopyStatus::Damaged;
@@ -45,11 +46,11 @@ impl Log {
                     Some(change) => change.write(out),
                     None => return CopyStatus::Damaged,
                 },
-
                 Lookup::Reading => return CopyStatus::Reading,
                 Lookup::Damaged => return CopyStatus::Damaged,
                 Lookup::NotFound => {}
             }
+
             self.messages.meter.count(cost::LOOKUP);
             *from += 1;
         }
@@ -63,41 +64,38 @@ impl Log {
             if *from >= end {
                 return;
             }
+
             let next = self.first_in(*from, end - 1).unwrap_or(end);
             if next > *from {
                 Change::Remove(*from, next - 1).write(out);
             }
-            *from = match self.messages.segments.index_of(next) {
-                Some(index) if next < end => {
-                    let next_segment = self.messages.segments.get(index + 1);
-                    let segment = &self.messages.segments[index];
-                    let segment_end = next_segment.map(|next| next.base);
-                    let segment_end = segment_end.unwrap_or(self.messages.next);
-                    // A segment without gaps can be skipped as a whole.
-                    if segment.alive() as u64 == segment_end - segment.base {
-                        segment_end
-                    } else {
-                        next + 1
-                    }
+            *from = next + 1;
+
+            // A segment without gaps can be skipped as a whole.
+            let segments = &self.messages.segments;
+            if next < end
+                && let Some(index) = segments.index_of(next)
+            {
+                let segment = &segments[index];
+                let segment_end = segments
+                    .get(index + 1)
+                    .map_or(self.messages.next, |next| next.base);
+                if segment.alive() as u64 == segment_end - segment.base {
+                    *from = segment_end;
                 }
-                _ => next + 1,
-            };
+            }
         }
-        self.messages.meter.count(cost::SLICE);
+        self.meter.count(cost::SLICE);
     }
 
     /// Appends the log's next sequence, and all replicated states (named values).
     pub fn copy_states(&self, out: &mut Vec<u8>) {
         Change::SkipTo(self.messages.next, self.messages.last_time).write(out);
-        for (name, state) in self
-            .states()
-            .iter()
-            .filter(|(name, _)| &***name != APPLIED_STATE)
-        {
-            encode_state(name, Some(state), out);
+        for (name, state) in self.states() {
+            if **name != *APPLIED_STATE {
+                encode_state(name, Some(state), out);
+            }
         }
-        self.messages
-            .meter
-            .count(out.len() / cost::COPIED_BYTES_PER_STEP);
+        self.meter.count(out.len() / cost::COPIED_BYTES_PER_STEP);
     }
 }

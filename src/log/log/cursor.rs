@@ -91,12 +91,16 @@ impl<'a> Cursor<'a> {
     #[inline]
     pub fn seek(&mut self, sequence: Sequence) {
         let step = usize::try_from(sequence.wrapping_sub(self.next)).unwrap_or(usize::MAX);
-        let remaining = self.entries.get(step..).unwrap_or_default();
-        let first = self.segment.zip(remaining.first());
-        let is_at_target =
-            first.is_some_and(|(segment, entry)| segment.sequence_of(entry) == sequence);
         self.next = sequence;
-        self.entries = if is_at_target { remaining } else { &[] };
+
+        if let Some(segment) = self.segment
+            && let Some(remaining @ [entry, ..]) = self.entries.get(step..)
+            && segment.sequence_of(entry) == sequence
+        {
+            self.entries = remaining;
+        } else {
+            self.entries = &[];
+        }
     }
 
     /// Caches match results in `match_cache`, so that each subject is compared only once, even
@@ -116,27 +120,30 @@ impl<'a> Cursor<'a> {
         let from = self.next;
         let mut segments = messages.segments.iter_from(from);
         let mut segment = segments.find(|segment| segment.may_have_from(from))?;
+
         self.entries = if segment.is_evicted() {
-            let found = (self.matcher.as_ref()).map(|matcher| messages.next(from, matcher.filter));
-            self.next = match found {
+            self.next = match &self.matcher {
                 None => segment.first_from(from)?,
-                Some(SearchResult::Message(sequence)) => sequence,
-                Some(SearchResult::More(next)) => {
-                    self.next = next;
-                    return None;
-                }
-                Some(SearchResult::End) => return None,
+                Some(matcher) => match messages.next(from, matcher.filter) {
+                    SearchResult::Message(sequence) => sequence,
+                    SearchResult::More(next) => {
+                        self.next = next;
+                        return None;
+                    }
+                    SearchResult::End => return None,
+                },
             };
-            segment = &messages.segments[messages.segments.index_of(self.next)?];
+            segment = messages.segments.by_sequence(self.next)?;
             std::slice::from_ref(segment.entry(self.next)?)
         } else {
             segment.entries_from(from)
         };
+
         segment.usage.set(Usage::Used);
-        if !self
+        let is_current = self
             .segment
-            .is_some_and(|current| std::ptr::eq(current, segment))
-        {
+            .is_some_and(|current| std::ptr::eq(current, segment));
+        if !is_current {
             self.segment = Some(segment);
             self.window = Window::default();
         }
@@ -146,7 +153,7 @@ impl<'a> Cursor<'a> {
     /// Moves the window to the chunk with `entry`'s record, if it is in memory.
     fn enter_chunk(&mut self, segment: &'a Segment, entry: &Entry) -> Option<&'a [u8]> {
         let (window, is_first) = segment.content.enter(entry.offset, self.is_reread)?;
-        if let Some(files) = self.files.filter(|_| is_first) {
+        if is_first && let Some(files) = self.files {
             files.record_entered(segment.number(), window.start);
         }
         self.window = window;
@@ -156,19 +163,22 @@ impl<'a> Cursor<'a> {
     /// Whether the cursor should yield `entry`'s message.
     #[inline]
     fn should_yield(&mut self, segment: &'a Segment, entry: &Entry) -> bool {
-        let subject_in_record = || {
-            let message = segment.read(entry).filter(|_| !entry.is_lost());
-            message.map(|message| message.subject)
-        };
-        entry.is_alive()
-            && self.matcher.as_mut().is_none_or(|matcher| {
-                segment.is_evicted()
-                    || matcher.is_match(
-                        segment.sequence_of(entry),
-                        entry.subject(),
-                        subject_in_record,
-                    )
-            })
+        if !entry.is_alive() {
+            return false;
+        }
+
+        // In an evicted segment, `load_next_entries` has already applied the filter.
+        match &mut self.matcher {
+            Some(matcher) if !segment.is_evicted() => {
+                matcher.is_match(segment.sequence_of(entry), entry.subject(), || {
+                    if entry.is_lost() {
+                        return None;
+                    }
+                    segment.read(entry).map(|message| message.subject)
+                })
+            }
+            _ => true,
+        }
     }
 }
 
@@ -182,30 +192,35 @@ impl<'a> Iterator for Cursor<'a> {
                 self.load_next_entries()?;
                 continue;
             };
+
             if !self.should_yield(segment, entry) {
                 self.next = segment.sequence_of(entry) + 1;
                 self.entries = remaining;
-                if self
-                    .matcher
-                    .as_ref()
-                    .is_some_and(RangeMatcher::is_exhausted)
+                if let Some(matcher) = &self.matcher
+                    && matcher.is_exhausted()
                 {
                     break;
                 }
                 continue;
             }
-            let record = match self.window.get(entry.offset, entry.record_bytes()) {
-                _ if entry.is_lost() => None,
-                None => self.enter_chunk(segment, entry),
-                record => record,
+
+            let record = if entry.is_lost() {
+                None
+            } else {
+                self.window
+                    .get(entry.offset, entry.record_bytes())
+                    .or_else(|| self.enter_chunk(segment, entry))
             };
             let Some(message) = record.and_then(record::parse_message) else {
                 self.next = segment.sequence_of(entry);
                 break;
             };
+
             self.next = segment.sequence_of(entry) + 1;
             self.entries = remaining;
-            if let Some(files) = self.files.filter(|_| !self.is_reread) {
+            if !self.is_reread
+                && let Some(files) = self.files
+            {
                 files.cache.record_hit();
             }
             return Some(message);

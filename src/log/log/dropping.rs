@@ -3,7 +3,7 @@
 //! The cost is proportional to the segment's subjects. Nothing is written per message, because the
 //! next commit record names the first remaining sequence.
 //!
-//! Gain: purging 700,000 messages takes 17 times as long without this.
+//! Gain: without this, purging 700,000 messages takes 17 times as long.
 
 use super::Log;
 use crate::Sequence;
@@ -38,15 +38,17 @@ impl Log {
         let Some(index) = self.leading_index() else {
             return false;
         };
+
         let last = self.messages.segments[index + 1].base - 1;
-        let is_dropped = self.messages.clear_segment(index, on_subject);
-        if is_dropped {
-            self.handle_segment_changed(index);
-            self.record_change(&Change::Remove(0, last));
-            self.notify_removal(0, last);
+        if !self.messages.clear_segment(index, on_subject) {
+            return false;
         }
-        self.changes += u64::from(is_dropped);
-        is_dropped
+
+        self.handle_segment_changed(index);
+        self.record_change(&Change::Remove(0, last));
+        self.notify_removal(0, last);
+        self.changes += 1;
+        true
     }
 
     /// Removes all messages, regardless of the number of subjects. Invalidates all subject ids.
@@ -57,6 +59,8 @@ impl Log {
         );
         self.record_change(&Change::Remove(0, self.messages.next - 1));
         self.notify_removal(0, self.messages.next - 1);
+
+        // A memory log drops its segments. A file log keeps them until their files are removed.
         let segments = self.files.is_none().then(|| {
             let empty = Segments::new(Segment::new(self.messages.next, None));
             std::mem::replace(&mut self.messages.segments, empty)
@@ -67,6 +71,7 @@ impl Log {
                 self.handle_segment_changed(index);
             }
         }
+
         self.changes += 1;
         self.messages.reset(segments)
     }
@@ -80,6 +85,8 @@ impl Log {
             let Some(sequence) = first.filter(|sequence| *sequence <= end) else {
                 return RemovalProgress::Done;
             };
+
+            // If the range covers all of a closed segment's messages, remove them at once.
             let index = self.messages.segments.nearest_index(sequence);
             let next = self.messages.segments.get(index + 1);
             let covers_segment = next.is_some_and(|next| next.base - 1 <= end)
@@ -91,6 +98,7 @@ impl Log {
                 self.handle_segment_changed(index);
                 return RemovalProgress::More;
             }
+
             if !self.is_indexed(sequence) {
                 return RemovalProgress::Waiting;
             }

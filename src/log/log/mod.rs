@@ -13,6 +13,7 @@
 //! | `retiring.rs` | prepares the removal of files without messages |
 //! | `replicating.rs`, `applying.rs` | record a leader's changes, and apply them |
 //! | `copying.rs` | reads the log as changes, for a follower that is far behind |
+//! | `repairing.rs` | fills a replica's damaged byte ranges with messages from other replicas |
 //! | `tapping.rs` | reads the log for the archive |
 //! | `rollback.rs` | rolls back the changes of a deposed leader's memory log |
 //! | `slice_status.rs` | why a slice (a bounded amount of work) ended |
@@ -128,15 +129,13 @@ impl Log {
         if self.is_leading() {
             self.record_message(sequence, message);
         }
+
         self.segment_for_append(record::message_bytes(message));
         if let Some(closed_chunk) = self.messages.push(message) {
-            let open = self
-                .messages
-                .segments
-                .back()
-                .expect("a log always has an open segment");
-            self.cache_closed_chunk(open.number(), Some(closed_chunk));
+            let number = self.messages.segments.open().number();
+            self.cache_closed_chunk(number, Some(closed_chunk));
         }
+
         self.changes += 1;
         self.appended += 1;
         sequence
@@ -179,18 +178,16 @@ impl Log {
                 RemovalMode::Plain => Change::Remove(sequence, sequence),
             });
         }
+
         let location = match mode {
             RemovalMode::Erase => self.messages.segments.location_of(sequence),
             RemovalMode::Plain => None,
         };
         let removed = self.unindex(sequence)?;
-        self.notify_removal(sequence, sequence);
-        self.changes += 1;
-        if let Some(files) = &mut self.files {
-            files.writer.removed.add(sequence, sequence);
-            if let Some(location) = location {
-                files.eraser.add(sequence, location, self.changes);
-            }
+
+        self.finish_removal(sequence, sequence);
+        if let (Some(location), Some(files)) = (location, &mut self.files) {
+            files.eraser.add(sequence, location, self.changes);
         }
         Some(removed)
     }
@@ -210,15 +207,14 @@ impl Log {
     ///
     /// The reference keeps its whole chunk in memory, so it must be short-lived.
     pub fn share_payload(&self, sequence: Sequence) -> Option<bytes::Bytes> {
-        let segments = &self.messages.segments;
-        let segment = &segments[segments.index_of(sequence)?];
+        let segment = self.messages.segments.by_sequence(sequence)?;
         let entry = segment.entry(sequence)?;
         if !entry.is_alive() || entry.is_lost() {
             return None;
         }
 
         let record = segment.content.share(entry.offset, entry.record_bytes())?;
-        let message = crate::format::record::parse_message(&record)?;
+        let message = record::parse_message(&record)?;
         Some(record.slice_ref(message.payload()))
     }
 
@@ -230,10 +226,11 @@ impl Log {
         let Some(segment) = self.messages.segments.back_mut() else {
             return;
         };
-        let is_large = segment.content.tail_len() >= bytes_min
-            && (segment.entry(newest)).is_some_and(|entry| entry.record_bytes() >= bytes_min);
 
-        if is_large {
+        if segment.content.tail_len() >= bytes_min
+            && let Some(entry) = segment.entry(newest)
+            && entry.record_bytes() >= bytes_min
+        {
             let number = segment.number();
             let closed = segment.content.close_tail();
             self.cache_closed_chunk(number, closed);
@@ -248,6 +245,7 @@ impl Log {
             self.views
                 .retain_message(&self.messages.segments[index], sequence);
         }
+
         let removed = self.messages.remove_at(index, sequence)?;
         self.handle_segment_changed(index);
         Some(removed)
@@ -268,6 +266,7 @@ impl Log {
             tap: _,
             watched_removals: _,
         } = self;
+
         messages.check_invariants();
         assert!(appended <= changes);
         if let Some(files) = maybe_files {

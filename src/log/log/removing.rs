@@ -3,7 +3,7 @@
 //! The range is recorded once for the replicas and the files, and each subject is updated once for
 //! its consecutive messages.
 //!
-//! Gain: `stream-queue-4` uses 4 % more CPU time without this.
+//! Gain: without this, `stream-queue-4` uses 4 % more CPU time.
 
 use super::Log;
 use crate::format::changes::Change;
@@ -16,21 +16,31 @@ impl Log {
     /// and its index entry must be in memory. Returns the last sequence of the range that was
     /// removed. The cost is per message, so the range must be short.
     pub fn remove_range(&mut self, first: Sequence, last: Sequence) -> Sequence {
-        let index = self.messages.segments.index_of(first);
-        let index = index.expect("the message `first` exists");
+        let segments = &self.messages.segments;
+        let index = segments
+            .index_of(first)
+            .expect("the message `first` exists");
         if first == last || self.needs_single_removals() || !self.can_remove_many(index) {
             self.remove(first, RemovalMode::Plain);
             return first;
         }
+
         let end = self.messages.remove_range_at(index, first, last);
         self.handle_segment_changed(index);
         self.record_change(&Change::Remove(first, end));
-        self.notify_removal(first, end);
+        self.finish_removal(first, end);
+        end
+    }
+
+    /// Counts the removal of `first..=last` as a change, and passes it to the observers and to the
+    /// next commit batch.
+    #[inline]
+    pub(super) fn finish_removal(&mut self, first: Sequence, last: Sequence) {
+        self.notify_removal(first, last);
         self.changes += 1;
         if let Some(files) = &mut self.files {
-            files.writer.removed.add(first, end);
+            files.writer.removed.add(first, last);
         }
-        end
     }
 
     /// Starts or stops collecting removals for [`Log::take_removals`].

@@ -21,8 +21,7 @@
 //! - A hole with a lost message is filled only once the files list that loss.
 
 use super::Log;
-use crate::files::Files;
-use crate::files::holes::{Filler, Hole, HoleContent, Replacement};
+use crate::files::holes::{Filler, Hole, HoleContent, Holes, Replacement};
 use crate::format::record;
 use crate::losses::Losses;
 use crate::report::DamageReport;
@@ -40,12 +39,9 @@ impl Log {
         if self.files.is_none() {
             return SliceStatus::Idle;
         }
-        match self.copy_messages(
-            next,
-            self.next_sequence(),
-            VERIFY_BYTES_PER_SLICE,
-            &mut Vec::new(),
-        ) {
+
+        let end = self.next_sequence();
+        match self.copy_messages(next, end, VERIFY_BYTES_PER_SLICE, &mut Vec::new()) {
             CopyStatus::Done if self.is_repairing() => SliceStatus::Reading,
             CopyStatus::Done => SliceStatus::Idle,
             CopyStatus::More => SliceStatus::More,
@@ -60,13 +56,13 @@ impl Log {
     /// Pads truncated or missing segments to their former lengths. The next open finds holes there,
     /// which a repair can fill. Returns whether there were any such segments.
     pub fn pad_short_segments(&mut self) -> bool {
-        let Some(files) = self
-            .files
-            .as_mut()
-            .filter(|it| !it.holes.short_segments.is_empty())
-        else {
+        let Some(files) = &mut self.files else {
             return false;
         };
+        if files.holes.short_segments.is_empty() {
+            return false;
+        }
+
         let short_segments = std::mem::take(&mut files.holes.short_segments);
         files
             .eraser
@@ -74,6 +70,7 @@ impl Log {
         files.holes.clear();
         true
     }
+
     /// The stream's list of losses.
     pub fn losses(&self) -> Losses {
         Losses::from_states(self.states())
@@ -82,7 +79,9 @@ impl Log {
     /// Enables repairs. From now on, a reader waits for a damaged message.
     #[inline]
     pub fn enable_repairs(&mut self) {
-        if let Some(files) = self.files.as_mut().filter(|it| !it.holes.has_repairer) {
+        if let Some(files) = &mut self.files
+            && !files.holes.has_repairer
+        {
             files.holes.has_repairer = true;
             // The owner has already skipped the headers of any message that a read found damaged,
             // so the log must be reopened after the repair.
@@ -100,8 +99,8 @@ impl Log {
     /// Whether a repair has remaining steps that need no decision from a leader.
     #[inline]
     pub fn is_repairing(&self) -> bool {
-        let holes = self.files.as_ref().map(|files| &files.holes);
-        holes.is_some_and(|holes| !holes.queue.is_empty() || holes.needs_reopening)
+        self.holes()
+            .is_some_and(|holes| !holes.queue.is_empty() || holes.needs_reopening)
     }
 
     /// Whether the index lacks messages that may be restored. If so, the log must neither lead nor
@@ -109,17 +108,17 @@ impl Log {
     #[inline]
     pub fn awaits_messages(&self) -> bool {
         let has_missing = |hole: &Hole| !hole.is_indexed() && !hole.sequences.is_empty();
-        let holes = self.files.as_ref().map(|files| &files.holes);
-        holes.is_some_and(|it| it.needs_reopening || it.queue.iter().any(has_missing))
+        self.holes()
+            .is_some_and(|holes| holes.needs_reopening || holes.queue.iter().any(has_missing))
     }
 
     /// Whether the files have, or may get, messages that the index lacks. If so, no file may be
     /// removed.
     #[inline]
     pub(super) fn has_pending_holes(&self) -> bool {
-        let is_unlisted = |hole: &Hole| hole.content == HoleContent::Messages;
-        let mut parked = self.files.iter().flat_map(|files| &files.holes.parked);
-        self.is_replicated() && (self.awaits_messages() || parked.any(is_unlisted))
+        let mut parked = self.holes().into_iter().flat_map(|holes| &holes.parked);
+        self.is_replicated()
+            && (self.awaits_messages() || parked.any(|hole| hole.content == HoleContent::Messages))
     }
 
     /// The first sequence to put in a commit record, which declares all earlier messages removed.
@@ -144,41 +143,40 @@ impl Log {
 
     /// Whether the log has damage that only a full Raft snapshot can repair.
     pub fn needs_snapshot(&self) -> bool {
-        let Some((files, report)) = self.files.as_ref().zip(self.damage()) else {
+        let (Some(holes), Some(report)) = (self.holes(), self.damage()) else {
             return false;
         };
-        let holes = || files.holes.queue.iter().chain(&files.holes.parked);
-        let is_in_hole = |range: &RangeInclusive<Sequence>| {
-            holes()
-                .any(|it| it.sequences.start <= *range.start() && *range.end() < it.sequences.end)
-        };
+        let all_holes = || holes.queue.iter().chain(&holes.parked);
+        if report.has_lost_structure()
+            || all_holes().any(|hole| hole.content == HoleContent::Unknown)
+        {
+            return true;
+        }
+
+        // Patches cannot restore a message that lies outside every hole.
         let losses = self.losses();
-        let mut outside_holes = report.lost.iter().filter(|range| !is_in_hole(range));
-        report.has_lost_structure()
-            || holes().any(|hole| hole.content == HoleContent::Unknown)
-            || !files.holes.needs_reopening
-                && outside_holes.any(|it| !losses.unlisted(it).is_empty())
+        !holes.needs_reopening
+            && report.lost.iter().any(|range| {
+                let is_in_hole = all_holes().any(|hole| {
+                    hole.sequences.start <= *range.start() && *range.end() < hole.sequences.end
+                });
+                !is_in_hole && !losses.unlisted(range).is_empty()
+            })
     }
 
     /// The damaged or missing messages that cannot be repaired and are not yet in the list of
     /// losses.
     pub fn unlisted_losses(&self) -> Vec<RangeInclusive<Sequence>> {
-        let are_listed = self
-            .files
-            .as_ref()
-            .is_none_or(|files| files.holes.losses_are_listed);
-        let Some(report) = self
-            .damage()
-            .filter(|_| !are_listed && self.are_losses_known())
-        else {
+        let (Some(holes), Some(report)) = (self.holes(), self.damage()) else {
             return Vec::new();
         };
+        if holes.losses_are_listed || !self.are_losses_known() {
+            return Vec::new();
+        }
+
         let losses = self.losses();
-        report
-            .lost
-            .iter()
-            .flat_map(|range| losses.unlisted(range))
-            .collect()
+        let unlisted = report.lost.iter().flat_map(|range| losses.unlisted(range));
+        unlisted.collect()
     }
 
     /// Like `unlisted_losses`, for an owner that lists them now. Each is returned only once, even
@@ -198,12 +196,11 @@ impl Log {
 
     /// The damaged messages that are still in the index and cannot be repaired.
     pub fn unrepairable_messages(&self) -> Vec<Sequence> {
-        let parked = self.files.iter().flat_map(|files| &files.holes.parked);
-        let sequences = parked
-            .filter(|it| it.is_indexed())
-            .map(|it| it.sequences.start);
-        sequences
-            .filter(|it| self.is_lost(*it) && self.contains(*it))
+        let parked = self.holes().into_iter().flat_map(|holes| &holes.parked);
+        parked
+            .filter(|hole| hole.is_indexed())
+            .map(|hole| hole.sequences.start)
+            .filter(|sequence| self.is_lost(*sequence) && self.contains(*sequence))
             .collect()
     }
 
@@ -218,6 +215,7 @@ impl Log {
         self.damage()?;
         let losses = self.losses();
         self.resume_parked_holes(&losses);
+
         loop {
             let files = self.files.as_ref()?;
             let hole = files.holes.queue.front()?;
@@ -228,6 +226,7 @@ impl Log {
                 self.finish_hole();
                 continue;
             }
+
             let missing = self.first_missing(hole, files.holes.next_unresolved, &losses);
             if missing.is_some() || !self.schedule_patches(&losses) {
                 return missing;
@@ -241,6 +240,7 @@ impl Log {
         if hole.is_indexed() && !self.contains(from) {
             return None;
         }
+
         let lost = self.damage()?.lost.iter();
         let firsts = lost.filter_map(|range| {
             let first = losses.first_unlisted(from.max(*range.start()));
@@ -254,47 +254,38 @@ impl Log {
         let Some(files) = &mut self.files else {
             return;
         };
+
         for hole in std::mem::take(&mut files.holes.parked) {
             let is_due = match hole.content {
                 HoleContent::Indexed { .. } => !self.contains(hole.sequences.start),
                 HoleContent::Messages => self.first_missing(&hole, 0, losses).is_none(),
                 HoleContent::Unknown => false,
             };
-            let holes = &mut self
-                .files
-                .as_mut()
-                .expect("a log with holes uses file storage")
-                .holes;
+            let holes = self.holes_in_repair();
             if is_due {
-                holes.queue.push_back(hole)
+                holes.queue.push_back(hole);
             } else {
-                holes.parked.push(hole)
+                holes.parked.push(hole);
             }
         }
     }
 
     /// Supplies the missing message from another replica. Returns whether it fits the hole.
     pub fn restore_message(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> bool {
-        let holes = &mut self.files.as_mut().expect("a hole is being repaired").holes;
-        let hole = holes
-            .queue
-            .front()
-            .expect("a missing message was requested for the first hole");
         let mut record = Vec::new();
         record::write_message(&mut record, message, sequence);
-        let lost_bytes = usize::from(holes.follows_loss) * record::HEAD_BYTES;
-        let used_bytes = holes
-            .replacements
-            .iter()
-            .map(Replacement::bytes)
-            .sum::<usize>()
-            + lost_bytes;
+
+        let holes = self.holes_in_repair();
+        let hole = holes.current();
+        let replaced_bytes: usize = holes.replacements.iter().map(Replacement::bytes).sum();
+        let used_bytes = replaced_bytes + usize::from(holes.follows_loss) * record::HEAD_BYTES;
         let fits = match hole.content {
             HoleContent::Indexed { time } => {
                 time == message.time && record.len() as u64 == hole.bytes()
             }
             _ => (used_bytes + record.len()) as u64 <= hole.bytes(),
         };
+
         if fits {
             if std::mem::take(&mut holes.follows_loss) {
                 holes.replacements.push(Replacement::Lost);
@@ -309,76 +300,66 @@ impl Log {
     /// `end`.
     pub fn mark_removed_elsewhere(&mut self, sequence: Sequence, end: Sequence) {
         let end = self.advance_repair(end);
-        let report = self
-            .files
+        let files = self.files.as_mut().expect("a hole is being repaired");
+        let report = files
+            .damage_report
             .as_mut()
-            .and_then(|files| files.damage_report.as_mut());
-        report
-            .expect("a hole is being repaired")
-            .remove_lost(&(sequence..=end - 1));
+            .expect("a hole is being repaired");
+        report.remove_lost(&(sequence..=end - 1));
     }
 
     /// Reports that no replica has the missing message, or its successors before `end`.
     pub fn mark_unrecoverable(&mut self, end: Sequence) {
         self.advance_repair(end);
-        self.files
-            .as_mut()
-            .expect("a hole is being repaired")
-            .holes
-            .follows_loss = true;
+        self.holes_in_repair().follows_loss = true;
     }
 
+    /// Marks the first hole's sequences before `end` as resolved. Returns `end`, limited to that
+    /// hole.
     fn advance_repair(&mut self, end: Sequence) -> Sequence {
-        let holes = &mut self.files.as_mut().expect("a hole is being repaired").holes;
-        let hole = holes
-            .queue
-            .front()
-            .expect("a missing message was requested for the first hole");
-        holes.next_unresolved = end.min(hole.sequences.end);
+        let holes = self.holes_in_repair();
+        holes.next_unresolved = end.min(holes.current().sequences.end);
         holes.next_unresolved
+    }
+
+    #[inline]
+    fn holes(&self) -> Option<&Holes> {
+        self.files.as_ref().map(|files| &files.holes)
+    }
+
+    fn holes_in_repair(&mut self) -> &mut Holes {
+        &mut self.files.as_mut().expect("a hole is being repaired").holes
     }
 
     /// Schedules the patches of the first hole, once all its sequences are resolved. Returns
     /// `false` if it must wait.
     fn schedule_patches(&mut self, losses: &Losses) -> bool {
         let files = self.files.as_ref().expect("a hole is being repaired");
-        let hole = files
-            .holes
-            .queue
-            .front()
-            .expect("the repair queue is not empty");
+        let hole = files.holes.current();
         let replacements = &files.holes.replacements;
-        let restored_count = replacements
-            .iter()
-            .filter(|it| **it != Replacement::Lost)
-            .count() as u64;
-        let filler = match hole.content {
-            HoleContent::Unknown => Filler::Gap,
-            HoleContent::Indexed { .. } if replacements.is_empty() => {
-                if self.contains(hole.sequences.start) {
-                    Filler::DamagedMessage
-                } else {
-                    Filler::Empty
-                }
-            }
-            _ if self.missing_count(hole, losses) > restored_count => Filler::DamagedMessage,
-            _ => Filler::Empty,
-        };
+        let filler = self.choose_filler(hole, replacements, losses);
         let is_useful = filler == Filler::Empty || !replacements.is_empty();
+
         // Do not restore a message that was removed in the meantime, which could undo an erasure.
         let is_removed = hole.is_indexed() && !self.contains(hole.sequences.start);
         let replacements = if is_removed { &[] } else { &replacements[..] };
-        let patches = hole
-            .build_patches(replacements, filler)
-            .filter(|_| is_useful);
+        let patches = if is_useful {
+            hole.build_patches(replacements, filler)
+        } else {
+            None
+        };
+
         // Wait until the checkpoint is invalidated. A checkpoint from before the damage expects
         // different messages at these offsets.
         if patches.is_some() && !hole.is_indexed() && !files.checkpoints.is_voided() {
             return false;
         }
+
         let file = hole.file;
         let has_new_messages = !hole.is_indexed() && !replacements.is_empty();
         let files = self.files.as_mut().expect("a hole is being repaired");
+
+        // Park the hole. If its replacements do not fit, only a Raft snapshot can repair it.
         let Some(patches) = patches else {
             let mut hole = files.holes.advance();
             if is_useful {
@@ -387,6 +368,7 @@ impl Log {
             files.holes.parked.push(hole);
             return true;
         };
+
         for patch in patches {
             files.eraser.add_patch(file, patch, self.changes);
         }
@@ -394,6 +376,27 @@ impl Log {
         files.holes.needs_reopening |= has_new_messages;
         self.flush();
         true
+    }
+
+    /// Chooses the record that fills the bytes of `hole` that `replacements` leave unused.
+    fn choose_filler(&self, hole: &Hole, replacements: &[Replacement], losses: &Losses) -> Filler {
+        if hole.content == HoleContent::Unknown {
+            return Filler::Gap;
+        }
+
+        let lacks_message = if hole.is_indexed() && replacements.is_empty() {
+            self.contains(hole.sequences.start)
+        } else {
+            let restored = replacements
+                .iter()
+                .filter(|replacement| **replacement != Replacement::Lost);
+            self.missing_count(hole, losses) > restored.count() as u64
+        };
+        if lacks_message {
+            Filler::DamagedMessage
+        } else {
+            Filler::Empty
+        }
     }
 
     /// The number of a hole's messages that are neither removed nor listed as lost.
@@ -409,15 +412,17 @@ impl Log {
 
     /// Completes the first hole, once its patches are durable.
     fn finish_hole(&mut self) {
-        let files: &mut Files = self.files.as_mut().expect("a hole is being repaired");
+        let files = self.files.as_mut().expect("a hole is being repaired");
         let hole = files.holes.advance();
         if hole.is_indexed() {
             files.clear_damage(&hole, &mut self.messages.segments);
         }
+
         // The next open reports any remaining damage.
         if files.holes.needs_reopening {
             return;
         }
+
         let report = files
             .damage_report
             .as_mut()

@@ -12,12 +12,12 @@ impl Log {
     pub fn start_replication(&mut self, applied: Applied, stored: Option<Applied>) {
         let mut replication =
             Replication::new(self.replication.take(), applied, stored, self.changes);
-        let applied_state = self.states().get(APPLIED_STATE);
-        if let Some([.., scrubbed_at]) =
-            applied_state.and_then(|state| (&state.value[..]).take_varints::<4>())
+        if let Some(state) = self.states().get(APPLIED_STATE)
+            && let Some([.., scrubbed_at]) = (&state.value[..]).take_varints::<4>()
         {
             replication.scrubbed_at = replication.scrubbed_at.max(scrubbed_at);
         }
+
         // If the files record a different position, count an empty change to force a commit batch.
         self.changes += u64::from(stored != Some(applied));
         self.replication = Some(Box::new(replication));
@@ -26,11 +26,10 @@ impl Log {
     /// Ends replication. A commit batch that was held back until its Raft entry commits is never
     /// submitted.
     pub fn end_replication(&mut self) {
-        let held_ticket = self
-            .replication
-            .take()
-            .and_then(|replication| replication.first_held_ticket());
-        if let (Some(files), Some(first)) = (&mut self.files, held_ticket) {
+        if let Some(replication) = self.replication.take()
+            && let Some(first) = replication.first_held_ticket()
+            && let Some(files) = &mut self.files
+        {
             files.requests.cancel(first);
         }
     }
@@ -40,8 +39,9 @@ impl Log {
     pub fn lead_new_group(&mut self) {
         let durable = self.local_durable();
         let files = self.files.as_ref();
-        let (next, _) = files.map_or((self.messages.next, 0), |files| files.writer.durable_end());
+        let next = files.map_or(self.messages.next, |files| files.writer.durable_next());
         self.replicator().lead_with_first_entry(durable, next);
+
         self.pause_commit_batches(false);
         self.extend_first_entry();
     }
@@ -65,10 +65,8 @@ impl Log {
 
     /// The Raft entries that are applied in memory.
     pub fn applied(&self) -> Applied {
-        self.replication
-            .as_ref()
-            .map(|replication| replication.applied)
-            .unwrap_or_default()
+        self.replication()
+            .map_or_default(|replication| replication.applied)
     }
 
     /// Whether the log is a replica that leads, and so records its changes.
@@ -80,10 +78,8 @@ impl Log {
 
     /// The entries that would survive a crash or, for a memory log, a rollback.
     pub fn stored(&self) -> Applied {
-        let stored = self
-            .replication()
-            .map(|replication| replication.stored(self.storage()));
-        stored.unwrap_or_default()
+        self.replication()
+            .map_or_default(|replication| replication.stored(self.storage()))
     }
 
     /// Forces a batch that records the applied entries, even if they changed nothing.
@@ -101,10 +97,8 @@ impl Log {
 
     /// Sets `scrubbed_at`. The next commit batch persists it.
     pub fn set_scrubbed_at(&mut self, seconds: u64) {
-        self.replication
-            .as_mut()
-            .expect("the log is replicated")
-            .scrubbed_at = seconds;
+        let replication = self.replication.as_mut().expect("the log is replicated");
+        replication.scrubbed_at = seconds;
         self.changes += 1;
     }
 

@@ -55,16 +55,19 @@ impl Rollback {
         assert!(old.files.is_none(), "files are opened again");
         let mut replication = old.replication.take().expect("the log is replicated");
         let leader = replication.leader.take().expect("the log is the leader");
+
+        // Undo the changes, newest first.
         let mut states = replication.states.into_all();
         let mut removed_messages = BTreeMap::new();
-        for (_, undo) in leader.undo.into_iter().rev() {
-            match undo {
+        for entry in leader.undo.into_iter().rev() {
+            match entry.undo {
                 Undo::Message(sequence, bytes) => drop(removed_messages.insert(sequence, bytes)),
                 Undo::State(name, Some(state)) => drop(states.insert(name, state)),
                 Undo::State(name, None) => drop(states.remove(&name)),
                 Undo::Change(name) => drop(states.get_mut(&name).map(|state| state.changes.pop())),
             }
         }
+
         let mut new_log = Log::in_memory(1, seed);
         new_log.start_replication(leader.committed.applied, None);
         Rollback {
@@ -80,20 +83,21 @@ impl Rollback {
     pub fn step(&mut self, old: &mut Log) -> bool {
         let slice_end = old.slice_end();
         while !old.meter.has_reached(slice_end) {
+            // Merge the remaining messages with the removed ones, in sequence order.
             let next_live = old.first_in(self.new_log.next, Sequence::MAX);
-            let next = next_live
-                .into_iter()
-                .chain(self.removed_messages.keys().next().copied())
-                .min();
+            let next_removed = self.removed_messages.keys().next().copied();
+            let next = next_live.into_iter().chain(next_removed).min();
             let Some(sequence) = next.filter(|next| *next < self.committed.next) else {
                 return true;
             };
+
             let removed = self.removed_messages.remove(&sequence);
             let change = match (&removed, old.get_uncounted(sequence)) {
                 (Some(bytes), _) => Change::read(&mut &bytes[..]),
                 (None, Lookup::Ready(stored)) => Change::from_stored(&stored),
                 (None, _) => None,
             };
+
             let old_bytes = self.new_log.bytes();
             self.new_log
                 .apply(&change.expect("a log in memory has all its records"));
@@ -106,10 +110,10 @@ impl Rollback {
 
     /// Returns the log with only the committed changes, as a follower.
     pub fn finish(mut self) -> Log {
-        let Boundary {
-            next, last_time, ..
-        } = self.committed;
-        self.new_log.apply(&Change::SkipTo(next, last_time));
+        let committed = self.committed;
+        self.new_log
+            .apply(&Change::SkipTo(committed.next, committed.last_time));
+
         for (name, SavedState { value, changes }) in &self.states {
             self.new_log.write_state(&Record::PutState { name, value });
             for change in changes {

@@ -88,8 +88,7 @@ impl Log {
     /// Returns the segment for the next record, first closing the open one if it is full.
     #[inline]
     pub(super) fn segment_for_append(&mut self, record_bytes: usize) -> &mut Segment {
-        let segment = &self.messages.segments[self.messages.segments.len() - 1];
-        if !segment.must_stay_open() {
+        if !self.messages.segments.open().must_stay_open() {
             self.close_if_full(record_bytes);
         }
         let last = self.messages.segments.len() - 1;
@@ -97,7 +96,7 @@ impl Log {
     }
 
     fn close_if_full(&mut self, record_bytes: usize) {
-        let segment = &self.messages.segments[self.messages.segments.len() - 1];
+        let segment = self.messages.segments.open();
         let fits = |bytes_max| segment.has_capacity(self.messages.next, record_bytes, bytes_max);
         let is_full = !fits(self.closing_bytes()) && !fits(self.closing_bytes_in_burst());
         if is_full || segment.should_close_early(self.segment_bytes_max) {
@@ -107,11 +106,7 @@ impl Log {
 
     /// Starts a new segment. Returns `false` if the open one has not been written yet.
     pub fn roll_segment(&mut self) -> bool {
-        let can_close = self
-            .messages
-            .segments
-            .back()
-            .is_some_and(|open| !open.must_stay_open());
+        let can_close = !self.messages.segments.open().must_stay_open();
         if can_close {
             self.close_segment();
         }
@@ -125,6 +120,7 @@ impl Log {
         let number = self.messages.segments[last].number();
         let closed = self.messages.segments[last].content.close_tail();
         self.cache_closed_chunk(number, closed);
+
         if let Some(files) = &mut self.files
             && self.messages.segments[last].has_tail()
         {
@@ -134,6 +130,7 @@ impl Log {
         if let Some(files) = &mut self.files {
             files.index.queue_write(number);
         }
+
         let file = self.files.as_mut().map(|files| files.names.next_file());
         self.messages
             .segments
@@ -147,6 +144,7 @@ impl Log {
         let segment = &self.messages.segments[index];
         let is_empty = segment.alive() == 0;
         let is_closed = index + 1 < self.messages.segments.len();
+
         match &mut self.files {
             Some(files) if is_empty => {
                 files.empty_files.add(segment.number());

@@ -40,10 +40,12 @@ impl Log {
             }
             return;
         }
+
         let segment = self.segment_for_append(0);
         let number = segment.number();
         let closed_chunk = segment.append_record(record);
         self.cache_closed_chunk(number, closed_chunk);
+
         if let Some(files) = &mut self.files {
             files.states.track_record(record, number);
             files.checkpoints.apply_state_record(record);
@@ -76,6 +78,7 @@ impl Log {
         let Some(SavedState { value, changes }) = self.states().get(name).cloned() else {
             return self.write_state(&Record::RemoveState { name });
         };
+
         self.write_state(&Record::PutState {
             name,
             value: &value,

@@ -6,10 +6,9 @@
 use super::Log;
 use crate::format::changes::Change;
 use crate::format::checkpoint::{Checkpoint, SavedState};
-use crate::tap::{
-    Cut, ERASED_STATE, Tap, TapChunk, TapError, TapRequest, TapState, add_range, is_tapped,
-};
-use crate::{Lookup, Sequence};
+use crate::format::ranges::add_range;
+use crate::tap::{Cut, ERASED_STATE, Tap, TapChunk, TapError, TapRequest, TapState, is_tapped};
+use crate::{Lookup, Sequence, Stored};
 use trunkline_base::budget::cost;
 
 impl Log {
@@ -30,15 +29,13 @@ impl Log {
             return TapState::Detached;
         };
         let new_messages = self.messages.next - tap.first_unsent;
-        let message_count = self.messages.len();
         if new_messages == 0 && tap.removed.is_empty() && tap.changed_states.is_empty() {
-            TapState::Unchanged
-        } else {
-            // Estimate the new bytes from the average message size.
-            TapState::Changed(
-                new_messages.min(message_count) * (self.bytes() / message_count.max(1)),
-            )
+            return TapState::Unchanged;
         }
+
+        // Estimate the new bytes from the average message size.
+        let average_bytes = self.bytes() / self.len().max(1);
+        TapState::Changed(new_messages.min(self.len()) * average_bytes)
     }
 
     /// Whether the reader is waiting for its cut (a consistent point in the log) to become durable.
@@ -81,10 +78,8 @@ impl Log {
 
     #[inline]
     pub(super) fn tap_removal(&mut self, first: Sequence, last: Sequence) {
-        if self
-            .tap
-            .as_mut()
-            .is_some_and(|tap| !tap.record_removal(first, last))
+        if let Some(tap) = &mut self.tap
+            && !tap.record_removal(first, last)
         {
             self.tap = None;
         }
@@ -110,21 +105,12 @@ impl Log {
         } else {
             1
         };
+
         let mut chunk = match request {
-            TapRequest::Peek | TapRequest::Attach => {
-                return Ok(TapChunk {
-                    next,
-                    ..TapChunk::default()
-                });
-            }
+            TapRequest::Peek | TapRequest::Attach => return Ok(TapChunk::empty(next)),
             TapRequest::FindNewer(time) => {
-                let found = self
-                    .find_time(time.saturating_add(1))
-                    .ok_or(TapError::Wait)?;
-                return Ok(TapChunk {
-                    next: found.min(next),
-                    ..TapChunk::default()
-                });
+                let found = self.find_time(time.saturating_add(1));
+                return Ok(TapChunk::empty(found.ok_or(TapError::Wait)?.min(next)));
             }
             TapRequest::AllStates => {
                 let names = self.states().keys().filter(|name| is_tapped(name));
@@ -135,8 +121,10 @@ impl Log {
                 let is_committed = self
                     .replication()
                     .is_none_or(|replication| replication.is_committed(tap.cut_at));
-                let is_safe = is_committed && self.durable() >= tap.cut_at;
-                return is_safe.then(TapChunk::default).ok_or(TapError::Wait);
+                if !is_committed || self.durable() < tap.cut_at {
+                    return Err(TapError::Wait);
+                }
+                return Ok(TapChunk::default());
             }
             TapRequest::Stored { archived, erasures } => {
                 tap.archived = archived;
@@ -149,6 +137,8 @@ impl Log {
             }
             TapRequest::Follow { from, bytes } => {
                 let mut chunk = self.read_for_tap(tap, from, next, bytes)?;
+
+                // The states follow the last message, and the cut follows the last state.
                 while chunk.next == next && chunk.cut.is_none() && chunk.states.len() < bytes {
                     match tap.changed_states.pop_first() {
                         Some(name) => {
@@ -160,6 +150,7 @@ impl Log {
                 chunk
             }
         };
+
         tap.first_unsent = tap.first_unsent.max(chunk.next);
         chunk.removed = std::mem::take(&mut tap.removed);
         self.meter
@@ -169,23 +160,22 @@ impl Log {
 
     /// Lists the ranges of existing messages in `from..end`, without reading them.
     fn scan_for_tap(&self, mut from: Sequence, end: Sequence) -> TapChunk {
-        let mut chunk = TapChunk {
-            next: from,
-            ..TapChunk::default()
-        };
+        let mut chunk = TapChunk::empty(from);
         let mut gaps = Vec::new();
         self.copy_gaps(&mut chunk.next, end, &mut gaps);
         chunk.next = chunk.next.min(end);
+
+        // The messages lie between the gaps.
         let mut rest = &gaps[..];
         while let Some(Change::Remove(first, last)) = Change::read(&mut rest) {
-            chunk
-                .present
-                .extend((from < first).then(|| (from, first - 1)));
+            if from < first {
+                chunk.present.push((from, first - 1));
+            }
             from = last + 1;
         }
-        chunk
-            .present
-            .extend((from < chunk.next).then(|| (from, chunk.next - 1)));
+        if from < chunk.next {
+            chunk.present.push((from, chunk.next - 1));
+        }
         chunk
     }
 
@@ -196,45 +186,42 @@ impl Log {
         end: Sequence,
         max_bytes: usize,
     ) -> Result<TapChunk, TapError> {
-        let mut chunk = TapChunk {
-            next: from,
-            ..TapChunk::default()
-        };
+        let mut chunk = TapChunk::empty(from);
         while let Some(sequence) = self.first_in(chunk.next, end - 1) {
             if chunk.messages.len() >= max_bytes {
                 return Ok(chunk);
             }
+
             match self.get(sequence) {
-                Lookup::Ready(stored) => chunk.add(Change::from_stored(&stored), sequence)?,
+                Lookup::Ready(stored) => chunk.add(&stored)?,
                 Lookup::Reading => {
-                    if let Some(previous) = tap
-                        .last_disk_read
-                        .replace(sequence)
-                        .filter(|it| *it != sequence)
+                    if let Some(previous) = tap.last_disk_read.replace(sequence)
+                        && previous != sequence
                     {
                         self.cache().evict_consumed(previous);
                     }
-                    return Some(chunk)
-                        .filter(|it| it.next > from)
-                        .ok_or(TapError::Wait);
+                    if chunk.next == from {
+                        return Err(TapError::Wait);
+                    }
+                    return Ok(chunk);
                 }
                 Lookup::Damaged | Lookup::NotFound => return Err(TapError::Damaged(sequence)),
             }
-            let estimated_bytes = usize::try_from(end - sequence)
-                .unwrap_or(max_bytes)
-                .saturating_mul(chunk.messages.len());
-            chunk.messages.reserve(
-                estimated_bytes
-                    .min(max_bytes + max_bytes / 8)
-                    .saturating_sub(chunk.messages.len()),
-            );
+
+            // Estimate the chunk's final size from its size so far, to avoid reallocations.
+            let len = chunk.messages.len();
+            let remaining = usize::try_from(end - sequence).unwrap_or(max_bytes);
+            let estimated_bytes = remaining.saturating_mul(len).min(max_bytes + max_bytes / 8);
+            chunk.messages.reserve(estimated_bytes.saturating_sub(len));
+
             for stored in self.read_from(chunk.next) {
                 if stored.sequence >= end || chunk.messages.len() >= max_bytes {
                     break;
                 }
-                chunk.add(Change::from_stored(&stored), stored.sequence)?;
+                chunk.add(&stored)?;
             }
         }
+
         chunk.next = end;
         Ok(chunk)
     }
@@ -242,11 +229,12 @@ impl Log {
     /// Describes the log's current state as a cut, and makes sure that this state becomes durable.
     fn make_cut(&mut self, tap: &mut Tap, next: Sequence, time: u64) -> Cut {
         if self.is_replicated() {
-            self.confirm_leadership()
+            self.confirm_leadership();
         } else {
-            self.require_sync()
+            self.require_sync();
         }
         tap.cut_at = self.end();
+
         let (last_time, messages) = match self.files {
             Some(_) => (self.messages.last_time, self.messages.len()),
             None => (0, 0),
@@ -264,25 +252,22 @@ impl Log {
     /// The erasures that the archive has not applied yet.
     pub fn erasures(&self) -> Vec<Sequence> {
         let state = self.erased_state();
-        state
-            .as_chunks()
-            .0
-            .iter()
-            .map(|it| Sequence::from_le_bytes(*it))
-            .collect()
+        let (sequences, _) = state.as_chunks();
+        sequences.iter().copied().map(u64::from_le_bytes).collect()
     }
 
     fn erased_state(&self) -> Vec<u8> {
         let state = self.states().get(ERASED_STATE);
-        state.map_or_else(Vec::new, |it| {
-            [&it.value[..], &it.changes.concat()].concat()
-        })
+        state.map_or_default(|state| [&state.value[..], &state.changes.concat()].concat())
     }
 
     /// Forgets the first `count` erasures, which the archive has applied.
     fn trim_erasures(&mut self, count: usize) {
+        if count == 0 {
+            return;
+        }
+
         match self.erased_state().get(count * size_of::<Sequence>()..) {
-            _ if count == 0 => {}
             None | Some([]) => self.remove_state(ERASED_STATE),
             Some(remaining) => self.put_state(ERASED_STATE, remaining),
         }
@@ -293,14 +278,13 @@ impl TapChunk {
     /// Builds the response to [`TapRequest::Peek`] from a checkpoint.
     pub fn from_checkpoint(checkpoint: &Checkpoint) -> TapChunk {
         let mut chunk = TapChunk::default();
-        let state = checkpoint.state;
-        for (name, saved) in checkpoint
-            .states()
-            .iter()
-            .filter(|(name, _)| is_tapped(name))
-        {
-            encode_state(name, Some(saved), &mut chunk.states);
+        for (name, saved) in &checkpoint.states() {
+            if is_tapped(name) {
+                encode_state(name, Some(saved), &mut chunk.states);
+            }
         }
+
+        let state = checkpoint.state;
         chunk.cut = Some(Cut {
             next: state.last + 1,
             last_time: state.last_time,
@@ -310,11 +294,19 @@ impl TapChunk {
         chunk
     }
 
+    /// A chunk without content, after which the reader continues at `next`.
+    fn empty(next: Sequence) -> TapChunk {
+        TapChunk {
+            next,
+            ..TapChunk::default()
+        }
+    }
+
     #[inline]
-    fn add(&mut self, message: Option<Change<'_>>, sequence: Sequence) -> Result<(), TapError> {
-        message
-            .ok_or(TapError::Damaged(sequence))?
-            .write(&mut self.messages);
+    fn add(&mut self, stored: &Stored<'_>) -> Result<(), TapError> {
+        let sequence = stored.sequence;
+        let change = Change::from_stored(stored).ok_or(TapError::Damaged(sequence))?;
+        change.write(&mut self.messages);
         add_range(&mut self.present, sequence, sequence);
         self.next = sequence + 1;
         Ok(())

@@ -69,10 +69,8 @@ impl ColdSubjects {
     }
 
     pub(super) fn get_mut(&mut self, id: SubjectId) -> Option<&mut ColdSubject> {
-        match self
-            .slots
-            .get_mut(*self.numbers.get(id.0 as usize)? as usize)?
-        {
+        let number = *self.numbers.get(id.0 as usize)?;
+        match self.slots.get_mut(number as usize)? {
             Slot::Used(subject) => Some(subject),
             Slot::Free | Slot::Reserved(_) => None,
         }
@@ -105,9 +103,9 @@ impl ColdSubjects {
     pub(super) fn add(&mut self, id: SubjectId, added: SubjectState, first: Sequence) {
         if let Some(subject) = self.get_mut(id) {
             subject.count += added.count;
-            // The subject already has a number.
             return subject.set_last(subject.last.max(added.last));
         }
+
         let number = self.free_numbers.pop().unwrap_or_else(|| {
             self.slots.push(Slot::Free);
             self.number_bound() - 1
@@ -128,6 +126,7 @@ impl ColdSubjects {
             self.numbers.resize(index + 1, NO_NUMBER);
         }
         self.numbers[index] = number;
+
         self.slots[number as usize] = Slot::Used(ColdSubject {
             id,
             number,
@@ -143,6 +142,7 @@ impl ColdSubjects {
         let number = std::mem::replace(&mut self.numbers[id.0 as usize], NO_NUMBER);
         self.slots[number as usize] = Slot::Free;
         self.free_numbers.push(number);
+
         if self.free_numbers.len() == self.slots.len() {
             (self.slots, self.numbers, self.free_numbers) = Default::default();
         }
@@ -179,8 +179,13 @@ impl ColdSubjects {
             slots: _,
             has_unknown_subjects: _,
         } = self;
-        assert!(self.iter().map(|it| it.count).sum::<u64>() >= messages);
-        assert!(free_numbers.iter().all(|it| self.by_number(*it).is_none()));
+
+        assert!(self.iter().map(|subject| subject.count).sum::<u64>() >= messages);
+        assert!(
+            free_numbers
+                .iter()
+                .all(|number| self.by_number(*number).is_none())
+        );
         for subject in self.iter() {
             assert!(subject.count > 0);
             assert_eq!(numbers[subject.id.0 as usize], subject.number);

@@ -24,6 +24,7 @@
 use super::Messages;
 use super::cold::{ColdSubject, SearchState};
 use super::index_requests::IndexPending;
+use super::search::VISITS_PER_STEP;
 use super::segment::{Entry, Segment};
 use super::subjects::{SubjectEnd, SubjectId, SubjectState};
 use crate::Sequence;
@@ -51,11 +52,7 @@ impl Messages {
         self.segments[index].make_cold();
         self.subjects.drop_lists(subjects.iter().map(|(id, _)| *id));
         for &(id, state) in subjects {
-            let first = self
-                .subjects
-                .state(id)
-                .expect("the subject has messages")
-                .first;
+            let first = self.subjects.expect_state(id).first;
             self.cold.add(id, state, first);
         }
         self.meter.count(subjects.len() * cost::NODE);
@@ -66,12 +63,7 @@ impl Messages {
     #[inline]
     pub fn first_of(&self, id: SubjectId) -> Option<Sequence> {
         match self.cold.get(id) {
-            None => Some(
-                self.subjects
-                    .state(id)
-                    .expect("the subject has messages")
-                    .first,
-            ),
+            None => Some(self.subjects.expect_state(id).first),
             Some(subject) => self.search_first(subject).ok(),
         }
     }
@@ -81,14 +73,15 @@ impl Messages {
             SearchState::Found(first) => return Ok(first),
             SearchState::ResumeAt(from) => from,
         };
+
         self.reset_awaited();
-        for segment in self.segments.iter_from(from).filter(|it| it.alive() > 0) {
-            subject
-                .first
-                .set(SearchState::ResumeAt(from.max(segment.base)));
-            if let Some(first) =
-                self.find_in_segment(segment, subject, from..self.next, SubjectEnd::First)?
-            {
+        let segments = self.segments.iter_from(from);
+        for segment in segments.filter(|segment| segment.alive() > 0) {
+            let resume_at = from.max(segment.base);
+            subject.first.set(SearchState::ResumeAt(resume_at));
+            let found =
+                self.find_in_segment(segment, subject, from..self.next, SubjectEnd::First)?;
+            if let Some(first) = found {
                 subject.first.set(SearchState::Found(first));
                 return Ok(first);
             }
@@ -105,15 +98,16 @@ impl Messages {
             SearchState::Found(found) if self.contains(found) => return Ok(Some(found)),
             SearchState::Found(before) | SearchState::ResumeAt(before) => before,
         };
+
         let (SearchState::Found(first) | SearchState::ResumeAt(first)) = subject.first.get();
-        let end = self.segments.partition_point(|it| it.base < before);
-        let segments = self
+        let end = self
             .segments
-            .range(self.segments.nearest_index(first).min(end)..end);
-        for segment in segments.rev().filter(|it| it.is_cold()) {
-            if let Some(found) =
-                self.find_in_segment(segment, subject, 0..before, SubjectEnd::Last)?
-            {
+            .partition_point(|segment| segment.base < before);
+        let start = self.segments.nearest_index(first).min(end);
+        let segments = self.segments.range(start..end).rev();
+        for segment in segments.filter(|segment| segment.is_cold()) {
+            let found = self.find_in_segment(segment, subject, 0..before, SubjectEnd::Last)?;
+            if let Some(found) = found {
                 subject.before_last.set(SearchState::Found(found));
                 return Ok(Some(found));
             }
@@ -135,16 +129,16 @@ impl Messages {
         if let Some(rows) = segment.rows() {
             return Ok(rows.get(subject.id).map(|state| state.end(end)));
         }
+
         if segment.is_evicted() {
             let mut postings = segment.postings_of(subject.number, range);
-            let found = if end == SubjectEnd::First {
-                postings.next()
-            } else {
-                postings.next_back()
+            let found = match end {
+                SubjectEnd::First => postings.next(),
+                SubjectEnd::Last => postings.next_back(),
             };
             let found = found
                 .transpose()
-                .map_err(|it| self.request_postings(segment, it))?;
+                .map_err(|missing| self.request_postings(segment, missing))?;
             segment.mark_used();
             return Ok(found);
         }
@@ -158,7 +152,7 @@ impl Messages {
             SubjectEnd::First => segment.iter_from(range.start).find(is_match),
             SubjectEnd::Last => segment.iter_before(range.end).find(is_match),
         };
-        self.meter.count(visits / super::search::VISITS_PER_STEP);
+        self.meter.count(visits / VISITS_PER_STEP);
         segment.mark_used();
         Ok(found.map(|(sequence, _)| sequence))
     }
@@ -171,10 +165,7 @@ impl Messages {
         id: SubjectId,
         removed: SubjectState,
     ) {
-        let mut state = self
-            .subjects
-            .state(id)
-            .expect("the subject had the removed messages");
+        let mut state = self.subjects.expect_state(id);
         state.count -= removed.count;
         let subject = self.cold.get(id).expect("the subject has cold messages");
         let mut first = match subject.first.get() {
@@ -188,13 +179,13 @@ impl Messages {
         if self.segments[index].is_cold() {
             let remaining = subject.count - removed.count;
             if removed.last == subject.last {
-                let found = (remaining > 0).then(|| self.before_last(subject));
-                last_cold = found.and_then(|it| it.expect("the message was indexed"));
+                last_cold = match remaining {
+                    0 => None,
+                    _ => self.before_last(subject).expect("the message was indexed"),
+                };
             }
-            let subject = self
-                .cold
-                .get_mut(id)
-                .expect("the subject has cold messages");
+
+            let subject = self.cold.get_mut(id).expect("the subject is cold");
             subject.count = remaining;
             match last_cold {
                 Some(last) if last == subject.last => {}
@@ -211,29 +202,34 @@ impl Messages {
         if state.count > 0 && removed.last == state.last {
             state.last = self.last_before(id, removed.first, last_cold);
         }
+
         // A per-subject limit will immediately ask for the next first message.
         if state.count > 1
             && first == SearchState::ResumeAt(removed.last + 1)
             && !self.segments[index].is_evicted()
         {
             let mut visits = 0;
-            let next =
-                self.segments[index].neighbour(id, SubjectEnd::First, removed.last, &mut visits);
-            let next_base = self.segments.get(index + 1).map_or(self.next, |it| it.base);
+            let segment = &mut self.segments[index];
+            let next = segment.neighbour(id, SubjectEnd::First, removed.last, &mut visits);
+            let next_segment = self.segments.get(index + 1);
+            let next_base = next_segment.map_or(self.next, |segment| segment.base);
             first = next.map_or(SearchState::ResumeAt(next_base), SearchState::Found);
-            self.meter.count(visits / super::search::VISITS_PER_STEP);
+            self.meter.count(visits / VISITS_PER_STEP);
         }
+
         state.first = match (state.count, first) {
             (0 | 1, _) => state.last,
-            (_, SearchState::ResumeAt(from)) if last_cold.is_none() => self.first_from(id, from),
+            (_, SearchState::ResumeAt(from)) if last_cold.is_none() => {
+                let index = self.segments.nearest_index(from);
+                self.find_neighbour(index, id, SubjectEnd::First, from - 1)
+            }
             (_, SearchState::ResumeAt(first) | SearchState::Found(first)) => first,
         };
+        if state.count == 1 {
+            first = SearchState::Found(state.last);
+        }
         if let Some(subject) = self.cold.get(id) {
-            subject.first.set(if state.count == 1 {
-                SearchState::Found(state.last)
-            } else {
-                first
-            });
+            subject.first.set(first);
         }
         self.subjects.set_state(id, state);
     }
@@ -253,24 +249,10 @@ impl Messages {
             .take_while(|segment| last_cold.is_none_or(|last_cold| segment.base > last_cold))
             .filter(|segment| !segment.is_cold())
             .find_map(|segment| segment.neighbour(id, SubjectEnd::Last, removed, &mut visits));
-        self.meter.count(visits / super::search::VISITS_PER_STEP);
+        self.meter.count(visits / VISITS_PER_STEP);
         found
             .or(last_cold)
             .expect("a subject has the messages that it counts")
-    }
-
-    /// Finds the first message of a subject that has no cold messages, and none before `from`.
-    fn first_from(&mut self, id: SubjectId, from: Sequence) -> Sequence {
-        let index = self.segments.nearest_index(from);
-        let mut visits = 0;
-        let mut later_segments = self
-            .segments
-            .range_mut(index..)
-            .filter(|segment| !segment.is_cold());
-        let found = later_segments
-            .find_map(|segment| segment.neighbour(id, SubjectEnd::First, from - 1, &mut visits));
-        self.meter.count(visits / super::search::VISITS_PER_STEP);
-        found.expect("a subject has the messages that it counts")
     }
 
     /// Loads the entries that a rebuild found in a cold segment's file. Messages that it did not
@@ -279,49 +261,44 @@ impl Messages {
     pub(crate) fn load_collected_cold(&mut self, index: usize, found: Vec<Entry>) {
         let missing = self.segments[index].missing_from(&found);
         let mut subjects = vec![None; missing.len()];
-        for subject in self.cold.iter().filter(|_| !missing.is_empty()) {
-            let searches = [
-                subject.first.get(),
-                subject.before_last.get(),
-                SearchState::Found(subject.last),
-            ];
-            for search in searches {
-                if let SearchState::Found(sequence) = search
-                    && let Ok(position) = missing.binary_search(&sequence)
-                {
-                    subjects[position] = Some(subject.id);
+        if !missing.is_empty() {
+            for subject in self.cold.iter() {
+                let last = SearchState::Found(subject.last);
+                for search in [subject.first.get(), subject.before_last.get(), last] {
+                    if let SearchState::Found(sequence) = search
+                        && let Ok(position) = missing.binary_search(&sequence)
+                    {
+                        subjects[position] = Some(subject.id);
+                    }
                 }
             }
         }
 
-        let subjects = missing.iter().zip(subjects);
-        let subjects =
-            subjects.map(|(sequence, id)| id.unwrap_or_else(|| self.add_damaged(*sequence)));
-        let subjects: Vec<SubjectId> = subjects.collect();
+        let subjects = missing
+            .iter()
+            .zip(subjects)
+            .map(|(sequence, id)| id.unwrap_or_else(|| self.add_damaged(*sequence)))
+            .collect();
         self.segments[index].load_with_placeholders(&found, subjects);
     }
 
+    /// Attributes a cold message of unknown subject to the placeholder subject, and returns its id.
     fn add_damaged(&mut self, sequence: Sequence) -> SubjectId {
-        let id = self
-            .subjects
-            .intern(Subject::new(DAMAGED_SUBJECT).expect("the placeholder is a valid subject"));
+        let name = Subject::new(DAMAGED_SUBJECT).expect("the placeholder is a valid subject");
+        let id = self.subjects.intern(name);
         let single = SubjectState::single(sequence);
-        let state = self
-            .subjects
-            .state(id)
-            .map_or(single, |existing| SubjectState {
-                count: existing.count + 1,
-                first: existing.first.min(sequence),
-                last: existing.last.max(sequence),
-            });
+        let mut state = single;
+        if let Some(existing) = self.subjects.state(id) {
+            state.count += existing.count;
+            state.first = existing.first.min(sequence);
+            state.last = existing.last.max(sequence);
+        }
         self.subjects.set_state(id, state);
+
         self.cold.add(id, single, state.first);
         self.cold.has_unknown_subjects = true;
-        self.cold
-            .get(id)
-            .expect("the subject was just made cold")
-            .first
-            .set(SearchState::ResumeAt(state.first));
+        let subject = self.cold.get(id).expect("the subject was just made cold");
+        subject.first.set(SearchState::ResumeAt(state.first));
         id
     }
 }

@@ -113,20 +113,23 @@ impl SegmentContent {
         self.tail_start + length(self.tail.len())
     }
 
-    /// Returns the buffer for the next record, of `size` bytes. With a salt, the record is
-    /// checksummed later. A full tail is closed first, and its range is stored in `closed`.
+    /// Makes space for the next record, of `size` bytes, and calls `write` to append it. With a
+    /// salt, the record is checksummed later. A full tail is closed first, and its range is
+    /// returned.
     #[inline]
-    pub(crate) fn reserve(
+    pub(crate) fn append(
         &mut self,
         size: usize,
         salt: Option<Salt>,
-        closed: &mut Option<Range<u32>>,
-    ) -> &mut Vec<u8> {
+        write: impl FnOnce(&mut Vec<u8>),
+    ) -> Option<Range<u32>> {
         self.salt = salt;
+        let mut closed = None;
         if self.tail.len() + size > self.tail.capacity().min(CHUNK_BYTES) {
-            *closed = self.grow_tail(size);
+            closed = self.grow_tail(size);
         }
-        &mut self.tail
+        write(&mut self.tail);
+        closed
     }
 
     #[cold]
@@ -140,6 +143,7 @@ impl SegmentContent {
                 self.set_tail_capacity(CHUNK_BYTES);
             }
         }
+
         if self.tail.capacity() - self.tail.len() < size {
             // Double the capacity, up to the size of a chunk.
             let new_capacity = (self.tail.capacity() * 2).clamp(TAIL_BYTES_MIN, CHUNK_BYTES);
@@ -162,11 +166,8 @@ impl SegmentContent {
     pub(crate) fn seal(&mut self) {
         let from = std::mem::replace(&mut self.tail_sealed_bytes, length(self.tail.len()));
         if let Some(salt) = self.salt {
-            record::seal_all(
-                &mut self.tail[from as usize..],
-                salt,
-                self.tail_start + from,
-            );
+            let offset = self.tail_start + from;
+            record::seal_all(&mut self.tail[from as usize..], salt, offset);
         }
     }
 
@@ -201,6 +202,7 @@ impl SegmentContent {
         if offset >= self.tail_start {
             return Some((self.tail(), false));
         }
+
         let chunk = &self.chunks[self.chunk_at(offset)?];
         let was_entered = chunk.entered_state.get();
         chunk.entered_state.set(was_entered.map(|_| true));
@@ -215,10 +217,12 @@ impl SegmentContent {
     pub(crate) fn mark_previous_passed(&self, start: u32) -> Option<Range<u32>> {
         let previous = &self.chunks[self.chunk_at(start)?.checked_sub(1)?];
         let is_near = ((start - previous.end) as usize) < CHUNK_BYTES / 4;
-        (is_near && previous.entered_state.get() == Some(true)).then(|| {
-            previous.usage.set(Usage::Unused);
-            previous.start..previous.end
-        })
+        if !is_near || previous.entered_state.get() != Some(true) {
+            return None;
+        }
+
+        previous.usage.set(Usage::Unused);
+        Some(previous.start..previous.end)
     }
 
     /// The end of the chunk or tail that contains the record at `offset`.
@@ -233,17 +237,14 @@ impl SegmentContent {
     /// Returns all records from offset `from` on, which must be a record boundary. They have their
     /// checksums after [`SegmentContent::seal`].
     pub(crate) fn bytes_from(&self, from: u32) -> Vec<Bytes> {
+        let skipped = |start: u32| from.saturating_sub(start) as usize;
         let chunks = self.chunks.iter().filter(|chunk| chunk.end > from);
-        let trim = |chunk: &Chunk| {
-            chunk
-                .bytes
-                .slice(from.saturating_sub(chunk.start) as usize..)
-        };
-        let mut bytes: Vec<Bytes> = chunks.map(trim).collect();
-        let tail = self
-            .tail
-            .get(from.saturating_sub(self.tail_start) as usize..);
-        bytes.extend(tail.map(Bytes::copy_from_slice));
+        let mut bytes: Vec<Bytes> = chunks
+            .map(|chunk| chunk.bytes.slice(skipped(chunk.start)..))
+            .collect();
+        if let Some(tail) = self.tail.get(skipped(self.tail_start)..) {
+            bytes.push(Bytes::copy_from_slice(tail));
+        }
         bytes
     }
 
@@ -254,6 +255,7 @@ impl SegmentContent {
             last.bytes.truncate((from - last.start) as usize);
             last.end = from;
         }
+
         self.tail
             .truncate(from.saturating_sub(self.tail_start) as usize);
         self.tail_start = self.tail_start.min(from);
@@ -267,8 +269,9 @@ impl SegmentContent {
             self.tail_removed_bytes += length(size);
             let is_sparse =
                 self.tail_removed_bytes as usize > TAIL_REMOVED_BYTES_MAX.max(self.tail.len() / 2);
-            return is_sparse.then(|| self.close_tail())?;
+            return if is_sparse { self.close_tail() } else { None };
         }
+
         let index = self.chunk_at(offset)?;
         self.chunks[index].removed_bytes += size;
         self.sparse_range(offset)
@@ -293,6 +296,7 @@ impl SegmentContent {
             chunk.bytes = records.into();
             chunk.removed_bytes = 0;
         }
+
         // No memory limit accounts for the tail's capacity, so shrink it unless the preceding chunk
         // is long, which suggests that the tail will fill up too. Shrinking costs a copy, so it
         // must free at least half.
@@ -316,16 +320,17 @@ impl SegmentContent {
         if origin != ReadOrigin::ReadAhead {
             chunk.usage.set(Usage::Awaited);
         }
-        (chunk.entered_state).set((origin != ReadOrigin::Random).then_some(false));
+        if origin != ReadOrigin::Random {
+            chunk.entered_state.set(Some(false));
+        }
         self.chunks.insert(index, chunk);
     }
 
     /// The offset of the first in-memory record at or after `offset`.
     pub(super) fn next_in_memory(&self, offset: u32) -> u32 {
         let index = self.chunks.partition_point(|chunk| chunk.end <= offset);
-        self.chunks
-            .get(index)
-            .map_or(self.tail_start, |chunk| chunk.start)
+        let chunk = self.chunks.get(index);
+        chunk.map_or(self.tail_start, |chunk| chunk.start)
     }
 
     /// Whether the byte before `offset` is in a cached chunk.
@@ -340,6 +345,7 @@ impl SegmentContent {
         let Some(index) = index.filter(|index| self.chunks[*index].start == start) else {
             return true;
         };
+
         let usage = &self.chunks[index].usage;
         match (usage.get(), reason) {
             (Usage::Awaited, EvictionReason::NeedBytes(_)) => {}
@@ -361,12 +367,14 @@ impl SegmentContent {
         if self.tail.is_empty() {
             return None;
         }
+
         self.seal();
         let range = self.tail_start..self.end();
         if self.tail.capacity() > 2 * self.tail.len().max(TAIL_BYTES_MIN) {
             // Trim the capacity, because only a chunk's records are accounted for.
             self.set_tail_capacity(self.tail.len());
         }
+
         let bytes = Bytes::from(std::mem::take(&mut self.tail));
         let removed = std::mem::take(&mut self.tail_removed_bytes) as usize;
         self.chunks.push(Chunk::new(range.clone(), bytes, removed));
@@ -398,19 +406,20 @@ impl SegmentContent {
 
     #[inline]
     fn chunk_at(&self, offset: u32) -> Option<usize> {
-        let contains_offset = |chunk: &Chunk| (chunk.start..chunk.end).contains(&offset);
-        if !self
-            .chunks
-            .get(self.last_found.get())
-            .is_some_and(contains_offset)
+        let hint = self.last_found.get();
+        if let Some(chunk) = self.chunks.get(hint)
+            && (chunk.start..chunk.end).contains(&offset)
         {
-            let after = self.chunks.partition_point(|chunk| chunk.start <= offset);
-            let index = after
-                .checked_sub(1)
-                .filter(|i| contains_offset(&self.chunks[*i]))?;
-            self.last_found.set(index);
+            return Some(hint);
         }
-        Some(self.last_found.get())
+
+        let after = self.chunks.partition_point(|chunk| chunk.start <= offset);
+        let index = after.checked_sub(1)?;
+        if offset >= self.chunks[index].end {
+            return None;
+        }
+        self.last_found.set(index);
+        Some(index)
     }
 }
 
@@ -443,7 +452,7 @@ mod tests {
     fn a_tail_is_closed_when_much_of_it_is_removed() {
         let mut content = SegmentContent::new(0);
         let size = TAIL_REMOVED_BYTES_MAX + 2;
-        content.reserve(size, None, &mut None).resize(size, 0);
+        content.append(size, None, |out| out.resize(size, 0));
         assert_eq!(content.release(2, TAIL_REMOVED_BYTES_MAX), None);
         assert_eq!(content.release(1, 1), Some(0..length(size)));
         assert_eq!(content.tail_capacity(), 0);
@@ -453,7 +462,7 @@ mod tests {
     fn a_tail_has_its_full_size_only_behind_a_long_chunk() {
         let mut content = SegmentContent::new(0);
         for _ in 0..=CHUNK_BYTES / 1024 {
-            content.reserve(1024, None, &mut None).extend([0; 1024]);
+            content.append(1024, None, |out| out.extend([0; 1024]));
         }
         assert_eq!(content.chunks().count(), 1);
         assert_eq!(content.tail_capacity(), CHUNK_BYTES);
@@ -465,7 +474,7 @@ mod tests {
     fn a_tail_is_not_copied_to_free_little() {
         let mut content = SegmentContent::new(0);
         for _ in 0..(CHUNK_BYTES + CHUNK_BYTES / 3) / 1024 {
-            content.reserve(1024, None, &mut None).extend([0; 1024]);
+            content.append(1024, None, |out| out.extend([0; 1024]));
         }
         content.replace(0, vec![0; 1024]);
         assert_eq!(content.tail_capacity(), CHUNK_BYTES);

@@ -29,6 +29,7 @@ impl Filter {
             if pattern.as_bytes() == b">" {
                 return Filter::all();
             }
+
             // `is_all` holds only before the first pattern is added, so both shortcuts apply only
             // to a single pattern.
             filter.is_literal = filter.is_all() && pattern.is_literal();
@@ -59,8 +60,10 @@ impl Filter {
 
     /// The subject, if only one can match.
     pub fn literal(&self) -> Option<&[u8]> {
-        let first = self.patterns.first().filter(|_| self.is_literal);
-        first.map(|subject| &**subject)
+        match &self.patterns[..] {
+            [subject] if self.is_literal => Some(subject),
+            _ => None,
+        }
     }
 
     /// The pattern, if there is only one and it has no `>`.
@@ -81,17 +84,19 @@ impl Filter {
     }
 
     pub fn matches(&self, subject: &[u8]) -> bool {
+        if let Some(literal) = self.literal() {
+            return literal == subject;
+        }
+
+        // The text before the first wildcard is compared as bytes, which is faster than by token.
         let Some((prefix, rest)) = subject.split_at_checked(self.prefix_len as usize) else {
             return false;
         };
-        let matches_pattern = |pattern: &[u8]| {
-            let (pattern_prefix, pattern) = pattern.split_at(prefix.len());
-            bytes_eq(pattern_prefix, prefix) && subject::matches(pattern, rest)
-        };
-        match self.literal() {
-            Some(literal) => literal == subject,
-            None => self.is_all() || self.patterns().any(matches_pattern),
-        }
+        self.is_all()
+            || self.patterns().any(|pattern| {
+                let (pattern_prefix, pattern) = pattern.split_at(prefix.len());
+                bytes_eq(pattern_prefix, prefix) && subject::matches(pattern, rest)
+            })
     }
 }
 

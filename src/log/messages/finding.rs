@@ -11,9 +11,8 @@ use super::filter::Filter;
 use super::index_requests::IndexPending;
 use super::search::{CountCursor, MatchCache, SubjectMatcher, VISITS_PER_STEP};
 use super::segment::{Segment, Summary};
-use super::subjects::{SubjectId, SubjectState};
+use super::subjects::SubjectId;
 use crate::{SearchResult, Sequence};
-use std::ops::Range;
 
 /// Number of entries that one slice (a bounded step) of a search for headers visits.
 const ENTRIES_PER_SLICE: usize = 4096;
@@ -27,6 +26,18 @@ struct SideMatches {
 }
 
 impl SideMatches {
+    /// Counts `count` more matches after the sequence, of which `first` is the first.
+    fn add_after(&mut self, count: u64, first: Sequence) {
+        self.count += count;
+        self.nearest = Some(self.nearest.map_or(first, |nearest| nearest.min(first)));
+    }
+
+    /// Counts `count` more matches before the sequence, of which `last` is the last.
+    fn add_before(&mut self, count: u64, last: Sequence) {
+        self.count += count;
+        self.nearest = self.nearest.max(Some(last));
+    }
+
     /// The matches at or after `from`. `None` if the summary is insufficient.
     fn after(
         summary: &Summary,
@@ -34,20 +45,17 @@ impl SideMatches {
         matcher: &mut SubjectMatcher<'_>,
     ) -> Option<SideMatches> {
         let mut side = SideMatches::default();
-        matcher.for_each_match(summary, |SubjectState { count, first, last }| {
-            let (count, nearest) = if first >= from {
-                (count, first)
-            } else if last < from {
-                return Some(());
-            } else if last == from || count == 2 {
-                // The subject has messages on both sides, but only its last one can be at or after
-                // `from`.
-                (1, last)
-            } else {
-                return None;
-            };
-            side.count += count;
-            side.nearest = Some(side.nearest.map_or(nearest, |other| other.min(nearest)));
+        matcher.for_each_match(summary, |state| {
+            if state.first >= from {
+                side.add_after(state.count, state.first);
+            } else if state.last >= from {
+                // The subject has messages on both sides. The count is known only if just its last
+                // one can be at or after `from`.
+                if state.last != from && state.count != 2 {
+                    return None;
+                }
+                side.add_after(1, state.last);
+            }
             Some(())
         })?;
         Some(side)
@@ -62,8 +70,7 @@ impl SideMatches {
         let mut side = SideMatches::default();
         matcher.for_each_match(summary, |state| {
             if state.first < before {
-                side.count += state.count;
-                side.nearest = side.nearest.max(Some(state.last));
+                side.add_before(state.count, state.last);
             }
             // The summary cannot tell how many match if a subject has messages on both sides.
             (state.first >= before || state.last < before).then_some(())
@@ -91,15 +98,25 @@ impl Messages {
         query: SummaryQuery,
         matcher: &mut SubjectMatcher<'_>,
     ) -> Result<Option<SideMatches>, IndexPending> {
-        if !segment.is_cold() {
-            return Ok(match query {
-                SummaryQuery::Next(from) | SummaryQuery::From(from) => {
-                    SideMatches::after(summary, from, matcher)
-                }
-                SummaryQuery::Before(before) => SideMatches::before(summary, before, matcher),
-            });
+        if segment.is_cold() {
+            return self.query_postings(segment, query, matcher);
         }
-        let range: Range<Sequence> = match query {
+        Ok(match query {
+            SummaryQuery::Next(from) | SummaryQuery::From(from) => {
+                SideMatches::after(summary, from, matcher)
+            }
+            SummaryQuery::Before(before) => SideMatches::before(summary, before, matcher),
+        })
+    }
+
+    /// Like [`Messages::query_evicted`], for a cold segment.
+    fn query_postings(
+        &self,
+        segment: &Segment,
+        query: SummaryQuery,
+        matcher: &mut SubjectMatcher<'_>,
+    ) -> Result<Option<SideMatches>, IndexPending> {
+        let range = match query {
             SummaryQuery::Next(from) | SummaryQuery::From(from) => from..self.next,
             SummaryQuery::Before(before) => 0..before,
         };
@@ -110,41 +127,36 @@ impl Messages {
                 nearest: None,
             }));
         }
-        let Some(ids) = (!matcher.is_exhausted())
-            .then(|| matcher.few_subjects())
-            .flatten()
-        else {
+        if matcher.is_exhausted() {
+            return Ok(None);
+        }
+        let Some(ids) = matcher.few_subjects() else {
             return Ok(None);
         };
 
+        // Continue after a missing block, so that all missing blocks are requested at once.
         let mut side = SideMatches::default();
-        let mut pending = None;
+        let mut outcome = Ok(());
+        let needs_only_first = matches!(query, SummaryQuery::Next(_));
+        let limit = if needs_only_first { 1 } else { usize::MAX };
         let subjects = ids.iter().filter_map(|id| self.cold.get(*id));
-        for subject in subjects.filter(|it| it.last >= range.start.max(segment.base)) {
-            let limit = if let SummaryQuery::Next(_) = query {
-                1
-            } else {
-                usize::MAX
-            };
-            for found in segment
-                .postings_of(subject.number, range.clone())
-                .take(limit)
-            {
+        for subject in subjects.filter(|subject| subject.last >= range.start.max(segment.base)) {
+            let postings = segment.postings_of(subject.number, range.clone());
+            for found in postings.take(limit) {
                 match (found, query) {
-                    (Err(missing), _) => pending = Some(self.request_postings(segment, missing)),
-                    (Ok(sequence), SummaryQuery::Before(_)) => {
-                        side.nearest = side.nearest.max(Some(sequence))
-                    }
-                    (Ok(sequence), _) => {
-                        side.nearest = Some(side.nearest.map_or(sequence, |it| it.min(sequence)))
+                    (Ok(sequence), SummaryQuery::Before(_)) => side.add_before(1, sequence),
+                    (Ok(sequence), _) => side.add_after(1, sequence),
+                    (Err(missing), _) => {
+                        outcome = Err(self.request_postings(segment, missing));
+                        side.count += 1;
                     }
                 }
-                side.count += 1;
             }
         }
+
         let visits = usize::try_from(side.count).unwrap_or(usize::MAX);
         self.meter.count(visits / VISITS_PER_STEP);
-        pending.map_or(Ok(()), Err)?;
+        outcome?;
         segment.mark_used();
         Ok(Some(side))
     }
@@ -164,6 +176,8 @@ impl Messages {
             let first = self.segments.first_from(from);
             return first.map_or(SearchResult::End, SearchResult::Message);
         }
+
+        // A single subject's first and last message answer the search, or narrow it.
         if let Some(subject) = filter.literal() {
             match self.subject(subject) {
                 Some((id, state)) if state.first >= from && self.cold.get(id).is_none() => {
@@ -173,14 +187,16 @@ impl Messages {
                 _ => return SearchResult::End,
             }
         }
+
         let mut matcher = SubjectMatcher::new(&self.subjects, filter, &self.meter);
         for (visited_segments, segment) in self.segments_from(from).enumerate() {
             if let Some(summary) = segment.evicted_summary() {
-                let side =
-                    self.query_evicted(segment, summary, SummaryQuery::Next(from), &mut matcher);
-                match side.map(|side| side.map(|it| it.nearest)) {
-                    Ok(Some(Some(sequence))) => return SearchResult::Message(sequence),
-                    Ok(Some(None)) => continue,
+                let query = SummaryQuery::Next(from);
+                match self.query_evicted(segment, summary, query, &mut matcher) {
+                    Ok(Some(side)) => match side.nearest {
+                        Some(sequence) => return SearchResult::Message(sequence),
+                        None => continue,
+                    },
                     Ok(None) if visited_segments > 0 && matcher.is_exhausted() => {
                         return SearchResult::More(segment.base);
                     }
@@ -188,6 +204,7 @@ impl Messages {
                     Err(IndexPending) => return SearchResult::More(from.max(segment.base)),
                 }
             }
+
             if !self.ensure_entries(segment) {
                 return SearchResult::More(from.max(segment.base));
             }
@@ -206,10 +223,8 @@ impl Messages {
     /// The first message with headers at or after `from`.
     pub fn next_with_headers(&self, from: Sequence) -> SearchResult {
         let mut visited = 0;
-        for segment in self
-            .segments_from(from)
-            .filter(|candidate| candidate.has_headers())
-        {
+        let segments = self.segments_from(from);
+        for segment in segments.filter(|segment| segment.has_headers()) {
             if !self.ensure_entries(segment) {
                 return SearchResult::More(from.max(segment.base));
             }
@@ -235,32 +250,31 @@ impl Messages {
         let end = self
             .segments
             .partition_point(|segment| segment.base < start);
+
         for segment in self.segments.range(..end).rev() {
             if *count == 0 {
                 break;
             }
-            let Some((first, _)) = segment
+            let Some(first) = segment
                 .first_message()
-                .filter(|(sequence, _)| *sequence < start)
+                .filter(|first| first.sequence < start)
             else {
                 continue;
             };
+
+            // The summary suffices to skip the whole segment, or to stop at its last match.
             if let Some(summary) = segment.evicted_summary() {
-                match self.query_evicted(
-                    segment,
-                    summary,
-                    SummaryQuery::Before(start),
-                    &mut matcher,
-                ) {
+                let query = SummaryQuery::Before(start);
+                match self.query_evicted(segment, summary, query, &mut matcher) {
                     Ok(Some(side)) if side.count < *count => {
-                        *before = first;
+                        *before = first.sequence;
                         *count -= side.count;
                         continue;
                     }
-                    Ok(Some(SideMatches {
-                        nearest: Some(nearest),
-                        ..
-                    })) if *count == 1 => {
+                    Ok(Some(side))
+                        if *count == 1
+                            && let Some(nearest) = side.nearest =>
+                    {
                         *before = nearest;
                         break;
                     }
@@ -269,6 +283,7 @@ impl Messages {
                     Err(IndexPending) => return false,
                 }
             }
+
             if !self.ensure_entries(segment) {
                 return false;
             }
@@ -296,21 +311,23 @@ impl Messages {
         {
             return Some(total);
         }
+
         let mut matcher = SubjectMatcher::new(&self.subjects, filter, &self.meter);
         for (visited_segments, segment) in segments.enumerate() {
             cursor.next = from.max(segment.base);
             if let Some(summary) = segment.evicted_summary() {
-                if let Some(side) = self
-                    .query_evicted(segment, summary, SummaryQuery::From(from), &mut matcher)
-                    .ok()?
-                {
-                    cursor.total += side.count;
-                    continue;
-                }
-                if visited_segments > 0 && matcher.is_exhausted() {
-                    return None;
+                let query = SummaryQuery::From(from);
+                match self.query_evicted(segment, summary, query, &mut matcher) {
+                    Ok(Some(side)) => {
+                        cursor.total += side.count;
+                        continue;
+                    }
+                    Ok(None) if visited_segments > 0 && matcher.is_exhausted() => return None,
+                    Ok(None) => {}
+                    Err(IndexPending) => return None,
                 }
             }
+
             if !self.ensure_entries(segment) {
                 return None;
             }
@@ -322,14 +339,16 @@ impl Messages {
                         .get_or_insert_with(|| MatchCache::new(self.next));
                     return None;
                 }
-                cursor.total += u64::from(match &mut cursor.match_cache {
-                    Some(match_cache) => {
-                        matcher.is_match_cached(match_cache, sequence, entry.subject())
-                    }
-                    None => matcher.is_match(entry.subject()),
-                });
+
+                let id = entry.subject();
+                let is_match = match &mut cursor.match_cache {
+                    Some(match_cache) => matcher.is_match_cached(match_cache, sequence, id),
+                    None => matcher.is_match(id),
+                };
+                cursor.total += u64::from(is_match);
             }
         }
+
         cursor.next = self.next;
         Some(cursor.total)
     }
@@ -343,6 +362,7 @@ impl Messages {
             self.meter.count(in_first / VISITS_PER_STEP);
             return Some((in_first + alive.sum::<usize>()) as u64);
         }
+
         let mut subjects = Vec::new();
         if from > self.state().first || !self.try_list_at_once(filter, &mut subjects) {
             return None;
@@ -358,20 +378,21 @@ impl Messages {
         let is_older =
             |segment: &Segment| segment.newest_time().is_some_and(|newest| newest < time);
         let index = self.segments.partition_point(is_older);
-        for segment in self
-            .segments
-            .range(index..)
-            .filter(|candidate| !is_older(candidate))
-        {
-            match segment.first_message() {
-                None => {}
-                Some((first, first_time)) if first_time >= time => return Some(first),
-                Some(_) if !self.ensure_entries(segment) => return None,
-                Some(_) => {
-                    if let Some(found) = segment.first_at_time(time) {
-                        return Some(found);
-                    }
-                }
+
+        let candidates = self.segments.range(index..);
+        for segment in candidates.filter(|segment| !is_older(segment)) {
+            let Some(first) = segment.first_message() else {
+                continue;
+            };
+            if first.time >= time {
+                return Some(first.sequence);
+            }
+
+            if !self.ensure_entries(segment) {
+                return None;
+            }
+            if let Some(found) = segment.first_at_time(time) {
+                return Some(found);
             }
         }
         Some(self.next)
@@ -381,10 +402,9 @@ impl Messages {
     /// without reading it. Stops early at an index that is being loaded.
     pub fn sizes(&self, from: Sequence) -> impl Iterator<Item = (Sequence, SubjectId, u64)> {
         let storage = self.storage();
-        let segments = self.segments_from(from);
-        let segments = segments.take_while(|segment| self.ensure_entries(segment));
-        let messages = segments.flat_map(move |segment| segment.iter_from(from));
-        messages
+        self.segments_from(from)
+            .take_while(|segment| self.ensure_entries(segment))
+            .flat_map(move |segment| segment.iter_from(from))
             .map(move |(sequence, entry)| (sequence, entry.subject(), entry.counted_bytes(storage)))
     }
 }

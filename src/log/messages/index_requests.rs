@@ -60,8 +60,7 @@ impl Messages {
     /// from its cache.
     #[inline]
     pub fn is_indexed(&self, sequence: Sequence) -> bool {
-        let index = self.segments.index_of(sequence);
-        match index.map(|index| &self.segments[index]) {
+        match self.segments.by_sequence(sequence) {
             None => true,
             Some(segment) if segment.is_cold() => {
                 self.require_cold_entry(segment, sequence).is_ok()
@@ -76,16 +75,16 @@ impl Messages {
     /// `None` if its entry must be read first, which this call requests.
     #[inline]
     pub fn may_have_time(&self, sequence: Sequence, time: u64) -> Option<bool> {
-        let Some(index) = self.segments.index_of(sequence) else {
+        let Some(segment) = self.segments.by_sequence(sequence) else {
             return Some(true);
         };
-        let segment = &self.segments[index];
         if let Some(entry) = segment.entry(sequence) {
             return Some(entry.time == time);
         }
         if !segment.contains(sequence) {
             return Some(true);
         }
+
         let entry = self.require_entry(segment, sequence).ok()?;
         Some(entry.time == time)
     }
@@ -100,7 +99,9 @@ impl Messages {
         if !segment.contains(sequence) {
             return Ok(());
         }
+
         let entry = self.require_entry(segment, sequence)?;
+
         // The segment's summary holds its first message's time, so removing that message needs the
         // next entry too.
         if segment.first_from(0) == Some(sequence)
@@ -108,6 +109,8 @@ impl Messages {
         {
             self.require_entry(segment, next)?;
         }
+
+        // Removing a subject's last cold message needs the one before it.
         let subject = self
             .cold
             .get(entry.subject())
@@ -115,6 +118,7 @@ impl Messages {
         if subject.last == sequence && subject.count > 1 {
             self.before_last(subject)?;
         }
+
         segment.mark_used();
         Ok(())
     }
@@ -124,22 +128,18 @@ impl Messages {
         segment: &'a Segment,
         sequence: Sequence,
     ) -> Result<&'a Entry, IndexPending> {
-        let part = || {
-            segment
-                .block_for(sequence)
-                .map_or(IndexPart::Whole, IndexPart::Block)
-        };
         segment
             .entry(sequence)
-            .ok_or_else(|| self.request_part(segment, part()))
+            .ok_or_else(|| self.request_part(segment, segment.index_part_for(sequence)))
     }
 
     pub(super) fn request_postings(
         &self,
         segment: &Segment,
-        MissingBlock(block): MissingBlock,
+        missing: MissingBlock,
     ) -> IndexPending {
-        self.request_part(segment, block.map_or(IndexPart::Whole, IndexPart::Postings))
+        let part = missing.0.map_or(IndexPart::Whole, IndexPart::Postings);
+        self.request_part(segment, part)
     }
 
     fn request_part(&self, segment: &Segment, part: IndexPart) -> IndexPending {
@@ -152,10 +152,8 @@ impl Messages {
     pub fn awaits_index(&self) -> bool {
         self.index_requests.awaited.get().is_some_and(|file| {
             let parts = self.index_requests.parts.borrow();
-            parts
-                .range((file, IndexPart::Whole)..)
-                .next()
-                .is_some_and(|((number, _), _)| *number == file)
+            let next = parts.range((file, IndexPart::Whole)..).next();
+            next.is_some_and(|((number, _), _)| *number == file)
         })
     }
 
@@ -168,10 +166,10 @@ impl Messages {
     pub(super) fn ensure_entries(&self, segment: &Segment) -> bool {
         if segment.is_evicted() {
             _ = self.request_part(segment, IndexPart::Whole);
-        } else {
-            segment.mark_used()
+            return false;
         }
-        !segment.is_evicted()
+        segment.mark_used();
+        true
     }
 
     /// Prefetches the next segment's entries if the removal of `removed` messages has just taken

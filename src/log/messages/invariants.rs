@@ -21,32 +21,27 @@ impl Messages {
             index_requests: _,
             meter: _,
         } = self;
-        let sum = |measure: &dyn Fn(&Segment) -> u64| segments.iter().map(measure).sum::<u64>();
-        assert_eq!(sum(&|segment| segment.alive() as u64), *count);
-        assert_eq!(
-            sum(&|segment| segment.counted_bytes(self.storage())),
-            *bytes
-        );
+
+        let alive: usize = segments.iter().map(Segment::alive).sum();
+        assert_eq!(alive as u64, *count);
+        let sizes = segments
+            .iter()
+            .map(|segment| segment.counted_bytes(self.storage()));
+        assert_eq!(sizes.sum::<u64>(), *bytes);
+
         let oldest = segments.iter().position(|segment| segment.alive() > 0);
         assert_eq!(segments.oldest_index(), oldest);
         for (segment, next) in segments.iter().zip(segments.iter().skip(1)) {
             assert!(segment.base <= next.base, "segments ascend by sequence");
             assert!(segment.file.is_none() || segment.number() < next.number());
-            assert_eq!(
-                segment.first_from(next.base),
-                None,
-                "segments do not overlap"
-            );
+            let overlap = segment.first_from(next.base);
+            assert_eq!(overlap, None, "segments do not overlap");
         }
+
         if *count <= MESSAGES_MAX {
             segments.iter().for_each(Segment::check_invariants);
-            cold.check_invariants(sum(&|segment| {
-                if segment.is_cold() {
-                    segment.alive() as u64
-                } else {
-                    0
-                }
-            }));
+            let cold_segments = segments.iter().filter(|segment| segment.is_cold());
+            cold.check_invariants(cold_segments.map(Segment::alive).sum::<usize>() as u64);
         }
     }
 }

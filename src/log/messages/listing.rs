@@ -61,6 +61,7 @@ impl Messages {
                 if self.try_list_at_once(filter, found) {
                     return true;
                 }
+
                 found.truncate(old_len);
                 cursor.0 = if filter.is_all() || self.matches_many(filter) {
                     Progress::Scan(0)
@@ -79,6 +80,7 @@ impl Messages {
             found.extend(self.subjects.find(subject));
             return true;
         }
+
         // A pattern without wildcards visits no more nodes than it has bytes, so this budget
         // suffices for any number of such patterns.
         let visits_max = NODES_PER_SLICE as usize + filter.pattern_bytes();
@@ -111,8 +113,11 @@ impl Messages {
                 *from = id.0;
                 return false;
             }
-            found.extend(matcher.is_match(id).then_some(id));
+            if matcher.is_match(id) {
+                found.push(id);
+            }
         }
+
         *from = end;
         self.subjects.is_scan_done(end)
     }
@@ -137,12 +142,14 @@ impl Messages {
                     found.push(id);
                 }
             };
-            let from = walk.bookmark.take();
-            let from = from.and_then(|bookmark| self.subjects.resume(&bookmark));
+
+            let bookmark = walk.bookmark.take();
+            let from = bookmark.and_then(|bookmark| self.subjects.resume(&bookmark));
             if let Some(stop) = self.subjects.walk(pattern, from, &mut visits_left, add) {
                 walk.bookmark = Some(self.subjects.bookmark(stop));
                 break;
             }
+
             walk.patterns_done += 1;
             visits_left =
                 visits_left.saturating_sub(1 + pattern.len() / cost::SUBJECT_BYTES / VISIT_COST);
@@ -150,6 +157,7 @@ impl Messages {
                 break;
             }
         }
+
         self.meter
             .count((NODES_PER_SLICE as usize - visits_left) * VISIT_COST);
         walk.patterns_done == filter.patterns().len()

@@ -5,7 +5,9 @@
 
 use super::Messages;
 use super::filter::Filter;
-use super::search::{MatchCache, NAME_COST, SLICE_WORK, VISITS_PER_STEP};
+use super::search::{
+    MatchCache, NAME_COST, RECENT_SLOTS, RecentMatch, SLICE_WORK, VISITS_PER_STEP,
+};
 use super::subjects::SubjectId;
 use crate::Sequence;
 use std::ops::RangeInclusive;
@@ -16,8 +18,7 @@ pub(crate) struct RangeMatcher<'a> {
     pub(crate) filter: &'a Filter,
     /// The only subject that can match.
     literal: Option<SubjectId>,
-    /// A small cache of subjects and whether they match.
-    recent: [(SubjectId, bool); RECENT_SLOTS],
+    recent: [RecentMatch; RECENT_SLOTS],
     /// A cache that the caller keeps from one range to the next.
     pub(crate) match_cache: Option<&'a mut MatchCache>,
     name: Vec<u8>,
@@ -26,8 +27,6 @@ pub(crate) struct RangeMatcher<'a> {
     /// Number of names compared since the last match.
     consecutive_mismatches: usize,
 }
-
-const RECENT_SLOTS: usize = 16;
 
 /// Number of consecutive mismatches after which an index search is cheaper than reading on, because
 /// it finds the few matching subjects in the trie.
@@ -46,11 +45,12 @@ impl<'a> RangeMatcher<'a> {
             Some(None) => (Some(SubjectId::NONE), 0..=0),
             Some(Some((id, state))) => (Some(id), state.first..=state.last),
         };
+
         let mut matcher = RangeMatcher {
             messages,
             filter,
             literal,
-            recent: [(SubjectId::NONE, false); RECENT_SLOTS],
+            recent: [RecentMatch::EMPTY; RECENT_SLOTS],
             match_cache: None,
             name: Vec::new(),
             work: 0,
@@ -80,6 +80,7 @@ impl<'a> RangeMatcher<'a> {
         if let Some(literal) = self.literal {
             return literal == id;
         }
+
         let Some(match_cache) = self.match_cache.take() else {
             return self.compare(id, subject_in_record);
         };
@@ -96,33 +97,32 @@ impl<'a> RangeMatcher<'a> {
         subject_in_record: impl FnOnce() -> Option<&'a [u8]>,
     ) -> bool {
         let slot = id.0 as usize % RECENT_SLOTS;
-        if self.recent[slot].0 != id {
-            let name = match subject_in_record() {
-                Some(name) => name,
-                None => {
-                    self.messages.subject_name(id, &mut self.name);
-                    &self.name
-                }
-            };
-            let work = self.filter.patterns().len() * (NAME_COST + name.len());
-            let is_match = self.filter.matches(name);
-            self.recent[slot] = (id, is_match);
-            self.consecutive_mismatches = if is_match {
-                0
-            } else {
-                self.consecutive_mismatches + 1
-            };
-            self.charge(work);
+        if self.recent[slot].id == id {
+            return self.recent[slot].is_match;
         }
-        self.recent[slot].1
+
+        let name = subject_in_record().unwrap_or_else(|| {
+            self.messages.subject_name(id, &mut self.name);
+            &self.name
+        });
+        let work = self.filter.patterns().len() * (NAME_COST + name.len());
+        let is_match = self.filter.matches(name);
+
+        self.recent[slot] = RecentMatch { id, is_match };
+        if is_match {
+            self.consecutive_mismatches = 0;
+        } else {
+            self.consecutive_mismatches += 1;
+        }
+        self.charge(work);
+        is_match
     }
 
     #[inline]
     fn charge(&mut self, work: usize) {
         let charged_steps = self.work / VISITS_PER_STEP;
         self.work += work;
-        self.messages
-            .meter
-            .count(self.work / VISITS_PER_STEP - charged_steps);
+        let steps = self.work / VISITS_PER_STEP - charged_steps;
+        self.messages.meter.count(steps);
     }
 }

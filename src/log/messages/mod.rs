@@ -126,13 +126,16 @@ impl Messages {
     }
 
     pub fn state(&self) -> LogState {
-        let oldest = (self.count > 0).then(|| self.segments.oldest_index());
-        let first = oldest
-            .flatten()
-            .and_then(|index| self.segments[index].first_message());
+        let mut first = None;
+        if self.count > 0
+            && let Some(oldest) = self.segments.oldest_index()
+        {
+            first = self.segments[oldest].first_message();
+        }
+
         LogState {
-            first: first.map_or(self.next, |(sequence, _)| sequence),
-            first_time: first.map_or(0, |(_, time)| time),
+            first: first.map_or(self.next, |first| first.sequence),
+            first_time: first.map_or(0, |first| first.time),
             last: self.next - 1,
             last_time: self.last_time,
             messages: self.count,
@@ -143,8 +146,8 @@ impl Messages {
 
     /// Whether a message with this sequence exists. Never waits for the index.
     pub fn contains(&self, sequence: Sequence) -> bool {
-        let index = self.segments.index_of(sequence);
-        index.is_some_and(|index| self.segments[index].contains(sequence))
+        let segment = self.segments.by_sequence(sequence);
+        segment.is_some_and(|segment| segment.contains(sequence))
     }
 
     /// The first message in a range.
@@ -171,33 +174,37 @@ impl Messages {
 
     /// The subject of a message, whose entry must be in memory.
     pub fn subject_of(&self, sequence: Sequence) -> Option<SubjectId> {
-        let segment = &self.segments[self.segments.index_of(sequence)?];
-        segment.indexed_entry(sequence).map(Entry::subject)
+        self.indexed_entry(sequence).map(Entry::subject)
     }
 
     /// A message's size as limits count it. Its entry must be in memory.
     pub fn size_of(&self, sequence: Sequence) -> Option<u64> {
-        let segment = &self.segments[self.segments.index_of(sequence)?];
-        Some(segment.indexed_entry(sequence)?.counted_bytes(self.storage))
+        Some(self.indexed_entry(sequence)?.counted_bytes(self.storage))
     }
 
     /// When a message was stored. Its entry must be in memory.
     pub fn time_of(&self, sequence: Sequence) -> Option<u64> {
-        let segment = &self.segments[self.segments.index_of(sequence)?];
-        segment.indexed_entry(sequence).map(|entry| entry.time)
+        Some(self.indexed_entry(sequence)?.time)
+    }
+
+    #[inline]
+    fn indexed_entry(&self, sequence: Sequence) -> Option<&Entry> {
+        self.segments.by_sequence(sequence)?.indexed_entry(sequence)
     }
 
     /// When the first message at or after `from` was stored. Never waits: if its entry is only on
     /// disk, the result may be the time of the segment's last message.
     pub fn approx_time_from(&self, from: Sequence) -> Option<u64> {
         let sequence = self.segments.first_from(from)?;
-        let segment = &self.segments[self.segments.index_of(sequence)?];
-        let first = segment
-            .first_message()
-            .filter(|(first_sequence, _)| *first_sequence == sequence);
-        (first.map(|(_, time)| time))
-            .or_else(|| segment.entry(sequence).map(|entry| entry.time))
-            .or_else(|| segment.newest_time())
+        let segment = self.segments.by_sequence(sequence)?;
+        if let Some(first) = segment.first_message()
+            && first.sequence == sequence
+        {
+            return Some(first.time);
+        }
+
+        let time = segment.entry(sequence).map(|entry| entry.time);
+        time.or_else(|| segment.newest_time())
     }
 
     /// The approximate memory of the entries and subjects. `evictable` gives the totals for the
@@ -213,16 +220,14 @@ impl Messages {
     /// Appends a message to the open segment. Returns the chunk that this closed, if any.
     #[inline]
     pub(crate) fn push(&mut self, message: &NewMessage<'_>) -> Option<Range<u32>> {
-        let segment = self
-            .segments
-            .back_mut()
-            .expect("a log always has an open segment");
+        let segment = self.segments.open_mut();
         let id = match segment.newest_subject() {
-            Some(newest) => self.subjects.intern_near(newest, message.subject),
+            Some((name, id)) => self.subjects.intern_near(name, id, message.subject),
             None => self.subjects.intern(message.subject),
         };
         self.subjects.add_to(id, self.next);
         self.meter.count(self.subjects.take_steps());
+
         let closed_chunk = segment.append(message, self.next, id);
         self.next += 1;
         self.last_time = message.time;
@@ -231,14 +236,20 @@ impl Messages {
         closed_chunk
     }
 
-    /// Indexes a message whose record is already in the last segment's file.
+    /// Indexes a message whose record is already in the last segment's file. Ignores it if its
+    /// subject is invalid, or if its sequence is already used.
     pub(crate) fn restore(&mut self, message: &Stored<'_>, offset: u32, record_bytes: usize) {
-        let subject = Subject::new(message.subject).filter(|_| message.sequence >= self.next);
-        let (Some(subject), Some(segment)) = (subject, self.segments.back_mut()) else {
+        let Some(subject) = Subject::new(message.subject) else {
             return;
         };
+        if message.sequence < self.next {
+            return;
+        }
+
         let id = self.subjects.add(subject, message.sequence);
+        let segment = self.segments.open_mut();
         segment.restore(message, id, offset, record_bytes);
+
         self.next = message.sequence + 1;
         self.last_time = message.time;
         self.count += 1;

@@ -4,7 +4,7 @@
 //! lookup stalls on each. Here, a group of keys performs each step in a tight loop, so that the
 //! cache misses overlap.
 //!
-//! Gain: `kv-get --window 64` uses 13 % more CPU time without this.
+//! Gain: without this, `kv-get --window 64` uses 13 % more CPU time.
 //!
 //! Invariant: no search result depends on a prefetch, and a prefetch never reads a file.
 
@@ -32,15 +32,22 @@ impl Messages {
         let Some(group) = self.collect_group(names) else {
             return;
         };
-        let states = (self.subjects.prefetch(group)).map(|id| self.subjects.state(id));
+
+        // Each `map` of an array finishes its step for the whole group.
+        let ids = self.subjects.prefetch(group);
+        let states = ids.map(|id| self.subjects.state(id));
         let entries = states.map(|state| self.entry_in_memory(state?.last));
         let records = entries.map(|found| {
             let (segment, entry) = found.filter(|(_, entry)| !entry.is_lost())?;
             segment.content.get(entry.offset, entry.record_bytes())
         });
+
         for record in records.into_iter().flatten() {
-            let lines = record.iter().step_by(CACHE_LINE_BYTES);
-            let lines = lines.take(RECORD_LINES_MAX).chain(record.last());
+            let lines = record
+                .iter()
+                .step_by(CACHE_LINE_BYTES)
+                .take(RECORD_LINES_MAX)
+                .chain(record.last());
             black_box(lines.fold(0, |acc, byte| acc | byte));
         }
     }
@@ -50,7 +57,9 @@ impl Messages {
         let Some(group) = self.collect_group(names) else {
             return;
         };
-        let states = (self.subjects.prefetch(group)).map(|id| self.subjects.state(id));
+
+        let ids = self.subjects.prefetch(group);
+        let states = ids.map(|id| self.subjects.state(id));
         for state in states.into_iter().flatten() {
             black_box(self.entry_in_memory(state.first).is_some());
         }
@@ -65,6 +74,7 @@ impl Messages {
         if self.subjects.len() < SUBJECTS_MIN {
             return None;
         }
+
         let mut group = [&b""[..]; Messages::PREFETCH_GROUP];
         let mut count = 0;
         for (slot, name) in group.iter_mut().zip(names) {
@@ -72,13 +82,14 @@ impl Messages {
             count += 1;
         }
         self.meter.count(count * cost::NODE);
+
         // With one or two keys, there are too few cache misses to overlap.
         (count > 2).then_some(group)
     }
 
     #[inline]
     fn entry_in_memory(&self, sequence: Sequence) -> Option<(&Segment, &Entry)> {
-        let segment = &self.segments[self.segments.index_of(sequence)?];
+        let segment = self.segments.by_sequence(sequence)?;
         Some((segment, segment.entry(sequence)?))
     }
 }

@@ -3,6 +3,7 @@
 //! The cost of removing a whole segment is proportional to its subjects, not its messages.
 
 use super::Messages;
+use super::cold::ColdSubjects;
 use super::search::VISITS_PER_STEP;
 use super::segment::Segment;
 use super::segments::Segments;
@@ -35,10 +36,8 @@ pub struct DroppedIndex {
 impl DroppedIndex {
     /// Frees a bounded part of the data. Returns `true` when nothing is left.
     pub fn free_some(&mut self) -> bool {
-        let segment = self
-            .segments
-            .as_mut()
-            .and_then(|segments| segments.pop_front());
+        let segments = self.segments.as_mut();
+        let segment = segments.and_then(|segments| segments.pop_front());
         self.subjects.free_some() && segment.is_none()
     }
 }
@@ -57,6 +56,7 @@ impl Messages {
         self.prefetch_next_segment(index, 1);
         self.count -= 1;
         self.bytes -= bytes;
+
         if self.cold.get(id).is_some() {
             self.remove_from_cold_subject(index, id, SubjectState::single(sequence));
         } else if let Some(end) = self.subjects.remove(id, sequence) {
@@ -90,28 +90,26 @@ impl Messages {
         let segment = &self.segments[index];
         let live_before = segment.alive();
         let bytes_before = segment.counted_bytes(storage);
+
         let mut next = first;
-        while let Some((id, removed_run)) = self.segments[index].remove_same_subject_run(next, last)
-        {
-            let end = match removed_run.count {
-                _ if self.cold.get(id).is_some() => {
-                    self.remove_from_cold_subject(index, id, removed_run);
-                    None
-                }
-                1 => self.subjects.remove(id, removed_run.first),
-                _ => self.subjects.remove_many(id, removed_run),
+        while let Some((id, run)) = self.segments[index].remove_same_subject_run(next, last) {
+            next = run.last + 1;
+            if self.cold.get(id).is_some() {
+                self.remove_from_cold_subject(index, id, run);
+                continue;
+            }
+
+            let end = match run.count {
+                1 => self.subjects.remove(id, run.first),
+                _ => self.subjects.remove_many(id, run),
             };
             match end {
-                Some(SubjectEnd::First) => {
-                    self.update_subject_end(id, SubjectEnd::First, removed_run.last)
-                }
-                Some(SubjectEnd::Last) => {
-                    self.update_subject_end(id, SubjectEnd::Last, removed_run.first)
-                }
+                Some(end @ SubjectEnd::First) => self.update_subject_end(id, end, run.last),
+                Some(end @ SubjectEnd::Last) => self.update_subject_end(id, end, run.first),
                 None => {}
             }
-            next = removed_run.last + 1;
         }
+
         let segment = &self.segments[index];
         let removed = live_before - segment.alive();
         assert!(removed > 0, "the first message is there");
@@ -154,6 +152,7 @@ impl Messages {
         if segment.has_many_subjects || is_unloaded || !self.can_remove_many(index) {
             return false;
         }
+
         let segment = &mut self.segments[index];
         let subjects = segment.subjects();
         self.meter.count(segment.alive() / VISITS_PER_STEP);
@@ -161,10 +160,13 @@ impl Messages {
             segment.has_many_subjects = true;
             return false;
         }
+
         let base = segment.base;
         self.count -= segment.alive() as u64;
         self.bytes -= segment.counted_bytes(storage);
         segment.clear();
+
+        // Update each subject once, for all of its messages in the segment.
         let mut name = Vec::new();
         for (id, removed_run) in subjects {
             self.subjects.name(id, &mut name);
@@ -175,10 +177,8 @@ impl Messages {
                 continue;
             }
             match self.subjects.remove_many(id, removed_run) {
-                Some(SubjectEnd::First) => {
-                    self.update_subject_end(id, SubjectEnd::First, segment_end - 1)
-                }
-                Some(SubjectEnd::Last) => self.update_subject_end(id, SubjectEnd::Last, base),
+                Some(end @ SubjectEnd::First) => self.update_subject_end(id, end, segment_end - 1),
+                Some(end @ SubjectEnd::Last) => self.update_subject_end(id, end, base),
                 None => {}
             }
         }
@@ -190,7 +190,8 @@ impl Messages {
     /// the replaced ones.
     pub(crate) fn reset(&mut self, segments: Option<Segments>) -> DroppedIndex {
         self.meter.count(self.segments.len() * cost::LOOKUP);
-        (self.bytes, self.cold) = Default::default();
+        self.bytes = 0;
+        self.cold = ColdSubjects::default();
         DroppedIndex {
             messages: std::mem::take(&mut self.count),
             subjects: self.subjects.take(),
@@ -201,8 +202,22 @@ impl Messages {
     /// Finds and sets a subject's new first message (after `removed`) or its new last message
     /// (before `removed`), depending on `end`. The subject must have no cold messages.
     fn update_subject_end(&mut self, id: SubjectId, end: SubjectEnd, removed: Sequence) {
-        let mut visits = 0;
         let index = self.segments.nearest_index(removed);
+        let sequence = self.find_neighbour(index, id, end, removed);
+        self.subjects.set_end(id, end, sequence);
+    }
+
+    /// Finds a subject's first message after `removed`, or its last one before it, starting in the
+    /// segment at `index`. That message must exist, and must not be cold.
+    #[inline]
+    pub(super) fn find_neighbour(
+        &mut self,
+        index: usize,
+        id: SubjectId,
+        end: SubjectEnd,
+        removed: Sequence,
+    ) -> Sequence {
+        let mut visits = 0;
         let search = |segment: &mut Segment| {
             if segment.is_cold() {
                 None
@@ -214,8 +229,8 @@ impl Messages {
             SubjectEnd::First => self.segments.range_mut(index..).find_map(search),
             SubjectEnd::Last => self.segments.range_mut(..=index).rev().find_map(search),
         };
-        let sequence = found.expect("a subject has the messages that it counts");
+
         self.meter.count(visits / VISITS_PER_STEP);
-        self.subjects.set_end(id, end, sequence);
+        found.expect("a subject has the messages that it counts")
     }
 }

@@ -71,8 +71,7 @@ impl NameEncoder {
                 self.ids[index] = SubjectId(self.count);
                 self.count += 1;
                 subjects.name(id, &mut name);
-                out.put_varint(name.len() as u64);
-                out.extend_from_slice(&name);
+                out.put_string(&name);
             }
         }
         out.push(0);
@@ -87,7 +86,7 @@ impl NameDecoder {
     /// Reads only the names from the output of [`Messages::save_messages`], for a segment that no
     /// longer exists.
     pub(crate) fn skip_segment(&mut self, mut saved: &[u8]) -> Option<()> {
-        while let name @ [_, ..] = next_name(&mut saved)? {
+        while let name @ [_, ..] = saved.take_string()? {
             self.skipped.insert(length(self.ids.len()), name.into());
             self.ids.push(SubjectId::NONE);
         }
@@ -95,7 +94,7 @@ impl NameDecoder {
     }
 
     fn read(&mut self, rest: &mut &[u8], subjects: &mut Subjects) -> Option<()> {
-        while let name @ [_, ..] = next_name(rest)? {
+        while let name @ [_, ..] = rest.take_string()? {
             self.ids.push(subjects.intern(Subject::new(name)?));
         }
         Some(())
@@ -109,11 +108,6 @@ impl NameDecoder {
         }
         Some(*id)
     }
-}
-
-fn next_name<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let name_len = usize::try_from(rest.take_varint()?).ok()?;
-    rest.split_off(..name_len)
 }
 
 impl Messages {
@@ -134,6 +128,7 @@ impl Messages {
             out.push(COLD);
             return segment.save_summary(&[], out);
         }
+
         if has_index_file {
             let mut subjects = segment.subjects();
             names.write(subjects.iter().map(|(id, _)| *id), &self.subjects, out);
@@ -144,27 +139,35 @@ impl Messages {
             out.push(SUMMARY);
             return segment.save_summary(&subjects, out);
         }
+
         let ids = segment.iter_from(0).map(|(_, entry)| entry.subject());
         names.write(ids, &self.subjects, out);
         if segment.has_lost_records() {
             return out.push(DAMAGED);
         }
+
         out.push(ENTRIES);
-        let mut previous = (segment.base, &Entry::BASELINE);
+        let mut previous_sequence = segment.base;
+        let mut previous = &Entry::BASELINE;
         for (sequence, entry) in segment.iter_from(0) {
-            out.put_varint(sequence - previous.0);
-            entry.write(previous.1, names.checkpoint_id(entry.subject()), out);
-            previous = (sequence, entry);
+            out.put_varint(sequence - previous_sequence);
+            entry.write(previous, names.checkpoint_id(entry.subject()), out);
+            previous_sequence = sequence;
+            previous = entry;
         }
     }
 
     /// Restores the output of [`Messages::save_messages`] into the last segment, which must be
     /// empty. Returns `None` if the data is inconsistent, which leaves the log unusable. For a cold
     /// segment, call [`Messages::restore_postings`] next.
-    pub(crate) fn restore_messages(&mut self, saved: &[u8], names: &mut NameDecoder) -> Option<()> {
-        let mut rest = saved;
+    pub(crate) fn restore_messages(
+        &mut self,
+        mut rest: &[u8],
+        names: &mut NameDecoder,
+    ) -> Option<()> {
         let segment = self.segments.back_mut()?;
         names.read(&mut rest, &mut self.subjects)?;
+
         match *rest.split_off_first()? {
             // `true` marks the segment as cold. Its summary lists no subjects, so the callback is
             // never called.
@@ -191,6 +194,7 @@ impl Messages {
             }
             _ => return None,
         }
+
         self.count += segment.alive() as u64;
         self.bytes += segment.counted_bytes(Storage::File);
         Some(())
@@ -204,14 +208,13 @@ impl Messages {
                 Some(subject) => self.subjects.name(subject.id, &mut name),
                 None => name.clear(),
             }
-            out.put_varint(name.len() as u64);
-            out.extend_from_slice(&name);
+            out.put_string(&name);
         }
     }
 
     pub(crate) fn restore_cold_names(&mut self, mut saved: &[u8]) -> Option<()> {
         while !saved.is_empty() {
-            self.cold.push_reserved(next_name(&mut saved)?);
+            self.cold.push_reserved(saved.take_string()?);
         }
         Some(())
     }
@@ -223,12 +226,16 @@ impl Messages {
             let existing = self.cold.by_number(number).map(|subject| subject.id);
             let id = match existing {
                 Some(id) => id,
-                None => self
-                    .subjects
-                    .intern(Subject::new(self.cold.reserved_name(number)?)?),
+                None => {
+                    let name = self.cold.reserved_name(number)?;
+                    self.subjects.intern(Subject::new(name)?)
+                }
             };
             // Fail if the messages contradict the subject's state so far.
-            self.subjects.add_many(id, state).then_some(())?;
+            if !self.subjects.add_many(id, state) {
+                return None;
+            }
+
             let first = self.subjects.state(id)?.first;
             match (existing, self.cold.get(id)) {
                 (Some(_), _) => self.cold.add(id, state, first),

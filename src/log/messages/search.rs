@@ -65,11 +65,13 @@ impl MatchCache {
         if !self.is_valid_for(sequence) || id_index >= CACHED_SUBJECTS_MAX {
             return compare();
         }
+
         let index = id_index / 4;
         let shift = id_index % 4 * 2;
         if index >= self.bits.len() {
             self.bits.resize((index + 1).next_power_of_two(), 0);
         }
+
         let bits = &mut self.bits[index];
         if *bits >> shift & 1 == 0 {
             *bits |= (1 | u8::from(compare()) << 1) << shift;
@@ -103,8 +105,7 @@ pub(crate) struct SubjectMatcher<'a> {
     filter: &'a Filter,
     literal: Option<SubjectId>,
     name: Vec<u8>,
-    /// A small cache of subjects and whether they match.
-    recent: [(SubjectId, bool); RECENT_SLOTS],
+    recent: [RecentMatch; RECENT_SLOTS],
     /// Number of names compared.
     names_compared: usize,
     /// All matching subjects in ascending order, once a long search has found that there are few.
@@ -114,7 +115,21 @@ pub(crate) struct SubjectMatcher<'a> {
     meter: &'a Meter,
 }
 
-const RECENT_SLOTS: usize = 16;
+/// A slot in a small cache of subjects and whether they match, which is indexed by subject id.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RecentMatch {
+    pub(super) id: SubjectId,
+    pub(super) is_match: bool,
+}
+
+impl RecentMatch {
+    pub(super) const EMPTY: RecentMatch = RecentMatch {
+        id: SubjectId::NONE,
+        is_match: false,
+    };
+}
+
+pub(super) const RECENT_SLOTS: usize = 16;
 
 /// After comparing this many names, a search tries to find all matching subjects in the trie,
 /// visiting at most this many nodes.
@@ -150,7 +165,7 @@ impl<'a> SubjectMatcher<'a> {
             filter,
             literal: literal.map(|name| subjects.find(name).unwrap_or(SubjectId::NONE)),
             name: Vec::new(),
-            recent: [(SubjectId::NONE, false); RECENT_SLOTS],
+            recent: [RecentMatch::EMPTY; RECENT_SLOTS],
             names_compared: 0,
             matching_ids: None,
             work: literal.map_or(0, <[u8]>::len),
@@ -177,11 +192,14 @@ impl<'a> SubjectMatcher<'a> {
         if self.is_exhausted() {
             return None;
         }
+
         let rows = &summary.subjects;
         self.work += LOOKUP_COST;
         if let Some(literal) = self.literal {
             return rows.get(literal).map_or(Some(()), on_match);
         }
+
+        // If few subjects match, look each one up instead of scanning all rows.
         if rows.len() > NAMES_BEFORE_TRIE && self.names_compared < NAMES_BEFORE_TRIE {
             self.search_trie();
         }
@@ -189,11 +207,10 @@ impl<'a> SubjectMatcher<'a> {
             && matching_ids.len() * LOOKUP_COST < rows.len()
         {
             self.work += matching_ids.len() * LOOKUP_COST;
-            return matching_ids
-                .iter()
-                .filter_map(|id| rows.get(*id))
-                .try_for_each(on_match);
+            let mut states = matching_ids.iter().filter_map(|id| rows.get(*id));
+            return states.try_for_each(on_match);
         }
+
         for (id, state) in rows.iter() {
             if self.is_exhausted() {
                 return None;
@@ -243,15 +260,17 @@ impl<'a> SubjectMatcher<'a> {
         if let Some(matching_ids) = &self.matching_ids {
             return matching_ids.binary_search(&id).is_ok();
         }
+
         let slot = id.0 as usize % RECENT_SLOTS;
-        if self.recent[slot].0 != id {
-            self.recent[slot] = (id, self.compare(id));
+        if self.recent[slot].id != id {
+            let is_match = self.compare(id);
+            self.recent[slot] = RecentMatch { id, is_match };
             self.names_compared += 1;
             if self.names_compared == NAMES_BEFORE_TRIE {
                 self.search_trie();
             }
         }
-        self.recent[slot].1
+        self.recent[slot].is_match
     }
 
     fn compare(&mut self, id: SubjectId) -> bool {
@@ -259,6 +278,7 @@ impl<'a> SubjectMatcher<'a> {
             self.work += NAME_COST + pattern.len();
             return self.subjects.matches_from_end(id, pattern);
         }
+
         self.subjects.name(id, &mut self.name);
         self.work += self.filter.patterns().len() * (NAME_COST + self.name.len());
         self.filter.matches(&self.name)

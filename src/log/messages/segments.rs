@@ -3,12 +3,12 @@
 
 use super::segment::{Segment, SegmentFile};
 use crate::Sequence;
-use crate::format::file_op::FileNumber;
+use crate::format::file_op::{FileNumber, FilePosition, FileRange};
 use crate::format::head::PreviousSegment;
 use crate::format::record;
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::ops::{Deref, DerefMut, Range, RangeInclusive};
+use std::ops::{Deref, DerefMut, RangeInclusive};
 
 #[derive(Debug)]
 pub(crate) struct Segments {
@@ -29,12 +29,24 @@ impl Segments {
         }
     }
 
+    /// The segment that new records are appended to.
+    #[inline]
+    pub(crate) fn open(&self) -> &Segment {
+        self.back().expect("a log always has an open segment")
+    }
+
+    #[inline]
+    pub(crate) fn open_mut(&mut self) -> &mut Segment {
+        self.back_mut().expect("a log always has an open segment")
+    }
+
     /// The index of the first segment that has messages.
     #[inline]
     pub(crate) fn oldest_index(&self) -> Option<usize> {
         if self.front()?.alive() > 0 {
             return Some(0);
         }
+
         let start = self.nearest_index(self.empty_before.get());
         let index = (start..self.len()).find(|index| self[*index].alive() > 0)?;
         self.empty_before.set(self[index].base);
@@ -66,10 +78,12 @@ impl Segments {
         if self[last].base <= sequence {
             return Some(last);
         }
+
         let hint = self.last_found.get();
         if hint < last && (self[hint].base..self[hint + 1].base).contains(&sequence) {
             return Some(hint);
         }
+
         let end = self.partition_point(|segment| segment.base <= sequence);
         let index = end.checked_sub(1)?;
         self.last_found.set(index);
@@ -81,9 +95,23 @@ impl Segments {
         (self.get(index)?.number() == number).then_some(index)
     }
 
-    pub(crate) fn file_mut(&mut self, number: FileNumber) -> Option<&mut SegmentFile> {
+    /// The segment whose range contains `sequence`.
+    #[inline]
+    pub(crate) fn by_sequence(&self, sequence: Sequence) -> Option<&Segment> {
+        Some(&self[self.index_of(sequence)?])
+    }
+
+    pub(crate) fn by_file(&self, number: FileNumber) -> Option<&Segment> {
+        Some(&self[self.index_of_file(number)?])
+    }
+
+    pub(crate) fn by_file_mut(&mut self, number: FileNumber) -> Option<&mut Segment> {
         let index = self.index_of_file(number)?;
-        self[index].file.as_mut()
+        Some(&mut self[index])
+    }
+
+    pub(crate) fn file_mut(&mut self, number: FileNumber) -> Option<&mut SegmentFile> {
+        self.by_file_mut(number)?.file.as_mut()
     }
 
     /// Describes the segment before `index`, in the form in which the header of the segment at
@@ -93,6 +121,7 @@ impl Segments {
         if let Some(missing) = file_at_index.and_then(|file| file.missing_previous) {
             return Some(missing);
         }
+
         let file = self.get(index.checked_sub(1)?)?.file.as_ref()?;
         Some(PreviousSegment {
             number: file.number,
@@ -128,20 +157,22 @@ impl Segments {
     }
 
     /// The newest file with a durable batch, and its durable length.
-    pub(crate) fn durable_end(&self) -> (FileNumber, u32) {
-        let files = self.iter().rev();
-        let mut files = files.filter_map(|segment| segment.file.as_ref());
-        let newest = files.find(|file| file.durable > 0);
-        newest.map_or((FileNumber(0), 0), |file| (file.number, file.durable))
+    pub(crate) fn durable_end(&self) -> FilePosition {
+        let newest = self.iter().rfind(|segment| segment.durable() > 0);
+        newest.map_or_default(|segment| FilePosition {
+            file: segment.number(),
+            offset: segment.durable(),
+        })
     }
 
     /// The file and byte range of a message's record, in a file log.
-    pub(crate) fn location_of(&self, sequence: Sequence) -> Option<(FileNumber, Range<u32>)> {
-        let segment = &self[self.index_of(sequence)?];
+    pub(crate) fn location_of(&self, sequence: Sequence) -> Option<FileRange> {
+        let segment = self.by_sequence(sequence)?;
         let entry = segment.entry(sequence).filter(|entry| !entry.is_lost())?;
-        let end = entry.offset + record::length(entry.record_bytes());
-        let file = segment.file.as_ref()?;
-        Some((file.number, entry.offset..end))
+        Some(FileRange {
+            file: segment.file.as_ref()?.number,
+            range: entry.offset..entry.offset + record::length(entry.record_bytes()),
+        })
     }
 }
 

@@ -20,24 +20,27 @@ pub(super) fn tally<'a>(
             overflow.push((id, sequence));
             continue;
         }
+
         let index = id.0 as usize;
         if index >= table.len() {
             table.resize(index + 1, None);
         }
         match &mut table[index] {
-            Some(state) => (state.count, state.last) = (state.count + 1, sequence),
+            Some(state) => state.push(sequence),
             slot => *slot = Some(SubjectState::single(sequence)),
         }
     }
+
     let in_table = (0..).map(SubjectId).zip(table);
     let mut states: Vec<_> = in_table
         .filter_map(|(id, state)| Some((id, state?)))
         .collect();
+
     overflow.sort_unstable();
     for (id, sequence) in overflow {
-        match states.last_mut().filter(|(last, _)| *last == id) {
-            Some((_, state)) => (state.count, state.last) = (state.count + 1, sequence),
-            None => states.push((id, SubjectState::single(sequence))),
+        match states.last_mut() {
+            Some((last_id, state)) if *last_id == id => state.push(sequence),
+            _ => states.push((id, SubjectState::single(sequence))),
         }
     }
     states

@@ -3,10 +3,9 @@
 //! commands that move a store.*
 
 use super::Messages;
-use crate::format::changes::Change;
 use crate::format::file_op::FileNumber;
 use crate::format::head::HEAD_BYTES;
-use crate::format::record::{self, Record};
+use crate::format::record;
 use crate::{NewMessage, Sequence};
 
 impl Messages {
@@ -24,26 +23,26 @@ impl Messages {
         file: FileNumber,
         bytes: &'a [u8],
     ) -> impl Iterator<Item = (Sequence, NewMessage<'a>)> {
-        let segment = self
-            .segments
-            .index_of_file(file)
-            .map(|index| &self.segments[index]);
+        let segment = self.segments.by_file(file);
         let mut offset = HEAD_BYTES;
         std::iter::from_fn(move || {
             let segment = segment?;
             let salt = segment.file.as_ref()?.salt;
             loop {
                 let rest = bytes.get(offset as usize..)?;
-                let record_bytes =
-                    record::has_known_kind(rest).then(|| record::verified(rest, salt, offset));
-                let record_bytes = record_bytes.flatten();
-                // After damage, a record may start at any byte.
-                offset += record_bytes.map_or(1, |record_bytes| record::length(record_bytes.len()));
-                if let Some(Record::Message(stored)) = record_bytes.and_then(record::parse)
-                    && segment.contains(stored.sequence)
-                    && let Some(Change::Append(sequence, message)) = Change::from_stored(&stored)
+                if record::has_known_kind(rest)
+                    && let Some(intact) = record::verified(rest, salt, offset)
                 {
-                    return Some((sequence, message));
+                    offset += record::length(intact.len());
+                    if let Some(stored) = record::parse_message(intact)
+                        && segment.contains(stored.sequence)
+                        && let Some(message) = stored.to_message()
+                    {
+                        return Some((stored.sequence, message));
+                    }
+                } else {
+                    // After damage, a record may start at any byte.
+                    offset += 1;
                 }
             }
         })

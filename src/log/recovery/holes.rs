@@ -3,7 +3,7 @@
 
 use crate::Sequence;
 use crate::files::holes::{Hole, HoleContent, ShortSegment};
-use crate::format::file_op::FileNumber;
+use crate::format::file_op::{FileNumber, FileRange};
 use crate::format::head::PreviousSegment;
 use crate::recovery::suspect_states::DamagedKind;
 use crate::report::DamageReport;
@@ -12,8 +12,7 @@ use std::ops::Range;
 
 #[derive(Debug, Default)]
 pub(crate) struct HoleCollector {
-    /// Each hole, with the most serious kind of record that it may have held.
-    holes: Vec<(Hole, DamagedKind)>,
+    holes: Vec<FoundHole>,
     /// Number of holes whose sequences are known. The rest come after the last intact message or
     /// commit.
     resolved_count: usize,
@@ -21,15 +20,20 @@ pub(crate) struct HoleCollector {
     short_segments: Vec<ShortSegment>,
 }
 
+#[derive(Debug)]
+struct FoundHole {
+    hole: Hole,
+    /// The most serious kind of record that the hole may have held.
+    kind: DamagedKind,
+}
+
 impl HoleCollector {
     /// Compares a segment's former length, as recorded in another file, with its current length,
     /// which is `None` if the file is missing.
     pub(crate) fn check_length(&mut self, former: PreviousSegment, current_len: Option<u64>) {
-        let is_known = self
-            .short_segments
-            .iter()
-            .any(|it| it.file == former.number);
-        if !is_known && current_len.is_none_or(|it| it < former.length.into()) {
+        let mut known = self.short_segments.iter();
+        let is_known = known.any(|short| short.file == former.number);
+        if !is_known && current_len.is_none_or(|len| len < former.length.into()) {
             self.short_segments.push(ShortSegment {
                 file: former.number,
                 length: former.length,
@@ -41,25 +45,29 @@ impl HoleCollector {
     /// Takes the truncated segments, and the missing ones that the log needs.
     pub(crate) fn take_short_segments(&mut self, report: &DamageReport) -> Vec<ShortSegment> {
         let mut short = std::mem::take(&mut self.short_segments);
-        short.retain(|it| !it.is_missing || report.missing.contains(&it.file));
+        short.retain(|segment| !segment.is_missing || report.missing.contains(&segment.file));
         short
     }
+
+    /// Adds a damaged range. It extends the last hole if that is unresolved, and in the same file.
     pub(crate) fn add(&mut self, file: FileNumber, range: Range<u32>, kind: DamagedKind) {
-        match self.holes[self.resolved_count..].last_mut() {
-            _ if range.is_empty() => {}
-            Some((hole, worst_kind)) if hole.file == file => {
-                hole.ranges.push(range);
-                *worst_kind = kind.max(*worst_kind);
-            }
-            _ => {
-                let hole = Hole {
-                    file,
-                    ranges: vec![range],
-                    sequences: 0..0,
-                    content: HoleContent::Messages,
-                };
-                self.holes.push((hole, kind));
-            }
+        if range.is_empty() {
+            return;
+        }
+
+        if let Some(last) = self.holes[self.resolved_count..].last_mut()
+            && last.hole.file == file
+        {
+            last.hole.ranges.push(range);
+            last.kind = kind.max(last.kind);
+        } else {
+            let hole = Hole {
+                file,
+                ranges: vec![range],
+                sequences: 0..0,
+                content: HoleContent::Messages,
+            };
+            self.holes.push(FoundHole { hole, kind });
         }
     }
 
@@ -67,7 +75,7 @@ impl HoleCollector {
     /// missing.
     pub(crate) fn resolve_sequences(&mut self, sequences: Range<Sequence>) {
         match &mut self.holes[self.resolved_count..] {
-            [(hole, _)] => hole.sequences = sequences,
+            [found] => found.hole.sequences = sequences,
             // With several holes, there is no way to tell which segment held which message.
             _ => self.holes.truncate(self.resolved_count),
         }
@@ -76,17 +84,17 @@ impl HoleCollector {
 
     /// Returns the holes, except those at the locations in `erasures`, where a crash interrupted
     /// the overwriting of a deleted message.
-    pub(crate) fn finish(
-        self,
-        report: &DamageReport,
-        erasures: &[(FileNumber, Range<u32>)],
-    ) -> VecDeque<Hole> {
-        let is_erasure = |hole: &Hole| {
-            let mut file_erasures = erasures.iter().filter(|(file, _)| *file == hole.file);
-            file_erasures.any(|(_, it)| hole.ranges.iter().any(|range| range.start == it.start))
-        };
-        let holes = self.holes.into_iter().filter(|(hole, _)| !is_erasure(hole));
-        let holes = holes.map(|(mut hole, kind)| {
+    pub(crate) fn finish(self, report: &DamageReport, erasures: &[FileRange]) -> VecDeque<Hole> {
+        let mut holes = VecDeque::new();
+        for FoundHole { mut hole, kind } in self.holes {
+            let is_erasure = erasures.iter().any(|erasure| {
+                let mut starts = hole.ranges.iter().map(|range| range.start);
+                erasure.file == hole.file && starts.any(|start| start == erasure.range.start)
+            });
+            if is_erasure {
+                continue;
+            }
+
             let is_harmless = match kind {
                 DamagedKind::Messages => true,
                 // The damage is harmless if no state is suspect, because a later value has then
@@ -97,8 +105,8 @@ impl HoleCollector {
             if !is_harmless {
                 hole.content = HoleContent::Unknown;
             }
-            hole
-        });
-        holes.collect()
+            holes.push_back(hole);
+        }
+        holes
     }
 }

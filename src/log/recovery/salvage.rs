@@ -6,13 +6,14 @@
 //! payload may contain bytes that look like such a pair, but a real commit record always follows
 //! the payload, and is found first.
 
-use crate::format::changes::Change;
 use crate::format::ranges::{self, Ranges};
 use crate::format::record::{self, COMMIT_BYTES, Record, Salt, length};
+use crate::states::apply_to_saved;
 use crate::{NewMessage, SavedState, Sequence};
 use bytes::Bytes;
 use memchr::memmem;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 /// The records salvaged from such files.
 #[derive(Debug, Default)]
@@ -35,62 +36,48 @@ impl Salvage {
         let Some(salt) = find_salt(file) else {
             return;
         };
+
+        let mut removed = Ranges::default();
+        for (first, last) in &self.removed {
+            removed.add(*first, *last);
+        }
+
         let mut offset = 0;
         let mut budget = WORK_FACTOR * file.len();
-        let mut removed = Ranges::default();
         while offset < file.len() && budget > 0 {
-            let found = candidate_record(file, offset).and_then(|bytes| {
-                budget = budget.saturating_sub(bytes.len());
-                record::parse(record::verified(bytes, salt, length(offset))?).zip(Some(bytes))
-            });
-            offset += found.map_or(1, |(_, bytes)| bytes.len());
-            match found {
-                Some((Record::Message(message), bytes)) => {
+            let candidate = candidate_record(file, offset).unwrap_or_default();
+            budget = budget.saturating_sub(candidate.len());
+            let Some(record) =
+                record::verified(candidate, salt, length(offset)).and_then(record::parse)
+            else {
+                offset += 1;
+                continue;
+            };
+
+            offset += candidate.len();
+            match record {
+                Record::Message(message) => {
                     self.messages
-                        .insert(message.sequence, file.slice_ref(bytes));
+                        .insert(message.sequence, file.slice_ref(candidate));
                     self.last = self.last.max((message.sequence, message.time));
                 }
-                Some((Record::Removed(encoded), _)) => {
-                    ranges::read(encoded)
-                        .filter(|range| *range.end() < Sequence::MAX)
-                        .for_each(|range| removed.add(*range.start(), *range.end()));
+                Record::Removed(encoded) => {
+                    for range in ranges::read(encoded).filter(|range| *range.end() < Sequence::MAX)
+                    {
+                        removed.add(*range.start(), *range.end());
+                    }
                 }
-                Some((Record::Commit(commit), _)) => {
+                Record::Commit(commit) => {
                     removed.add(0, commit.first.saturating_sub(1));
-                    self.last = self
-                        .last
-                        .max((commit.next.saturating_sub(1), commit.last_time));
+                    let last = (commit.next.saturating_sub(1), commit.last_time);
+                    self.last = self.last.max(last);
                 }
-                Some((state_record, _)) => self.apply_state_record(&state_record),
-                None => {}
+                _ => apply_to_saved(&mut self.states, &record),
             }
         }
-        self.removed
-            .iter()
-            .for_each(|(first, last)| removed.add(*first, *last));
-        self.removed = removed
-            .take(0)
-            .into_iter()
-            .map(|range| range.into_inner())
-            .collect();
-    }
 
-    fn apply_state_record(&mut self, record: &Record<'_>) {
-        match *record {
-            Record::PutState { name, value } => {
-                let value = value.to_vec();
-                let changes = Vec::new();
-                self.states
-                    .insert(name.into(), SavedState { value, changes });
-            }
-            Record::ChangeState { name, change } => {
-                if let Some(state) = self.states.get_mut(name) {
-                    state.changes.push(change.to_vec());
-                }
-            }
-            Record::RemoveState { name } => drop(self.states.remove(name)),
-            _ => {}
-        }
+        let merged = removed.take(0).into_iter();
+        self.removed = merged.map(RangeInclusive::into_inner).collect();
     }
 
     /// Whether the salvaged files record this whole range as removed, wherever its messages are
@@ -102,19 +89,12 @@ impl Salvage {
 
     /// The messages that are not removed, in order.
     pub fn messages(&self) -> impl Iterator<Item = (Sequence, NewMessage<'_>)> {
-        let live = self
-            .messages
+        self.messages
             .iter()
-            .filter(|(sequence, _)| !self.is_range_removed(**sequence, **sequence));
-        live.filter_map(|(_, bytes)| {
-            let Record::Message(stored) = record::parse(bytes)? else {
-                return None;
-            };
-            match Change::from_stored(&stored)? {
-                Change::Append(sequence, message) => Some((sequence, message)),
-                _ => None,
-            }
-        })
+            .filter(|(sequence, _)| !self.is_range_removed(**sequence, **sequence))
+            .filter_map(|(sequence, bytes)| {
+                Some((*sequence, record::parse_message(bytes)?.to_message()?))
+            })
     }
 }
 
@@ -132,6 +112,7 @@ fn find_salt(file: &[u8]) -> Option<Salt> {
             return None;
         };
         let salt = record::recover_salt(commit, length(offset))?;
+
         // Find the preceding record: one whose length makes it end exactly where the commit record
         // starts.
         let mut starts = (0..offset).rev().take_while(|_| {

@@ -10,9 +10,9 @@
 //! be corrected, because ignoring it would bring its messages back.
 
 use crate::format::checkpoint::SavedState;
-use crate::format::file_op::FileNumber;
+use crate::format::file_op::{FileNumber, FilePosition};
 use crate::format::record::{self, Record, Salt, length};
-use crate::report::{FileOffset, Suspicion};
+use crate::report::Suspicion;
 use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
 
@@ -20,12 +20,12 @@ use trunkline_base::cold::SortCold;
 #[derive(Debug, Default)]
 pub(crate) struct SuspectStates {
     /// The locations of each state's value and changes.
-    locations: BTreeMap<Box<[u8]>, Vec<FileOffset>>,
+    locations: BTreeMap<Box<[u8]>, Vec<FilePosition>>,
     /// The states with a damaged record, and that record's file.
     damaged: BTreeMap<Box<[u8]>, FileNumber>,
     /// For each state whose changes were found without a value, the location of its last change.
-    orphans: BTreeMap<Box<[u8]>, FileOffset>,
-    pub(crate) gaps: Vec<FileOffset>,
+    orphans: BTreeMap<Box<[u8]>, FilePosition>,
+    pub(crate) gaps: Vec<FilePosition>,
     /// The corrected records of removals that have not been replayed yet.
     pub(crate) corrected_removals: Vec<Vec<u8>>,
     /// Whether the record of a removal could not be corrected.
@@ -45,7 +45,7 @@ pub(crate) enum DamagedKind {
 
 impl SuspectStates {
     /// Registers an intact record.
-    pub(crate) fn track_record(&mut self, record: &Record<'_>, location: FileOffset) {
+    pub(crate) fn track_record(&mut self, record: &Record<'_>, location: FilePosition) {
         match *record {
             Record::PutState { name, .. } => {
                 self.clear(name);
@@ -54,9 +54,7 @@ impl SuspectStates {
             Record::RemoveState { name } => self.clear(name),
             Record::ChangeState { name, .. } => match self.locations.get_mut(name) {
                 Some(locations) => locations.push(location),
-                None => {
-                    self.orphans.insert(name.into(), location);
-                }
+                None => _ = self.orphans.insert(name.into(), location),
             },
             _ => {}
         }
@@ -69,7 +67,7 @@ impl SuspectStates {
     }
 
     /// Whether a record of this state may have been lost after `location`.
-    pub(super) fn has_loss_after(&self, name: &[u8], location: FileOffset) -> bool {
+    pub(super) fn has_loss_after(&self, name: &[u8], location: FilePosition) -> bool {
         self.damaged.contains_key(name) || self.gaps.iter().any(|gap| *gap > location)
     }
 
@@ -78,9 +76,9 @@ impl SuspectStates {
         &mut self,
         mut bytes: &[u8],
         salt: Salt,
-        location: FileOffset,
+        location: FilePosition,
     ) -> DamagedKind {
-        let (file, mut offset) = location;
+        let mut offset = location.offset;
         let mut kind = DamagedKind::Messages;
         while !bytes.is_empty() {
             let corrected = record::correct_single_error(bytes, salt, offset);
@@ -88,12 +86,13 @@ impl SuspectStates {
                 self.gaps.push(location);
                 return DamagedKind::Unknown;
             };
+
             if !record::is_stateless(found) {
-                let name = record::parse(found).and_then(|record| record.state_name());
-                let is_trusted =
-                    |name: &&[u8]| corrected.is_some() || self.locations.contains_key(*name);
-                if let Some(name) = name.filter(is_trusted) {
-                    self.damaged.insert(name.into(), FileNumber(file));
+                // The name in an uncorrected record is trusted only if such a state is known.
+                if let Some(name) = record::parse(found).and_then(|record| record.state_name())
+                    && (corrected.is_some() || self.locations.contains_key(name))
+                {
+                    self.damaged.insert(name.into(), location.file);
                 }
                 if corrected.is_none() {
                     self.gaps.push(location);
@@ -107,6 +106,7 @@ impl SuspectStates {
                     None => self.has_damaged_removal = true,
                 }
             }
+
             bytes = bytes.get(found.len()..).unwrap_or_default();
             offset += length(found.len());
         }
@@ -117,11 +117,11 @@ impl SuspectStates {
     pub(crate) fn lost_states(&self) -> impl Iterator<Item = (&[u8], FileNumber)> {
         // Without a preceding gap, orphaned changes just belong to a removed state.
         let first_gap = self.gaps.iter().min().copied();
-        let orphans = self.orphans.iter();
-        let orphans =
-            orphans.filter(move |(_, location)| first_gap.is_some_and(|gap| gap < **location));
-        let orphans = orphans.map(|(name, (file, _))| (&**name, FileNumber(*file)));
-        orphans.chain(self.damaged.iter().map(|(name, file)| (&**name, *file)))
+        self.orphans
+            .iter()
+            .filter(move |(_, location)| first_gap.is_some_and(|gap| gap < **location))
+            .map(|(name, location)| (&**name, location.file))
+            .chain(self.damaged.iter().map(|(name, file)| (&**name, *file)))
     }
 
     /// Returns all states that are in doubt. `states` are the states that were found.
@@ -131,28 +131,23 @@ impl SuspectStates {
     ) -> BTreeMap<Box<[u8]>, Suspicion> {
         self.gaps.sort_cold();
         self.gaps.dedup();
+
         let mut suspects = BTreeMap::new();
         for name in states.keys() {
-            let locations = self
-                .locations
-                .get(name)
-                .and_then(|locations_of_state| locations_of_state.split_first());
-            let Some((value_location, change_locations)) = locations else {
+            let Some([value, changes @ ..]) = self.locations.get(name).map(Vec::as_slice) else {
                 continue;
             };
-            let later_gaps = &self.gaps[self.gaps.partition_point(|gap| gap < value_location)..];
-            if let Some((first, last)) = later_gaps.first().zip(later_gaps.last()) {
-                let changes_before =
-                    |gap: &FileOffset| change_locations.partition_point(|change| change < gap);
-                let first = changes_before(first);
-                let last = changes_before(last);
+            let later_gaps = &self.gaps[self.gaps.partition_point(|gap| gap < value)..];
+            if let (Some(first_gap), Some(last_gap)) = (later_gaps.first(), later_gaps.last()) {
+                let first = changes.partition_point(|change| change < first_gap);
+                let last = changes.partition_point(|change| change < last_gap);
                 suspects.insert(name.clone(), Suspicion::Gaps { first, last });
             }
         }
-        suspects.extend(
-            self.lost_states()
-                .map(|(name, _)| (name.into(), Suspicion::Lost)),
-        );
+
+        for (name, _) in self.lost_states() {
+            suspects.insert(name.into(), Suspicion::Lost);
+        }
         suspects
     }
 }

@@ -8,9 +8,9 @@
 //! requests the erasure of one of them, and all of them are removed.
 
 use crate::Sequence;
-use crate::format::file_op::FileNumber;
+use crate::format::file_op::{FilePosition, FileRange};
 use crate::format::record::{self, length};
-use crate::report::{DamageReport, FileOffset};
+use crate::report::DamageReport;
 use std::ops::{Range, RangeInclusive};
 
 /// The damaged message records found so far while opening the log, in sequence order.
@@ -19,8 +19,7 @@ pub(crate) struct TornErasures(Vec<Candidate>);
 
 #[derive(Debug)]
 struct Candidate {
-    file: FileNumber,
-    bytes: Range<u32>,
+    location: FileRange,
     /// The sequences between those of the surrounding intact records. The end is [`OPEN_END`] until
     /// the next intact record is found.
     sequences: Range<Sequence>,
@@ -37,20 +36,19 @@ impl Candidate {
 
 impl TornErasures {
     /// Registers damaged bytes that start at a record boundary. `next` is the log's next sequence.
-    pub(crate) fn record_damage(
-        &mut self,
-        bytes: &[u8],
-        (file, offset): FileOffset,
-        next: Sequence,
-    ) {
+    pub(crate) fn record_damage(&mut self, bytes: &[u8], start: FilePosition, next: Sequence) {
         let mut rest = bytes;
-        while let Some(found) = record::first(rest).filter(|it| record::is_message_or_erased(it)) {
+        while let Some(found) = record::first(rest)
+            && record::is_message_or_erased(found)
+        {
             rest = &rest[found.len()..];
         }
+
         if rest.is_empty() && !bytes.is_empty() {
+            let file = start.file;
+            let range = start.offset..start.offset + length(bytes.len());
             self.0.push(Candidate {
-                file: FileNumber(file),
-                bytes: offset..offset + length(bytes.len()),
+                location: FileRange { file, range },
                 sequences: next..OPEN_END,
                 is_erase_requested: false,
             });
@@ -60,7 +58,7 @@ impl TornErasures {
     /// Closes the open candidates, given the sequence of the first intact record after the damage.
     pub(crate) fn end_damage(&mut self, next: Sequence) {
         let open = self.0.iter_mut().rev();
-        for candidate in open.take_while(|it| it.sequences.end == OPEN_END) {
+        for candidate in open.take_while(|candidate| candidate.sequences.end == OPEN_END) {
             candidate.sequences.end = next;
         }
     }
@@ -69,29 +67,28 @@ impl TornErasures {
     pub(crate) fn record_erase_request(&mut self, range: &RangeInclusive<Sequence>) {
         let first = self
             .0
-            .partition_point(|it| it.sequences.end <= *range.start());
-        for candidate in self.0[first..]
-            .iter_mut()
-            .take_while(|it| it.overlaps(range))
-        {
+            .partition_point(|candidate| candidate.sequences.end <= *range.start());
+        let candidates = self.0[first..].iter_mut();
+        for candidate in candidates.take_while(|candidate| candidate.overlaps(range)) {
             candidate.is_erase_requested = true;
         }
     }
 
     /// Removes the torn erasures from the report, and returns their locations.
-    pub(crate) fn finish(self, report: &mut DamageReport) -> Vec<(FileNumber, Range<u32>)> {
+    pub(crate) fn finish(self, report: &mut DamageReport) -> Vec<FileRange> {
         let mut locations = Vec::new();
-        for candidate in self.0.into_iter().filter(|it| it.is_erase_requested) {
-            let damaged_index = report.damaged.iter().position(|it| it.0 == candidate.file);
-            if let Some(index) =
-                damaged_index.filter(|_| !report.lost.iter().any(|it| candidate.overlaps(it)))
+        for candidate in self.0 {
+            let FileRange { file, range } = &candidate.location;
+            if candidate.is_erase_requested
+                && !report.lost.iter().any(|lost| candidate.overlaps(lost))
+                && let Some(index) = report.damaged.iter().position(|(number, _)| number == file)
             {
-                let damaged_bytes = &mut report.damaged[index].1;
-                *damaged_bytes = damaged_bytes.saturating_sub(candidate.bytes.len() as u64);
+                let (_, damaged_bytes) = &mut report.damaged[index];
+                *damaged_bytes = damaged_bytes.saturating_sub(range.len() as u64);
                 if *damaged_bytes == 0 {
                     report.damaged.remove(index);
                 }
-                locations.push((candidate.file, candidate.bytes));
+                locations.push(candidate.location);
             }
         }
         locations

@@ -63,11 +63,11 @@ fn a_checkpoint_that_has_seen_more_than_the_segments_is_not_used() {
         assert!(write_slice(&mut run));
         run.remove(150);
         run.write_batch(&mut [0; 3]);
-        assert_eq!(run.log.segments.durable_end().0, place.0);
+        assert_eq!(run.log.segments.durable_end().file, place.file);
         write_whole(&mut run);
         run.disk.kill();
         if is_cut {
-            run.disk.truncate(place.0, place.1 as usize);
+            run.disk.truncate(place.file, place.offset as usize);
         }
         let mut log = run.open().log;
         assert_eq!(log.checkpointer().take_owner_state().is_some(), !is_cut);
@@ -114,7 +114,7 @@ fn reserved_space_that_comes_back_is_cut_off_without_the_next_segment() {
 #[test]
 fn a_torn_first_batch_costs_no_later_checkpoint() {
     let mut run = filled();
-    let torn = FileNumber(run.log.segments.durable_end().0.0 + 1);
+    let torn = FileNumber(run.log.segments.durable_end().file.0 + 1);
     run.disk.kill();
     run.disk.put(torn, Some([[0; 512], [7; 512]].concat()));
     run.recover_and_compare();

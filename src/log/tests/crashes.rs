@@ -412,7 +412,9 @@ fn no_sequence_is_reused_if_the_newest_segment_is_cut_after_a_kill() {
         run.write_batch(&mut [0; 3]);
         run.disk.kill();
 
-        let (file, length) = run.log.segments.durable_end();
+        let end = run.log.segments.durable_end();
+        let file = end.file;
+        let length = end.offset;
         if run.rng.below(3) == 0 {
             run.disk.put(file, None);
         } else {

@@ -2,7 +2,6 @@
 //! small summary stays in memory in their place. *Control path.*
 
 use super::{Indexer, Pinned};
-use crate::files::requests::Purpose;
 use crate::format::file_op::FileNumber;
 use crate::messages::content::{EvictionReason, Usage};
 
@@ -16,14 +15,22 @@ const SEGMENTS_AGED: usize = 3;
 impl Indexer<'_> {
     /// Runs one sweep, evicting the entries that were not used since the previous one.
     pub(crate) fn sweep(&mut self, reason: EvictionReason) {
-        let cached = self.index.cached.keys();
+        let cached: Vec<FileNumber> = self.index.cached.keys().copied().collect();
         let mut summaries_built = 0;
-        for number in cached.copied().collect::<Vec<_>>() {
-            let index = self.messages.segments.index_of_file(number);
-            let index = index.expect("a segment leaves the cache with its last message");
+        for number in cached {
+            let index = self
+                .messages
+                .segments
+                .index_of_file(number)
+                .expect("a segment leaves the cache with its last message");
+            if self.is_pinned(index) {
+                // This keeps the entries, and only stops counting them as cache.
+                self.evict(index);
+                continue;
+            }
+
             let segment = &self.messages.segments[index];
             match (segment.usage.get(), reason) {
-                _ if self.is_pinned(index) => self.evict(index),
                 (Usage::Awaited, EvictionReason::NeedBytes(_)) => {}
                 (Usage::Awaited, EvictionReason::Periodic) => segment.usage.set(Usage::Used),
                 (Usage::Used, _) => segment.usage.set(Usage::Unused),
@@ -47,10 +54,11 @@ impl Indexer<'_> {
         for index in end.saturating_sub(SEGMENTS_AGED)..end {
             let segment = &self.messages.segments[index];
             // A segment with recent removals will soon need its entries again.
-            let is_unchanged = !segment.has_new_removals;
-            let is_cached = || self.index.cached.contains_key(&segment.number());
+            if segment.has_new_removals || !self.index.cached.contains_key(&segment.number()) {
+                continue;
+            }
+
             match segment.usage.get() {
-                _ if !is_unchanged || !is_cached() => {}
                 Usage::Awaited => {}
                 Usage::Used => segment.usage.set(Usage::Unused),
                 Usage::Unused => self.evict(index),
@@ -60,8 +68,11 @@ impl Indexer<'_> {
 
     fn is_pinned(&self, index: usize) -> bool {
         let segment = &self.messages.segments[index];
+        if segment.is_evicted() {
+            return false;
+        }
+
         match self.index.pinned {
-            _ if segment.is_evicted() => false,
             Pinned::Nothing => false,
             Pinned::Oldest | Pinned::OldestOfSubjects => {
                 self.messages.leading_index() == Some(index)
@@ -78,26 +89,25 @@ impl Indexer<'_> {
         if self.needs_entries(self.messages.segments[index].number()) {
             return;
         }
+
         let segment = &mut self.messages.segments[index];
         self.index.uncache(segment.number());
         if is_pinned {
             return self.index.update_totals(segment);
         }
+
         let builds_summary = !segment.has_summary();
         segment.evict();
         self.index.update_totals(segment);
-        if let Some(summary) = segment.evicted_summary().filter(|_| builds_summary) {
+        if builds_summary && let Some(summary) = segment.evicted_summary() {
             self.messages.meter.count(segment.alive());
-            self.messages
-                .subjects
-                .drop_lists(summary.subjects.iter().map(|(id, _)| id));
+            let subjects = summary.subjects.iter().map(|(id, _)| id);
+            self.messages.subjects.drop_lists(subjects);
         }
     }
 
     /// Whether in-flight work needs a segment's entries.
     fn needs_entries(&self, file: FileNumber) -> bool {
-        let is_read =
-            |purpose: &Purpose| matches!(purpose, Purpose::Read(number, _) if *number == file);
-        self.compactor.is_working_on(file) || self.requests.purposes().any(is_read)
+        self.compactor.is_working_on(file) || self.requests.has_read_of(file)
     }
 }

@@ -17,13 +17,13 @@ impl Indexer<'_> {
             .iter()
             .filter(|((_, part), is_in_flight)| *part == IndexPart::Whole && **is_in_flight);
         let mut whole_reads = whole_in_flight.count();
+
         // A request is kept while it is in flight or waiting, and dropped if it is obsolete.
         requested.retain(|(number, part), is_in_flight| {
             if *is_in_flight {
                 return true;
             }
-            let segment = self.messages.segments.index_of_file(*number);
-            let segment = segment.map(|index| &self.messages.segments[index]);
+            let segment = self.messages.segments.by_file(*number);
             let Some(segment) = segment.filter(|segment| segment.is_evicted()) else {
                 self.index.rebuilds.remove(number);
                 return false;
@@ -32,6 +32,7 @@ impl Indexer<'_> {
             if is_whole && (whole_reads >= WHOLE_READS_MAX || self.index.is_unreadable(*number)) {
                 return true;
             }
+
             let (purpose, op) = match (&segment.index_file, *part) {
                 (Some(file), _) => {
                     let range = match *part {
@@ -41,7 +42,10 @@ impl Indexer<'_> {
                     };
                     let offset = range.start;
                     let bytes = range.end - range.start;
-                    let purpose = IndexOp::Read(*part, file.stamp);
+                    let purpose = IndexOp::Read {
+                        part: *part,
+                        stamp: file.stamp,
+                    };
                     (purpose, FileOpKind::ReadIndex { offset, bytes })
                 }
                 (None, IndexPart::Whole) => {
@@ -51,6 +55,7 @@ impl Indexer<'_> {
                 // The whole segment is already being loaded.
                 (None, IndexPart::Block(_) | IndexPart::Postings(_)) => return false,
             };
+
             self.requests.add_index_op(*number, purpose, op);
             whole_reads += usize::from(is_whole);
             *is_in_flight = true;
@@ -67,80 +72,75 @@ impl Indexer<'_> {
         stamp: u32,
         result: &FileResult,
     ) {
-        let index = &mut *self.index;
-        self.messages
-            .index_requests
-            .parts_mut()
-            .remove(&(file, part));
-        let segment = self
-            .messages
-            .segments
-            .index_of_file(file)
-            .map(|position| &mut self.messages.segments[position]);
+        let messages = &mut *self.messages;
+        messages.index_requests.parts_mut().remove(&(file, part));
+        let segment = messages.segments.by_file_mut(file);
         let Some(segment) = segment.filter(|segment| segment.is_evicted()) else {
             return;
         };
-        if segment
-            .index_file
-            .as_ref()
-            .is_some_and(|index_file| index_file.stamp == stamp)
-        {
-            let loaded = result.as_ref().ok().and_then(|bytes| match part {
-                IndexPart::Whole => segment.load(bytes, &self.messages.cold),
-                IndexPart::Block(block) => segment.load_block(block, bytes, &self.messages.cold),
-                IndexPart::Postings(block) => segment.load_postings(block, bytes),
-            });
-            if loaded.is_some() {
-                segment.usage.set(Usage::Awaited);
-                index.cache(segment);
-                index.update_totals(segment);
-                if part == IndexPart::Whole {
-                    self.age_before(file);
-                }
-                return;
-            }
+        let current_stamp = segment.index_file.as_ref().map(|file| file.stamp);
+        if current_stamp != Some(stamp) {
+            return messages.index_requests.add(file, IndexPart::Whole);
+        }
+
+        let loaded = result.as_ref().ok().and_then(|bytes| match part {
+            IndexPart::Whole => segment.load(bytes, &messages.cold),
+            IndexPart::Block(block) => segment.load_block(block, bytes, &messages.cold),
+            IndexPart::Postings(block) => segment.load_postings(block, bytes),
+        });
+        if loaded.is_none() {
             // The index file is unreadable. Forget it, so that the next request rebuilds the
             // entries from the segment.
             segment.index_file = None;
+            return messages.index_requests.add(file, IndexPart::Whole);
         }
-        self.messages.index_requests.add(file, IndexPart::Whole);
+
+        segment.usage.set(Usage::Awaited);
+        self.index.cache(segment);
+        self.index.update_totals(segment);
+        if part == IndexPart::Whole {
+            self.age_before(file);
+        }
     }
 
     /// Handles one read of a segment whose entries are being rebuilt, and requests the next.
     pub(super) fn finish_rebuild_read(&mut self, file: FileNumber, result: &FileResult) {
-        let index = &mut *self.index;
-        self.messages
-            .index_requests
-            .parts_mut()
-            .remove(&(file, IndexPart::Whole));
-        let mut rebuild = index
+        let messages = &mut *self.messages;
+        let request = (file, IndexPart::Whole);
+        messages.index_requests.parts_mut().remove(&request);
+        let mut rebuild = self
+            .index
             .rebuilds
             .remove(&file)
             .expect("a rebuild exists while its read is in flight");
-        let position = self.messages.segments.index_of_file(file);
-        let Some(position) =
-            position.filter(|position| self.messages.segments[*position].is_evicted())
-        else {
+        let position = messages.segments.index_of_file(file);
+        let Some(position) = position.filter(|index| messages.segments[*index].is_evicted()) else {
             return;
         };
-        let segment = &mut self.messages.segments[position];
-        match result {
-            Ok(bytes) if rebuild.collect_entries(bytes, segment, &self.messages.subjects) => {
-                segment.retain_live(&mut rebuild.entries);
-                if segment.is_cold() {
-                    self.messages.load_collected_cold(position, rebuild.entries)
-                } else {
-                    segment.load_collected(rebuild.entries)
-                }
-                let segment = &mut self.messages.segments[position];
-                segment.usage.set(Usage::Awaited);
-                index.queue_write(file);
-                return index.update_totals(segment);
+
+        let segment = &mut messages.segments[position];
+        let is_complete = result
+            .as_ref()
+            .is_ok_and(|bytes| rebuild.collect_entries(bytes, segment, &messages.subjects));
+        if !is_complete {
+            match result {
+                Ok(_) => rebuild.failures = 0,
+                Err(_) => rebuild.failures += 1,
             }
-            Ok(_) => rebuild.failures = 0,
-            Err(_) => rebuild.failures += 1,
+            self.index.rebuilds.insert(file, rebuild);
+            return messages.index_requests.add(file, IndexPart::Whole);
         }
-        index.rebuilds.insert(file, rebuild);
-        self.messages.index_requests.add(file, IndexPart::Whole);
+
+        segment.retain_live(&mut rebuild.entries);
+        if segment.is_cold() {
+            messages.load_collected_cold(position, rebuild.entries);
+        } else {
+            segment.load_collected(rebuild.entries);
+        }
+
+        let segment = &mut messages.segments[position];
+        segment.usage.set(Usage::Awaited);
+        self.index.queue_write(file);
+        self.index.update_totals(segment);
     }
 }

@@ -83,10 +83,16 @@ pub(crate) struct IndexFiles {
 /// The purpose of an index operation.
 #[derive(Clone, Debug)]
 pub(crate) enum IndexOp {
-    /// Holds the length of the segment that the index describes.
-    Write(IndexFile, u32),
-    /// A read of part of an index file. Holds the stamp that identifies the file's version.
-    Read(IndexPart, u32),
+    /// `end` is the length of the segment that the index describes.
+    Write {
+        index_file: IndexFile,
+        end: u32,
+    },
+    /// A read of part of an index file. `stamp` identifies the file's version.
+    Read {
+        part: IndexPart,
+        stamp: u32,
+    },
     Rebuild,
     ScanRemovals,
 }
@@ -103,8 +109,7 @@ impl IndexFiles {
 
     /// Drops the index of a segment that has lost its last message.
     pub(crate) fn remove_index(&mut self, segment: &mut Segment) {
-        let number = segment.number();
-        self.uncache(number);
+        self.uncache(segment.number());
         segment.index_file = None;
         self.update_totals(segment);
     }
@@ -121,18 +126,16 @@ impl IndexFiles {
 
     /// Updates the totals after a segment has changed.
     pub(crate) fn update_totals(&mut self, segment: &mut Segment) {
-        let new_totals = if self.is_evictable(segment) {
-            EvictableTotals {
-                messages: segment.alive() as u64,
-                bytes: if self.cached.contains_key(&segment.number()) {
-                    segment.summary_bytes()
-                } else {
-                    segment.summary_bytes() + segment.entries_bytes()
-                },
+        let mut new_totals = EvictableTotals::default();
+        if self.is_evictable(segment) {
+            new_totals.messages = segment.alive() as u64;
+            new_totals.bytes = segment.summary_bytes();
+            // Cached entries are counted in `cached_bytes`.
+            if !self.cached.contains_key(&segment.number()) {
+                new_totals.bytes += segment.entries_bytes();
             }
-        } else {
-            EvictableTotals::default()
-        };
+        }
+
         let old_totals = std::mem::replace(&mut segment.evictable, new_totals);
         let totals = &mut self.totals;
         totals.messages = totals.messages + new_totals.messages - old_totals.messages;
@@ -179,6 +182,7 @@ impl IndexFiles {
     pub(super) fn recheck(&mut self, segments: &mut Segments) {
         self.unwritten.clear();
         self.may_need_cold_conversion = true;
+
         let closed = segments.len() - 1;
         for segment in segments.range_mut(..closed) {
             match &segment.index_file {
@@ -218,9 +222,9 @@ impl IndexFiles {
             cached: _,
             cached_bytes: _,
         } = self;
-        let counted = segments.iter().filter(|segment| self.is_evictable(segment));
-        let counted = counted.map(Segment::alive).sum::<usize>();
-        assert_eq!(counted as u64, totals.messages);
+        let evictable = segments.iter().filter(|segment| self.is_evictable(segment));
+        let messages: usize = evictable.map(Segment::alive).sum();
+        assert_eq!(messages as u64, totals.messages);
     }
 }
 
@@ -254,17 +258,17 @@ impl Indexer<'_> {
     pub(crate) fn submit_due(&mut self) {
         let index = &*self.index;
         let messages = &*self.messages;
+
+        // Load the oldest messages' entries if they are pinned.
         if matches!(index.pinned, Pinned::Oldest | Pinned::OldestOfSubjects)
             && index.totals.messages > 0
-            && let Some(oldest) = messages
-                .leading_index()
-                .map(|position| &messages.segments[position])
-            && oldest.is_evicted()
+            && let Some(oldest) = messages.leading_index()
+            && messages.segments[oldest].is_evicted()
         {
-            messages
-                .index_requests
-                .add(oldest.number(), IndexPart::Whole);
+            let number = messages.segments[oldest].number();
+            messages.index_requests.add(number, IndexPart::Whole);
         }
+
         if index.may_need_cold_conversion
             && index.writing.is_none()
             && index.unwritten.is_empty()
@@ -273,11 +277,10 @@ impl Indexer<'_> {
         {
             self.convert_next_to_cold();
         }
-        let index = &*self.index;
-        let messages = &*self.messages;
-        let has_reads = !messages.index_requests.is_empty();
-        let has_writes = index.writing.is_none() && !index.unwritten.is_empty();
-        if index.is_eager {
+
+        let has_reads = !self.messages.index_requests.is_empty();
+        let has_writes = self.index.writing.is_none() && !self.index.unwritten.is_empty();
+        if self.index.is_eager {
             self.sweep(EvictionReason::NeedBytes(u64::MAX));
         }
         if has_reads {
@@ -291,8 +294,8 @@ impl Indexer<'_> {
 
     pub(crate) fn handle_completion(&mut self, file: FileNumber, op: IndexOp, result: &FileResult) {
         match op {
-            IndexOp::Write(written, end) => self.finish_write(file, written, end, result),
-            IndexOp::Read(part, stamp) => self.finish_read(file, part, stamp, result),
+            IndexOp::Write { index_file, end } => self.finish_write(file, index_file, end, result),
+            IndexOp::Read { part, stamp } => self.finish_read(file, part, stamp, result),
             IndexOp::Rebuild => self.finish_rebuild_read(file, result),
             IndexOp::ScanRemovals => self.finish_removal_scan_read(file, result),
         }

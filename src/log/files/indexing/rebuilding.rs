@@ -9,7 +9,9 @@ use crate::format::head;
 use crate::format::record::{self, Record, length};
 use crate::messages::segment::{Entry, Segment};
 use crate::messages::subjects::Subjects;
+use std::ops::Range;
 
+/// A sequential scan of a segment file, with the entries that it has collected.
 #[derive(Debug)]
 pub(super) struct Rebuild {
     /// The offset and length of the next read.
@@ -65,25 +67,22 @@ impl Rebuild {
         reached_end
     }
 
-    /// Like [`Rebuild::collect_entries`], but calls `on_record` with every intact record, its
-    /// offset and its length.
+    /// Like [`Rebuild::collect_entries`], but calls `on_record` with every intact record and its
+    /// byte range.
     pub(super) fn scan(
         &mut self,
         mut rest: &[u8],
         segment: &Segment,
-        mut on_record: impl FnMut(Record<'_>, (u32, u32)),
+        mut on_record: impl FnMut(Record<'_>, Range<u32>),
     ) -> bool {
-        let salt = segment
-            .file
-            .as_ref()
-            .expect("an evicted segment has a file")
-            .salt;
+        let file = segment.file.as_ref().expect("a scanned segment has a file");
         // A short read means that damage has truncated the file, so the scan ends there.
         let end = if length(rest.len()) < self.next_read_len(segment) {
             self.offset + length(rest.len())
         } else {
             segment.content.end().max(self.offset)
         };
+
         self.read_len = SLICE_BYTES;
         while rest.len() >= record::HEAD_BYTES {
             let record_len = record::u32_at(rest, 0).unwrap_or(0);
@@ -92,11 +91,16 @@ impl Rebuild {
                 self.read_len = SLICE_BYTES.max(record_len);
                 return false;
             }
-            let verified = is_plausible.then(|| record::verified(rest, salt, self.offset));
-            let verified = verified.flatten();
+
+            let verified = if is_plausible {
+                record::verified(rest, file.salt, self.offset)
+            } else {
+                None
+            };
             if let Some(record) = verified.and_then(record::parse) {
-                on_record(record, (self.offset, record_len));
+                on_record(record, self.offset..self.offset + record_len);
             }
+
             // After damage, the next record may start at any byte.
             let step = verified.map_or(1, <[u8]>::len);
             rest = &rest[step..];

@@ -28,26 +28,25 @@ impl IndexFiles {
     }
 
     pub(crate) fn is_scanning(&self, file: FileNumber) -> bool {
-        self.removal_scan
-            .as_ref()
-            .is_some_and(|removal_scan| removal_scan.file == file)
+        let scan = self.removal_scan.as_ref();
+        scan.is_some_and(|scan| scan.file == file)
     }
 }
 
 impl Indexer<'_> {
     pub(super) fn submit_removal_scan(&mut self) {
-        let is_backing_off = self.index.backoff_ticks > 0;
-        let Some(scan) = self
-            .index
-            .removal_scan
-            .as_mut()
-            .filter(|removal_scan| !removal_scan.is_in_flight && !is_backing_off)
-        else {
+        let Some(scan) = &mut self.index.removal_scan else {
             return;
         };
-        let index = self.messages.segments.index_of_file(scan.file);
-        let segment = &self.messages.segments
-            [index.expect("a segment is not removed while it is being scanned")];
+        if scan.is_in_flight || self.index.backoff_ticks > 0 {
+            return;
+        }
+
+        let segment = self
+            .messages
+            .segments
+            .by_file(scan.file)
+            .expect("a segment is not removed while it is being scanned");
         scan.is_in_flight = true;
         let op = scan.reader.next_read(segment);
         self.requests
@@ -65,9 +64,12 @@ impl Indexer<'_> {
             self.index.backoff_ticks = self.index.backoff_ticks.max(1);
             return;
         };
-        let index = self.messages.segments.index_of_file(file);
-        let segment = &self.messages.segments
-            [index.expect("a segment is not removed while it is being scanned")];
+
+        let segment = self
+            .messages
+            .segments
+            .by_file(file)
+            .expect("a segment is not removed while it is being scanned");
         let reached_end = scan.reader.scan(bytes, segment, |record, _| {
             if let Record::RemoveState { name } = record {
                 // Track this removal by name again, so that it can be rewritten.

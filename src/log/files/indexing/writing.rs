@@ -36,78 +36,86 @@ impl Indexer<'_> {
                 self.index.unwritten.remove(&number);
                 continue;
             };
-            let segment = &self.messages.segments[index];
-            let end = segment.content.end();
+
             // A checkpoint lists the cold subjects first, so no segment may become cold while a
             // checkpoint is being written.
-            if segment.file.as_ref().is_some_and(|file| file.durable < end)
-                || self.checkpoints.is_pending()
-            {
+            let segment = &self.messages.segments[index];
+            if segment.durable() < segment.content.end() || self.checkpoints.is_pending() {
                 return;
             }
-            self.index.unwritten.remove(&number);
-            if !segment.can_have_index() {
-                continue;
-            }
 
-            // Check with the log's subject count first. It is an upper bound, and avoids listing
-            // the segment's subjects.
-            if !segment.is_cold() && self.should_be_cold(segment, self.messages.subjects.len()) {
-                let subjects = segment.subjects();
-                if self.should_be_cold(segment, subjects.len()) {
-                    self.messages.make_cold(index, &subjects);
-                }
+            self.index.unwritten.remove(&number);
+            if segment.can_have_index() {
+                self.make_cold_if_due(index);
+                return self.write_index(index);
             }
-            let segment = &self.messages.segments[index];
-            let block_entries = if self.index.is_eager {
-                3
-            } else {
-                BLOCK_ENTRIES
-            };
-            let (file, bytes) = segment.write_index(&self.messages.cold, block_entries);
-            self.messages.meter.count(segment.alive());
-            self.index.writing = Some(number);
-            let op = FileOpKind::WriteIndex {
-                bytes: bytes.into(),
-            };
-            return (self.requests).add_index_op(number, IndexOp::Write(file, end), op);
         }
+    }
+
+    fn make_cold_if_due(&mut self, index: usize) {
+        // Check with the log's subject count first. It is an upper bound, and avoids listing the
+        // segment's subjects.
+        let segment = &self.messages.segments[index];
+        if !segment.is_cold() && self.should_be_cold(segment, self.messages.subjects.len()) {
+            let subjects = segment.subjects();
+            if self.should_be_cold(segment, subjects.len()) {
+                self.messages.make_cold(index, &subjects);
+            }
+        }
+    }
+
+    fn write_index(&mut self, index: usize) {
+        let segment = &self.messages.segments[index];
+        let is_eager = self.index.is_eager;
+        let block_entries = if is_eager { 3 } else { BLOCK_ENTRIES };
+        let (index_file, bytes) = segment.write_index(&self.messages.cold, block_entries);
+        self.messages.meter.count(segment.alive());
+
+        let number = segment.number();
+        let end = segment.content.end();
+        let op = FileOpKind::WriteIndex {
+            bytes: bytes.into(),
+        };
+        self.index.writing = Some(number);
+        self.requests
+            .add_index_op(number, IndexOp::Write { index_file, end }, op);
     }
 
     /// Whether a segment with `rows` subjects should be cold, that is, keep no per-subject rows in
     /// memory.
     fn should_be_cold(&self, segment: &Segment, rows: usize) -> bool {
-        match self.index.pinned {
-            Pinned::Changed | Pinned::All => false,
-            // For tests: two in three segments.
-            _ if self.index.is_often_cold => !segment.number().0.is_multiple_of(3),
-            Pinned::Nothing | Pinned::Oldest => self.messages.has_too_many_rows(rows),
-            Pinned::OldestOfSubjects => true,
+        if matches!(self.index.pinned, Pinned::Changed | Pinned::All) {
+            return false;
         }
+        if self.index.is_often_cold {
+            // For tests: two in three segments.
+            return !segment.number().0.is_multiple_of(3);
+        }
+        self.index.pinned == Pinned::OldestOfSubjects || self.messages.has_too_many_rows(rows)
     }
 
     /// Converts the next segment that should be cold but still has its rows. It may have been
     /// indexed when the log had few messages or other limits, or by an earlier release.
     pub(super) fn convert_next_to_cold(&mut self) {
-        let is_due = |segment: &Segment| {
+        let index = self.messages.segments.iter().position(|segment| {
+            let rows = segment.rows();
             segment.index_file.is_some()
-                && segment
-                    .rows()
-                    .is_some_and(|rows| self.should_be_cold(segment, rows.len()))
-        };
-        let Some(index) = self.messages.segments.iter().position(is_due) else {
+                && rows.is_some_and(|rows| self.should_be_cold(segment, rows.len()))
+        });
+        let Some(index) = index else {
             self.index.may_need_cold_conversion = false;
             return;
         };
+
         let segment = &mut self.messages.segments[index];
+        let number = segment.number();
         if segment.is_evicted() {
-            return self
-                .messages
-                .index_requests
-                .add(segment.number(), IndexPart::Whole);
+            return self.messages.index_requests.add(number, IndexPart::Whole);
         }
+
+        // The segment becomes cold when its index file is written again.
         segment.index_file = None;
-        self.index.queue_write(segment.number());
+        self.index.queue_write(number);
         self.index.update_totals(segment);
     }
 
@@ -126,19 +134,26 @@ impl Indexer<'_> {
         }
         self.index.failures = 0;
         self.index.may_need_cold_conversion = true;
-        let index = self.messages.segments.index_of_file(number);
-        let index = index.expect("a segment stays while its index is written");
+
+        let index = self
+            .messages
+            .segments
+            .index_of_file(number)
+            .expect("a segment stays while its index is written");
         let segment = &mut self.messages.segments[index];
         // Compaction may have replaced the file in the meantime.
         if segment.alive() == 0 || segment.content.end() != end {
             return;
         }
+
         segment.index_file = Some(index_file);
         self.index.cache(segment);
         self.index.update_totals(segment);
+
         // The next start learns of the index file only from a checkpoint, so the next stop must
         // write a new one.
         self.checkpoints.last = None;
+
         if segment.usage.get() == Usage::Unused {
             self.evict(index);
         }

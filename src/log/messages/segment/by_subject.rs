@@ -9,12 +9,18 @@ use crate::{Sequence, SubjectId};
 
 #[derive(Debug, Default)]
 pub(super) struct SubjectOrder {
-    /// The subject id and distance (sequence minus the segment's base) of each entry before `end`.
-    /// Some may have been removed since.
-    sorted: Vec<(u32, u32)>,
+    /// The keys of the entries before `end`. Some may have been removed since.
+    sorted: Vec<SubjectKey>,
     end: Sequence,
     /// Number of entries that long searches have visited since the last sort.
     visits: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SubjectKey {
+    subject: u32,
+    /// The message's sequence minus the segment's base.
+    distance: u32,
 }
 
 /// A search that visits more entries than this counts as long.
@@ -43,6 +49,8 @@ impl Segment {
             );
             return Some(state.end(end));
         }
+
+        // The entries before `sorted_end` are sorted by subject. The later ones are scanned.
         let sorted_end = self.by_subject.as_ref().map_or(0, |sorted| sorted.end);
         let mut visited = 0;
         let is_match = |(_, entry): &(Sequence, &Entry)| {
@@ -62,6 +70,7 @@ impl Segment {
                 found.or_else(|| self.find_in_sorted(id, end, removed))
             }
         };
+
         *visits += visited;
         if visited > LONG_SEARCH_VISITS {
             self.record_long_search(visited);
@@ -76,23 +85,21 @@ impl Segment {
         removed: Sequence,
     ) -> Option<Sequence> {
         let sorted = &self.by_subject.as_ref()?.sorted;
-        let from = (
-            id.0,
-            self.distance_to(removed + u64::from(end == SubjectEnd::First)),
-        );
+        let start = removed + u64::from(end == SubjectEnd::First);
+        let from = SubjectKey {
+            subject: id.0,
+            distance: self.distance_to(start),
+        };
         let (before, after) = sorted.split_at(sorted.partition_point(|key| *key < from));
-        let is_match = |(subject, _): &&(u32, u32)| *subject == id.0;
-        let live_sequence = |(_, distance): &(u32, u32)| {
-            let sequence = self.sequence_at(*distance);
+
+        let is_match = |key: &&SubjectKey| key.subject == id.0;
+        let live = |key: &SubjectKey| {
+            let sequence = self.sequence_at(key.distance);
             self.entry(sequence).map(|_| sequence)
         };
         match end {
-            SubjectEnd::First => after.iter().take_while(is_match).find_map(live_sequence),
-            SubjectEnd::Last => before
-                .iter()
-                .rev()
-                .take_while(is_match)
-                .find_map(live_sequence),
+            SubjectEnd::First => after.iter().take_while(is_match).find_map(live),
+            SubjectEnd::Last => before.iter().rev().take_while(is_match).find_map(live),
         }
     }
 
@@ -103,12 +110,13 @@ impl Segment {
         let mut by_subject = self.by_subject.take().unwrap_or_default();
         by_subject.visits += visited;
         if by_subject.visits > self.alive * SORT_VISITS {
-            let keys = self
-                .iter_from(0)
-                .map(|(_, entry)| (entry.subject, entry.distance));
             let mut sorted = Vec::with_capacity(self.alive);
-            sorted.extend(keys);
+            sorted.extend(self.iter_from(0).map(|(_, entry)| SubjectKey {
+                subject: entry.subject,
+                distance: entry.distance,
+            }));
             sorted.sort_unstable();
+
             let last = self.entries.last();
             *by_subject = SubjectOrder {
                 sorted,

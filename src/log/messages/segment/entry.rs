@@ -7,9 +7,9 @@
 //! size * 2, plus 1 if it has headers | subject
 //! ```
 
-use crate::Storage;
 use crate::format::record::{MESSAGE_OVERHEAD_BYTES, length};
 use crate::messages::subjects::SubjectId;
+use crate::{Storage, Stored};
 use trunkline_base::codec::{Decode, Encode};
 
 /// A message's location, size, time and subject, in 24 bytes.
@@ -49,6 +49,13 @@ impl Entry {
         }
     }
 
+    /// Like [`Entry::new`], for a message whose record of `bytes` bytes is at `offset`.
+    #[inline]
+    pub(super) fn from_stored(message: &Stored<'_>, offset: u32, bytes: usize) -> Entry {
+        let has_headers = !message.headers().is_empty();
+        Entry::new(message.time, offset, length(bytes), has_headers)
+    }
+
     /// Encodes everything but the sequence, relative to `previous`. `subject` is the id used in the
     /// file.
     #[inline(always)]
@@ -72,12 +79,14 @@ impl Entry {
         let mut next_u32 = || u32::try_from(rest.take_varint()?).ok();
         let offset = previous.end().checked_add(next_u32()?)?;
         let encoded_size = next_u32()?;
+        let bytes = encoded_size >> 1;
         let entry = Entry {
             subject: next_u32()?,
-            ..Entry::new(time, offset, encoded_size >> 1, encoded_size & 1 == 1)
+            ..Entry::new(time, offset, bytes, encoded_size & 1 == 1)
         };
-        let is_plausible = encoded_size >> 1 >= length(MESSAGE_OVERHEAD_BYTES)
-            && offset.checked_add(encoded_size >> 1)? < LOST;
+
+        let is_plausible =
+            bytes >= length(MESSAGE_OVERHEAD_BYTES) && offset.checked_add(bytes)? < LOST;
         is_plausible.then_some(entry)
     }
 
@@ -117,9 +126,8 @@ impl Entry {
 pub(super) fn lower_bound(entries: &[Entry], distance: u32) -> usize {
     // Without gaps, the distance equals the index. With gaps, the index is smaller.
     let guess = distance as usize;
-    if entries
-        .get(guess)
-        .is_some_and(|candidate| candidate.distance == distance)
+    if let Some(entry) = entries.get(guess)
+        && entry.distance == distance
     {
         return guess;
     }

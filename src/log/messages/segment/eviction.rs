@@ -9,11 +9,13 @@ use super::summary::{SPAN_MAX, runs_from_distances};
 use super::{Entry, IndexFile, Segment, Summary};
 use crate::format::record::{MESSAGE_OVERHEAD_BYTES, length};
 use crate::messages::cold::ColdSubjects;
+use crate::messages::index_requests::IndexPart;
 use crate::messages::subjects::{SubjectId, SubjectState};
 use crate::messages::tally::tally;
 use crate::{Sequence, Stored};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
+use std::ops::Range;
 
 /// The subject of an entry loaded from a single block. Such entries are used only to read messages.
 const UNKNOWN_SUBJECT: u32 = u32::MAX - 1;
@@ -28,7 +30,8 @@ pub(crate) struct EvictableTotals {
 impl Segment {
     /// Whether a summary can describe the segment's entries.
     pub(crate) fn can_have_index(&self) -> bool {
-        self.entries.last().is_some_and(|it| it.distance < SPAN_MAX) && !self.has_lost_records()
+        let last = self.entries.last();
+        last.is_some_and(|last| last.distance < SPAN_MAX) && !self.has_lost_records()
     }
 
     pub(crate) fn write_index(
@@ -60,6 +63,7 @@ impl Segment {
             self.index_file.is_some() || self.is_evicted,
             "it has an index"
         );
+
         if self.summary.is_none() {
             let subjects = if self.is_cold {
                 Vec::new()
@@ -68,20 +72,25 @@ impl Segment {
             };
             self.summary = Some(Box::new(self.summarise(&subjects)));
         }
+
         self.set_entries(Vec::new());
         self.is_evicted = true;
         self.has_new_removals = false;
     }
 
     pub(super) fn summarise(&self, subjects: &[(SubjectId, SubjectState)]) -> Summary {
-        let (_, first_time) = self.first_message().expect("the segment has messages");
+        let first = self.first_message().expect("the segment has messages");
         let runs = runs_from_distances(self.iter_from(0).map(|(_, entry)| entry.distance));
-        Summary::new(self.base, first_time, &runs, subjects)
+        Summary::new(self.base, first.time, &runs, subjects)
     }
 
     /// The memory used by the entries.
     pub(crate) fn entries_bytes(&self) -> u64 {
-        let postings: usize = self.postings.values().map(|it| size_of_val(&**it)).sum();
+        let postings: usize = self
+            .postings
+            .values()
+            .map(|block| size_of_val(&**block))
+            .sum();
         (self.entries.capacity() * size_of::<Entry>() + postings) as u64
     }
 
@@ -92,15 +101,18 @@ impl Segment {
         (size_of::<Segment>() + summary + blocks) as u64
     }
 
-    /// The index block to read for a message. `None` means that the whole index should be read:
-    /// there is no index file, it has only one block, or the reader appears sequential because the
-    /// previous message's entry is loaded.
-    pub(crate) fn block_for(&self, sequence: Sequence) -> Option<usize> {
-        let file = self.index_file.as_ref()?;
+    /// The part of the index to read for a message. That is one block, unless there is no index
+    /// file, it has only one block, or the reader appears sequential because the previous message's
+    /// entry is loaded.
+    pub(crate) fn index_part_for(&self, sequence: Sequence) -> IndexPart {
         let previous = self.entries[..self.lower_bound(sequence)].last();
         let next = previous.and_then(|entry| self.first_from(self.sequence_of(entry) + 1));
-        let is_random_access = next != Some(sequence) && file.blocks.len() > 1;
-        is_random_access.then(|| file.block_of(self.distance_to(sequence)))
+        match &self.index_file {
+            Some(file) if file.blocks.len() > 1 && next != Some(sequence) => {
+                IndexPart::Block(file.block_of(self.distance_to(sequence)))
+            }
+            _ => IndexPart::Whole,
+        }
     }
 
     /// Loads one block of the index file. `None` if it does not match the segment.
@@ -118,17 +130,17 @@ impl Segment {
         if entries.len() != summary.count_from(range.start) - summary.count_from(range.end) {
             return None;
         }
-        let [start, end] = [range.start, range.end].map(|distance| {
-            self.entries
-                .partition_point(|entry| entry.distance < distance)
-        });
+
         if self.is_cold {
-            resolve_cold_subjects(&mut entries, cold)?
+            resolve_cold_subjects(&mut entries, cold)?;
         } else {
-            entries
-                .iter_mut()
-                .for_each(|it| it.subject = UNKNOWN_SUBJECT)
+            for entry in &mut entries {
+                entry.subject = UNKNOWN_SUBJECT;
+            }
         }
+
+        let start = lower_bound(&self.entries, range.start);
+        let end = lower_bound(&self.entries, range.end);
         self.entries.splice(start..end, entries);
         Some(())
     }
@@ -144,11 +156,14 @@ impl Segment {
         let summary = self.evicted_summary()?;
         let mut entries = file.read(file.all_blocks(), bytes, self.file.as_ref()?)?;
         entries.retain(|entry| summary.contains(entry.distance));
-        self.matches_totals(&entries).then_some(())?;
+        if !self.matches_totals(&entries) {
+            return None;
+        }
+
         if self.is_cold {
-            resolve_cold_subjects(&mut entries, cold)?
+            resolve_cold_subjects(&mut entries, cold)?;
         } else {
-            self.translate_subject_ids(&mut entries, summary)?
+            self.translate_subject_ids(&mut entries, summary)?;
         }
         self.restore_entries(entries);
         Some(())
@@ -157,32 +172,36 @@ impl Segment {
     /// Translates the entries' subject ids to the current ones, since a restart changes them. Each
     /// subject's first message reveals its old id. `None` if the subjects do not match the summary.
     fn translate_subject_ids(&self, entries: &mut [Entry], summary: &Summary) -> Option<()> {
+        // Translate each subject's first message, and note the old id if it has further ones.
         let mut is_translated = vec![false; entries.len()];
         let mut multi_message = Vec::new();
         for (id, state) in summary.subjects.iter() {
             let distance = self.distance_to(state.first);
             let index = lower_bound(entries, distance);
-            let entry = entries
-                .get_mut(index)
-                .filter(|candidate| candidate.distance == distance)?;
-            if std::mem::replace(&mut is_translated[index], true) {
+            let entry = entries.get_mut(index)?;
+            if entry.distance != distance || is_translated[index] {
                 return None;
             }
-            let old_id = std::mem::replace(&mut entry.subject, id.0);
-            multi_message.extend((state.count > 1).then_some((old_id, id, state)));
+
+            if state.count > 1 {
+                multi_message.push((entry.subject, id, state));
+            }
+            entry.subject = id.0;
+            is_translated[index] = true;
         }
         multi_message.sort_unstable_by_key(|(old_id, ..)| *old_id);
-        for (entry, _) in entries
-            .iter_mut()
-            .zip(is_translated)
-            .filter(|(_, done)| !done)
-        {
+
+        // Translate the other messages. A subject's count must reach 1 exactly at its last message.
+        let entries = entries.iter_mut().zip(is_translated);
+        for (entry, _) in entries.filter(|(_, is_translated)| !is_translated) {
             let position =
                 multi_message.binary_search_by_key(&entry.subject, |(old_id, ..)| *old_id);
-            let (_, id, remaining) = &mut multi_message[position.ok()?];
+            let (_, id, state) = &mut multi_message[position.ok()?];
             let sequence = self.sequence_of(entry);
-            remaining.count = Some(remaining.count - 1).filter(|count| *count > 0)?;
-            if sequence < remaining.first || (remaining.count == 1) != (sequence == remaining.last)
+            state.count -= 1;
+            if state.count == 0
+                || sequence < state.first
+                || (state.count == 1) != (sequence == state.last)
             {
                 return None;
             }
@@ -197,16 +216,15 @@ impl Segment {
         found: &mut Vec<Entry>,
         message: &Stored<'_>,
         id: SubjectId,
-        location: (u32, u32),
+        location: Range<u32>,
     ) {
-        let (offset, bytes) = location;
         let distance = self.distance_to(message.sequence);
         let is_in_order = found.last().is_none_or(|last| last.distance < distance);
         if is_in_order && self.contains(message.sequence) {
             found.push(Entry {
                 distance,
                 subject: id.0,
-                ..Entry::new(message.time, offset, bytes, !message.headers().is_empty())
+                ..Entry::from_stored(message, location.start, location.len())
             });
         }
     }
@@ -217,24 +235,21 @@ impl Segment {
         if self.matches_summary(&found) {
             return self.restore_entries(found);
         }
+
+        // If the records that were found contradict the summary, treat all messages as damaged.
         let completed = self
             .add_placeholders(&found)
-            .filter(|entries| self.matches_summary(entries));
-        let completed = completed.or_else(|| self.add_placeholders(&[]));
+            .filter(|entries| self.matches_summary(entries))
+            .or_else(|| self.add_placeholders(&[]));
         self.restore_entries(completed.expect("the summary's counts are consistent"));
     }
 
     /// The messages of a cold segment that [`Segment::collect_entry`] did not find.
     pub(crate) fn missing_from(&self, found: &[Entry]) -> Vec<Sequence> {
-        let distances = self
-            .evicted_summary()
-            .expect("a segment that is being rebuilt is evicted")
-            .iter_from(0);
-        let missing = distances.filter(|distance| {
-            found
-                .binary_search_by_key(distance, |it| it.distance)
-                .is_err()
-        });
+        let summary = self.evicted_summary().expect("the segment is evicted");
+        let missing = summary
+            .iter_from(0)
+            .filter(|distance| !has_distance(found, *distance));
         missing.map(|distance| self.sequence_at(distance)).collect()
     }
 
@@ -273,14 +288,15 @@ impl Segment {
             let state = remaining.get_mut(&entry.subject())?;
             state.count = state.count.checked_sub(1)?;
         }
+
         let mut subjects = SubjectAssigner::new(remaining, |sequence| {
-            let distance = self.distance_to(sequence);
-            let index = found.binary_search_by_key(&distance, |entry| entry.distance);
-            index.is_err()
+            !has_distance(found, self.distance_to(sequence))
         });
         self.fill_placeholders(found, |sequence| subjects.take(sequence))
     }
 
+    /// Merges `found` with a placeholder for each other message. The placeholders share the
+    /// remaining bytes evenly. `None` if `found` does not fit the segment's totals.
     fn fill_placeholders(
         &self,
         found: &[Entry],
@@ -293,6 +309,7 @@ impl Segment {
             unassigned_bytes = unassigned_bytes.checked_sub(length(entry.record_bytes()))?;
             with_headers = with_headers.checked_sub(usize::from(entry.has_headers()))?;
         }
+
         let mut missing_count = length(self.alive - found.len());
         let mut found = found.iter().peekable();
         let mut entries = Vec::new();
@@ -305,6 +322,7 @@ impl Segment {
                 entries.push(*entry);
                 continue;
             }
+
             let share = unassigned_bytes.checked_div(missing_count)?;
             if (share as usize) < MESSAGE_OVERHEAD_BYTES {
                 return None;
@@ -324,10 +342,16 @@ impl Segment {
 
 /// Replaces the numbers of cold subjects with their ids.
 fn resolve_cold_subjects(entries: &mut [Entry], cold: &ColdSubjects) -> Option<()> {
-    entries.iter_mut().try_for_each(|entry| {
+    for entry in entries {
         entry.subject = cold.by_number(entry.subject)?.id.0;
-        Some(())
-    })
+    }
+    Some(())
+}
+
+/// Whether the sorted `entries` include one with this distance.
+fn has_distance(entries: &[Entry], distance: u32) -> bool {
+    let position = entries.binary_search_by_key(&distance, |entry| entry.distance);
+    position.is_ok()
 }
 
 /// Assigns subjects to messages whose records are lost.
@@ -336,10 +360,17 @@ struct SubjectAssigner {
     endpoints: BTreeMap<Sequence, SubjectId>,
     /// Subjects with further missing messages, in descending order of their first message.
     upcoming: Vec<(SubjectId, SubjectState)>,
-    /// Subjects whose first message has been passed, with their last message and remaining count.
-    /// The one that ends first gets the next message, so that each subject's messages fall between
-    /// its first and last.
-    active: BinaryHeap<Reverse<(Sequence, SubjectId, u64)>>,
+    /// Subjects whose first message has been passed. The one that ends first gets the next message,
+    /// so that each subject's messages fall between its first and last.
+    active: BinaryHeap<Reverse<ActiveSubject>>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ActiveSubject {
+    last: Sequence,
+    id: SubjectId,
+    /// The number of messages that the subject has yet to get.
+    count: u64,
 }
 
 impl SubjectAssigner {
@@ -355,14 +386,14 @@ impl SubjectAssigner {
                 }
             }
         }
+
         let mut upcoming =
             Vec::from_iter(remaining.into_iter().filter(|(_, state)| state.count > 0));
         upcoming.sort_unstable_by_key(|(_, state)| Reverse(state.first));
-        let active = BinaryHeap::new();
         SubjectAssigner {
             endpoints,
             upcoming,
-            active,
+            active: BinaryHeap::new(),
         }
     }
 
@@ -371,12 +402,17 @@ impl SubjectAssigner {
         if let Some(id) = self.endpoints.get(&sequence) {
             return Some(*id);
         }
+
         while let Some((id, state)) = self.upcoming.pop_if(|(_, state)| state.first < sequence) {
-            self.active.push(Reverse((state.last, id, state.count)));
+            let SubjectState { last, count, .. } = state;
+            self.active.push(Reverse(ActiveSubject { last, id, count }));
         }
-        let Reverse((last, id, count)) = self.active.pop()?;
-        if count > 1 {
-            self.active.push(Reverse((last, id, count - 1)));
+
+        let Reverse(mut subject) = self.active.pop()?;
+        let id = subject.id;
+        subject.count -= 1;
+        if subject.count > 0 {
+            self.active.push(Reverse(subject));
         }
         Some(id)
     }

@@ -67,18 +67,17 @@ impl IndexFile {
         while let Some(first) = entries.peek().map(|entry| entry.distance) {
             let mut previous = &Entry::BASELINE;
             for entry in entries.by_ref().take(block_entries) {
-                let number = cold.map(|it| {
-                    it.get(entry.subject())
-                        .expect("every subject of a cold segment has a number")
-                        .number
-                });
-                all_postings.extend(number.map(|number| (number, entry.distance)));
+                // A cold segment's file has the subjects' persistent numbers instead of their ids.
+                let mut subject = entry.subject();
+                if let Some(cold) = cold {
+                    let number = cold.get(subject).expect("the subject is cold").number;
+                    let distance = entry.distance;
+                    all_postings.push(Posting { number, distance });
+                    subject = SubjectId(number);
+                }
+
                 out.put_varint((entry.distance - previous.distance).into());
-                entry.write(
-                    previous,
-                    number.map_or_else(|| entry.subject(), SubjectId),
-                    &mut out,
-                );
+                entry.write(previous, subject, &mut out);
                 previous = entry;
             }
             out.extend([0; 4]);
@@ -86,35 +85,31 @@ impl IndexFile {
             blocks.push(EntryBlock { first, end });
         }
 
-        all_postings.sort_unstable_by_key(|(number, distance)| {
-            u64::from(*number) << 32 | u64::from(*distance)
+        all_postings.sort_unstable_by_key(|posting| {
+            u64::from(posting.number) << 32 | u64::from(posting.distance)
         });
-        let write_block = |block: &[Posting]| {
+        let mut posting_blocks = Vec::new();
+        for block in all_postings.chunks(2 * block_entries) {
             postings::write(block, &mut out);
             out.extend([0; 4]);
-            let first = block[0];
-            let end = length(out.len());
-            PostingBlock { first, end }
-        };
-        let postings = all_postings
-            .chunks(2 * block_entries)
-            .map(write_block)
-            .collect();
+            posting_blocks.push(PostingBlock {
+                first: block[0],
+                end: length(out.len()),
+            });
+        }
+
+        // The stamp covers the file while its checksums are still zero, and then seeds them.
         let file = IndexFile {
             stamp: crc32c::crc32c(&out),
             blocks: blocks.into(),
-            postings,
+            postings: posting_blocks.into(),
         };
-
-        let entry_ranges = file
-            .all_blocks()
-            .map(|it| file.range_of_entries(it..it + 1));
-        let posting_ranges = (0..file.postings.len()).map(|it| file.range_of_postings(it..it + 1));
-        for range in entry_ranges.chain(posting_ranges) {
-            let start = range.start as usize;
-            let end = range.end as usize;
-            let crc = file.checksum(&out[start..end - 4], range.start, segment);
-            out[end - 4..end].copy_from_slice(&crc.to_le_bytes());
+        let entry_ends = file.blocks.iter().map(|block| block.end);
+        let mut start = length(MAGIC.len());
+        for end in entry_ends.chain(file.postings.iter().map(|block| block.end)) {
+            let (content, crc) = out[start as usize..].split_at_mut((end - start - 4) as usize);
+            crc[..4].copy_from_slice(&file.checksum(content, start, segment).to_le_bytes());
+            start = end;
         }
         (file, out)
     }
@@ -141,14 +136,12 @@ impl IndexFile {
         let mut all_postings = Vec::with_capacity(blocks.len() * 2 * BLOCK_ENTRIES);
         for block in blocks {
             let range = self.range_of_postings(block..block + 1);
-            postings::read(
-                self.take_verified(range, &mut bytes, segment)?,
-                &mut all_postings,
-            )?;
+            let content = self.take_verified(range, &mut bytes, segment)?;
+            postings::read(content, &mut all_postings)?;
         }
-        all_postings
-            .is_sorted_by(|left, right| left < right)
-            .then_some(all_postings)
+
+        let is_ascending = all_postings.is_sorted_by(|left, right| left < right);
+        is_ascending.then_some(all_postings)
     }
 
     /// Decodes the entries of `blocks` from the bytes at [`IndexFile::range_of_entries`]. `None` if
@@ -165,21 +158,23 @@ impl IndexFile {
         for block in blocks {
             let range = self.range_of_entries(block..block + 1);
             let mut rest = self.take_verified(range, &mut bytes, segment)?;
-            let mut previous = Entry::BASELINE;
+            let mut entry = Entry::BASELINE;
             while !rest.is_empty() {
+                // Each entry is encoded relative to the previous one in its block.
                 let delta = u32::try_from(rest.take_varint()?).ok()?;
-                previous = Entry {
-                    distance: previous.distance.checked_add(delta)?,
-                    ..Entry::read(&mut rest, &previous)?
+                entry = Entry {
+                    distance: entry.distance.checked_add(delta)?,
+                    ..Entry::read(&mut rest, &entry)?
                 };
-                if u64::from(previous.distance) < next_distance_min
-                    || previous.offset < previous_record_end
+                if u64::from(entry.distance) < next_distance_min
+                    || entry.offset < previous_record_end
                 {
                     return None;
                 }
-                next_distance_min = u64::from(previous.distance) + 1;
-                previous_record_end = previous.end();
-                entries.push(previous);
+
+                next_distance_min = u64::from(entry.distance) + 1;
+                previous_record_end = entry.end();
+                entries.push(entry);
             }
         }
         (!entries.is_empty() && previous_record_end <= segment.durable).then_some(entries)
@@ -222,16 +217,12 @@ impl IndexFile {
 
     /// The distances for which [`IndexFile::block_of`] returns this block.
     pub(super) fn distances_of(&self, block: usize) -> Range<u32> {
-        let start = if block == 0 {
-            0
-        } else {
-            self.blocks[block].first
+        let start = match block {
+            0 => 0,
+            _ => self.blocks[block].first,
         };
-        start
-            ..self
-                .blocks
-                .get(block + 1)
-                .map_or(u32::MAX, |next| next.first)
+        let next = self.blocks.get(block + 1);
+        start..next.map_or(u32::MAX, |next| next.first)
     }
 
     fn checksum(&self, content: &[u8], offset: u32, segment: &SegmentFile) -> u32 {

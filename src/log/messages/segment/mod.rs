@@ -15,6 +15,7 @@
 mod by_subject;
 mod entry;
 mod eviction;
+mod file;
 mod index_file;
 mod postings;
 mod removal;
@@ -24,13 +25,13 @@ mod summary;
 
 pub(crate) use entry::Entry;
 pub(crate) use eviction::EvictableTotals;
+pub(crate) use file::{OffsetMap, SegmentFile};
 pub(crate) use index_file::{BLOCK_ENTRIES, IndexFile};
 pub(crate) use postings::MissingBlock;
 pub(crate) use rows::Rows;
 pub(crate) use summary::Summary;
 
-use crate::format::file_op::FileNumber;
-use crate::format::head::{self, PreviousSegment};
+use crate::format::head;
 use crate::format::record::{self, Record, Salt, length};
 use crate::messages::content::{SegmentContent, Usage};
 use crate::messages::subjects::SubjectId;
@@ -88,72 +89,11 @@ pub(crate) struct Segment {
     pub(crate) file: Option<SegmentFile>,
 }
 
-/// The state of a segment's file.
-#[derive(Debug)]
-pub(crate) struct SegmentFile {
-    pub(crate) number: FileNumber,
-    pub(crate) salt: Salt,
-    /// The file is durable up to this offset. 0 if it has no content yet.
-    pub(crate) durable: u32,
-    /// Records up to this offset have been submitted in batches.
-    pub(crate) submitted: u32,
-    /// The length for which space is preallocated.
-    pub(crate) allocated: u32,
-    /// Whether there may be records after `durable` that were never valid, or that have moved
-    /// elsewhere.
-    pub(crate) has_leftovers: bool,
-    /// The later files that record removals of this segment's messages.
-    pub(crate) removed_in: Vec<FileNumber>,
-    /// The file's length before compaction replaced it. As long as a crash can bring the old file
-    /// back, the next segment's header must record this length. The compacted copy does not need
-    /// its length recorded. Also set for a file truncated by damage, so that every start detects
-    /// what is missing.
-    pub(crate) former_length: Option<u32>,
-    /// In a compacted file, the bytes of non-message records, which another compaction would keep
-    /// too.
-    pub(crate) other_bytes: u32,
-    /// The preceding segment, if it is missing. The header still names it, so that it can be put
-    /// back.
-    pub(crate) missing_previous: Option<PreviousSegment>,
-}
-
-/// Maps the offsets of messages in a file to their offsets in its compacted copy.
-#[derive(Debug, Default)]
-pub(crate) struct OffsetMap {
-    offsets: Vec<(u32, u32)>,
-    /// The total size of the messages.
-    bytes: u32,
-}
-
-impl OffsetMap {
-    /// Adds the next message.
-    pub(crate) fn add(&mut self, old: u32, new: u32, bytes: u32) {
-        self.offsets.push((old, new));
-        self.bytes += bytes;
-    }
-
-    /// A message's new offset. `None` if it was not copied.
-    pub(crate) fn new_offset(&self, old: u32) -> Option<u32> {
-        let index = self.offsets.binary_search_by_key(&old, |(old, _)| *old);
-        index.ok().map(|index| self.offsets[index].1)
-    }
-}
-
-impl SegmentFile {
-    pub(crate) fn new(number: FileNumber, salt: Salt) -> SegmentFile {
-        SegmentFile {
-            number,
-            salt,
-            durable: 0,
-            submitted: head::HEAD_BYTES,
-            allocated: 0,
-            has_leftovers: false,
-            removed_in: Vec::new(),
-            former_length: None,
-            other_bytes: 0,
-            missing_previous: None,
-        }
-    }
+/// The first live message of a segment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FirstMessage {
+    pub(super) sequence: Sequence,
+    pub(super) time: u64,
 }
 
 impl Segment {
@@ -183,89 +123,12 @@ impl Segment {
         }
     }
 
-    /// Marks all records up to `end` as durable in the file. New records follow from there.
-    pub(crate) fn set_durable_end(&mut self, end: u32) {
-        self.content = SegmentContent::new(end);
-        self.entries.shrink_to_fit();
-        if let Some(file) = &mut self.file {
-            file.durable = end;
-            file.submitted = end;
-            file.allocated = end;
-        }
-    }
-
     pub(crate) fn alive(&self) -> usize {
         self.alive
     }
 
     pub(crate) fn alive_bytes(&self) -> u32 {
         self.alive_bytes
-    }
-
-    /// The bytes that compaction would free. 0 in a memory log.
-    pub(crate) fn removed_bytes(&self) -> u32 {
-        let overhead = |file: &SegmentFile| head::HEAD_BYTES + file.other_bytes;
-        let overhead_bytes = self.file.as_ref().map_or(u32::MAX, overhead);
-        let message_bytes = self.content.end().saturating_sub(overhead_bytes);
-        message_bytes.saturating_sub(self.alive_bytes)
-    }
-
-    /// Records that another compaction would drop `bytes` of non-message records.
-    pub(crate) fn discount_other_bytes(&mut self, bytes: u32) {
-        if let Some(file) = &mut self.file {
-            file.other_bytes = file.other_bytes.saturating_sub(bytes);
-        }
-    }
-
-    /// Excludes the file from compaction, by counting all its bytes as ones that a compaction would
-    /// keep.
-    pub(crate) fn exclude_from_compaction(&mut self) {
-        if let Some(file) = &mut self.file {
-            file.other_bytes = file.durable;
-        }
-    }
-
-    /// Switches to a compacted copy of length `end`, which has replaced the file.
-    pub(crate) fn replace_file(&mut self, copied: &OffsetMap, end: u32) {
-        self.index_file = None;
-        let mut copies = copied.offsets.iter().peekable();
-        self.entries.retain_mut(|entry| {
-            while copies.next_if(|(old, _)| *old < entry.offset).is_some() {}
-            let copy = copies.next_if(|(old, _)| *old == entry.offset);
-            entry.offset = copy.map_or(entry.offset, |(_, new)| *new);
-            entry.is_alive()
-        });
-        self.first_live_index = 0;
-        self.content = SegmentContent::new(end);
-        if let Some(file) = &mut self.file {
-            file.former_length = file.former_length.or(Some(file.durable));
-            file.other_bytes = end - head::HEAD_BYTES - copied.bytes;
-            file.durable = end;
-            file.submitted = end;
-            file.allocated = end;
-        }
-    }
-
-    /// The number of the segment's file, or 0.
-    pub(crate) fn number(&self) -> FileNumber {
-        self.file.as_ref().map_or(FileNumber(0), |file| file.number)
-    }
-
-    /// Whether the segment must stay open. A batch cannot span segments, and the next segment's
-    /// header could not name a file that no batch has created.
-    #[inline]
-    pub(crate) fn must_stay_open(&self) -> bool {
-        let end = self.content.end();
-        let file = self.file.as_ref();
-        file.is_some_and(|file| {
-            end > file.submitted || file.durable == 0 && end == head::HEAD_BYTES
-        })
-    }
-
-    /// Whether the file may be longer than its records.
-    pub(crate) fn has_tail(&self) -> bool {
-        let file = self.file.as_ref();
-        file.is_some_and(|file| file.has_leftovers || file.allocated > self.content.end())
     }
 
     /// Whether a message with this sequence may still be added.
@@ -289,10 +152,12 @@ impl Segment {
         id: SubjectId,
     ) -> Option<Range<u32>> {
         let bytes = record::message_bytes(message);
-        let write = |out: &mut Vec<u8>| record::write_message(out, message, sequence);
-        let (offset, closed) = self.write_record(bytes, write);
+        let offset = self.content.end();
+        let closed = self.write_record(bytes, |out| record::write_message(out, message, sequence));
+
         let has_headers = !message.headers.is_empty();
-        self.add(sequence, message.time, id, offset, bytes, has_headers);
+        let entry = Entry::new(message.time, offset, length(bytes), has_headers);
+        self.push(sequence, id, entry);
         closed
     }
 
@@ -300,22 +165,25 @@ impl Segment {
     /// tail.
     #[inline]
     pub(super) fn newest_subject(&self) -> Option<(&[u8], SubjectId)> {
-        let entry = (self.entries.last()).filter(|it| it.is_alive() && !it.is_lost())?;
-        let record = self
-            .content
-            .tail()
-            .get(entry.offset, entry.record_bytes())?;
+        let entry = self.entries.last()?;
+        if !entry.is_alive() || entry.is_lost() {
+            return None;
+        }
+
+        let tail = self.content.tail();
+        let record = tail.get(entry.offset, entry.record_bytes())?;
         Some((record::parse_message(record)?.subject, entry.subject()))
     }
 
     /// Appends a record other than a message.
     pub(crate) fn append_record(&mut self, record: &Record<'_>) -> Option<Range<u32>> {
-        self.write_record(0, |out| record::write(out, record)).1
+        self.write_record(0, |out| record::write(out, record))
     }
 
     /// Appends a copy of a record with a new checksum, and indexes its message, if any.
     pub(crate) fn append_copy(&mut self, record: &[u8], message: Option<(&Stored<'_>, SubjectId)>) {
-        let (offset, _) = self.write_record(record.len(), |out| out.extend_from_slice(record));
+        let offset = self.content.end();
+        self.write_record(record.len(), |out| out.extend_from_slice(record));
         if let Some((message, id)) = message {
             self.restore(message, id, offset, record.len());
         }
@@ -329,51 +197,29 @@ impl Segment {
         offset: u32,
         bytes: usize,
     ) {
-        let has_headers = !message.headers().is_empty();
-        self.add(
-            message.sequence,
-            message.time,
-            id,
-            offset,
-            bytes,
-            has_headers,
-        );
+        let entry = Entry::from_stored(message, offset, bytes);
+        self.push(message.sequence, id, entry);
     }
 
+    /// Appends a record of about `bytes` bytes. Returns the range of the chunk that became full, if
+    /// any.
     #[inline]
     fn write_record(
         &mut self,
         bytes: usize,
         write: impl FnOnce(&mut Vec<u8>),
-    ) -> (u32, Option<Range<u32>>) {
-        let offset = self.content.end();
-        let mut closed = None;
+    ) -> Option<Range<u32>> {
         let salt = self.file.as_ref().map(|file| file.salt);
-        write(self.content.reserve(bytes, salt, &mut closed));
+        let closed = self.content.append(bytes, salt, write);
+
+        // In a memory log, the closed chunk may already consist mostly of removed messages.
         if self.file.is_none()
             && let Some(closed) = &closed
             && let Some(sparse) = self.content.sparse_range(closed.start)
         {
             self.compact(sparse);
         }
-        (offset, closed)
-    }
-
-    #[inline]
-    fn add(
-        &mut self,
-        sequence: Sequence,
-        time: u64,
-        id: SubjectId,
-        offset: u32,
-        bytes: usize,
-        has_headers: bool,
-    ) {
-        self.push(
-            sequence,
-            id,
-            Entry::new(time, offset, length(bytes), has_headers),
-        );
+        closed
     }
 
     /// Appends the entry of the newest message.
@@ -389,6 +235,7 @@ impl Segment {
             subject: id.0,
             ..entry
         });
+
         self.alive += 1;
         self.alive_bytes += length(entry.record_bytes());
         self.with_headers += usize::from(entry.has_headers());
@@ -415,8 +262,10 @@ impl Segment {
     /// The per-subject rows, if the summary has them.
     #[inline]
     pub(crate) fn rows(&self) -> Option<&Rows> {
-        let summary = self.summary.as_ref().filter(|_| !self.is_cold);
-        summary.map(|summary| &summary.subjects)
+        match &self.summary {
+            Some(summary) if !self.is_cold => Some(&summary.subjects),
+            _ => None,
+        }
     }
 
     #[inline]
@@ -431,7 +280,10 @@ impl Segment {
     /// The summary, if the segment is evicted.
     #[inline]
     pub(crate) fn evicted_summary(&self) -> Option<&Summary> {
-        self.summary.as_deref().filter(|_| self.is_evicted)
+        if !self.is_evicted {
+            return None;
+        }
+        self.summary.as_deref()
     }
 
     pub(crate) fn has_headers(&self) -> bool {
@@ -450,16 +302,15 @@ impl Segment {
         }
     }
 
-    /// The sequence and the time of the first message.
     #[inline]
-    pub(super) fn first_message(&self) -> Option<(Sequence, u64)> {
-        match self.evicted_summary() {
-            Some(summary) => Some((summary.first(), summary.first_time)),
-            None => self
-                .iter_from(0)
-                .next()
-                .map(|(sequence, entry)| (sequence, entry.time)),
-        }
+    pub(super) fn first_message(&self) -> Option<FirstMessage> {
+        let (sequence, time) = if let Some(summary) = self.evicted_summary() {
+            (summary.first(), summary.first_time)
+        } else {
+            let (sequence, entry) = self.iter_from(0).next()?;
+            (sequence, entry.time)
+        };
+        Some(FirstMessage { sequence, time })
     }
 
     /// The first message at or after `from`.
@@ -512,8 +363,9 @@ impl Segment {
             content: _,
             file: _,
         } = self;
-        let is_ascending = |left: &Entry, next: &Entry| left.distance < next.distance;
-        assert!(entries.is_sorted_by(is_ascending), "entries ascend");
+
+        let is_ascending = entries.is_sorted_by(|entry, next| entry.distance < next.distance);
+        assert!(is_ascending, "entries ascend");
         assert!(postings.is_empty() || *is_cold && *is_evicted);
         if !*is_evicted {
             let alive: Vec<Entry> = self.iter_from(0).map(|(_, entry)| *entry).collect();
@@ -559,8 +411,7 @@ impl Segment {
     /// A message's entry, if it is in memory. In an evicted segment that is not cold, it has no
     /// subject.
     pub(crate) fn entry(&self, sequence: Sequence) -> Option<&Entry> {
-        let index = self.index_of(sequence)?;
-        self.entries.get(index)
+        self.entries.get(self.index_of(sequence)?)
     }
 
     /// The message, if its record is in memory.
@@ -571,11 +422,12 @@ impl Segment {
 
     /// Discards everything from offset `offset` on.
     pub(crate) fn truncate(&mut self, offset: u32) {
-        let end = self.entries.partition_point(|entry| entry.offset < offset);
+        let end = self.index_at_offset(offset);
         self.entries.truncate(end);
         self.newest_time = self.entries.last().map(|entry| entry.time);
         self.by_subject = None;
         self.first_live_index = self.first_live_index.min(end);
+
         let alive = self.entries.iter().filter(|entry| entry.is_alive());
         self.alive = alive.clone().count();
         self.with_headers = alive.clone().filter(|entry| entry.has_headers()).count();
@@ -626,10 +478,9 @@ impl Segment {
     /// The ranges of sequences between `base` and `end` that have no message.
     pub(crate) fn gaps(&self, end: Sequence) -> impl Iterator<Item = RangeInclusive<Sequence>> {
         let mut next = self.base;
-        let ends =
+        let messages =
             std::iter::successors(self.first_from(0), |previous| self.first_from(previous + 1));
-        let ends = ends.chain([end]);
-        ends.filter_map(move |sequence| {
+        messages.chain([end]).filter_map(move |sequence| {
             let gap = next..=sequence.saturating_sub(1);
             next = sequence + 1;
             (!gap.is_empty()).then_some(gap)
@@ -651,26 +502,27 @@ impl Segment {
     /// `bytes_max` or the next one that is in memory.
     pub(crate) fn read_range(&self, offset: u32, bytes_max: usize) -> Range<u32> {
         let limit = self.content.next_in_memory(offset);
-        let start = self.entries.partition_point(|entry| entry.offset < offset);
+        let entries = &self.entries[self.index_at_offset(offset)..];
+
         // Stay within one index block: each message read is verified against its entry, and the
         // next block may not be loaded.
-        let file = self.index_file.as_ref().filter(|_| self.is_evicted);
-        let distance_end = match file.zip(self.entries.get(start)) {
-            Some((file, entry)) => file.distances_of(file.block_of(entry.distance)).end,
-            None if self.is_evicted => 0,
-            None => u32::MAX,
+        let distance_end = if !self.is_evicted {
+            u32::MAX
+        } else if let (Some(file), Some(entry)) = (&self.index_file, entries.first()) {
+            file.distances_of(file.block_of(entry.distance)).end
+        } else {
+            0
         };
-        let candidates = self.entries[start..]
+        let mut ends = entries
             .iter()
-            .filter(|entry| !entry.is_lost());
-        let candidates =
-            candidates.take_while(|entry| entry.distance < distance_end || entry.offset == offset);
-        let candidates = candidates.map(Entry::end);
-        let is_near = |distance_end: &u32| {
-            *distance_end <= limit && (*distance_end - offset) as usize <= bytes_max
-        };
-        let first = candidates.clone().next().unwrap_or(offset);
-        offset..candidates.take_while(is_near).last().unwrap_or(first)
+            .filter(|entry| !entry.is_lost())
+            .take_while(|entry| entry.distance < distance_end || entry.offset == offset)
+            .map(Entry::end);
+
+        // The first record is read regardless of the limits.
+        let first_end = ends.next().unwrap_or(offset);
+        let fitting = ends.take_while(|end| *end <= limit && (*end - offset) as usize <= bytes_max);
+        offset..fitting.last().unwrap_or(first_end)
     }
 
     /// The messages whose records start within `bytes` bytes from offset `start`.
@@ -679,9 +531,8 @@ impl Segment {
         start: u32,
         bytes: usize,
     ) -> impl Iterator<Item = (Sequence, &Entry)> {
-        let first = self.entries.partition_point(|entry| entry.offset < start);
-        let end = start + length(bytes);
-        let end = self.entries.partition_point(|entry| entry.offset < end);
+        let first = self.index_at_offset(start);
+        let end = self.index_at_offset(start + length(bytes));
         self.live_entries(first..end)
             .filter(|(_, entry)| !entry.is_lost())
     }
@@ -739,21 +590,24 @@ impl Segment {
         entry::lower_bound(&self.entries, self.distance_to(sequence))
     }
 
+    /// The index of the first entry whose record is at or after `offset`.
+    fn index_at_offset(&self, offset: u32) -> usize {
+        self.entries.partition_point(|entry| entry.offset < offset)
+    }
+
     /// Rewrites an in-memory chunk with only its live records.
     #[inline(never)]
     fn compact(&mut self, chunk: Range<u32>) {
-        let start = self
-            .entries
-            .partition_point(|entry| entry.offset < chunk.start);
-        let end = self
-            .entries
-            .partition_point(|entry| entry.offset < chunk.end);
+        let start = self.index_at_offset(chunk.start);
+        let end = self.index_at_offset(chunk.end);
         let mut live_records = Vec::new();
         for entry in self.entries.get_mut(start..end).unwrap_or_default() {
             // Move the entries of removed messages too, so that offsets stay ordered.
             let new_offset = chunk.start + length(live_records.len());
             let record = self.content.get(entry.offset, entry.record_bytes());
-            if let (true, Some(record)) = (entry.is_alive(), record) {
+            if entry.is_alive()
+                && let Some(record) = record
+            {
                 live_records.extend_from_slice(record);
             }
             entry.offset = new_offset;

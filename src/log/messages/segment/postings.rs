@@ -9,39 +9,49 @@
 //! Postings are sorted, so one block suffices to find a subject's next message. They still list
 //! messages that were removed after the file was written.
 
-use super::{Segment, index_file::PostingBlock};
+use super::Segment;
 use crate::Sequence;
 use crate::messages::content::Usage;
 use crate::messages::subjects::SubjectState;
 use std::ops::Range;
 use trunkline_base::codec::{Decode, Encode};
 
-/// A subject's persistent number (see `cold.rs`), and the distance of one of its messages from the
-/// segment's base sequence.
-pub(super) type Posting = (u32, u32);
+/// One message of a subject.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Posting {
+    /// The subject's persistent number (see `cold.rs`).
+    pub(super) number: u32,
+    /// The message's sequence minus the segment's base.
+    pub(super) distance: u32,
+}
 
 /// The index of a needed block that is not in memory, or `None` if there is no index file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MissingBlock(pub(crate) Option<usize>);
 
 pub(super) fn write(postings: &[Posting], out: &mut Vec<u8>) {
-    let mut previous = (0, 0);
-    for &(number, distance) in postings {
-        out.put_varint((number - previous.0).into());
-        out.put_varint((distance - if number == previous.0 { previous.1 } else { 0 }).into());
-        previous = (number, distance);
+    let mut previous = Posting::default();
+    for &posting in postings {
+        if posting.number != previous.number {
+            previous.distance = 0;
+        }
+        out.put_varint((posting.number - previous.number).into());
+        out.put_varint((posting.distance - previous.distance).into());
+        previous = posting;
     }
 }
 
 pub(super) fn read(mut bytes: &[u8], postings: &mut Vec<Posting>) -> Option<()> {
-    let mut previous: Posting = (0, 0);
+    let mut posting = Posting::default();
     while !bytes.is_empty() {
         let mut next_u32 = || u32::try_from(bytes.take_varint()?).ok();
-        previous = match (next_u32()?, next_u32()?) {
-            (0, delta) => (previous.0, previous.1.checked_add(delta)?),
-            (delta, distance) => (previous.0.checked_add(delta)?, distance),
-        };
-        postings.push(previous);
+        let number_delta = next_u32()?;
+        if number_delta > 0 {
+            posting.number = posting.number.checked_add(number_delta)?;
+            posting.distance = 0;
+        }
+        posting.distance = posting.distance.checked_add(next_u32()?)?;
+        postings.push(posting);
     }
     Some(())
 }
@@ -54,34 +64,30 @@ impl Segment {
         number: u32,
         range: Range<Sequence>,
     ) -> impl DoubleEndedIterator<Item = Result<Sequence, MissingBlock>> {
-        let [start, end] =
-            [range.start, range.end].map(|sequence| (number, self.distance_to(sequence)));
-        let blocks = self.index_file.as_ref().map(|file| {
-            let blocks_before = |key| {
-                file.postings
-                    .partition_point(|it: &PostingBlock| it.first < key)
-            };
-            blocks_before((start.0, start.1 + 1)).saturating_sub(1)..blocks_before(end)
+        let [start, end] = [range.start, range.end].map(|sequence| Posting {
+            number,
+            distance: self.distance_to(sequence),
         });
-        let missing_file_error = blocks.is_none().then_some(Err(MissingBlock(None)));
         let summary = self.evicted_summary().expect("the segment is evicted");
 
-        let postings_in_block = move |block: usize| {
+        // The first block to search is the last one that starts at or before `start`.
+        let blocks = self.index_file.as_ref().map_or(0..0, |file| {
+            let after_first = file.postings.partition_point(|block| block.first <= start);
+            after_first.saturating_sub(1)..file.postings.partition_point(|block| block.first < end)
+        });
+        let missing_file = self.index_file.is_none().then_some(Err(MissingBlock(None)));
+
+        let in_blocks = blocks.flat_map(move |block| {
             let loaded = self.postings.get(&block);
-            let block_postings = loaded.map_or(&[][..], |block_postings| {
-                &block_postings[..block_postings.partition_point(|it| *it < end)]
-            });
-            let subject_postings =
-                block_postings[block_postings.partition_point(|it| *it < start)..].iter();
-            let live = subject_postings.filter(|(_, distance)| summary.contains(*distance));
-            live.map(|(_, distance)| Ok(self.sequence_at(*distance)))
+            let all = loaded.map_or(&[][..], |postings| postings);
+            let before_end = &all[..all.partition_point(|posting| *posting < end)];
+            before_end[before_end.partition_point(|posting| *posting < start)..]
+                .iter()
+                .filter(|posting| summary.contains(posting.distance))
+                .map(|posting| Ok(self.sequence_at(posting.distance)))
                 .chain(loaded.is_none().then_some(Err(MissingBlock(Some(block)))))
-        };
-        blocks
-            .into_iter()
-            .flatten()
-            .flat_map(postings_in_block)
-            .chain(missing_file_error)
+        });
+        in_blocks.chain(missing_file)
     }
 
     /// Loads one block of postings. `None` if it does not match the segment.
@@ -104,16 +110,20 @@ impl Segment {
         let summary = self.evicted_summary()?;
         let mut postings =
             file.read_postings(0..file.postings.len(), bytes, self.file.as_ref()?)?;
-        postings.retain(|(_, distance)| summary.contains(*distance));
-        let subject_state = |subject_postings: &[Posting]| {
+        postings.retain(|posting| summary.contains(posting.distance));
+        if postings.len() != self.alive {
+            return None;
+        }
+
+        let by_subject = postings.chunk_by(|left, right| left.number == right.number);
+        let states = by_subject.map(|run| {
             let state = SubjectState {
-                count: subject_postings.len() as u64,
-                first: self.sequence_at(subject_postings[0].1),
-                last: self.sequence_at(subject_postings[subject_postings.len() - 1].1),
+                count: run.len() as u64,
+                first: self.sequence_at(run[0].distance),
+                last: self.sequence_at(run[run.len() - 1].distance),
             };
-            (subject_postings[0].0, state)
-        };
-        let subjects = postings.chunk_by(|a, b| a.0 == b.0).map(subject_state);
-        (postings.len() == self.alive).then(|| subjects.collect())
+            (run[0].number, state)
+        });
+        Some(states.collect())
     }
 }

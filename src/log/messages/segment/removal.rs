@@ -16,9 +16,9 @@ impl Segment {
         let index = self.expect_index_of(sequence)?;
         let removed = self.remove_at(index);
         if self.is_evicted {
-            self.finish_cold_removal(removed.distance)
+            self.finish_cold_removal(removed.distance);
         } else {
-            self.finish_removals()
+            self.finish_removals();
         }
         Some(removed)
     }
@@ -34,23 +34,15 @@ impl Segment {
             self.is_evicted = false;
             return self.set_entries(Vec::new());
         }
-        let summary = self
-            .summary
-            .as_mut()
-            .expect("an evicted segment has a summary");
+
+        let mut summary = self.summary.take().expect("the segment is evicted");
         let was_first = summary.first() == self.base + u64::from(distance);
         summary.remove(distance);
         if was_first {
-            let first = summary.first();
-            let time = self
-                .entry(first)
-                .expect("the new first message's entry was loaded before the removal")
-                .time;
-            self.summary
-                .as_mut()
-                .expect("an evicted segment has a summary")
-                .first_time = time;
+            let first = self.entry(summary.first());
+            summary.first_time = first.expect("the new first entry was loaded").time;
         }
+        self.summary = Some(summary);
     }
 
     /// Removes the first message in `from..=last`, and its successors in that range for as long as
@@ -62,7 +54,7 @@ impl Segment {
         last: Sequence,
     ) -> Option<(SubjectId, SubjectState)> {
         assert!(!self.is_evicted, "its entries are in memory");
-        let mut run: Option<(SubjectId, SubjectState)> = None;
+
         // A range usually starts with the oldest message.
         let oldest = self.entries.get(self.first_live_index)?;
         let start = if self.sequence_of(oldest) >= from {
@@ -70,19 +62,27 @@ impl Segment {
         } else {
             self.lower_bound(from)
         };
+
+        let mut run: Option<(SubjectId, SubjectState)> = None;
         for index in start..self.entries.len() {
             let entry = &self.entries[index];
             let sequence = self.sequence_of(entry);
+            if sequence > last {
+                break;
+            }
+            if !entry.is_alive() {
+                continue;
+            }
+
             let id = entry.subject();
             match &mut run {
-                _ if sequence > last => break,
-                _ if !entry.is_alive() => continue,
                 Some((run_id, _)) if *run_id != id => break,
-                Some((_, state)) => (state.last, state.count) = (sequence, state.count + 1),
+                Some((_, state)) => state.push(sequence),
                 None => run = Some((id, SubjectState::single(sequence))),
             }
             self.remove_at(index);
         }
+
         if run.is_some() {
             self.finish_removals();
         }
@@ -95,6 +95,7 @@ impl Segment {
         let entry = &mut self.entries[index];
         let removed = *entry;
         entry.subject = REMOVED;
+
         self.alive -= 1;
         self.alive_bytes -= length(removed.record_bytes());
         self.with_headers -= usize::from(removed.has_headers());
@@ -112,13 +113,13 @@ impl Segment {
         self.summary = None;
         self.has_new_removals = true;
         self.usage.set(Usage::Used);
-        while self
-            .entries
-            .get(self.first_live_index)
-            .is_some_and(|entry| !entry.is_alive())
+
+        while let Some(entry) = self.entries.get(self.first_live_index)
+            && !entry.is_alive()
         {
             self.first_live_index += 1;
         }
+
         if self.entries.len() > 2 * self.alive + TOMBSTONES_SLACK {
             self.entries.retain(Entry::is_alive);
             self.entries.shrink_to(self.alive * 2);

@@ -21,9 +21,16 @@ pub(crate) struct Rows {
     base: Sequence,
     len: usize,
     bytes: Box<[u8]>,
-    /// The points at which a search can start decoding, besides the first row. Each holds the
-    /// subject of the preceding row, and the row's byte offset.
-    restart_points: Box<[(SubjectId, u32)]>,
+    /// The points at which a search can start decoding, besides the first row.
+    restart_points: Box<[RestartPoint]>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct RestartPoint {
+    /// The subject of the preceding row.
+    previous: SubjectId,
+    /// The row's offset in `Rows::bytes`.
+    offset: u32,
 }
 
 const RESTART_INTERVAL: usize = 32;
@@ -35,8 +42,10 @@ impl Rows {
         let mut previous = SubjectId(0);
         for (index, (id, state)) in subjects.iter().enumerate() {
             if index > 0 && index % RESTART_INTERVAL == 0 {
-                restart_points.push((previous, length(bytes.len())));
+                let offset = length(bytes.len());
+                restart_points.push(RestartPoint { previous, offset });
             }
+
             let has_multiple = state.count > 1;
             let delta = u64::from(id.0 - previous.0);
             bytes.put_varint(delta << 1 | u64::from(has_multiple));
@@ -47,6 +56,7 @@ impl Rows {
             }
             previous = *id;
         }
+
         Rows {
             base,
             len: subjects.len(),
@@ -73,12 +83,14 @@ impl Rows {
     }
 
     pub(crate) fn get(&self, id: SubjectId) -> Option<SubjectState> {
-        let index = self
-            .restart_points
-            .partition_point(|(previous, _)| *previous < id);
-        let restart = self.restart_points[..index].last().copied();
-        let (previous, offset) = restart.unwrap_or((SubjectId(0), 0));
-        let mut rows = read(&self.bytes[offset as usize..], self.base, previous);
+        let points = &self.restart_points;
+        let index = points.partition_point(|point| point.previous < id);
+        let (previous, offset) = match points[..index].last() {
+            Some(point) => (point.previous, point.offset as usize),
+            None => (SubjectId(0), 0),
+        };
+
+        let mut rows = read(&self.bytes[offset..], self.base, previous);
         let (found, state) = rows.find(|(other, _)| *other >= id)?;
         (found == id).then_some(state)
     }
@@ -93,11 +105,9 @@ pub(super) fn read(
 ) -> impl Iterator<Item = (SubjectId, SubjectState)> {
     std::iter::from_fn(move || {
         let tagged_delta = bytes.take_varint()?;
-        previous = SubjectId(
-            previous
-                .0
-                .checked_add(u32::try_from(tagged_delta >> 1).ok()?)?,
-        );
+        let delta = u32::try_from(tagged_delta >> 1).ok()?;
+        previous = SubjectId(previous.0.checked_add(delta)?);
+
         let first = base.checked_add(bytes.take_varint()?)?;
         let (count, span) = match tagged_delta & 1 {
             0 => (1, 0),

@@ -12,57 +12,46 @@
 
 use super::entry::LOST;
 use super::index_file::{EntryBlock, PostingBlock};
+use super::postings::Posting;
 use super::rows::{self, Rows};
 use super::summary::SPAN_MAX;
 use super::{IndexFile, Segment, Summary};
 use crate::format::record::MESSAGE_OVERHEAD_BYTES;
 use crate::messages::subjects::{SubjectId, SubjectState};
+use std::ops::Range;
 use trunkline_base::codec::{Decode, Encode};
 
 impl Segment {
     /// Appends the segment's summary. `subjects` are its rows, with the ids used in the checkpoint.
     pub(crate) fn save_summary(&self, subjects: &[(SubjectId, SubjectState)], out: &mut Vec<u8>) {
         let built = self.summary.is_none().then(|| self.summarise(subjects));
-        let summary = self.summary.as_deref().or(built.as_ref());
-        let summary = summary.expect("the summary existed or was just built");
+        let summary = self
+            .summary
+            .as_deref()
+            .or(built.as_ref())
+            .expect("the summary existed or was just built");
+
         let rows = Rows::new(self.base, subjects);
-        let rows = rows.as_bytes();
-        let numbers = [
+        out.put_varints(&[
             summary.first_time,
             self.newest_time.unwrap_or(0),
             self.alive_bytes.into(),
             self.with_headers as u64,
-            rows.len() as u64,
-        ];
-        for number in numbers {
-            out.put_varint(number);
-        }
-        out.extend_from_slice(rows);
-        let mut put_varints =
-            |numbers: &[u64]| numbers.iter().for_each(|value| out.put_varint(*value));
+        ]);
+        out.put_string(rows.as_bytes());
+
         let runs = summary.runs();
-        let mut previous = 0;
-        put_varints(&[runs.len() as u64]);
+        out.put_varint(runs.len() as u64);
+        let mut previous_end = 0;
         for run in runs {
-            put_varints(&[(run.start - previous).into(), run.len() as u64]);
-            previous = run.end;
+            out.put_varints(&[(run.start - previous_end).into(), run.len() as u64]);
+            previous_end = run.end;
         }
-        let file = self.index_file.as_ref();
-        let (stamp, blocks) = file.map_or((0, &[][..]), |file| (file.stamp, &file.blocks));
-        put_varints(&[stamp.into(), blocks.len() as u64]);
-        let mut previous = 0;
-        for block in blocks {
-            put_varints(&[block.first.into(), (block.end - previous).into()]);
-            previous = block.end;
-        }
-        for block in file.iter().flat_map(|file| &file.postings) {
-            let (number, distance) = block.first;
-            put_varints(&[
-                number.into(),
-                distance.into(),
-                (block.end - previous).into(),
-            ]);
-            previous = block.end;
+
+        match &self.index_file {
+            Some(file) => write_index_file(file, out),
+            // No stamp, and no blocks.
+            None => out.put_varints(&[0, 0]),
         }
     }
 
@@ -82,6 +71,7 @@ impl Segment {
         let alive_bytes = read_below(rest, LOST)?;
         let with_headers = read_below(rest, SPAN_MAX + 1)? as usize;
         let rows_bytes = read_below(rest, LOST)? as usize;
+
         let mut rows = Vec::new();
         for (saved_id, state) in rows::read(rest.split_off(..rows_bytes)?, self.base, SubjectId(0))
         {
@@ -93,40 +83,30 @@ impl Segment {
             rows.push((add_subject(saved_id, state)?, state));
         }
         rows.sort_unstable_by_key(|(id, _)| *id);
-        let mut runs = Vec::new();
-        let mut end = 0;
-        for _ in 0..read_below(rest, SPAN_MAX)? {
-            let start = end + read_below(rest, SPAN_MAX - end)?;
-            end = start + read_below(rest, SPAN_MAX + 1 - start)?;
-            runs.push(start..end);
-        }
-        let states = || rows.iter().map(|(_, state)| state);
+
+        let runs = read_runs(rest)?;
         let alive: usize = runs.iter().map(ExactSizeIterator::len).sum();
-        let has_all_rows = || {
-            let first = self.base + u64::from(runs[0].start);
-            states().map(|state| state.count).sum::<u64>() == alive as u64
-                && states().map(|state| state.first).min() == Some(first)
-                && states().map(|state| state.last + 1).max() == Some(self.base + u64::from(end))
-                && rows.is_sorted_by(|value, next| value.0 < next.0)
-        };
-        let is_consistent = alive > 0
-            && runs.iter().all(|run| !run.is_empty())
-            && if is_cold {
-                rows.is_empty()
-            } else {
-                has_all_rows()
-            }
-            && with_headers <= alive
-            && alive * MESSAGE_OVERHEAD_BYTES <= alive_bytes as usize;
-        if !is_consistent {
+        if alive == 0
+            || with_headers > alive
+            || alive * MESSAGE_OVERHEAD_BYTES > alive_bytes as usize
+        {
             return None;
         }
+        let has_valid_rows = if is_cold {
+            rows.is_empty()
+        } else {
+            self.rows_match_runs(&rows, &runs, alive)
+        };
+        if !has_valid_rows {
+            return None;
+        }
+
         self.index_file = read_index_file(rest)?;
-        let has_postings = self
-            .index_file
-            .as_ref()
-            .is_some_and(|it| !it.postings.is_empty());
-        (has_postings == is_cold).then_some(())?;
+        let file = self.index_file.as_ref();
+        if file.is_some_and(|file| !file.postings.is_empty()) != is_cold {
+            return None;
+        }
+
         let summary = Summary::new(self.base, first_time, &runs, &rows);
         self.summary = Some(Box::new(summary));
         self.is_evicted = true;
@@ -136,6 +116,50 @@ impl Segment {
         self.with_headers = with_headers;
         self.newest_time = Some(newest_time);
         Some(())
+    }
+
+    /// Whether `rows` have distinct subjects, and cover the `alive` messages in `runs` from the
+    /// first to the last. `runs` must not be empty.
+    fn rows_match_runs(
+        &self,
+        rows: &[(SubjectId, SubjectState)],
+        runs: &[Range<u32>],
+        alive: usize,
+    ) -> bool {
+        let states = || rows.iter().map(|(_, state)| state);
+        let first = self.base + u64::from(runs[0].start);
+        let end = self.base + u64::from(runs[runs.len() - 1].end);
+        states().map(|state| state.count).sum::<u64>() == alive as u64
+            && states().map(|state| state.first).min() == Some(first)
+            && states().map(|state| state.last + 1).max() == Some(end)
+            && rows.is_sorted_by(|(id, _), (next, _)| id < next)
+    }
+}
+
+/// Reads the runs of messages. `None` if one is empty, or ends beyond [`SPAN_MAX`].
+fn read_runs(rest: &mut &[u8]) -> Option<Vec<Range<u32>>> {
+    let mut runs = Vec::new();
+    let mut end = 0;
+    for _ in 0..read_below(rest, SPAN_MAX)? {
+        let start = end + read_below(rest, SPAN_MAX - end)?;
+        end = start + read_below(rest, SPAN_MAX + 1 - start)?;
+        runs.push(start..end);
+    }
+    runs.iter().all(|run| !run.is_empty()).then_some(runs)
+}
+
+fn write_index_file(file: &IndexFile, out: &mut Vec<u8>) {
+    out.put_varints(&[file.stamp.into(), file.blocks.len() as u64]);
+
+    let mut previous_end = 0;
+    for block in &file.blocks {
+        out.put_varints(&[block.first, block.end - previous_end].map(u64::from));
+        previous_end = block.end;
+    }
+    for block in &file.postings {
+        let Posting { number, distance } = block.first;
+        out.put_varints(&[number, distance, block.end - previous_end].map(u64::from));
+        previous_end = block.end;
     }
 }
 
@@ -149,27 +173,30 @@ fn read_below(rest: &mut &[u8], end: u32) -> Option<u32> {
 fn read_index_file(rest: &mut &[u8]) -> Option<Option<IndexFile>> {
     let mut next_u32 = || u32::try_from(rest.take_varint()?).ok();
     let stamp = next_u32()?;
+
+    let mut end: u32 = 0;
     let mut blocks: Vec<EntryBlock> = Vec::new();
     for _ in 0..next_u32()? {
-        let previous = blocks.last();
         let first = next_u32()?;
         let bytes = next_u32()?;
-        let end = previous
-            .map_or(0, |previous| previous.end)
-            .checked_add(bytes)?;
+        end = end.checked_add(bytes)?;
         // A block has at least a checksum and one entry.
-        if bytes < 9 || end >= LOST || previous.is_some_and(|previous| previous.first >= first) {
+        if bytes < 9 || end >= LOST || blocks.last().is_some_and(|last| last.first >= first) {
             return None;
         }
         blocks.push(EntryBlock { first, end });
     }
+
     let mut postings = Vec::new();
-    let mut end = blocks.last().map_or(0, |it| it.end);
     while !rest.is_empty() {
-        let first = (read_below(rest, u32::MAX)?, read_below(rest, SPAN_MAX)?);
-        end = Some(end + read_below(rest, LOST)?).filter(|end| *end < LOST)?;
+        let first = Posting {
+            number: read_below(rest, u32::MAX)?,
+            distance: read_below(rest, SPAN_MAX)?,
+        };
+        end += read_below(rest, LOST - end)?;
         postings.push(PostingBlock { first, end });
     }
+
     let file = IndexFile {
         stamp,
         blocks: blocks.into(),

@@ -52,11 +52,10 @@ impl Summary {
     /// Removes a message from a cold segment's summary. It must not be the segment's only message.
     pub(super) fn remove(&mut self, distance: u32) {
         if distance == self.span.start {
-            self.span.start = self
-                .first_from(distance + 1)
-                .expect("the segment has further messages");
+            self.span.start = self.first_from(distance + 1).expect("a message is left");
             return;
         }
+
         if self.bits.is_empty() {
             self.bits = bitmap_from_runs(std::slice::from_ref(&self.span));
         }
@@ -86,11 +85,8 @@ impl Summary {
     fn first_from(&self, from: u32) -> Option<u32> {
         let mut distance = from.max(self.span.start);
         while distance < self.span.end {
-            match self
-                .bits
-                .get(distance as usize / 64)
-                .map(|word| word >> (distance % 64))
-            {
+            let word = self.bits.get(distance as usize / 64);
+            match word.map(|word| word >> (distance % 64)) {
                 None => return Some(distance),
                 Some(0) => distance = (distance + 1).next_multiple_of(64),
                 Some(rest) => return Some(distance + rest.trailing_zeros()),

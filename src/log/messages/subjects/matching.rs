@@ -52,19 +52,20 @@ impl Subjects {
     ) -> Option<WalkPosition> {
         let pattern_tokens: Vec<&[u8]> = subject::tokens(pattern).collect();
         let token_at = |depth: usize| pattern_tokens.get(depth).copied().unwrap_or(b">");
-        let (mut node_id, mut depth) = match from {
-            Some(WalkPosition { node, depth }) => (node, depth),
-            None => (
-                self.first_matching_child(NONE, token_at(0), visits_left)?,
-                0,
-            ),
+        let mut depth = from.map_or(0, |position| position.depth);
+        let mut node_id = match from {
+            Some(position) => position.node,
+            None => self.first_matching_child(NONE, token_at(0), visits_left)?,
         };
+
         while *visits_left > 0 {
             *visits_left -= 1;
             let is_last_token = depth + 1 >= pattern_tokens.len();
             if is_last_token && self.state(SubjectId(node_id)).is_some() {
                 on_match(SubjectId(node_id), visits_left);
             }
+
+            // Descend if the pattern continues, or ends in `>`.
             if (!is_last_token || token_at(depth) == b">")
                 && let Some(child) =
                     self.first_matching_child(node_id, token_at(depth + 1), visits_left)
@@ -73,8 +74,9 @@ impl Subjects {
                 depth += 1;
                 continue;
             }
+
+            // Otherwise, ascend to the nearest wildcard level that has another sibling.
             let mut node = &self.nodes[node_id];
-            // Ascend to the nearest wildcard level that has another sibling.
             while node.next == NONE || !is_wildcard(token_at(depth)) {
                 depth = depth.checked_sub(1)?;
                 node = &self.nodes[node.parent];
@@ -100,6 +102,7 @@ impl Subjects {
         if is_wildcard(token) {
             return Some(first);
         }
+
         *visits_left = visits_left.saturating_sub(token.len() / TOKEN_BYTES_PER_VISIT);
         // An only child is usually next to its parent in memory, while looking up its edge would
         // miss the cache.
@@ -118,6 +121,7 @@ impl Subjects {
         for _ in 0..2 {
             self.pins.sweep_one(is_needed);
         }
+
         let pin = self.pins.add(position.node);
         Bookmark { position, pin }
     }

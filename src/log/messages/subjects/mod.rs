@@ -23,7 +23,6 @@ mod prefetch;
 mod tokens;
 
 use crate::Sequence;
-use crate::buffers::is_oversized;
 use node::{Details, Node, NodePayload};
 use pins::Pins;
 use std::collections::VecDeque;
@@ -74,6 +73,31 @@ impl SubjectState {
             first: sequence,
             last: sequence,
         }
+    }
+
+    /// Adds a message that follows all others.
+    #[inline]
+    pub(crate) fn push(&mut self, sequence: Sequence) {
+        self.count += 1;
+        self.last = sequence;
+    }
+
+    /// Subtracts the messages `removed`, between which the subject has no others. Returns the end
+    /// that is unknown afterwards, if any.
+    #[inline]
+    fn subtract(&mut self, removed: SubjectState) -> Option<SubjectEnd> {
+        let remaining = self.count.checked_sub(removed.count);
+        self.count = remaining.expect("a subject loses only what it has");
+
+        let is_first = removed.first == self.first;
+        match (self.count, is_first) {
+            (0, _) => {}
+            (1, true) => self.first = self.last,
+            (1, false) => self.last = self.first,
+            (_, true) => return Some(SubjectEnd::First),
+            (_, false) => return (removed.last == self.last).then_some(SubjectEnd::Last),
+        }
+        None
     }
 }
 
@@ -186,6 +210,12 @@ impl Subjects {
         }
     }
 
+    /// The state of a subject that must have messages.
+    #[inline]
+    pub(super) fn expect_state(&self, id: SubjectId) -> SubjectState {
+        self.state(id).expect("the subject has messages")
+    }
+
     /// Writes the name of a subject to `name`.
     pub(crate) fn name(&self, id: SubjectId, name: &mut Vec<u8>) {
         name.clear();
@@ -221,10 +251,10 @@ impl Subjects {
     #[inline]
     pub(super) fn intern_near(
         &mut self,
-        nearby: (&[u8], SubjectId),
+        nearby_name: &[u8],
+        id: SubjectId,
         subject: Subject<'_>,
     ) -> SubjectId {
-        let (nearby_name, id) = nearby;
         if bytes_eq(nearby_name, subject.as_bytes()) {
             id
         } else {
@@ -238,6 +268,7 @@ impl Subjects {
         let Some(dot) = shared.iter().rposition(|byte| *byte == b'.') else {
             return self.intern_below(NONE, name);
         };
+
         let dots = nearby_name[dot..].iter().filter(|byte| **byte == b'.');
         let parent = dots.fold(id.0, |node_id, _| self.nodes[node_id].parent);
         self.intern_below(parent, &name[dot + 1..])
@@ -263,19 +294,21 @@ impl Subjects {
         } else {
             let Details { state, between, .. } = self.details_mut(id.0);
             assert!(state.last < sequence, "sequences ascend");
+            // Start a list at the third message, or extend the existing one.
             if state.count == 2 || !between.is_empty() {
                 between.push_back(state.last);
                 if between.len() > LIST_LEN_MAX {
                     *between = VecDeque::new();
                 }
             }
-            state.count += 1;
-            state.last = sequence;
+
+            state.push(sequence);
             if state.count == 1 {
                 state.first = sequence;
                 self.len += 1;
             }
         }
+
         if self.last_emptied != NONE {
             self.prune_emptied();
         }
@@ -288,15 +321,17 @@ impl Subjects {
             self.add_to(id, added.first);
             return true;
         }
+
         let Details { state, between, .. } = self.details_mut(id.0);
         *between = VecDeque::new();
-        match state.count {
-            0 => {
-                *state = added;
-                self.len += 1;
-            }
-            _ if state.last >= added.first => return false,
-            _ => (state.count, state.last) = (state.count + added.count, added.last),
+        if state.count == 0 {
+            *state = added;
+            self.len += 1;
+        } else if state.last < added.first {
+            state.count += added.count;
+            state.last = added.last;
+        } else {
+            return false;
         }
         self.inline_details(id.0);
         true
@@ -315,6 +350,7 @@ impl Subjects {
     /// Removes one message of a subject. Returns the end that the log must search for, if any.
     pub(crate) fn remove(&mut self, id: SubjectId, sequence: Sequence) -> Option<SubjectEnd> {
         self.prune_emptied();
+
         let node = &mut self.nodes[id.0];
         let NodePayload::Details(key) = node.payload() else {
             assert!(
@@ -322,41 +358,22 @@ impl Subjects {
                 "it has it"
             );
             node.set_payload(NodePayload::Empty);
-            self.len -= 1;
-            self.last_emptied = id.0;
+            self.mark_emptied(id);
             return None;
         };
-        let Details { state, between, .. } = &mut self.details[key];
+
+        let details = &mut self.details[key];
+        let state = &mut details.state;
         assert!((state.first..=state.last).contains(&sequence), "it has it");
-        state.count -= 1;
-        let is_first = sequence == state.first;
-        let is_last = sequence == state.last;
-        match state.count {
-            0 => (self.len, self.last_emptied) = (self.len - 1, id.0),
-            1 if is_first => state.first = state.last,
-            1 => state.last = state.first,
-            _ if between.is_empty() && is_first => return Some(SubjectEnd::First),
-            _ if between.is_empty() => return is_last.then_some(SubjectEnd::Last),
-            _ => {
-                if is_first {
-                    state.first = between.pop_front().expect("the list is not empty");
-                } else if is_last {
-                    state.last = between.pop_back().expect("the list is not empty");
-                } else {
-                    between.remove(
-                        between
-                            .binary_search(&sequence)
-                            .expect("a message between the first and last is in the list"),
-                    );
-                }
-                if is_oversized(between.len(), between.capacity()) {
-                    between.shrink_to(between.len() * 2);
-                }
-                return None;
-            }
+        if !details.between.is_empty() {
+            details.remove_listed(sequence);
+            return None;
         }
-        self.inline_details(id.0);
-        None
+
+        let end = state.subtract(SubjectState::single(sequence));
+        let remaining = state.count;
+        self.finish_removal(id, remaining);
+        end
     }
 
     /// Removes the messages `removed` from a subject, which has no others between them. Returns the
@@ -367,20 +384,31 @@ impl Subjects {
         removed: SubjectState,
     ) -> Option<SubjectEnd> {
         self.prune_emptied();
+
         let Details { state, between, .. } = self.details_mut(id.0);
         *between = VecDeque::new();
-        let remaining = state.count.checked_sub(removed.count);
-        state.count = remaining.expect("a subject loses only what it has");
-        let is_first = removed.first == state.first;
-        match state.count {
-            0 => (self.len, self.last_emptied) = (self.len - 1, id.0),
-            1 if is_first => state.first = state.last,
-            1 => state.last = state.first,
-            _ if is_first => return Some(SubjectEnd::First),
-            _ => return (removed.last == state.last).then_some(SubjectEnd::Last),
+        let end = state.subtract(removed);
+        let remaining = state.count;
+        self.finish_removal(id, remaining);
+        end
+    }
+
+    /// Completes a removal from a subject with details, which has `remaining` messages left.
+    #[inline]
+    fn finish_removal(&mut self, id: SubjectId, remaining: u64) {
+        if remaining == 0 {
+            self.mark_emptied(id);
         }
-        self.inline_details(id.0);
-        None
+        if remaining <= 1 {
+            self.inline_details(id.0);
+        }
+    }
+
+    /// Records that a subject has lost its last message. The next change prunes its node.
+    #[inline]
+    fn mark_emptied(&mut self, id: SubjectId) {
+        self.len -= 1;
+        self.last_emptied = id.0;
     }
 
     /// Replaces a subject's state, which makes it dense.
@@ -388,12 +416,14 @@ impl Subjects {
         // Add details first, so that a new subject's node is not pruned as empty.
         self.details_mut(id.0);
         self.prune_emptied();
+
         let Details { state, between, .. } = self.details_mut(id.0);
         *between = VecDeque::new();
-        match (std::mem::replace(state, new_state).count, new_state.count) {
-            (0, _) => self.len += 1,
-            (_, 0) => (self.len, self.last_emptied) = (self.len - 1, id.0),
-            _ => {}
+        let old_state = std::mem::replace(state, new_state);
+        if old_state.count == 0 {
+            self.len += 1;
+        } else if new_state.count == 0 {
+            self.mark_emptied(id);
         }
         self.inline_details(id.0);
     }
@@ -426,6 +456,7 @@ impl Subjects {
             NodePayload::Message(sequence) => (SubjectState::single(sequence), NONE),
             NodePayload::Children(first) => (NO_MESSAGES, first),
         };
+
         let key = self.details.insert(Details {
             state,
             between: VecDeque::new(),
@@ -442,13 +473,12 @@ impl Subjects {
         let NodePayload::Details(key) = node.payload() else {
             return;
         };
-        let Details {
-            state, first_child, ..
-        } = &self.details[key];
-        node.set_payload(match (state.count, *first_child) {
+
+        let details = &self.details[key];
+        node.set_payload(match (details.state.count, details.first_child) {
             (0, NONE) => NodePayload::Empty,
             (0, first) => NodePayload::Children(first),
-            (1, NONE) => NodePayload::Message(state.last),
+            (1, NONE) => NodePayload::Message(details.state.last),
             _ => return,
         });
         self.details.remove(key);
@@ -491,20 +521,19 @@ impl Subjects {
 
     #[inline]
     fn child(&self, parent: u32, token: &[u8], token_hash: u64) -> Option<u32> {
-        let is_match = |key: u32| {
+        self.edges.find(edge_hash(parent, token_hash), |key| {
             let node = &self.nodes[key];
             node.parent == parent && self.tokens.equals(&node.token, token)
-        };
-        self.edges.find(edge_hash(parent, token_hash), is_match)
+        })
     }
 
     fn insert(&mut self, parent: u32, token: &[u8], token_hash: u64) -> u32 {
         self.uncharged_changes += 1;
         self.bytes += node_bytes(token);
         let next = self.first_child(parent);
-        let key = self
-            .nodes
-            .insert(Node::new(self.tokens.add(token), parent, next));
+        let node = Node::new(self.tokens.add(token), parent, next);
+        let key = self.nodes.insert(node);
+
         if let Some(next) = self.nodes.get_mut(next) {
             next.previous = key;
         }
@@ -514,23 +543,18 @@ impl Subjects {
     }
 
     fn set_first_child(&mut self, parent: u32, child: u32) {
-        match self.nodes.get_mut(parent) {
-            None => self.first_root = child,
-            Some(node)
-                if matches!(
-                    node.payload(),
-                    NodePayload::Empty | NodePayload::Children(_)
-                ) =>
-            {
-                node.set_payload(match child {
-                    NONE => NodePayload::Empty,
-                    first => NodePayload::Children(first),
-                });
-            }
-            Some(_) => {
+        let Some(node) = self.nodes.get_mut(parent) else {
+            self.first_root = child;
+            return;
+        };
+
+        match (node.payload(), child) {
+            (NodePayload::Message(_) | NodePayload::Details(_), _) => {
                 self.details_mut(parent).first_child = child;
                 self.inline_details(parent);
             }
+            (_, NONE) => node.set_payload(NodePayload::Empty),
+            (_, first) => node.set_payload(NodePayload::Children(first)),
         }
     }
 
@@ -560,6 +584,7 @@ impl Subjects {
             let hash = edge_hash(node.parent, self.hasher.hash_bytes(token));
             assert!(self.edges.remove(hash, node_id), "each node has an edge");
             self.tokens.remove(&node.token);
+
             if let Some(next) = self.nodes.get_mut(node.next) {
                 next.previous = node.previous;
             }

@@ -6,6 +6,7 @@
 use super::SubjectState;
 use super::tokens::Token;
 use crate::Sequence;
+use crate::buffers::is_oversized;
 use std::collections::VecDeque;
 
 /// A trie node, which takes half a cache line.
@@ -42,6 +43,27 @@ pub(super) struct Details {
     pub(super) first_child: u32,
 }
 
+impl Details {
+    /// Removes a message from a subject whose list is not empty.
+    #[inline]
+    pub(super) fn remove_listed(&mut self, sequence: Sequence) {
+        let Details { state, between, .. } = self;
+        state.count -= 1;
+        if sequence == state.first {
+            state.first = between.pop_front().expect("the list is not empty");
+        } else if sequence == state.last {
+            state.last = between.pop_back().expect("the list is not empty");
+        } else {
+            let position = between.binary_search(&sequence);
+            between.remove(position.expect("the message is in the list"));
+        }
+
+        if is_oversized(between.len(), between.capacity()) {
+            between.shrink_to(between.len() * 2);
+        }
+    }
+}
+
 /// Tags for `packed`. Sequences stay far below them.
 const DETAILS_TAG: u64 = 0xffff_ffff;
 const CHILDREN_TAG: u64 = 0xffff_fffe;
@@ -64,7 +86,7 @@ impl Node {
         match self.packed >> 32 {
             DETAILS_TAG => NodePayload::Details(self.packed as u32),
             CHILDREN_TAG => NodePayload::Children(self.packed as u32),
-            _ if self.packed == 0 => NodePayload::Empty,
+            0 if self.packed == 0 => NodePayload::Empty,
             _ => NodePayload::Message(self.packed),
         }
     }

@@ -55,8 +55,12 @@ impl Pins {
         let next = by_node.range(self.sweep_cursor.get()..).next();
         let (&node, pin) = next.or_else(|| by_node.first_key_value())?;
         self.sweep_cursor.set(node + 1);
+
         // If the map holds the only reference, all pins on this node have been dropped.
-        let should_remove = Arc::strong_count(pin) == 1 && can_remove(node);
-        should_remove.then(|| by_node.remove(&node)).map(|_| node)
+        if Arc::strong_count(pin) > 1 || !can_remove(node) {
+            return None;
+        }
+        by_node.remove(&node);
+        Some(node)
     }
 }

@@ -19,6 +19,7 @@ impl Subjects {
             if names.iter().all(|name| name.is_empty()) {
                 break;
             }
+
             // For each name with tokens left: the hash of its edge, and whether its token is long.
             let mut edges = [None; N];
             for ((edge, name), parent) in edges.iter_mut().zip(&mut names).zip(node_ids) {
@@ -30,12 +31,14 @@ impl Subjects {
                     *name = rest.get(1..).unwrap_or_default();
                 }
             }
+
             // Look up each edge by its hash alone. Comparing tokens would stall on the node.
             for (edge, node_id) in edges.iter().zip(&mut node_ids) {
                 if let Some((hash, _)) = edge {
                     *node_id = self.edges.find(*hash, |_| true).unwrap_or(NONE);
                 }
             }
+
             // Touch each node, and its token if that is stored outside the node.
             for ((edge, name), node_id) in edges.iter().zip(&mut names).zip(node_ids) {
                 match (edge, self.nodes.get(node_id)) {

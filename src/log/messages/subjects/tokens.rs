@@ -30,16 +30,14 @@ const PADDING: u8 = b'.';
 
 impl Tokens {
     pub(super) fn add(&mut self, token: &[u8]) -> Token {
-        match token.len() {
-            ..=SHORT_MAX => {
-                let mut bytes = [PADDING; SHORT_MAX];
-                bytes[..token.len()].copy_from_slice(token);
-                Token::Short(bytes)
-            }
-            length if length <= MEDIUM_MAX => {
-                Token::Medium(self.medium.insert(SmallBytes::new(token)))
-            }
-            _ => Token::Long(self.long.insert(SmallBytes::new(token))),
+        if token.len() <= SHORT_MAX {
+            let mut bytes = [PADDING; SHORT_MAX];
+            bytes[..token.len()].copy_from_slice(token);
+            Token::Short(bytes)
+        } else if token.len() <= MEDIUM_MAX {
+            Token::Medium(self.medium.insert(SmallBytes::new(token)))
+        } else {
+            Token::Long(self.long.insert(SmallBytes::new(token)))
         }
     }
 

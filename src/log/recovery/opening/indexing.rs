@@ -45,9 +45,10 @@ impl LogOpener {
 
     /// Evicts older segments after a segment has been read completely.
     pub(super) fn evict_older(&mut self) {
-        let (Some(log), progress) = (&mut self.log, &mut self.index_progress) else {
+        let Some(log) = &mut self.log else {
             return;
         };
+        let progress = &mut self.index_progress;
         let is_worthwhile = self.checkpoint_bytes.is_none()
             && log.messages.len() > MESSAGES_PER_SUBJECT_MIN * log.messages.subjects.len() as u64;
         let resident_segments = match (progress.is_eager, is_worthwhile) {
@@ -58,21 +59,13 @@ impl LogOpener {
         if progress.is_eager {
             log.cache().evict_eagerly();
         }
-        let is_done = |number| number <= progress.evicted_up_to;
-        let start = log
-            .messages
-            .segments
-            .partition_point(|segment| is_done(segment.number()));
-        for index in start
-            ..log
-                .messages
-                .segments
-                .len()
-                .saturating_sub(resident_segments)
-        {
-            progress.evicted_up_to = log.messages.segments[index].number();
-            let files = log.files.as_mut().expect("the log uses file storage");
-            files.index.evict_soon(&log.messages.segments[index]);
+
+        let files = log.files.as_mut().expect("the log uses file storage");
+        let segments = &log.messages.segments;
+        let start = segments.partition_point(|segment| segment.number() <= progress.evicted_up_to);
+        for index in start..segments.len().saturating_sub(resident_segments) {
+            progress.evicted_up_to = segments[index].number();
+            files.index.evict_soon(&segments[index]);
         }
     }
 
@@ -90,16 +83,14 @@ impl LogOpener {
         if log.messages.cold.has_unknown_subjects && self.checkpoint_bytes.is_some() {
             return Some(self.restart_without_checkpoint());
         }
-        log.files
-            .as_mut()?
-            .requests
-            .set_next_ticket(self.next_ticket);
-        log.files.as_mut()?.indexer(&mut log.messages).submit_due();
-        log.files
-            .as_mut()?
-            .requests
-            .take_unsubmitted(&mut self.requests);
+
+        // The log and the opener draw their tickets from one counter.
+        let files = log.files.as_mut()?;
+        files.requests.set_next_ticket(self.next_ticket);
+        files.indexer(&mut log.messages).submit_due();
+        files.requests.take_unsubmitted(&mut self.requests);
         self.next_ticket += self.requests.len() as u64;
+
         let tickets = self.requests.iter().map(|request| request.ticket);
         self.index_progress.in_flight.extend(tickets);
         (!self.requests.is_empty()).then_some(OpenStep::More)
@@ -108,11 +99,7 @@ impl LogOpener {
     /// Forwards a result to the log, if the operation was the log's.
     pub(super) fn handle_index_completion(&mut self, ticket: Ticket, result: &FileResult) {
         if self.index_progress.in_flight.remove(&ticket) {
-            let log = self
-                .log
-                .as_mut()
-                .expect("the log that submitted the operation exists");
-            log.handle_completion(ticket, result.clone());
+            self.expect_log().handle_completion(ticket, result.clone());
         }
     }
 }

@@ -46,7 +46,7 @@ use crate::files::Files;
 use crate::format::body::BodyReader;
 use crate::format::checkpoint::{CheckpointMatch, SavedState};
 use crate::format::file_op::{
-    FileError, FileNumber, FileOp, FileOpKind, FileResult, StreamDirectory, Ticket,
+    FileError, FileNumber, FileOp, FileOpKind, FilePosition, FileResult, StreamDirectory, Ticket,
 };
 use crate::format::head::{HEAD_BYTES, SegmentHeader};
 use crate::format::manifest::Manifest;
@@ -55,7 +55,7 @@ use crate::log::Log;
 use crate::losses::{LossCause, PENDING_LOSS_STATE};
 use crate::messages::segment::{Segment, SegmentFile};
 use crate::pending_loss::PendingLoss;
-use crate::report::{DamageReport, FileOffset};
+use crate::report::DamageReport;
 use crate::{RELEASED_SEQUENCES_MAX, Sequence};
 use bytes::Bytes;
 use indexing::IndexProgress;
@@ -74,8 +74,8 @@ pub struct LogOpener {
     next_number: u32,
     next_ticket: u64,
     requests: Vec<FileOp>,
-    /// The operations in flight, each with its index in `results`.
-    in_flight: BTreeMap<Ticket, usize>,
+    /// The operations in flight, each with its index in `results`, unless its result is ignored.
+    in_flight: BTreeMap<Ticket, Option<usize>>,
     /// The results of this phase's operations.
     results: Vec<FileResult>,
     phase: Phase,
@@ -104,9 +104,8 @@ pub struct LogOpener {
     /// The current segment's last commit record.
     last_commit: Option<Commit>,
     /// The end of the last intact commit record that was replayed.
-    last_commit_end: FileOffset,
-    /// The offset and bytes of the last batch, including the header if it is its segment's first.
-    last_batch: (u32, Bytes),
+    last_commit_end: FilePosition,
+    last_batch: LastBatch,
     states: BTreeMap<Box<[u8]>, SavedState>,
     report: DamageReport,
     /// The log's next sequence when the last damage was found. Kept until a later record shows how
@@ -115,12 +114,12 @@ pub struct LogOpener {
     suspect_states: SuspectStates,
     holes: HoleCollector,
     torn_erasures: TornErasures,
-    /// The last manifest, and its location.
-    manifest: Option<(Manifest, FileOffset)>,
+    /// The last manifest, and the position of its record.
+    manifest: Option<Manifest>,
+    manifest_position: FilePosition,
     /// The last file with a valid batch.
     last_written: FileNumber,
-    /// For each segment, the sequence that follows those of all earlier segments.
-    segment_starts: Vec<(FileNumber, Sequence)>,
+    segment_starts: Vec<SegmentStart>,
     /// All files, with their lengths.
     listed_files: Vec<(FileNumber, u64)>,
     may_use_checkpoint: bool,
@@ -130,7 +129,7 @@ pub struct LogOpener {
     checkpoint_bytes: Option<u64>,
     /// How far the segments must extend for that checkpoint to be valid, and the configuration in
     /// it.
-    restored_end: (FileNumber, u32),
+    restored_end: FilePosition,
     restored_config: Option<SavedState>,
     /// The suspended checkpoint restore, while a compacted segment is read.
     paused_restore: Option<Box<CheckpointRestore>>,
@@ -138,6 +137,20 @@ pub struct LogOpener {
     read_bytes: u64,
     has_changed_files: bool,
     index_progress: IndexProgress,
+}
+
+/// The bytes of the last batch, including the header if it is its segment's first.
+#[derive(Debug, Default)]
+struct LastBatch {
+    offset: u32,
+    bytes: Bytes,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct SegmentStart {
+    file: FileNumber,
+    /// The sequence that follows those of all earlier segments.
+    next: Sequence,
 }
 
 #[derive(Debug)]
@@ -185,6 +198,12 @@ impl PendingSegment {
         self.checkpoint_end
             .map_or(0, |end| end - length(COMMIT_BYTES))
     }
+
+    fn to_segment_file(&self, salt: Salt) -> SegmentFile {
+        let mut file = SegmentFile::new(self.number, salt);
+        file.has_leftovers = self.known_length.is_some_and(|length| length < self.bytes);
+        file
+    }
 }
 
 /// The result of [`LogOpener::step`].
@@ -230,7 +249,7 @@ const READ_BYTES: u32 = 2 << 20;
 
 impl LogOpener {
     /// Starts opening the log in `directory`, given its `files` and their lengths. If they hold no
-    /// message, the next one gets the sequence `first_seq` or a later one.
+    /// message, the next one gets the sequence `first` or a later one.
     pub fn new(
         directory: Arc<StreamDirectory>,
         mut files: Vec<(FileNumber, u64)>,
@@ -241,6 +260,10 @@ impl LogOpener {
         let listed_files = files.clone();
         files.retain(|(number, _)| *number < FileNumber::CHECKPOINT_DRAFT);
         let last = files.last().map_or(0, |(number, _)| number.0);
+        let has_checkpoint = listed_files
+            .iter()
+            .any(|(number, _)| *number == FileNumber::CHECKPOINT);
+
         let mut opener = LogOpener {
             directory,
             first_seq: first.max(1),
@@ -263,8 +286,8 @@ impl LogOpener {
             end_mark: None,
             has_end_mark_file: false,
             last_commit: None,
-            last_commit_end: (0, 0),
-            last_batch: (0, Bytes::new()),
+            last_commit_end: FilePosition::default(),
+            last_batch: LastBatch::default(),
             states: BTreeMap::new(),
             report: DamageReport::default(),
             damage_start: None,
@@ -272,25 +295,23 @@ impl LogOpener {
             holes: HoleCollector::default(),
             torn_erasures: TornErasures::default(),
             manifest: None,
+            manifest_position: FilePosition::default(),
             last_written: FileNumber(0),
             segment_starts: Vec::new(),
-            has_unused_checkpoint: listed_files
-                .iter()
-                .any(|file| file.0 == FileNumber::CHECKPOINT),
+            has_unused_checkpoint: has_checkpoint,
             listed_files,
             may_use_checkpoint: true,
             checkpoint_bytes: None,
-            restored_end: (FileNumber(0), 0),
+            restored_end: FilePosition::default(),
             restored_config: None,
             paused_restore: None,
             read_bytes: 0,
             has_changed_files: false,
             index_progress: IndexProgress::default(),
         };
+
         for (number, _) in &files {
-            let offset = 0;
-            let bytes = HEAD_BYTES;
-            opener.submit(*number, FileOpKind::Read { offset, bytes }, false);
+            opener.read(*number, 0, HEAD_BYTES);
         }
         opener.phase = Phase::Headers(files);
         opener
@@ -299,7 +320,7 @@ impl LogOpener {
     /// Starts opening the log in `directory` by listing its files.
     pub fn from_directory(directory: Arc<StreamDirectory>, seed: u64) -> LogOpener {
         let mut opener = LogOpener::new(directory, Vec::new(), 1, seed);
-        opener.submit(FileNumber(0), FileOpKind::List, false);
+        opener.submit(FileNumber(0), FileOpKind::List);
         opener.phase = Phase::Listing;
         opener
     }
@@ -326,7 +347,7 @@ impl LogOpener {
     /// Reports the result of a file operation.
     pub fn handle_completion(&mut self, ticket: Ticket, result: FileResult) {
         self.handle_index_completion(ticket, &result);
-        if let Some(index) = self.in_flight.remove(&ticket)
+        if let Some(Some(index)) = self.in_flight.remove(&ticket)
             && let Some(slot) = self.results.get_mut(index)
         {
             *slot = result;
@@ -341,21 +362,12 @@ impl LogOpener {
         if let Some(step) = self.poll_index_ops() {
             return step;
         }
-        let results = std::mem::take(&mut self.results);
+
+        let mut results = std::mem::take(&mut self.results);
         match std::mem::replace(&mut self.phase, Phase::Sync) {
-            Phase::Listing => match results.last() {
-                Some(Ok(listing)) => {
-                    let directory = &self.directory;
-                    let files = FileNumber::decode_listing(listing);
-                    *self = LogOpener {
-                        may_use_checkpoint: self.may_use_checkpoint,
-                        index_progress: self.index_progress.fresh(),
-                        ..LogOpener::new(Arc::clone(directory), files, self.first_seq, self.seed)
-                    };
-                    OpenStep::More
-                }
-                Some(Err(error)) => OpenStep::Failed(*error),
-                None => OpenStep::Failed(FileError::Failed),
+            Phase::Listing => match results.pop().unwrap_or(Err(FileError::Failed)) {
+                Ok(listing) => self.start_over_with_listing(&listing),
+                Err(error) => OpenStep::Failed(error),
             },
             Phase::Headers(files) => match results.into_iter().collect::<Result<Vec<_>, _>>() {
                 Ok(headers) => {
@@ -367,15 +379,16 @@ impl LogOpener {
             Phase::Checkpoint(body) => self.read_checkpoint_head(body, results),
             Phase::Restoring(restore) => self.restore_slice(restore, results),
             Phase::Content(requested) => self.start_replay(results, requested),
-            Phase::Records(records) => self.replay_records(records),
-            Phase::MoreRecords(mut records, requested) => match results.last() {
-                Some(Ok(bytes)) => {
-                    records.scan.feed(bytes, requested);
-                    self.replay_records(records)
+            Phase::Records(replay) => self.replay_records(replay),
+            Phase::MoreRecords(mut replay, requested) => {
+                match results.pop().unwrap_or(Err(FileError::Failed)) {
+                    Ok(bytes) => {
+                        replay.scan.feed(&bytes, requested);
+                        self.replay_records(replay)
+                    }
+                    Err(error) => OpenStep::Failed(error),
                 }
-                Some(Err(error)) => OpenStep::Failed(*error),
-                None => OpenStep::Failed(FileError::Failed),
-            },
+            }
             Phase::Sync => match results.into_iter().find_map(Result::err) {
                 Some(error) => OpenStep::Failed(error),
                 None => self.finish(),
@@ -383,31 +396,65 @@ impl LogOpener {
         }
     }
 
-    fn submit(&mut self, file: FileNumber, kind: FileOpKind, is_linked: bool) {
-        self.has_changed_files |= !matches!(
-            kind,
-            FileOpKind::Read { .. } | FileOpKind::ReadIndex { .. } | FileOpKind::List
-        );
-        let ticket = Ticket(self.next_ticket);
-        self.next_ticket += 1;
-        self.requests.push(FileOp {
-            ticket,
-            directory: Arc::clone(&self.directory),
-            file,
-            kind,
-            is_linked,
-            is_low_priority: false,
-            is_append: false,
-            reports_early: false,
-            marks_progress: false,
-        });
-        self.in_flight.insert(ticket, self.results.len());
-        self.results.push(Err(FileError::Failed));
+    fn start_over_with_listing(&mut self, listing: &[u8]) -> OpenStep {
+        let directory = Arc::clone(&self.directory);
+        let files = FileNumber::decode_listing(listing);
+        *self = LogOpener {
+            may_use_checkpoint: self.may_use_checkpoint,
+            index_progress: self.index_progress.fresh(),
+            ..LogOpener::new(directory, files, self.first_seq, self.seed)
+        };
+        OpenStep::More
+    }
+
+    fn submit(&mut self, file: FileNumber, kind: FileOpKind) {
+        self.submit_chain(file, vec![kind], true);
+    }
+
+    /// Submits linked operations on `file`. With `needs_results`, the current phase receives their
+    /// results.
+    fn submit_chain(&mut self, file: FileNumber, kinds: Vec<FileOpKind>, needs_results: bool) {
+        let count = kinds.len();
+        for (position, kind) in kinds.into_iter().enumerate() {
+            self.has_changed_files |= !matches!(
+                kind,
+                FileOpKind::Read { .. } | FileOpKind::ReadIndex { .. } | FileOpKind::List
+            );
+
+            let ticket = Ticket(self.next_ticket);
+            self.next_ticket += 1;
+            self.requests.push(FileOp {
+                ticket,
+                directory: Arc::clone(&self.directory),
+                file,
+                kind,
+                is_linked: position + 1 < count,
+                is_low_priority: false,
+                is_append: false,
+                reports_early: false,
+                marks_progress: false,
+            });
+
+            self.in_flight
+                .insert(ticket, needs_results.then_some(self.results.len()));
+            if needs_results {
+                self.results.push(Err(FileError::Failed));
+            }
+        }
     }
 
     fn read(&mut self, file: FileNumber, offset: u32, bytes: u32) {
+        self.submit(file, FileOpKind::Read { offset, bytes });
+    }
+
+    fn read_records(&mut self, file: FileNumber, offset: u32, bytes: u32) {
         self.read_bytes += u64::from(bytes);
-        self.submit(file, FileOpKind::Read { offset, bytes }, false);
+        self.read(file, offset, bytes);
+    }
+
+    fn quarantine(&mut self, file: FileNumber) {
+        self.submit(file, FileOpKind::Quarantine);
+        self.report.quarantined.push(file);
     }
 
     /// Starts reading the first remaining file.
@@ -415,12 +462,13 @@ impl LogOpener {
         let file = self.pending_segments.front().expect("a file is left");
         let number = file.number;
         let from = file.read_from();
+
         // If the salt is unknown, it can only be recovered from the end of the file, so read all of
         // it.
         let max_bytes = file.salt.map_or(u32::MAX, |_| READ_BYTES);
         let bytes = max_bytes.min(file.bytes - from);
         if bytes > 0 {
-            self.read(number, from, bytes);
+            self.read_records(number, from, bytes);
         }
         self.phase = Phase::Content(bytes);
         OpenStep::More
@@ -435,49 +483,59 @@ impl LogOpener {
         if !self.pending_segments.is_empty() {
             return self.read_first_file();
         }
+
         self.phase = Phase::Sync;
-        if self.is_durable {
-            return OpenStep::More;
+        if !self.is_durable {
+            self.sync_end();
         }
-        if let Some(segment) = self
-            .log
-            .as_ref()
-            .and_then(|log| log.messages.segments.back())
-        {
-            let number = segment.number();
-            let bytes = segment.content.end();
-            let (offset, batch) = std::mem::take(&mut self.last_batch);
-            self.submit(number, FileOpKind::Truncate { bytes }, true);
-            // A batch that a checkpoint covers was already durable, and need not be rewritten.
-            if !batch.is_empty() {
-                let chunks = vec![batch];
-                self.submit(number, FileOpKind::Write { offset, chunks }, true);
-            }
-            self.submit(number, FileOpKind::Sync, false);
-            if !self.has_end_mark_file {
-                self.make_blank_end_mark();
-            }
-        }
-        // Sync the directory. Otherwise a removed file could reappear, and contradict what is
-        // written from now on.
-        self.submit(FileNumber(0), FileOpKind::SyncDirectory, false);
         OpenStep::More
     }
 
-    /// Creates a blank end mark, so that the next stop does not change the names and lengths
-    /// recorded in a checkpoint. The log works without it, so these operations may fail.
-    fn make_blank_end_mark(&mut self) {
-        let chunks = vec![Bytes::from_static(&[0; HEAD_BYTES as usize])];
-        for (kind, is_linked) in [
-            (FileOpKind::Create, true),
-            (FileOpKind::Write { offset: 0, chunks }, false),
-        ] {
-            self.submit(FileNumber::END_MARK, kind, is_linked);
-            // Point the ticket at no slot, so that its result is ignored.
-            self.results.pop();
-            self.in_flight
-                .insert(Ticket(self.next_ticket - 1), usize::MAX);
+    /// Truncates the last segment to its valid batches, rewrites the last of those, and fsyncs.
+    fn sync_end(&mut self) {
+        if let Some(log) = &self.log {
+            let segment = log.segments.open();
+            let number = segment.number();
+            let mut kinds = vec![FileOpKind::Truncate {
+                bytes: segment.content.end(),
+            }];
+            // A batch that a checkpoint covers was already durable, and need not be rewritten.
+            let LastBatch { offset, bytes } = std::mem::take(&mut self.last_batch);
+            if !bytes.is_empty() {
+                let chunks = vec![bytes];
+                kinds.push(FileOpKind::Write { offset, chunks });
+            }
+            kinds.push(FileOpKind::Sync);
+            self.submit_chain(number, kinds, true);
+
+            // Create a blank end mark, so that the next stop does not change the names and lengths
+            // recorded in a checkpoint. The log works without it, so these operations may fail.
+            if !self.has_end_mark_file {
+                let chunks = vec![Bytes::from_static(&[0; HEAD_BYTES as usize])];
+                let kinds = vec![FileOpKind::Create, FileOpKind::Write { offset: 0, chunks }];
+                self.submit_chain(FileNumber::END_MARK, kinds, false);
+            }
         }
+
+        // Sync the directory. Otherwise a removed file could reappear, and contradict what is
+        // written from now on.
+        self.submit(FileNumber(0), FileOpKind::SyncDirectory);
+    }
+
+    /// Appends a segment to the log, which is created along with its first segment.
+    fn push_segment(&mut self, base: Sequence, file: SegmentFile) -> &mut Log {
+        match &mut self.log {
+            Some(log) => log
+                .messages
+                .segments
+                .push_back(Segment::new(base, Some(file))),
+            None => self.log = Some(self.new_log(base, Some(file))),
+        }
+        self.expect_log()
+    }
+
+    fn expect_log(&mut self) -> &mut Log {
+        self.log.as_mut().expect("the log has a segment")
     }
 
     /// Creates a log with one segment, in `file` or in a new file.
@@ -485,9 +543,9 @@ impl LogOpener {
         let mut files = Files::new(Arc::clone(&self.directory), self.seed);
         let newest = self.end_mark.and_then(|mark| mark.previous);
         let after_newest = newest.map_or(0, |newest| newest.number.0.saturating_add(1));
-        files
-            .names
-            .set_next_number(self.next_number.max(after_newest));
+        let next_number = self.next_number.max(after_newest);
+        files.names.set_next_number(next_number);
+
         let file = file.unwrap_or_else(|| files.names.next_file());
         let segment = Segment::new(base, Some(file));
         Log::new(segment, self.seed, Some(Box::new(files)))

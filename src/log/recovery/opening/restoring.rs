@@ -7,17 +7,17 @@
 //! Invariant: an opening that uses a checkpoint reports no damage. Any mismatch with the
 //! checkpoint, or any damage after it, makes it start over and read all segments.
 
-use super::{LogOpener, OpenStep, Phase};
+use super::{LogOpener, OpenStep, PendingSegment, Phase, SegmentStart};
 use crate::files::checkpointing::OwnerState;
 use crate::files::states::StateLocations;
 use crate::format::body::{BodyReadError, BodyReader, CHECKPOINT_BYTES_MAX, next_field};
 use crate::format::checkpoint::Checkpoint;
-use crate::format::file_op::{FileNumber, FileOpKind, FileResult};
+use crate::format::file_op::{FileNumber, FileOpKind, FilePosition, FileResult};
 use crate::format::head::HEAD_BYTES;
 use crate::format::manifest::Manifest;
 use crate::format::record::{self, COMMIT_BYTES, Salt, sequence_at, u32_at};
 use crate::messages::saving::NameDecoder;
-use crate::messages::segment::{Segment, SegmentFile};
+use crate::messages::segment::SegmentFile;
 use crate::report::DamageReport;
 use crate::states::CONFIG_STATE;
 use bytes::Bytes;
@@ -61,14 +61,15 @@ const SLICE_BYTES: usize = 64 << 10;
 impl LogOpener {
     /// Starts reading the checkpoint. Without one, continues with the first segment.
     pub(super) fn read_checkpoint(&mut self) -> OpenStep {
-        let may_use = self.may_use_checkpoint && self.report == DamageReport::default();
-        let file = self.listed_files.last().filter(|(number, bytes)| {
-            may_use && *number == FileNumber::CHECKPOINT && *bytes <= CHECKPOINT_BYTES_MAX
-        });
-        match file.and_then(|(_, bytes)| u32::try_from(*bytes).ok()) {
-            Some(bytes) => self.read_checkpoint_head(BodyReader::new(bytes), Vec::new()),
-            None => self.read_next(),
+        if self.may_use_checkpoint
+            && self.report == DamageReport::default()
+            && let Some(&(FileNumber::CHECKPOINT, bytes @ ..=CHECKPOINT_BYTES_MAX)) =
+                self.listed_files.last()
+            && let Ok(bytes) = u32::try_from(bytes)
+        {
+            return self.read_checkpoint_head(BodyReader::new(bytes), Vec::new());
         }
+        self.read_next()
     }
 
     pub(super) fn read_checkpoint_head(
@@ -83,6 +84,7 @@ impl LogOpener {
         if let Some(error) = results.into_iter().find_map(Result::err) {
             return OpenStep::Failed(error);
         }
+
         match body.read_head(self.directory.number) {
             Ok(head) if head.is_large && !body.is_at_end() => {
                 self.checkpoint_bytes = Some(body.file_bytes().into());
@@ -103,11 +105,7 @@ impl LogOpener {
             }
             Err(BodyReadError::Invalid) => return self.read_next(),
             Err(BodyReadError::NeedsRead { offset, bytes }) => {
-                self.submit(
-                    FileNumber::CHECKPOINT,
-                    FileOpKind::Read { offset, bytes },
-                    false,
-                );
+                self.read(FileNumber::CHECKPOINT, offset, bytes);
                 self.phase = Phase::Checkpoint(body);
             }
         }
@@ -122,41 +120,33 @@ impl LogOpener {
     ) -> OpenStep {
         let read = results.pop().map(Result::unwrap_or_default);
         if std::mem::take(&mut restore.awaits_postings) {
-            let messages = &mut self
-                .log
-                .as_mut()
-                .expect("postings are only read for a segment of the log")
-                .messages;
-            if messages
-                .restore_postings(&read.unwrap_or_default())
-                .is_none()
-            {
+            let postings = read.unwrap_or_default();
+            let messages = &mut self.expect_log().messages;
+            if messages.restore_postings(&postings).is_none() {
                 return self.restart_without_checkpoint();
             }
         } else if let Some(read) = read {
             restore.body.feed(read);
         }
+
         let mut used_bytes = 0;
         while used_bytes < SLICE_BYTES {
             let part = match restore.body.next_part() {
                 Ok(part) => part,
                 Err(BodyReadError::Invalid) => return self.restart_without_checkpoint(),
                 Err(BodyReadError::NeedsRead { offset, bytes }) => {
-                    self.submit(
-                        FileNumber::CHECKPOINT,
-                        FileOpKind::Read { offset, bytes },
-                        false,
-                    );
+                    self.read(FileNumber::CHECKPOINT, offset, bytes);
                     break;
                 }
             };
             used_bytes += part.len() + 1;
-            // A part that starts with an empty field holds names of cold subjects.
-            if !restore.segments.is_empty() && next_field(&mut &part[..]) == Some(&[]) {
-                restore.cold_names.push(part);
-                continue;
-            }
+
             if !restore.segments.is_empty() {
+                // A part that starts with an empty field holds names of cold subjects.
+                if next_field(&mut &part[..]) == Some(&[]) {
+                    restore.cold_names.push(part);
+                    continue;
+                }
                 match self.restore_segment(&mut restore, &part) {
                     Some(SegmentSource::Checkpoint) => continue,
                     Some(SegmentSource::Postings) => {
@@ -170,6 +160,7 @@ impl LogOpener {
                     None => return self.restart_without_checkpoint(),
                 }
             }
+
             // An empty part ends the owner's state, so the current part is the last one.
             if restore.parts.len() > PARTS_BEFORE_OWNER_STATE
                 && restore.parts.back().is_some_and(Bytes::is_empty)
@@ -182,10 +173,13 @@ impl LogOpener {
             }
             restore.parts.push_back(part);
         }
+
         self.phase = Phase::Restoring(restore);
         OpenStep::More
     }
 
+    /// Restores the checkpoint's next segment from its `part`. `None` if the files do not match the
+    /// checkpoint.
     fn restore_segment(
         &mut self,
         restore: &mut CheckpointRestore,
@@ -196,11 +190,14 @@ impl LogOpener {
         let is_last = restore.segments.is_empty();
         let field = next_field(&mut part)?;
         let messages = part;
+
+        // Skip a segment that has been removed since.
         let file = self.pending_segments.front_mut()?;
         if file.number > number && !is_last {
             skip_messages(&mut restore.names, messages)?;
             return Some(SegmentSource::Checkpoint);
         }
+
         let header = file.header?;
         let salt = Salt(u32_at(field, 8)?);
         let next = self.log.as_ref().map_or(1, |log| log.messages.next);
@@ -216,41 +213,25 @@ impl LogOpener {
             restore.compacted_files.push(number);
             return Some(SegmentSource::Compacted);
         }
-        let length_matches = if is_last {
-            !header.is_compacted
-                && file
-                    .known_length
-                    .is_none_or(|known_length| known_length >= length)
-        } else {
-            file.known_length.unwrap_or(file.bytes) == length
-        };
-        if !length_matches
-            || !(HEAD_BYTES + record::length(COMMIT_BYTES)..=file.bytes).contains(&length)
-        {
-            return None;
-        }
-        let mut restored = SegmentFile::new(number, salt);
-        restored.has_leftovers = file
-            .known_length
-            .is_some_and(|known_length| known_length < file.bytes);
-        restored.other_bytes = u32_at(field, 12).filter(|bytes| *bytes <= length)?;
-        let removed_in = field.get(16..)?.as_chunks::<4>().0.iter();
-        restored.removed_in = removed_in
-            .map(|file| u32_at(file, 0).map(FileNumber))
-            .collect::<Option<_>>()?;
+
+        let restored = restore_file(file, field, length, is_last)?;
         if is_last {
-            (file.checkpoint_end, restore.names) = (Some(length), NameDecoder::default());
+            // The file stays pending, for the batches after the checkpoint. The open segment's part
+            // carries its own names.
+            file.checkpoint_end = Some(length);
+            restore.names = NameDecoder::default();
         } else {
             self.pending_segments.pop_front();
         }
-        match &mut self.log {
-            Some(log) => log
-                .messages
-                .segments
-                .push_back(Segment::new(base, Some(restored))),
-            None => self.log = Some(self.new_log(base, Some(restored))),
-        }
-        let log = self.log.as_mut()?;
+
+        self.segment_starts.push(SegmentStart {
+            file: number,
+            next: base,
+        });
+        self.last_written = number;
+        self.is_compacted = false;
+        let log = self.push_segment(base, restored);
+
         if !restore.cold_names.is_empty() && log.messages.cold.number_bound() > 0 {
             return None;
         }
@@ -263,18 +244,16 @@ impl LogOpener {
             log.messages
                 .restore_messages(messages, &mut restore.names)?;
         }
-        let segment = log.messages.segments.back_mut()?;
+
+        let segment = log.messages.segments.open_mut();
         segment.set_durable_end(length);
-        self.segment_starts.push((number, base));
-        self.last_written = number;
-        self.is_compacted = false;
-        let Some(index_file) = segment.index_file.as_ref().filter(|_| segment.is_cold()) else {
-            return Some(SegmentSource::Checkpoint);
+        let range = match &segment.index_file {
+            Some(index_file) if segment.is_cold() => index_file.range_of_all_postings(),
+            _ => return Some(SegmentSource::Checkpoint),
         };
-        let range = index_file.range_of_all_postings();
         let offset = range.start;
         let bytes = range.end - range.start;
-        self.submit(number, FileOpKind::ReadIndex { offset, bytes }, false);
+        self.submit(number, FileOpKind::ReadIndex { offset, bytes });
         Some(SegmentSource::Postings)
     }
 
@@ -289,10 +268,14 @@ impl LogOpener {
         let state = &restore.head.state;
         let locations = restore.parts.pop_front()?;
         let manifest = restore.parts.pop_front()?;
-        let next = Some(state.last + 1).filter(|next| *next >= log.messages.next)?;
+        let next = state.last + 1;
+        if next < log.messages.next {
+            return None;
+        }
         log.messages.next = next;
         log.messages.last_time = state.last_time;
         log.messages.cold.free_reserved();
+
         let files = log.files.as_mut()?;
         let is_unchanged = |file: FileNumber| {
             log.messages.segments.index_of_file(file).is_some()
@@ -306,11 +289,20 @@ impl LogOpener {
         files.states = states;
         let parts = restore.parts;
         files.checkpoints.owner_state = Some(OwnerState { next, parts });
+
         if let Some(file) = u32_at(&manifest, 0) {
-            let manifest = Manifest::from_bytes(FileNumber(file), manifest.get(4..)?)?;
-            self.manifest = Some((manifest, (file, HEAD_BYTES)));
+            let file = FileNumber(file);
+            self.manifest = Some(Manifest::from_bytes(file, manifest.get(4..)?)?);
+            self.manifest_position = FilePosition {
+                file,
+                offset: HEAD_BYTES,
+            };
         }
-        self.restored_end = (FileNumber(u32_at(last_part, 0)?), u32_at(last_part, 4)?);
+
+        self.restored_end = FilePosition {
+            file: FileNumber(u32_at(last_part, 0)?),
+            offset: u32_at(last_part, 4)?,
+        };
         self.states = restore.head.states();
         self.restored_config = self.states.get(CONFIG_STATE).cloned();
         self.first_alive = state.first;
@@ -330,6 +322,7 @@ impl LogOpener {
         } else {
             LogOpener::from_directory(directory, self.seed)
         };
+
         let is_durable = self.is_durable && is_unchanged;
         *self = LogOpener {
             first_seq: self.first_seq,
@@ -339,6 +332,34 @@ impl LogOpener {
         };
         OpenStep::More
     }
+}
+
+/// Restores the state of `file` from its `field` in the checkpoint, which records the length
+/// `length`. `None` if the file does not match.
+fn restore_file(
+    file: &PendingSegment,
+    field: &[u8],
+    length: u32,
+    is_last: bool,
+) -> Option<SegmentFile> {
+    // Only the checkpoint's last segment may have grown since.
+    let header = file.header?;
+    let length_matches = if is_last {
+        !header.is_compacted && file.known_length.is_none_or(|known| known >= length)
+    } else {
+        file.known_length.unwrap_or(file.bytes) == length
+    };
+    let length_min = HEAD_BYTES + record::length(COMMIT_BYTES);
+    if !length_matches || !(length_min..=file.bytes).contains(&length) {
+        return None;
+    }
+
+    let mut restored = file.to_segment_file(header.salt);
+    restored.other_bytes = u32_at(field, 12).filter(|bytes| *bytes <= length)?;
+    let (removed_in, _) = field.get(16..)?.as_chunks();
+    let numbers = removed_in.iter().copied().map(u32::from_le_bytes);
+    restored.removed_in = numbers.map(FileNumber).collect();
+    Some(restored)
 }
 
 /// Skips a segment's messages, but reads its subject names, which later segments may use.
