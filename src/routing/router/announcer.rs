@@ -28,8 +28,8 @@ const UNKNOWN_WEIGHT: u32 = u32::MAX;
 /// Interest changes that have not been sent to the links yet.
 #[derive(Debug, Default)]
 pub(super) struct Announcer {
-    /// Pending changes to local subscriptions, each with whether no such subscription remains.
-    pending: Vec<(Change, bool)>,
+    /// Pending changes to local subscriptions.
+    pending: Vec<LocalChange>,
     /// Deferred withdrawals of interest removed on another shard, with the weight last sent to the
     /// links.
     deferred_withdrawals: BTreeMap<Change, u32>,
@@ -38,6 +38,14 @@ pub(super) struct Announcer {
     /// Whether the initial subscription list may have given some link a weight that differs from
     /// the one recorded in `deferred_withdrawals`.
     has_sent_list: bool,
+}
+
+/// A change to this shard's subscriptions.
+#[derive(Debug)]
+struct LocalChange {
+    change: Change,
+    /// Whether no such subscription remains on this shard.
+    has_ended: bool,
 }
 
 /// The account, pattern and queue group whose subscriptions changed on one shard.
@@ -49,11 +57,11 @@ struct Change {
 }
 
 impl Change {
-    fn from_update(update: &InterestUpdate<'_>) -> Change {
+    fn new(entry: AnnouncedPattern<'_>) -> Change {
         Change {
-            account: update.layer.account(),
-            pattern: update.pattern.into(),
-            queue: update.queue.into(),
+            account: entry.account,
+            pattern: entry.pattern.into(),
+            queue: entry.queue.into(),
         }
     }
 
@@ -104,11 +112,9 @@ impl Links {
     }
 
     pub(super) fn is_withdrawal_deferred(&self, entry: AnnouncedPattern<'_>) -> bool {
-        self.announcer.deferred_withdrawals.contains_key(&Change {
-            account: entry.account,
-            pattern: entry.pattern.into(),
-            queue: entry.queue.into(),
-        })
+        self.announcer
+            .deferred_withdrawals
+            .contains_key(&Change::new(entry))
     }
 
     /// The interest whose withdrawal has not been sent to the links yet.
@@ -125,9 +131,10 @@ impl Links {
         // Links need to know only whether a pattern has plain subscriptions. Counts above 1 matter
         // only to other shards.
         if self.are_affected_by(update) && (update.weight <= 1 || !update.queue.is_empty()) {
-            self.announcer
-                .pending
-                .push((Change::from_update(update), update.weight == 0));
+            self.announcer.pending.push(LocalChange {
+                change: Change::new(entry_of(update)),
+                has_ended: update.weight == 0,
+            });
         }
     }
 
@@ -136,12 +143,12 @@ impl Links {
         if self.announcer.deferred_withdrawals.is_empty() {
             self.announcer.has_sent_list = !self.announcer.syncing_links.is_empty();
         }
+
         let sent_weight = self.announcer.deferred_withdrawals.remove(change)?;
-        Some(if self.announcer.has_sent_list {
-            UNKNOWN_WEIGHT
-        } else {
-            sent_weight
-        })
+        if self.announcer.has_sent_list {
+            return Some(UNKNOWN_WEIGHT);
+        }
+        Some(sent_weight)
     }
 
     #[inline]
@@ -160,15 +167,13 @@ pub fn send_next_interest(
     old_policy: Option<&LinkPolicy>,
     mut is_skipped: impl FnMut(AnnouncedPattern<'_>) -> bool,
 ) -> bool {
-    let Router {
-        interest,
-        links,
-        outboxes,
-        ..
-    } = router;
+    let interest = &mut router.interest;
+    let links = &mut router.links;
+    let outboxes = &mut router.outboxes;
     let Some(link) = links.get(slot) else {
         return false;
     };
+
     let mut steps = cost::OPERATION;
     let has_more = interest.walk_announced(cursor, |entry, weight| {
         steps += cost::LOOKUP + entry.pattern.len() / cost::COPIED_BYTES_PER_STEP;
@@ -176,19 +181,18 @@ pub fn send_next_interest(
             if !is_skipped(entry) {
                 link.send_interest(entry, b"", weight, interest.accounts(), outboxes);
             }
-        } else if old_policy
-            .is_some_and(|old_policy| old_policy.imports(entry.account, entry.pattern))
-        {
+        } else if old_policy.is_some_and(|old| old.imports(entry.account, entry.pattern)) {
             link.send_interest(entry, b"", 0, interest.accounts(), outboxes);
         }
     });
     interest.budget.charge(steps);
+
     links.announcer.has_sent_list = true;
     if has_more {
-        links.announcer.syncing_links.insert(slot)
+        links.announcer.syncing_links.insert(slot);
     } else {
-        links.announcer.syncing_links.remove(&slot)
-    };
+        links.announcer.end_list(slot);
+    }
     has_more
 }
 
@@ -204,8 +208,8 @@ pub fn send_deferred_withdrawal(router: &mut Router) {
 /// Sends the links the changes queued by [`Links::queue_update`].
 #[inline]
 pub(super) fn flush_interest_to_links(router: &mut Router) {
-    while let Some((change, has_ended)) = router.links.announcer.pending.pop() {
-        propagate_local_change(router, &change, has_ended);
+    while let Some(local) = router.links.announcer.pending.pop() {
+        propagate_local_change(router, &local.change, local.has_ended);
     }
 }
 
@@ -215,6 +219,7 @@ fn propagate_local_change(router: &mut Router, change: &Change, has_ended: bool)
     router.links.moving.record_client_change(entry);
     let total_weight = router.interest.announced_weight(entry);
     router.interest.budget.charge(cost::SUBSCRIPTION);
+
     let weight = to_link_weight(entry, total_weight);
     let should_send = match router.links.take_deferred_withdrawal(change) {
         Some(sent_weight) => sent_weight != weight,
@@ -222,6 +227,7 @@ fn propagate_local_change(router: &mut Router, change: &Change, has_ended: bool)
         // changes the links' state.
         None => !entry.queue.is_empty() || total_weight == u32::from(!has_ended),
     };
+
     if should_send {
         send_interest_to_links(router, entry, weight);
     }
@@ -231,13 +237,8 @@ fn propagate_local_change(router: &mut Router, change: &Change, has_ended: bool)
 /// affected.
 #[inline]
 pub(super) fn weight_before(router: &mut Router, update: &InterestUpdate<'_>) -> Option<u32> {
-    let entry = AnnouncedPattern {
-        account: update.layer.account(),
-        pattern: update.pattern,
-        queue: update.queue,
-    };
     let affects_links = router.links.are_affected_by(update);
-    affects_links.then(|| weight_on_links(router, entry))
+    affects_links.then(|| weight_on_links(router, entry_of(update)))
 }
 
 /// Propagates another shard's announcement to the links. `old_weight` is from [`weight_before`].
@@ -247,27 +248,27 @@ pub(super) fn propagate_peer_change(
     update: &InterestUpdate<'_>,
     old_weight: u32,
 ) {
-    let change = Change::from_update(update);
+    let change = Change::new(entry_of(update));
     router.links.moving.record_client_change(change.entry());
     let weight = weight_on_links(router, change.entry());
     let sent_weight = router
         .links
         .take_deferred_withdrawal(&change)
         .unwrap_or(old_weight);
+
     if sent_weight == weight {
         return;
     }
     if update.weight > 0 {
         return send_interest_to_links(router, change.entry(), weight);
     }
+
+    // The subscriber may be migrating, so defer the withdrawal to the end of the drain.
     if router.links.announcer.deferred_withdrawals.len() >= DEFERRED_WITHDRAWALS_MAX {
         send_deferred_withdrawal(router);
     }
-    router
-        .links
-        .announcer
-        .deferred_withdrawals
-        .insert(change, sent_weight);
+    let deferred = &mut router.links.announcer.deferred_withdrawals;
+    deferred.insert(change, sent_weight);
 }
 
 #[inline(never)]
@@ -282,27 +283,32 @@ pub(super) fn send_interest_to_links(
     entry: AnnouncedPattern<'_>,
     weight: u32,
 ) {
-    let Router {
-        interest,
-        links,
-        outboxes,
-        ..
-    } = router;
-    for link in links
-        .routes()
-        .filter(|link| link.policy.imports(entry.account, entry.pattern))
-    {
-        link.send_interest(entry, b"", weight, interest.accounts(), outboxes);
+    let accounts = router.interest.accounts();
+    for link in router.links.routes() {
+        if link.policy.imports(entry.account, entry.pattern) {
+            link.send_interest(entry, b"", weight, accounts, &mut router.outboxes);
+        }
     }
     let cost_per_link = cost::OPERATION + entry.pattern.len() / cost::COPIED_BYTES_PER_STEP;
-    interest.budget.charge(cost_per_link * links.routes.len());
+    router.charge(cost_per_link * router.links.routes.len());
+
     if router.links.has_interest_tables() {
         interest_updates::relay_client_entry(router, entry, weight);
     }
 }
 
-/// Converts an [`Interest::announced_weight`] to the weight sent on links, where any number of plain
-/// subscriptions is 1.
+/// The account, pattern and queue group of an update.
+#[inline]
+pub(super) fn entry_of<'a>(update: &InterestUpdate<'a>) -> AnnouncedPattern<'a> {
+    AnnouncedPattern {
+        account: update.layer.account(),
+        pattern: update.pattern,
+        queue: update.queue,
+    }
+}
+
+/// Converts an [`Interest::announced_weight`] to the weight sent on links, where any number of
+/// plain subscriptions is 1.
 ///
 /// [`Interest::announced_weight`]: crate::interest::Interest::announced_weight
 fn to_link_weight(entry: AnnouncedPattern<'_>, weight: u32) -> u32 {

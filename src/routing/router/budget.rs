@@ -11,6 +11,22 @@ use crate::interest::{Answer, Fanout, Recipients};
 use trunkline_base::budget::{Budget, cost};
 use trunkline_protocols::protocol::message::UniformBatch;
 
+/// How far the routing of a uniform batch got.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RouteCounts {
+    /// The number of messages that had a recipient.
+    pub(super) reached: usize,
+    /// The number of messages that the budget allowed. At least one.
+    pub(super) processed: usize,
+}
+
+impl RouteCounts {
+    #[inline(always)]
+    pub(super) fn new(reached: usize, processed: usize) -> RouteCounts {
+        RouteCounts { reached, processed }
+    }
+}
+
 impl Router {
     pub fn set_budget(&mut self, budget: Budget) {
         self.interest.budget = budget;
@@ -49,15 +65,15 @@ impl Router {
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Delivers to all recipients, as far as the budget allows. Returns the number of messages that
-    /// had a recipient, and the number processed, which is at least one.
+    /// Delivers to all recipients, as far as the budget allows.
     #[inline(never)]
     pub(super) fn route(
         &mut self,
         envelope: &Envelope<'_>,
         answer: &Answer,
         budget: &mut Budget,
-    ) -> (usize, usize) {
+    ) -> RouteCounts {
+        // If a queue group is the only recipient, a batch can be divided among its members.
         if let Recipients::Many(fanout) = answer.recipients()
             && let Some(group) = fanout.sole_group()
             && !envelope.may_be_rejected(group)
@@ -67,18 +83,16 @@ impl<W: Watch> Delivering<'_, W> {
             if envelope.uniform.count == 1 {
                 budget.charge(cost_per_message);
                 let reached = self.deliver_to_random_member(envelope, fanout, group, group.weight);
-                return (usize::from(reached), 1);
+                return RouteCounts::new(usize::from(reached), 1);
             }
+
             let affordable = &affordable_prefix(envelope.uniform, cost_per_message, budget);
-            let envelope = Envelope {
-                uniform: affordable,
-                ..*envelope
-            };
+            let envelope = envelope.with_batch(affordable);
             let reached = self.distribute_to_members(&envelope, fanout, group, group.weight);
-            return (reached, affordable.count);
+            return RouteCounts::new(reached, affordable.count);
         }
-        let deliver = Delivering::deliver_to_all;
-        self.route_by(envelope, answer, budget, Fanout::cost, deliver)
+
+        self.route_by(envelope, answer, budget, Fanout::cost, Self::deliver_to_all)
     }
 
     /// The worst-case cost of finding a queue member that accepts a message. Any member may decline
@@ -86,8 +100,9 @@ impl<W: Watch> Delivering<'_, W> {
     /// it is denied the subject.
     #[inline]
     pub(super) fn member_retry_cost(&self, fanout: &Fanout) -> usize {
-        let may_reject = || self.no_echo.is_some() || self.subscribers.has_denied_subjects();
-        if fanout.unlisted_members > 0 && may_reject() {
+        if fanout.unlisted_members > 0
+            && (self.no_echo.is_some() || self.subscribers.has_denied_subjects())
+        {
             fanout.unlisted_members as usize * cost::DELIVERY
         } else {
             0
@@ -101,11 +116,13 @@ impl<W: Watch> Delivering<'_, W> {
         envelope: &Envelope<'_>,
         answer: &Answer,
         budget: &mut Budget,
-    ) -> (usize, usize) {
+    ) -> RouteCounts {
         let deliver = Delivering::deliver_local;
         self.route_by(envelope, answer, budget, Fanout::local_cost, deliver)
     }
 
+    /// Passes as many messages to `deliver` as the budget allows, at `fanout_cost` steps each.
+    /// `deliver` returns whether its messages had a recipient.
     #[inline(always)]
     pub(super) fn route_by(
         &mut self,
@@ -114,15 +131,17 @@ impl<W: Watch> Delivering<'_, W> {
         budget: &mut Budget,
         fanout_cost: impl Fn(&Fanout, usize) -> usize,
         deliver: impl Fn(&mut Self, &Envelope<'_>, &Answer) -> bool,
-    ) -> (usize, usize) {
+    ) -> RouteCounts {
         let batch = envelope.uniform;
         let tail_len = batch.first.tail.len();
         if batch.count == 1 {
             if let Recipients::Many(fanout) = answer.recipients() {
                 budget.charge(fanout_cost(fanout, tail_len) + self.member_retry_cost(fanout));
             }
-            return (usize::from(deliver(self, envelope, answer)), 1);
+            return RouteCounts::new(usize::from(deliver(self, envelope, answer)), 1);
         }
+
+        // Deliver the affordable messages at once, if all recipients accept that.
         let cost_per_message = match answer.recipients() {
             Recipients::Many(fanout) => {
                 fanout_cost(fanout, tail_len) + self.member_retry_cost(fanout)
@@ -133,34 +152,25 @@ impl<W: Watch> Delivering<'_, W> {
         let count = budget.affordable_count(batch.count, cost_per_message);
         if self.accepts_whole_batch(&batch.take(count), answer) {
             let affordable = &affordable_prefix(batch, cost_per_message, budget);
-            let reached = deliver(
-                self,
-                &Envelope {
-                    uniform: affordable,
-                    ..*envelope
-                },
-                answer,
-            );
-            return (usize::from(reached) * count, count);
+            let reached = deliver(self, &envelope.with_batch(affordable), answer);
+            return RouteCounts::new(usize::from(reached) * count, count);
         }
-        let mut reached = 0;
-        let mut done = 0;
+
+        // Otherwise deliver them one by one.
+        let mut counts = RouteCounts::new(0, 0);
         for single in batch.iter_single() {
             if let Recipients::Many(fanout) = answer.recipients() {
                 budget.charge(fanout_cost(fanout, tail_len) + self.member_retry_cost(fanout));
             }
-            let envelope = Envelope {
-                uniform: &single,
-                ..*envelope
-            };
-            reached += usize::from(deliver(self, &envelope, answer));
-            done += 1;
+            counts.reached += usize::from(deliver(self, &envelope.with_batch(&single), answer));
+            counts.processed += 1;
+
             budget.charge(cost::OPERATION);
             if budget.is_spent() {
                 break;
             }
         }
-        (reached, done)
+        counts
     }
 }
 
@@ -177,6 +187,7 @@ pub(super) fn affordable_prefix<'r>(
     if count == batch.count {
         return *batch;
     }
+
     budget.exhaust();
     batch.take(count)
 }

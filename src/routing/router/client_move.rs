@@ -42,6 +42,7 @@ pub(super) fn has_migrating_recipient(answer: &Answer, outboxes: &Outboxes) -> b
         GateVerdict::NewShard(shard) => answer.shards().contains(shard),
         GateVerdict::Admit | GateVerdict::Closing => false,
     };
+
     match answer.recipients() {
         Recipients::None | Recipients::Shards(_) => false,
         Recipients::One { slot, .. } => is_on_other_shard(*slot),

@@ -29,7 +29,7 @@ use trunkline_base::limits::{BATCH_BYTES, SHARED_TAIL_BYTES};
 use trunkline_base::rng::Rng;
 use trunkline_base::subject::user_inbox;
 use trunkline_protocols::protocol::dialect::{Dialect, client};
-use trunkline_protocols::protocol::message::UniformBatch;
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::mqtt::window::PushOutcome;
 use trunkline_protocols::protocol::route::delivery;
 
@@ -42,11 +42,24 @@ pub struct Envelope<'a> {
     pub routing: Routing,
 }
 
-impl Envelope<'_> {
+impl<'a> Envelope<'a> {
     /// Whether the messages came from another server, so that no link is among their recipients.
     #[inline]
     pub(super) fn is_routed(&self) -> bool {
         self.routing.scope.audience() == Audience::ROUTED
+    }
+
+    /// The same envelope around `uniform`, whose tails must be among this envelope's.
+    #[inline(always)]
+    pub(super) fn with_batch(self, uniform: &'a UniformBatch<'a>) -> Envelope<'a> {
+        Envelope { uniform, ..self }
+    }
+
+    /// The same routing for messages that were encoded again, and so are not in the shared buffer.
+    #[inline(always)]
+    pub(super) fn with_rewritten(mut self, uniform: &'a UniformBatch<'a>) -> Envelope<'a> {
+        self.shared = None;
+        self.with_batch(uniform)
     }
 }
 
@@ -97,13 +110,21 @@ enum Picked {
     None,
 }
 
+/// The shard or link that was picked for a queue group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Pick<T> {
+    pub(super) to: T,
+    /// An index into [`Fanout::groups`].
+    pub(super) group: usize,
+}
+
 /// Buffers that are reused for each message, to avoid allocation.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
-    /// The shards picked for queue groups, each with the group's index.
-    shard_picks: Vec<(ShardId, usize)>,
-    /// The local links picked for queue groups, each with the group's index.
-    pub(super) link_picks: Vec<(Slot, usize)>,
+    /// The other shards picked for queue groups.
+    shard_picks: Vec<Pick<ShardId>>,
+    /// The local links picked for queue groups.
+    pub(super) link_picks: Vec<Pick<Slot>>,
     /// Each other shard's number of eligible members for one message.
     pub(super) weights: Vec<(ShardId, u32)>,
     /// The queue groups in which no member accepted a message from another server.
@@ -126,6 +147,13 @@ pub(super) struct Scratch {
     encoded: Vec<u8>,
 }
 
+impl<T> Pick<T> {
+    #[inline]
+    pub(super) fn new(to: T, group: usize) -> Pick<T> {
+        Pick { to, group }
+    }
+}
+
 impl<W: Watch> Delivering<'_, W> {
     /// Delivers to all recipients, here and on other shards. Returns whether there was one.
     pub(super) fn deliver_to_all(&mut self, envelope: &Envelope<'_>, answer: &Answer) -> bool {
@@ -145,6 +173,7 @@ impl<W: Watch> Delivering<'_, W> {
             shared: envelope.shared.or(shared.as_ref()),
             ..*envelope
         };
+
         let reached = self.deliver_local(&envelope, answer);
         match answer.recipients() {
             Recipients::None | Recipients::One { .. } => reached,
@@ -202,14 +231,20 @@ impl<W: Watch> Delivering<'_, W> {
                 encoded.clear();
                 envelope.uniform.write_with_head(head, &mut encoded);
             }
+
             let rendered = has_shared_head.then_some(&encoded[..]);
             for target in same_head {
-                let slot = target.slot;
-                let id = target.subscription;
                 let head = fanout.head(target);
-                reached |= self.deliver_uniform(envelope, slot, id, head, rendered);
+                reached |= self.deliver_uniform(
+                    envelope,
+                    target.slot,
+                    target.subscription,
+                    head,
+                    rendered,
+                );
             }
         }
+
         // With long heads, the buffer can grow to many times the size of the batch.
         if encoded.capacity() <= BATCH_BYTES * 2 {
             self.scratch.encoded = encoded;
@@ -296,18 +331,17 @@ impl<W: Watch> Delivering<'_, W> {
         id: SubscriptionId,
         head: &[u8],
     ) -> bool {
-        let sees_shown = |_: &&[u8]| {
-            self.outboxes.dialect(slot) != Dialect::Internal
-                || client::split_head(head)
-                    .1
-                    .starts_with(SINK_SEES_SHOWN.as_bytes())
-        };
-        let Some(shown_subject) = self.watch.shown_subject().filter(sees_shown) else {
-            if self.delivery_counts.is_user_inbox(id) {
-                return self.deliver_to_user_inbox(envelope, slot, id, head);
+        let shown_subject = match self.watch.shown_subject() {
+            Some(subject) if self.sees_shown_subject(slot, head) => subject,
+            _ => {
+                if self.delivery_counts.is_user_inbox(id) {
+                    return self.deliver_to_user_inbox(envelope, slot, id, head);
+                }
+                return self.deliver_with_head(envelope, slot, id, head);
             }
-            return self.deliver_with_head(envelope, slot, id, head);
         };
+
+        // Permissions apply to the subject that the subscriber sees.
         if self.subscribers.has_denied_subjects()
             && self.subscribers.is_shown_denied(id, shown_subject)
         {
@@ -319,15 +353,19 @@ impl<W: Watch> Delivering<'_, W> {
             });
             return false;
         }
-        if (self.subscribers).is_outside_grants(id, shown_subject, envelope.uniform.first.reply()) {
+        let message = &envelope.uniform.first;
+        if self
+            .subscribers
+            .is_outside_grants(id, shown_subject, message.reply())
+        {
             self.scratch.has_withheld = true;
             return false;
         }
+
         let mut head = std::mem::take(&mut self.scratch.shown_head);
         self.subscribers
             .write_shown_head(id, shown_subject, &mut head);
         let accepted = self.deliver_with_head(envelope, slot, id, &head);
-        let message = &envelope.uniform.first;
         if accepted && delivery::is_tracked(message.headers(), message.reply()) {
             self.scratch.tracked.push(DeliveredRequest {
                 slot,
@@ -335,8 +373,19 @@ impl<W: Watch> Delivering<'_, W> {
                 kind: DeliveryKind::Tracked,
             });
         }
+
         self.scratch.shown_head = head;
         accepted
+    }
+
+    /// Whether a subscription receives a message's shown subject. A sink must ask for that.
+    #[inline(always)]
+    fn sees_shown_subject(&self, slot: Slot, head: &[u8]) -> bool {
+        if self.outboxes.dialect(slot) != Dialect::Internal {
+            return true;
+        }
+        let (_, sid) = client::split_head(head);
+        sid.starts_with(SINK_SEES_SHOWN.as_bytes())
     }
 
     /// Delivers to the inbox of a user with grants, under the subject that its client knows. The
@@ -351,20 +400,15 @@ impl<W: Watch> Delivering<'_, W> {
         id: SubscriptionId,
         head: &[u8],
     ) -> bool {
-        let message = &envelope.uniform.first;
         let (subject, sid) = client::split_head(head);
-        let is_status = || {
-            let has_status = |status: &&[u8; 12]| message.headers().starts_with(*status);
-            message.payload().is_empty()
-                && [b"NATS/1.0 100", b"NATS/1.0 409"].iter().any(has_status)
-        };
         let client_subject = if !self.subscribers.is_alias(id) {
             user_inbox::unqualified(subject)
-        } else if is_status() {
+        } else if is_consumer_status(&envelope.uniform.first) {
             None
         } else {
             return false;
         };
+
         let mut head = std::mem::take(&mut self.scratch.shown_head);
         head.clear();
         client::write_head(client_subject.as_deref().unwrap_or(subject), sid, &mut head);
@@ -390,6 +434,8 @@ impl<W: Watch> Delivering<'_, W> {
                 .on_delivery(slot, id, Some(MissReason::Exhausted));
             return false;
         }
+
+        // A traced message may be trace-only. Then only streams receive it, to report on it.
         if self.watch.is_traced() && self.outboxes.is_sink(slot) {
             return self.deliver_traced_to_sink(envelope, slot, id, head);
         }
@@ -397,6 +443,7 @@ impl<W: Watch> Delivering<'_, W> {
             self.watch.on_delivery(slot, id, None);
             return true;
         }
+
         let message = &envelope.uniform.first;
         let size = message.size();
         let delivered = if self.outboxes.dialect(slot).keeps_tail(message) {
@@ -409,6 +456,8 @@ impl<W: Watch> Delivering<'_, W> {
         if delivered == Delivered::Rejected {
             return self.handle_undelivered(envelope, slot, id, head);
         }
+
+        // Record the delivery.
         self.watch.on_delivery(slot, id, None);
         if let Some(observed) = &mut self.observed {
             observed.record_delivery(slot, self.outboxes.dialect(slot), head, message);
@@ -418,6 +467,7 @@ impl<W: Watch> Delivering<'_, W> {
             self.exhausted.push(id);
         }
         self.counters.delivered.count(size);
+
         if delivered == Delivered::OverShare {
             self.outboxes
                 .apply_backpressure(slot, envelope.routing.publisher);
@@ -440,21 +490,19 @@ impl<W: Watch> Delivering<'_, W> {
         if self.outboxes.dialect(slot) != Dialect::Mqtt {
             return self.outboxes.deliver_rewritten(slot, head, message);
         }
+
         let is_publisher = publisher.shard == self.lanes.shard() && publisher.slot() == slot;
         let subscribers = self.subscribers;
         let lacks_copy = || {
+            let accounts = subscribers.accounts();
             subscribers.import_of(id).is_some_and(|(importer, import)| {
-                !imports_copy(
-                    subscribers.accounts(),
-                    importer,
-                    import.from,
-                    message.subject,
-                )
+                !imports_copy(accounts, importer, import.from, message.subject)
             })
         };
+
         let (delivered, outcome) =
             self.outboxes
-                .deliver_to_window(slot, (head, message), is_publisher, lacks_copy);
+                .deliver_to_window(slot, head, message, is_publisher, lacks_copy);
         self.counters.dropped_unfit += u64::from(outcome == PushOutcome::Undeliverable);
         delivered
     }
@@ -473,6 +521,7 @@ impl<W: Watch> Delivering<'_, W> {
             self.counters.rejected_closing += 1;
             return false;
         }
+
         if self.delivery_counts.count_delivery(id) {
             self.exhausted.push(id);
         }
@@ -495,6 +544,7 @@ impl<W: Watch> Delivering<'_, W> {
         if let Some(has_copy) = self.outboxes.check_sink_gates(slot, key) {
             return has_copy;
         }
+
         let import = self.subscribers.import_of(id);
         let allows_trace = import.is_none_or(|(_, import)| import.allow_trace);
         let outboxes = &mut *self.outboxes;
@@ -503,6 +553,7 @@ impl<W: Watch> Delivering<'_, W> {
             accepted = outboxes.deliver_to_sink(slot, sink_message(envelope, head, trace));
             accepted
         });
+
         if !accepted {
             self.counters.rejected_closing += 1;
             self.watch.on_delivery(slot, id, Some(MissReason::Closed));
@@ -526,6 +577,7 @@ impl<W: Watch> Delivering<'_, W> {
         if self.outboxes.is_sink(slot) {
             return self.deliver_to_sink(envelope, slot, id, head);
         }
+
         match self.outboxes.gate_verdict(slot) {
             GateVerdict::Admit => {
                 self.outboxes.open_gate(slot);
@@ -561,6 +613,7 @@ impl<W: Watch> Delivering<'_, W> {
         if count == 0 {
             return false;
         }
+
         if let Some(observed) = &mut self.observed {
             observed.record_reply(slot, uniform.first.reply());
         }
@@ -568,6 +621,7 @@ impl<W: Watch> Delivering<'_, W> {
         self.counters
             .delivered
             .count_many(count, uniform.first.size());
+
         if delivered == Delivered::OverShare {
             self.outboxes
                 .apply_backpressure(slot, envelope.routing.publisher);
@@ -586,8 +640,11 @@ impl<W: Watch> Delivering<'_, W> {
         let mut reached = false;
         let mut shards = fanout.shards;
         self.scratch.shard_picks.clear();
+
         for group_index in groups {
             let group = &fanout.groups[group_index];
+
+            // Draw a member from the whole server, and try this shard if the member is here.
             let member_index = self.rng.below(group.weight.max(1));
             let is_served = match group.link_weight {
                 0 => {
@@ -603,6 +660,7 @@ impl<W: Watch> Delivering<'_, W> {
                 reached = true;
                 continue;
             }
+
             let picked = match self.pick_shard(envelope, group) {
                 Some(shard) => Picked::Shard(shard),
                 None => self.pick_without_shard(envelope, fanout, group_index, member_index),
@@ -611,7 +669,7 @@ impl<W: Watch> Delivering<'_, W> {
                 Picked::Local => reached = true,
                 Picked::Shard(shard) => {
                     shards.insert(shard);
-                    self.scratch.shard_picks.push((shard, group_index));
+                    self.scratch.shard_picks.push(Pick::new(shard, group_index));
                 }
                 Picked::None if envelope.is_routed() => self.scratch.unserved.push(group_index),
                 Picked::None => self.counters.rejected_by_group += 1,
@@ -632,18 +690,18 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> Picked {
         let group = &fanout.groups[group_index];
         let local_weight = group.local_weight();
+
         // If the drawn member was not local, no local member has been tried yet. Try one now.
-        let untried = member_index
-            .checked_rem(local_weight)
-            .filter(|_| member_index >= local_weight);
-        if untried.is_some_and(|member_index| {
-            self.pick_local(envelope, fanout, group_index, member_index)
-        }) {
+        if member_index >= local_weight
+            && let Some(untried) = member_index.checked_rem(local_weight)
+            && self.pick_local(envelope, fanout, group_index, untried)
+        {
             return Picked::Local;
         }
+
         match self.pick_far(envelope, fanout, group, LinkScope::All) {
             Some(RemoteMember::Link(slot)) => {
-                self.scratch.link_picks.push((slot, group_index));
+                self.scratch.link_picks.push(Pick::new(slot, group_index));
                 Picked::Local
             }
             Some(RemoteMember::Shard(shard)) => Picked::Shard(shard),
@@ -662,6 +720,7 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> bool {
         self.watch.enter_group(&group.name);
         let rejected_before = self.counters.rejected_closing;
+
         let mut reached = false;
         let mut next = member_index;
         for _ in 0..group.local_count {
@@ -675,12 +734,12 @@ impl<W: Watch> Delivering<'_, W> {
             if reached {
                 break;
             }
-            next = if next + 1 == group.local_count {
-                0
-            } else {
-                next + 1
-            };
+            next += 1;
+            if next == group.local_count {
+                next = 0;
+            }
         }
+
         self.watch.enter_group(b"");
         // Do not count rejections, because another member gets the message instead.
         self.counters.rejected_closing = rejected_before;
@@ -696,14 +755,14 @@ impl<W: Watch> Delivering<'_, W> {
         member_index: u32,
     ) -> bool {
         let subject = envelope.uniform.first.subject;
-        let listed = group.members.get(member_index as usize);
-        let found = match listed {
+        let found = match group.members.get(member_index as usize) {
             Some(member) => Some((member.slot, member.subscription)),
             None => self.subscribers.member(group, member_index, subject),
         };
         let Some((slot, id)) = found else {
             return false;
         };
+
         let mut head = std::mem::take(&mut self.scratch.head);
         self.subscribers.write_head(id, subject, &mut head);
         let reached = self.deliver(envelope, slot, id, &head);
@@ -715,20 +774,16 @@ impl<W: Watch> Delivering<'_, W> {
     fn send_to_shards(&mut self, envelope: Envelope<'_>, fanout: &Fanout, shards: ShardSet) {
         let picks = &mut self.scratch.shard_picks;
         if picks.len() > 1 {
-            picks.sort_unstable_by_key(|(shard, index)| (shard.0, *index));
+            picks.sort_unstable();
         }
+
         let mut remaining = &**picks;
         for shard in shards.iter() {
             // `shards` and `shard_picks` are both sorted by shard.
-            let count = remaining
-                .iter()
-                .take_while(|(other, _)| *other == shard)
-                .count();
+            let count = remaining.iter().take_while(|pick| pick.to == shard).count();
             let (shard_picks, rest) = remaining.split_at(count);
             remaining = rest;
-            let names = shard_picks
-                .iter()
-                .map(|(_, index)| &*fanout.groups[*index].name);
+
             let plain = fanout.shards.contains(shard);
             let mut steps = count * cost::QUEUE_PICK;
             if plain && fanout.is_costly_for_peers() {
@@ -740,14 +795,12 @@ impl<W: Watch> Delivering<'_, W> {
             if steps > cost::QUEUE_PICK {
                 self.lanes.add_load(shard, steps);
             }
-            let routing = Routing {
-                plain,
-                ..envelope.routing
-            };
-            let envelope = Envelope {
-                routing,
-                ..envelope
-            };
+
+            let mut envelope = envelope;
+            envelope.routing.plain = plain;
+            let names = shard_picks
+                .iter()
+                .map(|pick| &*fanout.groups[pick.group].name);
             self.watch.send_to_shard(self.lanes, shard, envelope, names);
         }
     }
@@ -756,6 +809,13 @@ impl<W: Watch> Delivering<'_, W> {
 /// A SID prefix with which a sink's subscription receives a message's shown subject, instead of the
 /// subject it was routed by.
 pub const SINK_SEES_SHOWN: &str = "00";
+
+/// Whether a message is a consumer's heartbeat, flow control request or conflict status.
+fn is_consumer_status(message: &Message<'_>) -> bool {
+    let headers = message.headers();
+    message.payload().is_empty()
+        && (headers.starts_with(b"NATS/1.0 100") || headers.starts_with(b"NATS/1.0 409"))
+}
 
 /// Builds the message that is queued for a sink.
 #[inline]
@@ -783,6 +843,7 @@ fn share_tail(envelope: &Envelope<'_>, answer: &Answer) -> Option<Bytes> {
     if tail.len() < SHARED_TAIL_BYTES || envelope.shared.is_some() {
         return None;
     }
+
     // Each other shard counts double, because an unshared tail is copied twice on its way there.
     let holders = answer.width() + 2 * answer.shards().len() as usize;
     (holders > 1).then(|| Bytes::copy_from_slice(tail))

@@ -19,12 +19,16 @@ use trunkline_base::subject::{IMPORTED_REPLY_PREFIX, has_white_space, tokens};
 /// The suffix of the third token in reply subjects that are announced.
 pub const PULL_SUFFIX: u8 = b'_';
 
-/// The account and original reply subject of each imported pull on any shard, keyed by
-/// [`pull_name`].
+/// The requester of each imported pull on any shard, keyed by [`pull_name`].
 #[derive(Debug, Default)]
 pub(super) struct ImportedPulls(BTreeMap<Box<[u8]>, Requester>);
 
-type Requester = (AccountId, Box<[u8]>);
+#[derive(Clone, Debug)]
+struct Requester {
+    account: AccountId,
+    /// The reply subject that the client has sent.
+    reply: Box<[u8]>,
+}
 
 /// Who receives a request besides the account's JetStream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,10 +48,11 @@ impl Router {
         if has_white_space(subject) {
             return false;
         }
-        let scope = Scope::published(account);
+
+        let hint = &mut CacheHint::default();
         let resolved = self
             .interest
-            .answer(scope, subject, &mut CacheHint::default());
+            .answer(Scope::published(account), subject, hint);
         // A subscription that is denied this subject can still receive deliveries that show it a
         // different subject, so a filtered answer counts as interest.
         resolved.is_some_and(|resolved| {
@@ -63,16 +68,13 @@ impl Router {
         slot: Slot,
         subject: &[u8],
     ) -> OtherResponders {
-        let scope = Scope::published(account);
+        let hint = &mut CacheHint::default();
         let resolved = self
             .interest
-            .answer(scope, subject, &mut CacheHint::default());
+            .answer(Scope::published(account), subject, hint);
         let fanout = match resolved.map(|resolved| resolved.answer.recipients()) {
             None | Some(Recipients::None) => return OtherResponders::None,
-            Some(Recipients::One {
-                slot: recipient_slot,
-                ..
-            }) if *recipient_slot == slot => {
+            Some(Recipients::One { slot: only, .. }) if *only == slot => {
                 return OtherResponders::None;
             }
             Some(Recipients::One { .. } | Recipients::Shards(_)) => {
@@ -80,10 +82,12 @@ impl Router {
             }
             Some(Recipients::Many(fanout)) => fanout,
         };
+
         let has_others = fanout.has_links || !fanout.shards.is_empty() || !fanout.groups.is_empty();
         if has_others || fanout.targets.iter().any(|target| target.slot != slot) {
             return OtherResponders::Subscribers;
         }
+
         let hops = fanout.hops.clone().unwrap_or_default();
         match self.count_imports_with_interest(account, &hops) {
             0 => OtherResponders::None,
@@ -94,34 +98,34 @@ impl Router {
     /// The number of `hops` that are service imports with a recipient.
     pub fn count_imports_with_interest(&mut self, account: AccountId, hops: &[Hop]) -> usize {
         let accounts = Arc::clone(self.interest.accounts());
-        let has_recipient = |hop: &&Hop| match hop {
-            Hop::Request { import, subject } => {
-                accounts.service(account, *import).is_some_and(|import| {
-                    self.interest.has_recipients(
-                        Scope::served(import.from),
-                        subject,
-                        &mut CacheHint::default(),
-                    )
-                })
+        let mut count = 0;
+        for hop in hops {
+            if let Hop::Request { import, subject } = hop
+                && let Some(import) = accounts.service(account, *import)
+            {
+                let scope = Scope::served(import.from);
+                let hint = &mut CacheHint::default();
+                count += usize::from(self.interest.has_recipients(scope, subject, hint));
             }
-            Hop::Response => false,
-        };
-        hops.iter().filter(has_recipient).count()
+        }
+        count
     }
 }
 
 #[cold]
 fn pull_has_interest(router: &mut Router, exporter: AccountId, subject: &[u8]) -> bool {
     let pull = pull_name(subject).and_then(|name| router.pulls.0.get(name));
-    let Some((importer, reply)) = pull.cloned() else {
+    let Some(Requester { account, reply }) = pull.cloned() else {
         return has_remote_requester(router, exporter, subject);
     };
-    let account = router.interest.accounts().get(importer);
+
     // A mapping may choose a different subject for each message, so assume that a mapped reply
     // subject has a recipient.
-    let is_mapped = account.is_some_and(|account| account.mappings.find(&reply).is_some());
+    let importer = router.interest.accounts().get(account);
+    let is_mapped = importer.is_some_and(|importer| importer.mappings.find(&reply).is_some());
+
     // In a chain of imports, `reply` belongs to an earlier pull, so the recursion terminates.
-    is_mapped || router.has_interest(importer, &reply)
+    is_mapped || router.has_interest(account, &reply)
 }
 
 /// Whether a shard of another server expects the responses to a reply subject. Only that server
@@ -134,18 +138,14 @@ fn has_remote_requester(router: &Router, exporter: AccountId, subject: &[u8]) ->
 
 /// Announces to all shards that responses to `subject` go to `reply` in the account `importer`.
 pub(crate) fn start_pull(router: &mut Router, subject: &[u8], importer: AccountId, reply: &[u8]) {
-    announce_pull(
-        router,
-        &InterestUpdate::new(Layer::pulls(importer), subject, reply, 1),
-    );
+    let update = InterestUpdate::new(Layer::pulls(importer), subject, reply, 1);
+    announce_pull(router, &update);
 }
 
 /// Announces to all shards that responses to `subject` are no longer expected.
 pub(crate) fn end_pull(router: &mut Router, subject: &[u8], importer: AccountId) {
-    announce_pull(
-        router,
-        &InterestUpdate::new(Layer::pulls(importer), subject, b"", 0),
-    );
+    let update = InterestUpdate::new(Layer::pulls(importer), subject, b"", 0);
+    announce_pull(router, &update);
 }
 
 fn announce_pull(router: &mut Router, update: &InterestUpdate<'_>) {
@@ -158,9 +158,15 @@ pub(super) fn apply_pull_update(router: &mut Router, update: &InterestUpdate<'_>
     router.interest.budget.charge(cost::SUBSCRIPTION);
     let name =
         pull_name(update.pattern).expect("an announced pull's reply subject has the pull suffix");
+
     if update.weight > 0 {
-        let requester = (update.layer.account(), update.queue.into());
-        router.pulls.0.insert(name.into(), requester);
+        // The update's `queue` field carries the client's reply subject, not a queue name.
+        let account = update.layer.account();
+        let reply = update.queue.into();
+        router
+            .pulls
+            .0
+            .insert(name.into(), Requester { account, reply });
     } else {
         router.pulls.0.remove(name);
     }

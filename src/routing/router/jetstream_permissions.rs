@@ -30,6 +30,7 @@ impl Router {
         if watch.shown_subject().is_none() {
             return false;
         }
+
         let mut reached = false;
         if is_filtered {
             let scope = envelope.routing.scope;
@@ -44,6 +45,7 @@ impl Router {
             }
         }
         self.interest.charge_deny_checks();
+
         // A client that is denied a message still counts as a recipient, so that its consumer
         // continues with the next one.
         std::mem::take(&mut self.scratch.has_withheld) || reached

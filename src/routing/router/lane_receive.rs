@@ -2,7 +2,7 @@
 //! queue groups for which this shard must choose a member. If that fails, the message is
 //! *redirected* to another shard or server.
 
-use super::budget::affordable_prefix;
+use super::budget::{RouteCounts, affordable_prefix};
 use super::client_move::has_migrating_recipient;
 use super::delivery::{Delivering, Envelope, delivering};
 use super::delivery_hooks::{Unwatched, Watch};
@@ -46,6 +46,8 @@ impl Router {
         received.is_some_and(|received| received.is_response)
     }
 
+    /// `IS_FIRST` is set for the first pass over the messages, which returns `None` if they may
+    /// continue into another account.
     #[inline(always)]
     fn receive_inner<const IS_FIRST: bool, W: Watch>(
         &mut self,
@@ -66,6 +68,7 @@ impl Router {
         if IS_FIRST && answer.hops().is_some() {
             return None;
         }
+
         let envelope = Envelope {
             uniform: &forwarded.uniform,
             shared: forwarded.shared,
@@ -78,19 +81,25 @@ impl Router {
                 hops: forwarded.hops + 1,
             },
         };
+
         // A redirected message may return to its publisher's shard.
         let is_local_publisher = forwarded.publisher.shard == self.lanes.shard();
         let no_echo = (!forwarded.echo && is_local_publisher).then_some(forwarded.publisher.slot());
         let mut delivering = delivering!(self, delivery_counts, subscribers, no_echo, &mut watch);
-        let mut count = forwarded.uniform.count;
-        let mut is_response = false;
+
         let is_filtered =
             delivering.watch.shown_subject().is_some() && forwarded.plain && answer.is_filtered();
         let has_response_hop = |hops: &[Hop]| hops.contains(&Hop::Response);
+
+        // With links, plain subscriptions and picks are served together, because a link must get
+        // them in one line.
         if answer.has_links() {
-            let reached;
-            (reached, count) = delivering.receive_for_links(&envelope, forwarded, answer, budget);
-            is_response = forwarded.plain && answer.hops().is_some_and(has_response_hop);
+            let RouteCounts {
+                reached,
+                processed: count,
+            } = delivering.receive_for_links(&envelope, forwarded, answer, budget);
+            let is_response = forwarded.plain && answer.hops().is_some_and(has_response_hop);
+
             // A link may have to reject a message that arrived on another link. The sending shard
             // cannot know that, so it is not counted as lost interest.
             let is_rejected_by_link =
@@ -103,11 +112,13 @@ impl Router {
             if is_missed && !is_filtered {
                 delivering.counters.dropped_interest_gone += (count - reached) as u64;
             }
+
             let unserved = if envelope.is_routed() {
                 delivering.unserved_picks(forwarded, answer)
             } else {
                 Vec::new()
             };
+
             self.finish_shown_delivery(&envelope, is_filtered, no_echo, &mut watch);
             if reached == 0 && is_missed {
                 self.report_orphans(&envelope, count, &watch);
@@ -118,11 +129,17 @@ impl Router {
             watch.finish(&self.interest, subject);
             return Some(Received { count, is_response });
         }
+
+        // Deliver to the plain subscriptions.
+        let mut count = forwarded.uniform.count;
+        let mut is_response = false;
         let mut has_no_recipient = false;
         if forwarded.plain {
-            let reached;
-            (reached, count) = delivering.route_local(&envelope, answer, budget);
+            let RouteCounts { reached, processed } =
+                delivering.route_local(&envelope, answer, budget);
+            count = processed;
             is_response = !IS_FIRST && answer.hops().is_some_and(has_response_hop);
+
             let is_dropped = reached < count && !is_response && !is_filtered;
             if is_dropped
                 && !has_migrating_recipient(answer, delivering.outboxes)
@@ -132,6 +149,8 @@ impl Router {
                 has_no_recipient = reached == 0;
             }
         }
+
+        // Deliver to one member of each picked group.
         let mut unserved = Vec::new();
         for name in forwarded.picks() {
             let mut affordable = forwarded.uniform;
@@ -145,31 +164,19 @@ impl Router {
                 // Only a single message has several picks, so the count is the same for all.
                 count = affordable.count;
             }
-            if !delivering.deliver_pick(
-                &Envelope {
-                    uniform: &affordable,
-                    ..envelope
-                },
-                answer,
-                name,
-            ) {
+            if !delivering.deliver_pick(&envelope.with_batch(&affordable), answer, name) {
                 unserved.push(name);
             }
         }
+
+        // Finish, and handle the messages that have found no recipient.
         self.finish_shown_delivery(&envelope, is_filtered, no_echo, &mut watch);
         if has_no_recipient {
             self.report_orphans(&envelope, count, &watch);
         }
         if !unserved.is_empty() {
             let uniform = &forwarded.uniform.take(count);
-            self.handle_unserved_groups(
-                Envelope {
-                    uniform,
-                    ..envelope
-                },
-                &unserved,
-                &watch,
-            );
+            self.handle_unserved_groups(envelope.with_batch(uniform), &unserved, &watch);
         }
         watch.finish(&self.interest, subject);
         Some(Received { count, is_response })
@@ -220,6 +227,7 @@ impl<W: Watch> Delivering<'_, W> {
         let Some(group) = self.subscribers.find_group(fanout, name) else {
             return false;
         };
+
         let is_served = match group.local_count {
             0 => self.redirect_to_shard(envelope, fanout, group, 0),
             local_count => self.distribute_to_members(envelope, fanout, group, local_count) > 0,

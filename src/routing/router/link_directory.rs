@@ -22,7 +22,7 @@ use trunkline_base::slab::Slab;
 
 #[derive(Debug, Default)]
 pub(super) struct LinkDirectory {
-    entries: Slab<(LinkLocation, Arc<OpenLink>)>,
+    entries: Slab<DirectoryEntry>,
     by_location: KeyMap<LinkLocation, u32>,
     /// The most recently found entry. A message's sender is looked up once per recipient link.
     last_found: Cell<u32>,
@@ -30,9 +30,22 @@ pub(super) struct LinkDirectory {
     /// Routes and gateways.
     routes_and_gateways: BTreeSet<LinkLocation>,
     /// Leaf nodes, by account and origin.
-    leafs: BTreeSet<(AccountId, Arc<[u8]>, LinkLocation)>,
+    leafs: BTreeSet<LeafKey>,
     /// The number of links per shard and pattern layer.
     counts: KeyMap<(ShardId, LinkLayer), usize>,
+}
+
+#[derive(Debug)]
+struct DirectoryEntry {
+    location: LinkLocation,
+    link: Arc<OpenLink>,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct LeafKey {
+    account: AccountId,
+    origin: Arc<[u8]>,
+    location: LinkLocation,
 }
 
 const FIRST_LOCATION: LinkLocation = LinkLocation {
@@ -70,17 +83,30 @@ impl OpenLink {
     }
 }
 
+impl LeafKey {
+    /// `None` unless `link` is a leaf node.
+    fn new(link: &OpenLink, location: LinkLocation) -> Option<LeafKey> {
+        let (account, origin) = link.leaf_identity()?;
+        Some(LeafKey {
+            account,
+            origin: Arc::clone(origin),
+            location,
+        })
+    }
+}
+
 impl LinkDirectory {
     #[inline]
     pub(super) fn get(&self, location: LinkLocation) -> Option<&OpenLink> {
-        match self.entries.get(self.last_found.get()) {
-            Some((last, link)) if *last == location => Some(link),
-            _ => {
-                let key = *self.by_location.get(location)?;
-                self.last_found.set(key);
-                Some(&self.entries[key].1)
-            }
+        if let Some(last) = self.entries.get(self.last_found.get())
+            && last.location == location
+        {
+            return Some(&last.link);
         }
+
+        let key = *self.by_location.get(location)?;
+        self.last_found.set(key);
+        Some(&self.entries[key].link)
     }
 
     /// The routes and gateways.
@@ -99,26 +125,30 @@ impl LinkDirectory {
         let slot = link.id.slot;
         let location = LinkLocation { shard, slot };
         self.remove(location);
+
         self.by_key.insert(link.key(), location);
-        match link.leaf_identity() {
-            Some((account, origin)) => self.leafs.insert((account, Arc::clone(origin), location)),
+        match LeafKey::new(&link, location) {
+            Some(leaf) => self.leafs.insert(leaf),
             None => self.routes_and_gateways.insert(location),
         };
         if let Some(layer) = link.layer() {
             *self.counts.get_or_default((shard, layer)) += 1;
         }
-        let key = self.entries.insert((location, link));
+
+        let key = self.entries.insert(DirectoryEntry { location, link });
         self.by_location.insert(location, key);
     }
 
     /// Removes and returns a link.
     pub(super) fn remove(&mut self, location: LinkLocation) -> Option<Arc<OpenLink>> {
-        let (_, link) = self.entries.remove(self.by_location.remove(location)?)?;
+        let DirectoryEntry { link, .. } =
+            self.entries.remove(self.by_location.remove(location)?)?;
+
         if self.location_of(link.key()) == Some(location) {
             self.by_key.remove(&link.key());
         }
-        match link.leaf_identity() {
-            Some((account, origin)) => self.leafs.remove(&(account, Arc::clone(origin), location)),
+        match LeafKey::new(&link, location) {
+            Some(leaf) => self.leafs.remove(&leaf),
             None => self.routes_and_gateways.remove(&location),
         };
         if let Some(layer) = link.layer() {
@@ -130,7 +160,7 @@ impl LinkDirectory {
     pub(super) fn check_invariants(&self) {
         let Self {
             entries,
-            by_key: by_name,
+            by_key,
             routes_and_gateways,
             leafs,
             // No invariant applies to these fields.
@@ -139,16 +169,9 @@ impl LinkDirectory {
             counts: _,
         } = self;
         assert_eq!(routes_and_gateways.len() + leafs.len(), entries.len());
-        for (name, location) in by_name {
-            assert_eq!(self.get(*location).map(OpenLink::key), Some(*name));
+        for (key, location) in by_key {
+            assert_eq!(self.get(*location).map(OpenLink::key), Some(*key));
         }
-    }
-
-    /// The routes and gateways.
-    pub(super) fn peers(&self) -> impl Iterator<Item = &OpenLink> {
-        self.routes_and_gateways
-            .iter()
-            .filter_map(|location| self.get(*location))
     }
 
     /// An account's leaf nodes, sorted by origin, starting at `first`.
@@ -157,9 +180,15 @@ impl LinkDirectory {
         account: AccountId,
         first: Arc<[u8]>,
     ) -> impl Iterator<Item = &OpenLink> {
-        let range = self.leafs.range((account, first, FIRST_LOCATION)..);
-        let in_account = range.take_while(move |(other, ..)| *other == account);
-        in_account.filter_map(|(.., location)| self.get(*location))
+        let start = LeafKey {
+            account,
+            origin: first,
+            location: FIRST_LOCATION,
+        };
+        self.leafs
+            .range(start..)
+            .take_while(move |leaf| leaf.account == account)
+            .filter_map(|leaf| self.get(leaf.location))
     }
 }
 
@@ -176,21 +205,23 @@ impl Links {
 
     /// The other shards that have a route or a gateway of this kind.
     pub fn other_shards_with(&self, kind: LinkKind) -> ShardSet {
-        let has_kind = |location: &&LinkLocation| {
-            self.directory
-                .get(**location)
+        let mut shards = ShardSet::EMPTY;
+        for location in &self.directory.routes_and_gateways {
+            if self
+                .directory
+                .get(*location)
                 .is_some_and(|link| link.kind == kind)
-        };
-        let locations = self.directory.routes_and_gateways.iter().filter(has_kind);
-        locations.fold(ShardSet::EMPTY, |shards, location| {
-            shards.union(ShardSet::single(location.shard))
-        })
+            {
+                shards.insert(location.shard);
+            }
+        }
+        shards
     }
 
     /// The routes and gateways of all shards. A migrating link may appear twice.
     pub fn peers(&self) -> impl Iterator<Item = &OpenLink> {
         let local = self.routes().chain(self.gateways());
-        local.chain(self.directory.peers())
+        local.chain(self.directory.routes_and_gateways())
     }
 }
 
@@ -214,13 +245,12 @@ pub fn publish_link(router: &mut Router, slot: Slot) {
 
 /// Stops delivering to a link. The interest that it announced must still be removed separately.
 pub fn close_link(router: &mut Router, slot: Slot) {
-    router
-        .links
-        .open_requests
-        .handle_link_closed(slot, router.now);
-    if let Some(name) = relay::remove_link(router, slot) {
+    let open_requests = &mut router.links.open_requests;
+    open_requests.handle_link_closed(slot, router.now);
+
+    if let Some(key) = relay::remove_link(router, slot) {
         link_mail::broadcast_control(router, || LinkControl::Closed(slot));
-        reply_routes::refresh_link_reply_routes(router, name);
+        reply_routes::refresh_link_reply_routes(router, key);
     }
 }
 

@@ -44,8 +44,10 @@ const PENDING_DIVISOR: usize = 4;
 #[derive(Debug, Default)]
 pub(super) struct MovingLinks {
     entries: Vec<MovingLink>,
-    /// The new shards of links that left recently, and when that information expires.
-    recent_destinations: (ShardSet, MonoTime),
+    /// The new shards of links that left recently.
+    recent_destinations: ShardSet,
+    /// When `recent_destinations` expires.
+    recent_until: MonoTime,
 }
 
 #[derive(Debug)]
@@ -63,8 +65,14 @@ struct MovingLink {
 #[derive(Debug, Default)]
 pub struct DirtyInterest(BTreeMap<ChangedInterestKey, bool>);
 
-/// An account and a name. On a route, leaf node subscriptions also have an origin.
-type ChangedInterestKey = (AccountId, InterestName, Option<Arc<[u8]>>);
+/// A name whose weight has changed in an account.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ChangedInterestKey {
+    account: AccountId,
+    name: InterestName,
+    /// Set for the subscriptions of leaf nodes, on a route.
+    origin: Option<Arc<[u8]>>,
+}
 
 /// The router's state for a link, in transit to another shard.
 #[derive(Debug)]
@@ -93,13 +101,23 @@ pub struct LinkMove {
     groups: Vec<OwnedSubscription>,
 }
 
+impl ChangedInterestKey {
+    pub(super) fn new(account: AccountId, name: InterestName, origin: Option<Arc<[u8]>>) -> Self {
+        ChangedInterestKey {
+            account,
+            name,
+            origin,
+        }
+    }
+}
+
 impl DirtyInterest {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    fn add(&mut self, name: ChangedInterestKey, may_be_stale: bool) {
-        *self.0.entry(name).or_default() |= may_be_stale;
+    fn add(&mut self, key: ChangedInterestKey, may_be_stale: bool) {
+        *self.0.entry(key).or_default() |= may_be_stale;
     }
 }
 
@@ -146,9 +164,9 @@ impl MovingLinks {
     }
 
     /// Records that the interest tables changed the weight of `key` for a link.
-    pub(super) fn record_change(&mut self, slot: Slot, name: ChangedInterestKey) {
+    pub(super) fn record_change(&mut self, slot: Slot, key: ChangedInterestKey) {
         if let Some(entry) = self.entries.iter_mut().find(|entry| entry.slot == slot) {
-            entry.dirty.add(name, !entry.has_left);
+            entry.dirty.add(key, !entry.has_left);
         }
     }
 
@@ -159,8 +177,9 @@ impl MovingLinks {
     pub(super) fn check_invariants(&self, links: &Links) {
         let Self {
             entries,
-            // No invariant applies to this field.
+            // No invariant applies to these fields.
             recent_destinations: _,
+            recent_until: _,
         } = self;
         for entry in entries {
             assert!(
@@ -187,14 +206,20 @@ impl Links {
             has_left,
             dirty: DirtyInterest::default(),
         };
+
         if !has_left {
             self.mark_deferred_withdrawals(&mut moving);
         }
-        if let Some(account) = moving.account.filter(|_| link.kind == LinkKind::Spoke) {
+        if link.kind == LinkKind::Spoke
+            && let Some(account) = moving.account
+        {
             for reply in self.reply_routes_in(account) {
-                moving.dirty.add((account, reply, None), true);
+                moving
+                    .dirty
+                    .add(ChangedInterestKey::new(account, reply, None), true);
             }
         }
+
         self.moving.entries.push(moving);
     }
 
@@ -210,11 +235,8 @@ impl Links {
 }
 
 fn client_key(entry: AnnouncedPattern<'_>) -> ChangedInterestKey {
-    (
-        entry.account,
-        interest_name(entry.pattern, entry.queue),
-        None,
-    )
+    let name = interest_name(entry.pattern, entry.queue);
+    ChangedInterestKey::new(entry.account, name, None)
 }
 
 impl<W: Watch> Delivering<'_, W> {
@@ -232,18 +254,20 @@ impl<W: Watch> Delivering<'_, W> {
     /// also sent to its new shard.
     #[cold]
     pub(super) fn has_link_left(&self, answer: &Answer) -> bool {
-        let (shards, until) = self.links.moving.recent_destinations;
-        self.outboxes.now() < until && answer.shards().without(shards) != answer.shards()
+        let moving = &self.links.moving;
+        self.outboxes.now() < moving.recent_until
+            && answer.shards().without(moving.recent_destinations) != answer.shards()
     }
 }
 
 impl Router {
     /// Whether the router allows a link to migrate now.
     pub fn is_link_movable(&self, slot: Slot) -> bool {
-        let has_capacity = |link: &OpenLink| {
-            self.outboxes.pending(slot) <= link.policy.pending_max / PENDING_DIVISOR
+        let Some(link) = self.links.get(slot) else {
+            return false;
         };
-        self.links.get(slot).is_some_and(has_capacity) && !self.links.open_requests.is_down(slot)
+        self.outboxes.pending(slot) <= link.policy.pending_max / PENDING_DIVISOR
+            && !self.links.open_requests.is_down(slot)
     }
 }
 
@@ -256,6 +280,7 @@ pub fn detach_link(router: &mut Router, slot: Slot, link_interest: &LinkInterest
         .expect("the caller has checked that the link exists and is movable")
         .clone();
     router.links.start_move(&link, true);
+
     MovedLink {
         layer: link_interest.layer(),
         subscriptions: link_interest.export(&router.interest),
@@ -280,17 +305,18 @@ pub fn finish_link_move(
         .expect("`detach_link` has registered the migration");
     links.mark_deferred_withdrawals(&mut moving);
     let dirty = moving.dirty;
-    let (shards, until) = &mut links.moving.recent_destinations;
-    let recent = if router.now < *until {
-        *shards
-    } else {
-        ShardSet::EMPTY
-    };
-    *shards = recent.union(ShardSet::single(moved.to));
-    *until = router.now.after(MOVE_OVERLAP);
+
+    // Other shards may keep sending the link's messages here for a while.
+    if router.now >= links.moving.recent_until {
+        links.moving.recent_destinations = ShardSet::EMPTY;
+    }
+    links.moving.recent_destinations.insert(moved.to);
+    links.moving.recent_until = router.now.after(MOVE_OVERLAP);
+
+    // Remove the link and its interest from this shard.
     let dropped = links.get(slot).map_or(0, |link| link.dropped);
-    if let Some(name) = relay::remove_link(router, slot) {
-        reply_routes::refresh_link_reply_routes(router, name);
+    if let Some(key) = relay::remove_link(router, slot) {
+        reply_routes::refresh_link_reply_routes(router, key);
     }
     let interest = &mut router.interest;
     let lanes = &mut router.lanes;
@@ -302,22 +328,20 @@ pub fn finish_link_move(
 pub fn handle_link_moved(router: &mut Router, link_move: &LinkMove) {
     let (old, new) = locations_of(link_move.moved);
     let is_old_shard = old.shard == router.lanes.shard();
-    for subscription in &link_move.groups {
-        let group = (
-            subscription.layer,
-            &*subscription.pattern,
-            &*subscription.queue,
-        );
-        router
-            .interest
-            .set_peer_link_weight(group, new, subscription.weight);
+
+    // Move the link's queue groups to its new location.
+    for group in &link_move.groups {
+        let key = (group.layer, &*group.pattern, &*group.queue);
+        router.interest.set_peer_link_weight(key, new, group.weight);
         if is_old_shard {
             let announce = &mut |update: &InterestUpdate<'_>| router.lanes.announce_change(update);
-            Interest::announce_moved_group(subscription, old.slot, new.shard, announce);
+            Interest::announce_moved_group(group, old.slot, new.shard, announce);
         } else {
-            router.interest.set_peer_link_weight(group, old, 0);
+            router.interest.set_peer_link_weight(key, old, 0);
         }
     }
+
+    // Update the directories. The new shard gets no `Moved`, so the old one notifies it.
     if is_old_shard {
         link_mail::send_control(router, new.shard, LinkControl::Closed(old.slot));
     }
@@ -343,45 +367,38 @@ impl Router {
             implicit,
         } = arrival;
         let (old, LinkLocation { slot, .. }) = locations_of(moved);
+
         link.id = moved.new_id;
         link.dropped = 0;
         let directory_entry = link.for_directory();
         self.add_synced_link(link, refresh);
         self.links.start_move(&directory_entry, false);
+
+        // The two shards may differ in an account's implicit interest, so the difference is resent.
         if let Some((account, _)) = directory_entry.leaf_identity() {
             let current = self.links.implicit_interest_of(&directory_entry);
             for name in current.symmetric_difference(&implicit) {
-                self.links
-                    .moving
-                    .record_change(slot, (account, name.clone(), None));
+                let key = ChangedInterestKey::new(account, name.clone(), None);
+                self.links.moving.record_change(slot, key);
             }
         }
         if let Some(open_requests) = open_requests {
             self.links.open_requests.put_link(slot, open_requests);
         }
+
+        // Take over the link's subscriptions. Its queue groups leave the old location at once.
         let mut link_interest = LinkInterest::new(slot, layer);
-        let interest = &mut self.interest;
-        let lanes = &mut self.lanes;
         for subscription in &subscriptions {
-            link_interest.adopt(
-                interest,
-                subscription,
-                &mut plain_only(|update| lanes.announce(update)),
-            );
+            let announce = &mut plain_only(|update| self.lanes.announce(update));
+            link_interest.adopt(&mut self.interest, subscription, announce);
         }
         subscriptions.retain(|subscription| !subscription.queue.is_empty());
-        for subscription in &subscriptions {
-            interest.set_peer_link_weight(
-                (
-                    subscription.layer,
-                    &subscription.pattern,
-                    &subscription.queue,
-                ),
-                old,
-                0,
-            );
+        for group in &subscriptions {
+            let key = (group.layer, &*group.pattern, &*group.queue);
+            self.interest.set_peer_link_weight(key, old, 0);
         }
         reply_routes::refresh_link_reply_routes(self, directory_entry.key());
+
         let link_move = Arc::new(LinkMove {
             moved,
             link: directory_entry,
@@ -403,8 +420,8 @@ impl Links {
         if let Some(link) = self.get_mut(slot) {
             link.dropped += remainder.dropped;
         }
-        for (name, may_be_stale) in self.moving.take_dirty(slot).0 {
-            remainder.dirty.add(name, may_be_stale);
+        for (key, may_be_stale) in self.moving.take_dirty(slot).0 {
+            remainder.dirty.add(key, may_be_stale);
         }
         remainder.dirty
     }
@@ -412,15 +429,9 @@ impl Links {
 
 /// Sends a link the current weight of the next name in `dirty`.
 pub fn resend_changed_interest(router: &mut Router, slot: Slot, dirty: &mut DirtyInterest) {
-    if let Some(((account, name, origin), may_be_stale)) = dirty.0.pop_first() {
-        interest_updates::send_weight(
-            router,
-            slot,
-            account,
-            &name,
-            origin.as_deref(),
-            may_be_stale,
-        );
+    if let Some((key, may_be_stale)) = dirty.0.pop_first() {
+        let origin = key.origin.as_deref();
+        interest_updates::send_weight(router, slot, key.account, &key.name, origin, may_be_stale);
     }
 }
 

@@ -81,6 +81,7 @@ fn allows_part(rules: &SubjectRules, pattern: &[u8]) -> bool {
         intersection(subject.as_bytes(), pattern).is_some()
     };
     let is_denied = |entry: &String| !entry.contains(' ') && covers(entry.as_bytes(), pattern);
+
     let allow = rules.allow.as_ref();
     allow.is_none_or(|allow| allow.iter().any(overlaps)) && !rules.deny.iter().any(is_denied)
 }
@@ -117,6 +118,12 @@ impl LeafPolicy {
 }
 
 impl LinkPolicy {
+    /// Whether all subjects pass in both directions.
+    #[inline]
+    pub(super) fn is_unrestricted(&self) -> bool {
+        self.permissions.is_none() && self.leaf.is_none()
+    }
+
     /// Whether the other server may send the messages of a subject, or of a whole pattern.
     #[inline]
     pub fn imports(&self, account: AccountId, pattern: &[u8]) -> bool {
@@ -131,23 +138,27 @@ impl LinkPolicy {
     /// Whether a pattern is announced to a leaf node or gateway. It is if the other server may send
     /// any subject that the pattern matches.
     pub(super) fn should_announce(&self, account: AccountId, pattern: &[u8]) -> bool {
-        let may_respond = |granted: &Permissions| granted.responses().is_some();
-        let is_blocked = self
-            .leaf
-            .as_ref()
-            .is_some_and(|policy| policy.blocks_import(pattern));
-        let permissions = self.permissions.as_deref().filter(|_| !is_blocked);
+        if pattern.starts_with(LOOP_PREFIX) {
+            return true;
+        }
+        let leaf = self.leaf.as_ref();
+        let Some(granted) = &self.permissions else {
+            return self.imports(account, pattern);
+        };
+        if leaf.is_some_and(|leaf| leaf.blocks_import(pattern)) {
+            return false;
+        }
+
         // A nats-server hub closes the link on a literal subject that it has not allowed, even a
         // reply subject.
-        let would_hub_reject = self.leaf.as_ref().is_some_and(|policy| policy.is_dialled)
+        let would_hub_reject = leaf.is_some_and(|leaf| leaf.is_dialled)
             && is_response(pattern)
             && Pattern::new(pattern).is_some_and(Pattern::is_literal)
-            && permissions.is_some_and(|granted| !granted.may_publish(pattern));
+            && !granted.may_publish(pattern);
+
         self.imports(account, pattern) && !would_hub_reject
-            || pattern.starts_with(LOOP_PREFIX)
-            || permissions
-                .is_some_and(|granted| allows_part(&granted.definition().publish, pattern))
-            || permissions.is_some_and(may_respond) && pattern.starts_with(INBOX_PREFIX)
+            || allows_part(&granted.definition().publish, pattern)
+            || granted.responses().is_some() && pattern.starts_with(INBOX_PREFIX)
     }
 
     /// The subjects that other servers may get. `None` for all.
@@ -174,17 +185,17 @@ impl LinkPolicy {
         queue: &[u8],
     ) -> bool {
         let text = pattern.as_bytes();
-        let is_blocked = self
-            .leaf
-            .as_ref()
-            .is_some_and(|leaf| leaf.blocks_export(text));
-        self.exports(account, text, queue)
-            || text.starts_with(LOOP_PREFIX)
-            || !pattern.is_literal()
-                && !is_blocked
-                && self
-                    .export_rules()
-                    .is_none_or(|rules| allows_part(rules, text))
+        if self.exports(account, text, queue) || text.starts_with(LOOP_PREFIX) {
+            return true;
+        }
+
+        // A wildcard is accepted if some of its subjects may pass.
+        let leaf = self.leaf.as_ref();
+        !pattern.is_literal()
+            && !leaf.is_some_and(|leaf| leaf.blocks_export(text))
+            && self
+                .export_rules()
+                .is_none_or(|rules| allows_part(rules, text))
     }
 
     /// Whether a pattern is for replication, which route permissions do not restrict. That includes

@@ -67,6 +67,7 @@ impl Preparation {
         );
         assert!(links.accepts_links() || links.by_key.is_empty());
     }
+
     pub(super) fn new(shard: ShardId) -> Preparation {
         let prepared = ShardSet::single(FIRST_LINK_SHARD).union(ShardSet::single(shard));
         Preparation {
@@ -87,7 +88,8 @@ impl Links {
 
     /// The other shards that may have links.
     pub fn other_link_shards(&self) -> ShardSet {
-        (self.preparation.full_pattern_shards).without(ShardSet::single(self.shard))
+        let local = ShardSet::single(self.shard);
+        self.preparation.full_pattern_shards.without(local)
     }
 
     /// Whether another shard accepts links.
@@ -139,10 +141,12 @@ pub fn prepare(router: &mut Router) {
     if !matches!(preparation.stage, Stage::Unprepared) {
         return;
     }
+
     let peers = router.lanes.peers().map(ShardSet::single);
     preparation.stage = Stage::Collecting(peers.fold(ShardSet::EMPTY, ShardSet::union));
     preparation.full_pattern_shards.insert(local);
     router.interest.start_full_patterns();
+
     link_mail::broadcast_control(router, || LinkControl::RequestPatterns);
 }
 
@@ -169,6 +173,7 @@ pub fn handle_patterns_sent(router: &mut Router, shard: ShardId) {
     let Stage::Collecting(pending) = stage else {
         unreachable!("each shard introduces itself once, when it is asked");
     };
+
     pending.remove(shard);
     if pending.is_empty() {
         *stage = Stage::Filling(AnnouncedCursor::default());
@@ -182,12 +187,14 @@ pub fn continue_preparing(router: &mut Router) {
     let Stage::Filling(mut cursor) = router.links.preparation.stage else {
         return;
     };
+
     while router.links.relays() && relay::index_next_pattern(router, &mut cursor) {
         if router.interest.budget.is_spent() {
             router.links.preparation.stage = Stage::Filling(cursor);
             return;
         }
     }
+
     router.links.preparation.stage = Stage::Prepared;
     link_mail::broadcast_control(router, || LinkControl::Prepared);
 }

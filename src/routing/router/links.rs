@@ -153,8 +153,10 @@ impl Links {
         if let Some(edge) = &link.edge {
             let relay = self.relay.as_mut().expect("a server with edges relays");
             relay.add(&link, edge);
-            self.edges
-                .resize_with(self.edges.len().max(index + 1), || None);
+
+            if self.edges.len() <= index {
+                self.edges.resize_with(index + 1, || None);
+            }
             self.edges[index] = Some(Box::new(link));
         } else if let Err(index) = self.route_index(link.id.slot) {
             self.routes.insert(index, link);
@@ -186,7 +188,7 @@ impl Links {
     pub fn check_invariants(&self) {
         let Self {
             routes,
-            by_key: by_name,
+            by_key,
             directory,
             preparation,
             moving,
@@ -200,15 +202,17 @@ impl Links {
             traffic: _,
             oversized: _,
         } = self;
+
         assert!(routes.is_sorted_by_key(|link| link.id.slot));
-        for (name, slot) in by_name {
-            assert_eq!(self.get(*slot).map(OpenLink::key), Some(*name));
+        for (key, slot) in by_key {
+            assert_eq!(self.get(*slot).map(OpenLink::key), Some(*key));
         }
+
         announcer.check_invariants(self);
         directory.check_invariants();
         moving.check_invariants(self);
         preparation.check_invariants(self);
-        relay.iter().for_each(|state| state.check_invariants());
+        relay.iter().for_each(|relay| relay.check_invariants());
     }
 
     pub(super) fn has_routes(&self) -> bool {
@@ -289,6 +293,7 @@ impl OpenLink {
             queue,
         } = entry;
         let account_name = self.account_name(account, accounts);
+
         // The other server would close the link for a longer line.
         let fits =
             origin.len() + account_name.len() + pattern.len() + queue.len() + INTEREST_FRAME_BYTES
@@ -297,6 +302,7 @@ impl OpenLink {
         // Leader markers, the subscriptions that advertise a stream's leader, go only to Trunkline
         // routes.
         let accepts_markers = self.kind == LinkKind::Route && self.is_trunkline;
+
         if fits
             && writer::are_valid_args([account_name, pattern, queue])
             && !is_local_only

@@ -13,6 +13,7 @@
 //! | `queue_batch` | uniform batches for a queue group |
 //! | `delivery_batch` | consecutive stream messages for one recipient |
 //! | `links`, `announcer`, `link_delivery` | interest and messages to and from other servers |
+//! | `link_writer` | encoding messages for one link |
 //! | `remote_queue_choice` | picking the shard or link for a queue group message |
 //! | `link_directory`, `link_mail` | other shards' links, and control messages about links |
 //! | `link_preparation` | preparing a shard for its first link |
@@ -64,6 +65,7 @@ pub mod link_mail;
 pub mod link_move;
 mod link_permissions;
 pub mod link_preparation;
+mod link_writer;
 mod links;
 mod lost_requests;
 mod observed_deliveries;
@@ -84,8 +86,7 @@ mod tests;
 
 use crate::account::Accounts;
 use crate::interest::{
-    AnnouncedPattern, Interest, InterestUpdate, Layer, LimitExceeded, NewSubscription,
-    SubscriptionId,
+    Interest, InterestUpdate, Layer, LimitExceeded, NewSubscription, SubscriptionId,
 };
 use crate::lanes::Lanes;
 use crate::router::relay::{remote_subscriptions, reply_routes};
@@ -257,6 +258,7 @@ impl Router {
             lanes.announce(update);
             links.queue_update(update);
         });
+
         announcer::flush_interest_to_links(self);
         result
     }
@@ -272,9 +274,9 @@ impl Router {
 
     /// When [`Router::reclaim_memory`] has something to do.
     pub fn reclaim_due_at(&self) -> Option<MonoTime> {
-        let next = self.reclaimed_at.after(RECLAIM_INTERVAL);
-        (self.lanes.has_reclaimable_memory() || self.interest.has_reclaimable_memory())
-            .then_some(next)
+        let has_work =
+            self.lanes.has_reclaimable_memory() || self.interest.has_reclaimable_memory();
+        has_work.then(|| self.reclaimed_at.after(RECLAIM_INTERVAL))
     }
 
     /// Frees unused memory, if that is due.
@@ -312,25 +314,25 @@ impl Router {
                 links.queue_update(update);
             }
         });
+
         announcer::flush_interest_to_links(self);
     }
 
     /// Takes a subscription that has reached its delivery limit. Its session must remove it.
     pub fn next_exhausted(&mut self) -> Option<SubscriptionId> {
         // The subscription may have been removed in the meantime, and its ID reused.
-        let is_exhausted = |id: &SubscriptionId| self.interest.is_exhausted(*id);
-        std::iter::from_fn(|| self.exhausted.pop()).find(is_exhausted)
+        std::iter::from_fn(|| self.exhausted.pop()).find(|id| self.interest.is_exhausted(*id))
     }
 
     /// A connection's subscriptions that [`Router::next_exhausted`] has yet to return. May contain
     /// duplicates.
     pub fn exhausted_for(&mut self, slot: Slot) -> Vec<SubscriptionId> {
         self.charge(cost::LOOKUP_PER_MATCH * self.exhausted.len());
+
         let interest = &self.interest;
-        let is_match = |id: &SubscriptionId| {
-            interest.is_exhausted(*id) && interest.subscription(*id).slot == slot
-        };
-        self.exhausted.iter().copied().filter(is_match).collect()
+        let ids = self.exhausted.iter().copied();
+        ids.filter(|id| interest.is_exhausted(*id) && interest.subscription(*id).slot == slot)
+            .collect()
     }
 
     /// Whether [`Router::next_exhausted`] may return a subscription.
@@ -340,10 +342,9 @@ impl Router {
 
     /// The deliveries since the last call, if deliveries are logged.
     pub fn take_logged_deliveries(&mut self) -> Vec<Delivery> {
-        let observed = self.observer.as_mut();
-        observed
-            .map(DeliveryObserver::take_logged)
-            .unwrap_or_default()
+        self.observer
+            .as_mut()
+            .map_or_default(DeliveryObserver::take_logged)
     }
 
     /// Sets whether [`Router::take_reply_subjects`] reports the reply subjects of a connection's
@@ -354,10 +355,8 @@ impl Router {
 
     /// Takes the deliveries since the last call to which clients may respond.
     pub fn take_reply_subjects(&mut self) -> Vec<DeliveredRequest> {
-        let observed = self.observer.as_mut();
-        let mut replies = observed
-            .map(DeliveryObserver::take_reply_subjects)
-            .unwrap_or_default();
+        let observer = self.observer.as_mut();
+        let mut replies = observer.map_or_default(DeliveryObserver::take_reply_subjects);
         replies.append(&mut self.scratch.tracked);
         replies
     }
@@ -376,29 +375,22 @@ impl Router {
     /// responses for this shard.
     pub fn expect_responses(&mut self, account: AccountId, prefix: &[u8]) {
         self.interest.expect_responses(account, prefix);
+
         let pattern = &[prefix, b">"].concat();
-        let queue = b"";
-        self.lanes.announce(&InterestUpdate::new(
-            Layer::clients(account),
-            pattern,
-            queue,
-            1,
-        ));
-        let entry = AnnouncedPattern {
-            account,
-            pattern,
-            queue,
-        };
-        announcer::send_interest_to_links(self, entry, 1);
+        let update = InterestUpdate::new(Layer::clients(account), pattern, b"", 1);
+        self.lanes.announce(&update);
+        announcer::send_interest_to_links(self, announcer::entry_of(&update), 1);
     }
 
     /// Applies an announcement from another shard.
     pub fn apply_peer_update(&mut self, peer: ShardId, update: &InterestUpdate<'_>) {
         if !update.layer.has_patterns() {
             return self.apply_special_update(peer, update);
-        } else if standby::try_defer(self, peer, update) {
+        }
+        if standby::try_defer(self, peer, update) {
             return;
         }
+
         let old_weight = announcer::weight_before(self, update);
         self.interest.apply_peer_update(peer, update);
         if let Some(old_weight) = old_weight {

@@ -76,6 +76,7 @@ impl DeliveryObserver {
         if !enabled && observed.is_none() {
             return;
         }
+
         let observer = observed.get_or_insert_default();
         let index = slot.index();
         if observer.watches_replies.len() <= index {
@@ -86,12 +87,11 @@ impl DeliveryObserver {
     }
 
     fn drop_if_idle(observed: &mut Option<DeliveryObserver>) {
-        let is_idle = |observer: &mut DeliveryObserver| {
+        observed.take_if(|observer| {
             !observer.logs_all
                 && observer.replies.is_empty()
                 && !observer.watches_replies.contains(&true)
-        };
-        observed.take_if(is_idle);
+        });
     }
 
     /// Whether deliveries to a connection are recorded.
@@ -143,6 +143,7 @@ impl Delivery {
     fn new(slot: Slot, dialect: Dialect, head: &[u8], message: &Message<'_>) -> Delivery {
         let mut line = Vec::new();
         dialect.write(head, message, &mut line);
+
         let line_len = memchr::memchr(b'\n', &line).map_or(line.len(), |newline| newline + 1);
         let mut body = line.split_off(line_len);
         body.truncate(body.len().saturating_sub(b"\r\n".len()));

@@ -1,5 +1,6 @@
 //! Routes messages that are published on this shard. *Hot path.*
 
+use super::budget::RouteCounts;
 use super::delivery::{Envelope, delivering};
 use super::delivery_hooks::{ShownSubject, Unwatched, Watch};
 use super::{Router, Sender};
@@ -80,12 +81,9 @@ impl Router {
         let dropped_before = self.counters.dropped_no_interest;
         let outcome = match shown_subject {
             None => self.publish_inner::<true, _>(publisher, &uniform, None, Unwatched),
-            Some(shown_subject) => self.publish_inner::<true, _>(
-                publisher,
-                &uniform,
-                None,
-                ShownSubject(shown_subject),
-            ),
+            Some(subject) => {
+                self.publish_inner::<true, _>(publisher, &uniform, None, ShownSubject(subject))
+            }
         };
         self.counters.dropped_no_interest = dropped_before;
         outcome
@@ -108,8 +106,8 @@ impl Router {
             hint,
         } = publisher;
         let subject = uniform.first.subject;
-        let mut delivered_count = 0;
-        let mut processed_count = uniform.count;
+        let mut counts = RouteCounts::new(0, uniform.count);
+
         if let Some(resolved) = self.interest.answer(scope, subject, hint) {
             let Resolved {
                 answer,
@@ -128,6 +126,7 @@ impl Router {
                     hops: 0,
                 },
             };
+
             let no_echo = (!echo).then_some(sender.slot());
             let mut delivering =
                 delivering!(self, delivery_counts, subscribers, no_echo, &mut watch);
@@ -136,25 +135,30 @@ impl Router {
                 // The usual case, and so the only one that is inlined.
                 Recipients::One { slot, subscription } if uniform.count == 1 => {
                     let head = answer.single_head();
-                    delivered_count =
+                    counts.reached =
                         usize::from(delivering.deliver_one(&envelope, *slot, *subscription, head));
                 }
-                _ if IS_FIRST && answer.hops().is_some() => return Published::Imported,
                 _ => {
-                    (delivered_count, processed_count) = delivering.route(&envelope, answer, budget)
+                    if IS_FIRST && answer.hops().is_some() {
+                        return Published::Imported;
+                    }
+                    counts = delivering.route(&envelope, answer, budget);
                 }
             }
+
             let is_filtered = answer.is_filtered();
             if self.finish_shown_delivery(&envelope, is_filtered, no_echo, &mut watch) {
-                delivered_count = processed_count;
+                counts.reached = counts.processed;
             }
         }
+
         watch.finish(&self.interest, subject);
         if IS_FIRST {
-            self.counters.dropped_no_interest += (processed_count - delivered_count) as u64;
-            self.deferred_count = uniform.count - processed_count;
+            self.counters.dropped_no_interest += (counts.processed - counts.reached) as u64;
+            self.deferred_count = uniform.count - counts.processed;
         }
-        match delivered_count {
+
+        match counts.reached {
             0 => Published::Undelivered,
             _ => Published::Delivered,
         }

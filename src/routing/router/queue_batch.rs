@@ -13,9 +13,8 @@
 use super::delivery::{Delivering, Envelope};
 use super::delivery_hooks::Watch;
 use super::link_delivery::HOPS_PER_SERVER;
-use super::remote_queue_choice::{LinkScope, RemoteMember};
+use super::remote_queue_choice::{LinkScope, RemoteMember, index_of_member};
 use crate::interest::{Fanout, GroupFanout};
-use crate::lanes::Routing;
 use trunkline_base::ids::ShardId;
 use trunkline_base::limits::QUEUE_HOPS_MAX;
 use trunkline_base::rng::Rng;
@@ -33,6 +32,7 @@ pub(super) struct Shares {
 }
 
 impl Shares {
+    /// Draws a member for each message, and sorts the tails by share.
     fn draw(
         &mut self,
         uniform: &UniformBatch<'_>,
@@ -50,11 +50,13 @@ impl Shares {
             counts[share] += 1;
             share
         }));
+
         // Turn the counts into start positions (an exclusive prefix sum).
         let mut offset = 0;
         for end in &mut self.ends {
             offset += std::mem::replace(end, offset);
         }
+
         // Counting sort: until all messages are placed, `ends` holds each share's next write
         // position.
         let tail_len = uniform.first.tail.len();
@@ -74,6 +76,7 @@ impl Shares {
             .checked_sub(1)
             .map_or(0, |previous| self.ends[previous]);
         let count = self.ends[share] - start;
+
         let tail_len = uniform.first.tail.len();
         let tails = &self.tails[start * tail_len..][..count * tail_len];
         let tail = tails.get(..tail_len)?;
@@ -97,17 +100,15 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> usize {
         let uniform = envelope.uniform;
         if uniform.count == 1 {
-            return usize::from(self.deliver_to_random_member(
-                envelope,
-                fanout,
-                group,
-                member_count,
-            ));
+            let reached = self.deliver_to_random_member(envelope, fanout, group, member_count);
+            return usize::from(reached);
         }
+
         // Sorting pays off only where members get several messages.
         if uniform.count < member_count as usize || !group.has_distinct_connections {
             return self.deliver_individually(envelope, fanout, group, member_count);
         }
+
         let mut shares = std::mem::take(&mut self.scratch.shares);
         shares.draw(uniform, group, member_count, self.rng);
         let delivered_count = if self.accepts_shares(&shares, uniform, fanout, group) {
@@ -147,14 +148,12 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> usize {
         for (index, member) in group.members.iter().enumerate() {
             if let Some(share) = shares.get(index, envelope.uniform) {
-                let envelope = Envelope {
-                    uniform: &share,
-                    ..*envelope
-                };
+                let envelope = envelope.with_batch(&share);
                 let head = fanout.head(member);
                 self.deliver(&envelope, member.slot, member.subscription, head);
             }
         }
+
         for ((shard, _), index) in group.peer_weights.iter().zip(group.members.len()..) {
             if let Some(share) = shares.get(index, envelope.uniform) {
                 self.send_to_shard_members(envelope, &share, group, *shard);
@@ -172,10 +171,7 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> usize {
         let mut delivered_count = 0;
         for single in envelope.uniform.iter_single() {
-            let envelope = Envelope {
-                uniform: &single,
-                ..*envelope
-            };
+            let envelope = envelope.with_batch(&single);
             delivered_count +=
                 usize::from(self.deliver_to_random_member(&envelope, fanout, group, member_count));
         }
@@ -204,15 +200,8 @@ impl<W: Watch> Delivering<'_, W> {
         group: &GroupFanout,
         shard: ShardId,
     ) {
-        let routing = Routing {
-            plain: false,
-            ..envelope.routing
-        };
-        let envelope = Envelope {
-            uniform,
-            routing,
-            ..*envelope
-        };
+        let mut envelope = envelope.with_batch(uniform);
+        envelope.routing.plain = false;
         let name = std::iter::once(&*group.name);
         self.watch.send_to_shard(self.lanes, shard, envelope, name);
     }
@@ -230,33 +219,39 @@ impl<W: Watch> Delivering<'_, W> {
         member_index: u32,
     ) -> bool {
         let count = envelope.uniform.count as u64;
-        let next_shard = self.pick_shard(envelope, group);
-        let next_shard = next_shard.or_else(|| self.pick_far_shard(envelope, fanout, group));
-        if envelope.routing.hops == 0 {
+        let hops = envelope.routing.hops;
+        let next_shard = self
+            .pick_shard(envelope, group)
+            .or_else(|| self.pick_far_shard(envelope, fanout, group));
+
+        // On the publisher's shard, this is the first pick rather than a redirection.
+        if hops == 0 {
             match next_shard {
                 Some(shard) => self.send_to_shard_members(envelope, envelope.uniform, group, shard),
                 None => self.counters.rejected_by_group += count,
             }
             return next_shard.is_some();
         }
+
         if next_shard.is_none()
             && self.deliver_to_migrated_member(envelope, fanout, group, member_index)
         {
             return true;
         }
-        // This shard knows all members that were in the group before the message was published.
-        let hops = envelope.routing.hops;
-        let is_out_of_hops = envelope.is_routed() && is_last_local_hop(hops);
-        let next_shard = next_shard.filter(|_| hops <= QUEUE_HOPS_MAX && !is_out_of_hops);
-        match next_shard {
-            Some(shard) => {
-                self.counters.rerouted += count;
-                self.send_to_shard_members(envelope, envelope.uniform, group, shard);
-            }
-            None if envelope.is_routed() => {}
-            None => self.drop_for_group(envelope, &group.name),
+
+        let is_out_of_hops =
+            hops > QUEUE_HOPS_MAX || envelope.is_routed() && is_last_local_hop(hops);
+        if !is_out_of_hops && let Some(shard) = next_shard {
+            self.counters.rerouted += count;
+            self.send_to_shard_members(envelope, envelope.uniform, group, shard);
+            return true;
         }
-        next_shard.is_some()
+
+        // This shard knows all members that were in the group before the message was published.
+        if !envelope.is_routed() {
+            self.drop_for_group(envelope, &group.name);
+        }
+        false
     }
 
     /// Picks another shard with a far member, that is, one behind a leaf node or gateway. A shard
@@ -285,13 +280,10 @@ fn is_last_local_hop(hops: u8) -> bool {
 
 /// The share for the member with index `member_index`, counted across all shards.
 fn share_of(member_index: u32, group: &GroupFanout) -> usize {
-    let Some(mut remaining) = member_index.checked_sub(group.local_count) else {
-        return member_index as usize;
-    };
-    let is_skipped = |(_, weight): &&(ShardId, u32)| {
-        let is_skipped = remaining >= *weight;
-        remaining = remaining.saturating_sub(*weight);
-        is_skipped
-    };
-    group.local_count as usize + group.peer_weights.iter().take_while(is_skipped).count()
+    match member_index.checked_sub(group.local_count) {
+        None => member_index as usize,
+        Some(on_peers) => {
+            group.local_count as usize + index_of_member(&group.peer_weights, on_peers)
+        }
+    }
 }

@@ -53,8 +53,10 @@ const THROTTLES_PER_STEP: usize = 4;
 
 impl RemoteThrottle {
     fn new(account: AccountId, pattern: Box<[u8]>) -> RemoteThrottle {
-        let literal = tokens(&pattern).take_while(|token| !matches!(*token, b"*" | b">"));
-        let literal: usize = literal.map(|token| token.len() + 1).sum();
+        let literal: usize = tokens(&pattern)
+            .take_while(|token| !matches!(*token, b"*" | b">"))
+            .map(|token| token.len() + 1)
+            .sum();
         RemoteThrottle {
             account,
             prefix_len: literal.min(pattern.len()),
@@ -78,6 +80,8 @@ impl Router {
         let outboxes = &mut self.outboxes;
         let now = outboxes.now();
         let duration = Pause::Throttled.duration();
+
+        // Take the subject's throttle out of the list. It is put back unless it ends.
         throttles.entries.retain(|entry| entry.expires_at > now);
         let is_match = |entry: &RemoteThrottle| {
             entry.account == notice.account && entry.pattern == notice.pattern
@@ -86,24 +90,26 @@ impl Router {
             Some(index) => throttles.entries.remove(index),
             None => RemoteThrottle::new(notice.account, notice.pattern),
         };
+
         let release = |sender| outboxes.pause(sender, Pause::Unthrottled);
-        let Some(credit) = notice
-            .credit
-            .filter(|_| throttles.entries.len() < THROTTLES_MAX)
-        else {
-            return throttle.feeders.release_all(release);
+        let credit = match notice.credit {
+            Some(credit) if throttles.entries.len() < THROTTLES_MAX => credit,
+            _ => return throttle.feeders.release_all(release),
         };
         if credit > 0 {
             throttle.feeders.release(credit, release);
         }
+
         // Notices with credit arrive far more often than a pause needs renewing, so they renew it
         // only after a quarter of its duration.
         if credit == 0 || throttle.expires_at < now.after(duration / 4 * 3) {
-            let throttled = throttle.feeders.paused();
-            throttled.for_each(|sender| outboxes.pause(sender, Pause::Throttled));
+            for sender in throttle.feeders.paused() {
+                outboxes.pause(sender, Pause::Throttled);
+            }
             throttle.expires_at = now.after(duration);
             throttles.expires_at = now.after(duration);
         }
+
         throttle.credit = credit;
         let index = throttles
             .entries
@@ -136,6 +142,7 @@ impl RemoteThrottles {
         let Some(index) = self.find(account, subject, outboxes.now()) else {
             return;
         };
+
         let throttle = &mut self.entries[index];
         let has_credit = bytes <= throttle.credit;
         throttle.credit = throttle.credit.saturating_sub(bytes);
@@ -151,6 +158,7 @@ impl RemoteThrottles {
             *end += token.len() + 1;
             Some(subject.len().min(*end))
         });
+
         std::iter::once(0).chain(ends).find_map(|end| {
             let key = (account, &subject[..end]);
             let first = self.entries.partition_point(|entry| entry.key() < key);

@@ -8,7 +8,7 @@
 //! link twice, in separate protocol lines.
 
 use super::delivery::{Delivering, Envelope};
-use super::link_delivery::{TRUNKLINE_ONLY_HOPS, links_from_member};
+use super::link_delivery::TRUNKLINE_ONLY_HOPS;
 use super::{OpenLink, Origin, Watch};
 use crate::interest::{Fanout, GroupFanout, LinkLocation, total_weight};
 use crate::links::LinkKind;
@@ -60,18 +60,21 @@ impl<W: Watch> Delivering<'_, W> {
         envelope: &Envelope<'_>,
         group: &GroupFanout,
     ) -> Option<ShardId> {
+        // Do not count the members behind links that would reject the message.
         let mut weights = std::mem::take(&mut self.scratch.weights);
         weights.clone_from(&group.peer_weights);
         for (location, link_weight) in &group.peer_links {
             if self
                 .accepting_peer_link(envelope, group, *location)
                 .is_none()
-                && let Some((_, weight)) =
-                    weights.iter_mut().find(|entry| entry.0 == location.shard)
+                && let Some((_, weight)) = weights
+                    .iter_mut()
+                    .find(|(shard, _)| *shard == location.shard)
             {
                 *weight = weight.saturating_sub(*link_weight);
             }
         }
+
         let shard = pick_weighted(&weights, self.rng);
         self.scratch.weights = weights;
         shard
@@ -93,19 +96,21 @@ impl<W: Watch> Delivering<'_, W> {
         if local.is_empty() && peers.is_empty() {
             return None;
         }
+
+        // Draw a member, and try the links in order from the one that has it.
         let local_weight = total_weight(local);
-        let member_index = (self.rng).below(local_weight.saturating_add(total_weight(peers)));
-        let local = links_from_member(local, member_index).map(|slot| {
-            (
-                RemoteMember::Link(slot),
-                self.accepting_link(envelope, fanout, group, slot),
-            )
+        let member_count = local_weight.saturating_add(total_weight(peers));
+        let member_index = self.rng.below(member_count);
+        let local = links_from_member(local, member_index).filter_map(|slot| {
+            let link = self.accepting_link(envelope, fanout, group, slot)?;
+            Some((RemoteMember::Link(slot), link))
         });
-        let peers =
-            links_from_member(peers, member_index.saturating_sub(local_weight)).map(|location| {
-                let link = self.accepting_peer_link(envelope, group, location);
-                (RemoteMember::Shard(location.shard), link)
-            });
+        let index_on_peers = member_index.saturating_sub(local_weight);
+        let peers = links_from_member(peers, index_on_peers).filter_map(|location| {
+            let link = self.accepting_peer_link(envelope, group, location)?;
+            Some((RemoteMember::Shard(location.shard), link))
+        });
+
         if member_index < local_weight {
             first_or_nearest(local.chain(peers))
         } else {
@@ -128,21 +133,19 @@ impl<W: Watch> Delivering<'_, W> {
     }
 }
 
-/// The first accepting link that is not a gateway, or else the gateway with the shortest round
-/// trip.
+/// The first link that is not a gateway, or else the gateway with the shortest round trip.
 fn first_or_nearest<'l>(
-    links: impl Iterator<Item = (RemoteMember, Option<&'l OpenLink>)>,
+    links: impl Iterator<Item = (RemoteMember, &'l OpenLink)>,
 ) -> Option<RemoteMember> {
     let mut nearest: Option<(Duration, RemoteMember)> = None;
-    for (member, link) in links.filter_map(|(member, link)| Some((member, link?))) {
-        let gateway = link.edge.as_ref();
-        let Some(gateway) = gateway.filter(|_| link.kind == LinkKind::GatewayOut) else {
+    for (member, link) in links {
+        let (LinkKind::GatewayOut, Some(gateway)) = (link.kind, &link.edge) else {
             return Some(member);
         };
         let candidate = (gateway.round_trip, member);
         nearest = Some(nearest.map_or(candidate, |other| other.min(candidate)));
     }
-    Some(nearest?.1)
+    nearest.map(|(_, member)| member)
 }
 
 /// Picks a shard at random, in proportion to `weights`.
@@ -151,12 +154,29 @@ pub(super) fn pick_weighted(weights: &[(ShardId, u32)], rng: &mut Rng) -> Option
     if sum == 0 {
         return None;
     }
-    let mut remaining = rng.below(sum);
-    for (shard, weight) in weights {
-        if remaining < *weight {
-            return Some(*shard);
+    let (shard, _) = weights.get(index_of_member(weights, rng.below(sum)))?;
+    Some(*shard)
+}
+
+/// Iterates over all links, starting at the one that has the member with index `member_index` and
+/// wrapping around.
+pub(super) fn links_from_member<K: Copy>(
+    links: &[(K, u32)],
+    member_index: u32,
+) -> impl Iterator<Item = K> {
+    let (skipped, rest) = links.split_at(index_of_member(links, member_index));
+    rest.iter().chain(skipped).map(|(link, _)| *link)
+}
+
+/// The index of the shard or link that has the member with index `member_index`, given the number
+/// of members of each. `weights.len()` if there are not that many members.
+#[inline]
+pub(super) fn index_of_member<K>(weights: &[(K, u32)], mut member_index: u32) -> usize {
+    for (index, (_, weight)) in weights.iter().enumerate() {
+        if member_index < *weight {
+            return index;
         }
-        remaining -= weight;
+        member_index -= weight;
     }
-    None
+    weights.len()
 }

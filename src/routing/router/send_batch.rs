@@ -120,24 +120,18 @@ impl SendBatch {
     }
 
     /// The bytes in order, without the first `skip`. No slice is empty.
-    pub fn slices(&self, skip: usize) -> impl Iterator<Item = &[u8]> {
-        let starts = std::iter::once(0).chain(self.splices.iter().map(|splice| splice.offset));
-        let ends = self
-            .splices
-            .iter()
-            .map(|splice| splice.offset)
-            .chain([self.copied.len()]);
+    pub fn slices(&self, mut skip: usize) -> impl Iterator<Item = &[u8]> {
+        // The splices cut `copied` into pieces. Each piece but the last is followed by a tail.
+        let offsets = self.splices.iter().map(|splice| splice.offset);
+        let starts = std::iter::once(0).chain(offsets.clone());
+        let ends = offsets.chain([self.copied.len()]);
         let copied = starts
             .zip(ends)
             .map(|(start, end)| &self.copied[start..end]);
-        let tails = self
-            .splices
-            .iter()
-            .map(|splice| &*splice.tail)
-            .chain([&b""[..]]);
-        let mut skip = skip;
+        let tails = self.splices.iter().map(|splice| &*splice.tail);
+
         copied
-            .zip(tails)
+            .zip(tails.chain([&b""[..]]))
             .flat_map(|(copied, tail)| [copied, tail])
             .filter_map(move |slice| {
                 let remaining = slice.get(skip..);

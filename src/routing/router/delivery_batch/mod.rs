@@ -96,20 +96,18 @@ impl DeliveryBatch {
     #[inline(always)]
     fn set_subject(&mut self, subject: &[u8]) -> bool {
         let stem = &self.subject[..self.stem_len];
-        let has_same_stem =
-            subject
-                .split_at_checked(stem.len())
-                .is_some_and(|(prefix, last_token)| {
-                    !stem.is_empty()
-                        && bytes_eq(prefix, stem)
-                        && !last_token.is_empty()
-                        && !last_token.contains(&b'.')
-                });
+        let has_same_stem = match subject.split_at_checked(stem.len()) {
+            Some((prefix, last_token)) if !stem.is_empty() => {
+                bytes_eq(prefix, stem) && !last_token.is_empty() && !last_token.contains(&b'.')
+            }
+            _ => false,
+        };
         if !has_same_stem {
             let dot = memchr::memrchr(b'.', subject).filter(|dot| dot + 1 < subject.len());
             self.stem_len = dot.map_or(0, |dot| dot + 1);
             self.stem_destination = Destination::Unknown;
         }
+
         self.subject_len = subject.len();
         self.subject[..subject.len()].copy_from_slice(subject);
         has_same_stem
@@ -138,21 +136,24 @@ impl Router {
     /// needs more than a plain write.
     #[inline]
     fn filter_fast_path(&self, destination: Destination) -> Destination {
-        let is_observed =
-            |slot| (self.observer.as_ref()).is_some_and(|observed| observed.observes(slot));
+        let observer = self.observer.as_ref();
+        let is_observed = |slot| observer.is_some_and(|observer| observer.observes(slot));
         let is_eligible = match destination {
             Destination::Client(slot, id) => !self.interest.is_limited(id) && !is_observed(slot),
             Destination::Route(slot) => self.links.get(slot).is_some_and(|link| {
-                let has_policy = link.policy.permissions.is_some() || link.policy.leaf.is_some();
-                let is_plain = link.kind == LinkKind::Route && link.has_headers && !has_policy;
-                let is_stationary = !self.links.moving.contains(slot);
-                is_plain && is_stationary && !self.links.relays() && !is_observed(slot)
+                link.kind == LinkKind::Route
+                    && link.has_headers
+                    && link.policy.is_unrestricted()
+                    && !self.links.moving.contains(slot)
+                    && !self.links.relays()
+                    && !is_observed(slot)
             }),
             Destination::Unknown
             | Destination::SlowPath
             | Destination::NoRecipient
             | Destination::Shard(_) => true,
         };
+
         if is_eligible {
             destination
         } else {
@@ -204,6 +205,7 @@ impl DeliveryBatch {
             self.reset();
             return Destination::SlowPath;
         }
+
         let scope = self.scope;
         let has_same_stem = self.set_subject(subject);
         let is_inbox = subject.starts_with(INBOX_PREFIX);
@@ -214,6 +216,8 @@ impl DeliveryBatch {
         {
             return Destination::Unknown;
         }
+
+        // The stem's destination does not apply if something names this very subject.
         if router.interest.has_specific_recipients(scope, subject) {
             return if is_inbox {
                 router.destination_of(scope, subject, hint)
@@ -221,18 +225,17 @@ impl DeliveryBatch {
                 Destination::Unknown
             };
         }
+
         if self.stem_destination == Destination::Unknown {
             let stem = &subject[..self.stem_len];
-            self.stem_destination =
-                match router.interest.stem_recipients(scope, stem, has_same_stem) {
-                    Some(recipients) => {
-                        let destination = Destination::from_recipients(recipients);
-                        router.filter_fast_path(destination)
-                    }
-                    None if has_same_stem => Destination::SlowPath,
-                    None => Destination::Unknown,
-                };
+            let recipients = router.interest.stem_recipients(scope, stem, has_same_stem);
+            self.stem_destination = match recipients.map(Destination::from_recipients) {
+                Some(destination) => router.filter_fast_path(destination),
+                None if has_same_stem => Destination::SlowPath,
+                None => Destination::Unknown,
+            };
         }
+
         match self.stem_destination {
             Destination::SlowPath => Destination::Unknown,
             destination => destination,

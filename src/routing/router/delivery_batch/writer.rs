@@ -47,6 +47,7 @@ impl Router {
             shown_subject,
             tail,
         };
+
         match batch.next_destination(self, subject, hint) {
             Destination::Unknown | Destination::SlowPath => None,
             Destination::NoRecipient => Some(false),
@@ -104,7 +105,11 @@ impl Router {
         message: &Message<'_>,
         hint: &mut CacheHint,
     ) -> bool {
-        let item = BatchMessage::new(message, shown_subject);
+        let item = BatchMessage {
+            subject: message.subject,
+            shown_subject,
+            tail: message,
+        };
         let destination = batch.next_destination(self, message.subject, hint);
         self.write_locally(batch, destination, &item)
     }
@@ -136,18 +141,22 @@ impl Router {
         item: &BatchMessage<'_, impl Tail>,
     ) -> bool {
         // Decline if the message needs tracking, or must be rewritten for this client's protocol.
-        let has_headers = match (self.outboxes.dialect(slot), item.tail.header_len()) {
-            (Dialect::Msg | Dialect::Hmsg, None) => false,
-            _ if delivery::is_tracked(item.tail.headers(), item.tail.reply()) => return false,
-            (Dialect::Hmsg, Some(_)) => true,
-            (Dialect::Msg | Dialect::Mqtt | Dialect::Internal, _) => return false,
+        let tail = item.tail;
+        let has_headers = tail.header_len().is_some();
+        let is_verbatim = match self.outboxes.dialect(slot) {
+            Dialect::Msg => !has_headers,
+            Dialect::Hmsg => !has_headers || !delivery::is_tracked(tail.headers(), tail.reply()),
+            Dialect::Mqtt | Dialect::Internal => false,
         };
-        if (item.shown_subject).is_some_and(|shown_subject| {
-            self.interest
-                .withholds(id, shown_subject, item.tail.reply())
-        }) {
+        if !is_verbatim {
             return false;
         }
+        if let Some(shown_subject) = item.shown_subject
+            && self.interest.withholds(id, shown_subject, tail.reply())
+        {
+            return false;
+        }
+
         let unqualified;
         let subject = match item.shown_subject {
             Some(shown_subject) => shown_subject,
@@ -157,18 +166,20 @@ impl Router {
             }
             None => item.subject,
         };
+
         let sid = self.interest.subscription(id).sid.as_slice();
         let lengths = DeliveryLengths {
-            size: item.tail.size(),
-            written_max: client::head_len(subject, sid) + item.tail.len_max(),
+            size: tail.size(),
+            written_max: client::head_len(subject, sid) + tail.len_max(),
         };
         let delivered = self.outboxes.deliver_in_place(slot, lengths, |out| {
             client::write_head_for(has_headers, subject, sid, out);
-            item.tail.write_to(out);
+            tail.write_to(out);
         });
         if delivered == Delivered::Rejected {
             return false;
         }
+
         self.interest.count_deliveries(id, 1);
         self.counters.delivered.count(lengths.size);
         if delivered == Delivered::OverShare {
@@ -193,7 +204,8 @@ impl Router {
         };
         if item.tail.size() < SHARED_TAIL_BYTES {
             let subjects = (item.subject, item.shown_subject);
-            (self.lanes).send_in_delivery_batch(shard, subjects, item.tail, routing);
+            self.lanes
+                .send_in_delivery_batch(shard, subjects, item.tail, routing);
         } else {
             self.share_with_shard(shard, item, routing)
         }
@@ -210,13 +222,14 @@ impl Router {
         let mut tail = Vec::with_capacity(item.tail.len_max());
         item.tail.write_to(&mut tail);
         let tail = Bytes::from(tail);
+
         let uniform = UniformBatch::single(item.tail.to_message(item.subject, &tail));
         let shared = Some(&tail);
         let picks = std::iter::empty();
         match item.shown_subject {
-            Some(shown_subject) => {
-                (self.lanes).send_shown(shard, shown_subject, &uniform, shared, routing, picks)
-            }
+            Some(subject) => self
+                .lanes
+                .send_shown(shard, subject, &uniform, shared, routing, picks),
             None => self.lanes.send(shard, &uniform, shared, routing, picks),
         }
     }
@@ -234,16 +247,17 @@ impl Router {
         let account = batch.scope.account();
         let tail = item.tail;
         let account_name = link.account_name(account, self.interest.accounts());
-        let shown_subject = item
-            .shown_subject
-            .filter(|_| delivery::is_ack(tail.reply()));
-        let line_args = [
-            item.subject,
-            tail.reply(),
-            shown_subject.unwrap_or_default(),
-        ];
+
+        // A shown subject crosses a route only as a suffix of an ack subject.
+        let shown_subject = match item.shown_subject {
+            Some(subject) if delivery::is_ack(tail.reply()) => Some(subject),
+            _ => None,
+        };
+        let shown = shown_subject.unwrap_or_default();
+
+        // Decline if the line would be too long or invalid, or the link is full.
         let head_len_max =
-            ROUTE_FRAME_BYTES + account_name.len() + line_args[0].len() + line_args[2].len();
+            ROUTE_FRAME_BYTES + account_name.len() + item.subject.len() + shown.len();
         let lengths = DeliveryLengths {
             size: tail.size(),
             written_max: head_len_max + tail.len_max(),
@@ -251,11 +265,12 @@ impl Router {
         let pending = self.outboxes.pending(slot);
         if head_len_max + tail.reply().len() + TAIL_OVERHEAD_BYTES_MAX > LINE_BYTES_MAX
             || pending + lengths.written_max > link.policy.pending_max
-            || !writer::are_valid_args(line_args)
+            || !writer::are_valid_args([item.subject, tail.reply(), shown])
             || !account_name.is_empty() && !writer::are_valid_args([account_name, b"", b""])
         {
             return false;
         }
+
         let delivered = link.with_limit(&mut self.outboxes, |outboxes| {
             outboxes.deliver_in_place(slot, lengths, |out| {
                 writer::write_message(account_name, item.subject, shown_subject, tail, out);
@@ -264,13 +279,15 @@ impl Router {
         if delivered == Delivered::Rejected {
             return false;
         }
+
         let family = link.kind.family();
         self.counters.to_links.count(lengths.size);
         let traffic = self.links.traffic_mut(account, family);
         traffic.sent.count(lengths.size);
+
         if !self.links.throttles.is_empty() {
             let written_bytes = self.outboxes.pending(slot) - pending;
-            (self.links.throttles).record_write(
+            self.links.throttles.record_write(
                 account,
                 item.subject,
                 batch.sender,
@@ -282,19 +299,5 @@ impl Router {
             self.outboxes.apply_link_backpressure(slot, batch.sender);
         }
         true
-    }
-}
-
-impl<'a, 'm> BatchMessage<'a, Message<'m>> {
-    #[inline(always)]
-    fn new(
-        message: &'a Message<'m>,
-        shown_subject: Option<&'a [u8]>,
-    ) -> BatchMessage<'a, Message<'m>> {
-        BatchMessage {
-            subject: message.subject,
-            shown_subject,
-            tail: message,
-        }
     }
 }

@@ -13,7 +13,7 @@
 
 mod request_log;
 
-use super::delivery::{Delivering, Envelope};
+use super::delivery::{Delivering, Envelope, Pick};
 use super::delivery_hooks::Watch;
 use super::link_delivery::REDIRECTED_HOPS;
 use super::{Links, Router};
@@ -93,6 +93,13 @@ pub(super) struct LinkRequests {
     lost_at: MonoTime,
 }
 
+impl LinkRequests {
+    /// When the log ends, because its requests are either lost or too old to matter.
+    fn expires_at(&self) -> MonoTime {
+        self.lost_at.min(self.last_request_at.after(RETENTION))
+    }
+}
+
 /// The kinds of direct get in a request log, which determine what may count as a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum GetKind {
@@ -169,11 +176,7 @@ impl OpenRequests {
     /// Adopts the requests of a link that migrated from another shard.
     pub(super) fn put_link(&mut self, link: Slot, mut requests: LinkRequests) {
         requests.link = Some(link);
-        self.schedule_check(
-            requests
-                .lost_at
-                .min(requests.last_request_at.after(RETENTION)),
-        );
+        self.schedule_check(requests.expires_at());
         self.by_link.push(requests);
         self.rebalance_pages();
     }
@@ -212,17 +215,19 @@ impl<W: Watch> Delivering<'_, W> {
         &mut self,
         envelope: &Envelope<'_>,
         fanout: &Fanout,
-        picks: &[(Slot, usize)],
+        picks: &[Pick<Slot>],
         plain: bool,
     ) {
         let message = &envelope.uniform.first;
         let routing = &envelope.routing;
+
         // Responses to requests from other servers and clusters do not pass through this server.
         let is_local_request = matches!(routing.scope.audience(), Audience::ALL | Audience::SERVED)
             && routing.hops < REDIRECTED_HOPS;
         if !is_local_request || !is_request(message, self.watch) {
             return;
         }
+
         let (link, kind) = match fanout.remote_stream {
             RemoteStream::Ingest(link) if plain => (link, RequestKind::Publish),
             // An ack that asks for the next message is a pull.
@@ -230,42 +235,46 @@ impl<W: Watch> Delivering<'_, W> {
                 (link, RequestKind::Ack)
             }
             RemoteStream::DirectGet => {
-                let is_system_group =
-                    |(_, index): &&(Slot, usize)| *fanout.groups[*index].name == *SYSTEM_QUEUE;
-                let Some((link, _)) = picks.iter().find(is_system_group) else {
-                    return;
-                };
-                (*link, RequestKind::DirectGet)
+                let mut picks = picks.iter();
+                match picks.find(|pick| *fanout.groups[pick.group].name == *SYSTEM_QUEUE) {
+                    Some(pick) => (pick.to, RequestKind::DirectGet),
+                    None => return,
+                }
             }
             _ => return,
         };
+
         if self.links.moving.has_left(link) || self.is_served_by_peer(link) {
             return;
         }
-        let is_down = self.links.open_requests.is_down(link);
+
         // The subscriptions of a server that is down linger for a while. If the subject has another
         // subscriber, that may be the stream's next leader, which will respond. The request is then
         // not logged, unless it is a direct get.
-        let has_others =
-            || fanout.links.len() > 1 || !fanout.targets.is_empty() || !fanout.shards.is_empty();
-        if is_down && kind != RequestKind::DirectGet && has_others() {
+        let is_down = self.links.open_requests.is_down(link);
+        if is_down
+            && kind != RequestKind::DirectGet
+            && (fanout.links.len() > 1 || !fanout.targets.is_empty() || !fanout.shards.is_empty())
+        {
             return;
         }
+
+        // Find the link's log, or start one.
         let account = routing.scope.account();
         let now = self.outboxes.now();
-        let index = self.links.open_requests.index_of(link);
-        let is_known_account =
-            index.is_some_and(|entry| self.links.open_requests.by_link[entry].account == account);
+        let open = &self.links.open_requests;
+        let index = open.index_of(link);
+        let is_known_account = index.is_some_and(|index| open.by_link[index].account == account);
         if !is_known_account && !self.carries_responses(link, account) {
             return;
         }
         let index = index.unwrap_or_else(|| {
-            let entry = self.links.get(link).expect("the link carries responses");
-            let server = entry.hash;
-            self.links
-                .open_requests
-                .start_log(link, server, account, now)
+            let links = &mut *self.links;
+            let server = links.get(link).expect("the link carries responses").hash;
+            links.open_requests.start_log(link, server, account, now)
         });
+
+        // Log the request.
         let open = &mut self.links.open_requests;
         let requests = &mut open.by_link[index];
         requests.account = account;
@@ -285,16 +294,17 @@ impl<W: Watch> Delivering<'_, W> {
             let event = Event::Request(kind);
             request_log.push(account, message.reply(), event, open.pages_max, now);
         }
+
         if is_down {
             open.schedule_loss(index, now);
         }
     }
 
     /// Whether a link is a route to a Trunkline server that also carries this account's responses.
-    fn carries_responses(&self, link: Slot, account: AccountId) -> bool {
+    fn carries_responses(&self, slot: Slot, account: AccountId) -> bool {
         let name = self.subscribers.accounts().name(account);
-        (self.links.get(link)).is_some_and(|entry| {
-            entry.kind == LinkKind::Route && entry.is_trunkline && entry.share.contains(name)
+        self.links.get(slot).is_some_and(|link| {
+            link.kind == LinkKind::Route && link.is_trunkline && link.share.contains(name)
         })
     }
 }
@@ -313,6 +323,7 @@ impl Router {
         let Some(index) = open.index_of(link) else {
             return;
         };
+
         let requests = &mut open.by_link[index];
         if may_be_response(message, requests.get_kind) {
             let event = Event::Responses(u16::try_from(count).unwrap_or(u16::MAX));
@@ -327,7 +338,10 @@ impl Router {
     pub fn set_link_down(&mut self, link: Slot, is_down: bool) {
         let open = &mut self.links.open_requests;
         open.down_links.retain(|other| *other != link);
-        open.down_links.extend(is_down.then_some(link));
+        if is_down {
+            open.down_links.push(link);
+        }
+
         match open.index_of(link) {
             Some(index) if is_down => open.schedule_loss(index, self.now),
             Some(index) => open.by_link[index].lost_at = MonoTime::NEVER,
@@ -352,12 +366,9 @@ impl Router {
             open.check_at = Some(now.after(CONGESTION_BACKOFF));
             return Vec::new();
         }
-        let expires_at =
-            |entry: &LinkRequests| entry.lost_at.min(entry.last_request_at.after(RETENTION));
-        for requests in open
-            .by_link
-            .extract_if(.., |entry| expires_at(entry) <= now)
-        {
+
+        // End the expired logs. Those with lost requests are matched, one page per call.
+        for requests in open.by_link.extract_if(.., |log| log.expires_at() <= now) {
             if requests.lost_at <= now {
                 let closed_server = requests.link.is_none().then_some(requests.server);
                 let matcher = Matcher::new(requests.request_log, closed_server);
@@ -365,6 +376,7 @@ impl Router {
             }
         }
         open.rebalance_pages();
+
         let mut lost = std::mem::take(&mut open.unserved_gets);
         if let Some(matcher) = open.matchers.front_mut() {
             lost.extend(matcher.step(LOST_PER_SLICE, now));
@@ -386,7 +398,7 @@ impl Router {
 
         open.check_at = if open.matchers.is_empty() {
             let postponed_until = open.postponed.front().map(|first| first.due_at);
-            let expiries = open.by_link.iter().map(expires_at);
+            let expiries = open.by_link.iter().map(LinkRequests::expires_at);
             expiries.chain(postponed_until).min()
         } else {
             Some(now)
@@ -414,8 +426,7 @@ impl Router {
 impl Links {
     /// Whether any shard has a route to this server. A server gets a new ID each time it starts.
     pub fn has_route_to(&self, server: NameHash) -> bool {
-        self.routes
-            .iter()
+        self.routes()
             .chain(self.directory.routes_and_gateways())
             .any(|link| link.kind == LinkKind::Route && link.hash == server)
     }

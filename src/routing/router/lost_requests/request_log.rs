@@ -69,11 +69,18 @@ pub(super) struct RequestLog(VecDeque<Page>);
 
 #[derive(Debug)]
 struct Page {
-    /// Each entry holds the account, the length of its subject, and the event. The subjects are
-    /// concatenated in `subjects`.
-    entries: Vec<(AccountId, u16, Event)>,
+    entries: Vec<PageEntry>,
+    /// The bytes of all entries, concatenated.
     subjects: Vec<u8>,
     written_at: MonoTime,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct PageEntry {
+    account: AccountId,
+    /// The number of bytes in [`Page::subjects`].
+    len: u16,
+    event: Event,
 }
 
 /// Matches a log's responses with its requests, from the newest entry to the oldest.
@@ -150,7 +157,11 @@ impl RequestLog {
             .0
             .back_mut()
             .expect("a page was just started if none had capacity");
-        page.entries.push((account, short_len(len), event));
+        page.entries.push(PageEntry {
+            account,
+            len: short_len(len),
+            event,
+        });
         for part in parts {
             page.subjects.extend_from_slice(part);
         }
@@ -163,6 +174,7 @@ impl RequestLog {
         while self.0.len() >= pages_max || self.0.front().is_some_and(|page| page.is_expired(now)) {
             spare = self.0.pop_front();
         }
+
         let mut page = spare.unwrap_or_else(|| Page {
             entries: Vec::with_capacity(PAGE_ENTRIES),
             subjects: Vec::with_capacity(PAGE_BYTES),
@@ -230,21 +242,18 @@ impl Matcher {
     /// Matches one page, and returns nothing. Once all pages are done, each call returns up to
     /// `max` lost requests, oldest first.
     pub(super) fn step(&mut self, max: usize, now: MonoTime) -> Vec<LostRequest> {
-        let Some(page) = self
-            .request_log
-            .0
-            .pop_back()
-            .filter(|entry| !entry.is_expired(now))
-        else {
+        let Some(page) = self.request_log.0.pop_back_if(|page| !page.is_expired(now)) else {
             self.request_log = RequestLog::default();
             let oldest = self.lost.drain(self.lost.len().saturating_sub(max)..);
             return oldest.rev().collect();
         };
+
         let mut rest = &page.subjects[..];
-        for &(account, len, event) in page.entries.iter().rev() {
+        for entry in page.entries.iter().rev() {
+            let account = entry.account;
             let bytes;
-            (rest, bytes) = rest.split_at(rest.len() - usize::from(len));
-            let (reply, kind, publish) = match event {
+            (rest, bytes) = rest.split_at(rest.len() - usize::from(entry.len));
+            let (reply, kind, publish) = match entry.event {
                 Event::Responses(count) => {
                     let unmatched = self.unmatched_responses.entry((account, bytes.into()));
                     *unmatched.or_default() += usize::from(count);

@@ -54,14 +54,15 @@ impl WaitingOrphans {
     /// Queues an orphaned request, unless the queue is full.
     fn enqueue(&mut self, subject: &[u8], reply: &[u8], now: MonoTime) {
         let expires_at = now.after(WAIT_MAX);
-        let is_same_group =
-            |last: &OrphanGroup| last.expires_at == expires_at && last.subject == subject;
-        let starts_group = !self.groups.last().is_some_and(is_same_group);
+        let last = self.groups.last();
+        let starts_group =
+            last.is_none_or(|last| last.expires_at != expires_at || last.subject != subject);
         let subject_bytes = usize::from(starts_group) * (SUBJECT_OVERHEAD_BYTES + subject.len());
         let bytes = subject_bytes + REPLY_OVERHEAD_BYTES + reply.len();
         if self.bytes + bytes > WAITING_BYTES_MAX {
             return;
         }
+
         if starts_group {
             self.groups.push(OrphanGroup {
                 subject: subject.to_vec(),
@@ -77,6 +78,7 @@ impl WaitingOrphans {
         last.replies.push(reply.into());
         last.bytes += bytes;
         self.bytes += bytes;
+
         self.poll_at = self.poll_at.or_else(|| Some(now.after(POLL_INTERVAL)));
     }
 }
@@ -92,41 +94,47 @@ impl Router {
         count: usize,
         watch: &impl Watch,
     ) {
+        if !watch.delivers() || watch.shown_subject().is_some() {
+            return;
+        }
+
+        // Only requests are forwarded. Those of the system account need no reply subject.
         let uniform = envelope.uniform.take(count);
         let first = &envelope.uniform.first;
         let account = envelope.routing.scope.account();
         let system = self.interest.accounts().system();
-        let is_request = if account == system {
+        let is_system = account == system;
+        let is_request = if is_system {
             is_for_leader(first.subject)
         } else {
-            matches!(
-                envelope.routing.publisher.origin(),
-                Origin::Client | Origin::Link
-            )
+            let origin = envelope.routing.publisher.origin();
+            matches!(origin, Origin::Client | Origin::Link)
         };
-        let needs_response = |single: &Message<'_>| account == system || !single.reply().is_empty();
-        if !is_request
-            || !watch.delivers()
-            || watch.shown_subject().is_some()
-            || !uniform
-                .iter_single()
-                .any(|single| needs_response(&single.first))
-        {
+        let mut requests = uniform
+            .iter_single()
+            .map(|single| single.first)
+            .filter(|message| is_system || !message.reply().is_empty())
+            .peekable();
+        if !is_request || requests.peek().is_none() {
             return;
         }
+
         // Waiting helps only if the listener may be on another server, because only such a listener
         // can become known late.
-        let may_wait = account != system && !envelope.is_routed() && self.links.has_routes();
-        if !may_wait
-            && !self
-                .interest
-                .has_subscription(system, LISTENER_SUBJECT.as_bytes(), true)
-        {
+        let may_wait = !is_system && !envelope.is_routed() && self.links.has_routes();
+        if !may_wait && !self.has_former_leader() {
             return;
         }
-        let account_name = (account != system).then(|| self.interest.accounts().name(account));
+        let account_name = (!is_system).then(|| self.interest.accounts().name(account));
         let subject = [orphans::prefix(account_name).as_bytes(), first.subject].concat();
-        let must_wait = may_wait && !self.has_orphan_listener(&subject);
+        if may_wait && !self.has_orphan_listener(&subject) {
+            for request in requests {
+                self.charge(cost::OPERATION);
+                self.orphans.enqueue(&subject, request.reply(), self.now);
+            }
+            return;
+        }
+
         // The orphaned request of a local client may have been meant for another server, so it may
         // be routed. One that came from a route stays on this server.
         let scope = if envelope.is_routed() {
@@ -136,23 +144,10 @@ impl Router {
         };
         let mut tail = Vec::new();
         let mut hint = CacheHint::default();
-        for single in uniform
-            .iter_single()
-            .filter(|single| needs_response(&single.first))
-        {
-            if must_wait {
-                self.charge(cost::OPERATION);
-                self.orphans
-                    .enqueue(&subject, single.first.reply(), self.now);
-                continue;
-            }
-            let payload = if account == system {
-                single.first.payload()
-            } else {
-                b""
-            };
+        for request in requests {
+            let payload = if is_system { request.payload() } else { b"" };
             tail.clear();
-            let message = Message::write(&subject, single.first.reply(), b"", payload, &mut tail);
+            let message = Message::write(&subject, request.reply(), b"", payload, &mut tail);
             self.publish_orphan(scope, message, &mut hint);
         }
     }
@@ -168,6 +163,7 @@ impl Router {
         if self.orphans.poll_at.is_none_or(|at| at > self.now) {
             return;
         }
+
         let scope = Scope::published(self.interest.accounts().system());
         let mut tail = Vec::new();
         let mut hint = CacheHint::default();
@@ -186,17 +182,19 @@ impl Router {
         }
     }
 
-    /// Whether a former leader on any server listens to `subject`, which includes the prefix.
-    fn has_orphan_listener(&mut self, subject: &[u8]) -> bool {
+    /// Whether a former leader on any server listens for orphaned requests.
+    fn has_former_leader(&mut self) -> bool {
         let system = self.interest.accounts().system();
-        self.charge(cost::LOOKUP);
         self.interest
             .has_subscription(system, LISTENER_SUBJECT.as_bytes(), true)
-            && self.interest.has_recipients(
-                Scope::published(system),
-                subject,
-                &mut CacheHint::default(),
-            )
+    }
+
+    /// Whether a former leader on any server listens to `subject`, which includes the prefix.
+    fn has_orphan_listener(&mut self, subject: &[u8]) -> bool {
+        self.charge(cost::LOOKUP);
+        let scope = Scope::published(self.interest.accounts().system());
+        let hint = &mut CacheHint::default();
+        self.has_former_leader() && self.interest.has_recipients(scope, subject, hint)
     }
 
     fn publish_orphan(&mut self, scope: Scope, message: Message<'_>, hint: &mut CacheHint) {

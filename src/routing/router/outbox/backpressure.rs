@@ -23,6 +23,15 @@ use trunkline_base::limits::{
 /// A connection that has accepted no bytes for this long is stuck.
 pub(super) const STUCK_TIMEOUT: Duration = Duration::from_millis(250);
 
+/// The last time that an outbox paused a publisher.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LastPause {
+    /// The start of the pause period.
+    started_at: MonoTime,
+    /// The bytes that had been delivered to the outbox.
+    delivered_bytes: u64,
+}
+
 impl Outboxes {
     /// Slows a publisher that fills a subscriber's outbox above its share (the size at which
     /// backpressure starts).
@@ -95,11 +104,12 @@ impl Outbox {
     /// The length of a stall. It is proportional to the bytes added since the last pause, so a
     /// publisher that adds little hardly waits.
     fn stall_millis(&self, now: MonoTime) -> u8 {
-        let last_pause = self
-            .last_pause
-            .filter(|(at, _)| now.since(*at) < STUCK_TIMEOUT);
-        let added_bytes =
-            last_pause.map_or(0, |(_, bytes)| self.traffic.bytes.saturating_sub(bytes));
+        let added_bytes = match self.last_pause {
+            Some(last) if now.since(last.started_at) < STUCK_TIMEOUT => {
+                self.traffic.bytes.saturating_sub(last.delivered_bytes)
+            }
+            _ => 0,
+        };
         let millis = u8::try_from(added_bytes / STALL_BYTES_PER_MILLI).unwrap_or(u8::MAX);
         millis.clamp(1, STALL_MILLIS_MAX)
     }
@@ -107,13 +117,16 @@ impl Outbox {
     fn record_pause(&mut self, publisher: Sender, now: MonoTime) {
         // Publishers that are paused within the same pause period cost credit only once.
         let started_at = match self.last_pause {
-            Some((started_at, _)) if now.since(started_at) < PUBLISHER_PAUSE => started_at,
+            Some(last) if now.since(last.started_at) < PUBLISHER_PAUSE => last.started_at,
             _ => {
                 self.credit = self.credit.saturating_sub(BYTES_PER_PAUSE_CREDIT);
                 now
             }
         };
-        self.last_pause = Some((started_at, self.traffic.bytes));
+        self.last_pause = Some(LastPause {
+            started_at,
+            delivered_bytes: self.traffic.bytes,
+        });
 
         if self.paused_publishers.len() < PAUSED_PUBLISHERS_MAX
             && !self.paused_publishers.contains(&publisher)

@@ -16,14 +16,13 @@ impl Outboxes {
         if outbox.in_flight || outbox.pending == 0 {
             return None;
         }
-        let batch = outbox
-            .full
-            .pop_front()
-            .unwrap_or_else(|| std::mem::take(&mut outbox.open));
+
+        let batch = outbox.take_next_batch();
         assert!(!batch.is_empty(), "pending bytes are in a batch");
         outbox.in_flight = true;
         outbox.unsent = batch.len();
         outbox.progress_at = self.now;
+
         if outbox.messages_taken != outbox.traffic.messages {
             outbox.messages_taken = outbox.traffic.messages;
             outbox.delivered_at = Some(self.now);
@@ -37,9 +36,8 @@ impl Outboxes {
         if outbox.next_batch().len() <= 2 * BATCH_BYTES {
             return;
         }
-        let long_batch = outbox.full.pop_front();
-        let long_batch = long_batch.unwrap_or_else(|| std::mem::take(&mut outbox.open));
-        for mut chunk in long_batch.chunks().into_iter().rev() {
+
+        for mut chunk in outbox.take_next_batch().chunks().into_iter().rev() {
             // A chunk may end in the middle of a message, so it must be sent as it is.
             chunk.is_fixed = true;
             outbox.full.push_front(chunk);
@@ -54,6 +52,7 @@ impl Outboxes {
         outbox.excused = outbox.excused.min(outbox.pending);
         outbox.progress_at = self.now;
         outbox.credit = (outbox.credit + bytes).min(CREDIT_MAX);
+
         if !outbox.paused_publishers.is_empty()
             && outbox.pending + outbox.window_bytes <= outbox.resume_below
         {
@@ -66,8 +65,10 @@ impl Outboxes {
         let outbox = &mut self.slots[slot.index()];
         assert!(outbox.in_flight, "a batch comes back once");
         outbox.in_flight = false;
+
         // The rest of an abandoned batch will never be sent.
         outbox.pending -= std::mem::take(&mut outbox.unsent);
+
         if outbox.pending > 0 {
             outbox.mark_dirty(slot, &mut self.work_lists);
             if outbox.excused > 0 {

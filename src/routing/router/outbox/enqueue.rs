@@ -21,6 +21,7 @@ impl Outboxes {
             }
             return;
         }
+
         let buffer = outbox.open_buffer(&mut self.spare_buffers, &mut self.memory);
         let len_before = buffer.len();
         encode(buffer);
@@ -42,29 +43,20 @@ impl Outboxes {
         shared: Option<&Bytes>,
         size: usize,
     ) -> Delivered {
-        let Some(outbox) = self
-            .slots
-            .get_mut(slot.index())
-            .filter(|outbox| outbox.is_accepting)
-        else {
+        let outbox = self.slots.get_mut(slot.index());
+        let Some(outbox) = outbox.filter(|outbox| outbox.is_accepting) else {
             return Delivered::Rejected;
         };
+
         outbox.traffic.count(size);
         let buffer = outbox.open_buffer(&mut self.spare_buffers, &mut self.memory);
+        buffer.extend_from_slice(head);
         match shared {
-            None if tail.len() < SHARED_TAIL_BYTES => {
-                buffer.extend_from_slice(head);
-                buffer.extend_from_slice(tail);
-            }
-            None => {
-                buffer.extend_from_slice(head);
-                self.zero_copy.append(slot, outbox, tail);
-            }
-            Some(tail) => {
-                buffer.extend_from_slice(head);
-                outbox.open.splice(tail.clone());
-            }
+            None if tail.len() < SHARED_TAIL_BYTES => buffer.extend_from_slice(tail),
+            None => self.zero_copy.append(slot, outbox, tail),
+            Some(tail) => outbox.open.splice(tail.clone()),
         }
+
         let added = head.len() + tail.len();
         outbox.record_added_bytes(added, slot, &mut self.work_lists, self.limits.pending);
         outbox.delivery_status(self.cold_above)
@@ -82,11 +74,13 @@ impl Outboxes {
         if !outbox.is_accepting {
             return Delivered::Rejected;
         }
+
         let dialect = outbox.dialect;
         let buffer = outbox.open_buffer(&mut self.spare_buffers, &mut self.memory);
         let len_before = buffer.len();
         let size = dialect.write(head, message, buffer);
         let added = buffer.len() - len_before;
+
         outbox.traffic.count(size);
         outbox.record_added_bytes(added, slot, &mut self.work_lists, self.limits.pending);
         outbox.delivery_status(self.cold_above)
@@ -116,6 +110,7 @@ impl Outboxes {
         if !outbox.is_accepting {
             return (0, Delivered::Rejected);
         }
+
         let mut uniform = *uniform;
         if outbox.counted_bytes() + message_bytes * uniform.count > limit {
             // Include one message more than fits, which makes the client a slow consumer.
@@ -125,34 +120,30 @@ impl Outboxes {
         outbox
             .traffic
             .count_many(uniform.count, uniform.first.size());
+
+        // Fill one batch after the other.
         let mut remaining = uniform;
         loop {
             outbox.open_buffer(&mut self.spare_buffers, &mut self.memory);
-            let count = outbox
-                .open
-                .items_to_fill(message_bytes)
-                .min(remaining.count);
-            outbox
-                .open
-                .reserve(message_bytes * count + COPY_OVERRUN_BYTES_MAX);
-            let buffer = outbox.open.buffer_mut();
+            let batch = &mut outbox.open;
+            let count = batch.items_to_fill(message_bytes).min(remaining.count);
+            batch.reserve(message_bytes * count + COPY_OVERRUN_BYTES_MAX);
+            let buffer = batch.buffer_mut();
             if let Some(encoded) = rendered {
                 let start = message_bytes * (uniform.count - remaining.count);
                 buffer.extend_from_slice(&encoded[start..][..message_bytes * count]);
             } else {
                 remaining.take(count).write_with_head(head, buffer);
             }
+
             if count == remaining.count {
                 break;
             }
             remaining = remaining.skip(count);
         }
-        outbox.record_added_bytes(
-            message_bytes * uniform.count,
-            slot,
-            &mut self.work_lists,
-            limit,
-        );
+
+        let added = message_bytes * uniform.count;
+        outbox.record_added_bytes(added, slot, &mut self.work_lists, limit);
         (uniform.count, outbox.delivery_status(self.cold_above))
     }
 }
@@ -177,8 +168,9 @@ impl Outbox {
             memory.queued += self.open.len() as u64;
             self.full.push_back(std::mem::take(&mut self.open));
         }
-        let buffer = spare.pop();
-        let buffer = buffer.unwrap_or_else(|| Vec::with_capacity(BATCH_START_BYTES));
+        let buffer = spare
+            .pop()
+            .unwrap_or_else(|| Vec::with_capacity(BATCH_START_BYTES));
         self.open.set_buffer(buffer);
     }
 
@@ -209,6 +201,7 @@ impl Outbox {
                 work_lists.heavy.push(slot);
             }
         }
+
         if self.pending > pending_max && self.counted_bytes() > pending_max && self.is_accepting {
             self.is_accepting = false;
             work_lists.overflowed.push(slot);

@@ -26,6 +26,7 @@ impl Outboxes {
         if !outbox.is_accepting {
             return Delivered::Rejected;
         }
+
         outbox.traffic.count(lengths.size);
         let buffer = outbox.open_buffer(&mut self.spare_buffers, &mut self.memory);
         // Reserve up front, or the few bytes that follow a large payload would make the buffer
@@ -35,6 +36,7 @@ impl Outboxes {
         write(buffer);
         let added = buffer.len() - len_before;
         debug_assert!(added <= lengths.written_max);
+
         outbox.record_added_bytes(added, slot, &mut self.work_lists, self.limits.pending);
         outbox.delivery_status(self.cold_above)
     }

@@ -87,16 +87,23 @@ impl SendQueue {
         while let Some(slot) = dirty.pop() {
             if !outboxes[slot.index()].needs_budget() {
                 return Some(slot);
-            } else if self.current == Some(slot) && self.quantum_left > 0 {
+            }
+            if self.current == Some(slot) && self.quantum_left > 0 {
                 self.slots.push_front(slot);
             } else {
                 self.slots.push_back(slot);
             }
         }
+
+        // With an empty queue, the shard has caught up.
         if self.slots.is_empty() {
             resumes.append(&mut self.paused);
         }
-        let next = (self.bytes_left > 0).then(|| self.slots.pop_front())?;
+        if self.bytes_left == 0 {
+            return None;
+        }
+
+        let next = self.slots.pop_front();
         if self.current != next || self.quantum_left == 0 {
             self.current = next;
             self.quantum_left = SEND_QUANTUM_BYTES;
@@ -151,11 +158,14 @@ impl Outboxes {
     /// A slot whose outbox should be sent at the end of the turn.
     #[inline]
     pub fn next_dirty(&mut self) -> Option<Slot> {
+        let dirty = &mut self.work_lists.dirty;
         let slot = if self.send_queue.is_behind {
-            (self.send_queue).next(&mut self.work_lists.dirty, &self.slots, &mut self.resumes)
+            self.send_queue
+                .next(dirty, &self.slots, &mut self.resumes)?
         } else {
-            self.work_lists.dirty.pop()
-        }?;
+            dirty.pop()?
+        };
+
         let outbox = &mut self.slots[slot.index()];
         outbox.is_dirty = false;
         self.send_queue.charge(outbox.next_shared_bytes());
@@ -179,6 +189,7 @@ impl Outboxes {
             if !outbox.needs_budget() || bytes_beyond_half > EXCUSED_BYTES_MAX {
                 return Some(slot);
             }
+
             // Estimate the total for this message. The other heavy outboxes (those due for a
             // mid-turn send) probably hold the same messages.
             let total_shared = outbox.next_shared_bytes() * (1 + self.work_lists.heavy.len());
@@ -186,6 +197,8 @@ impl Outboxes {
             if !queue.is_behind {
                 return Some(slot);
             }
+
+            // Leave the outbox for the send queue.
             outbox.is_heavy = false;
             outbox.excused = outbox.excused.max(bytes_beyond_half);
         }

@@ -108,8 +108,10 @@ impl Outboxes {
 
     /// Has [`Outboxes::move_to_lossy_backlog`] called for a slot that has a lossy backlog.
     pub(super) fn schedule_split(&mut self, slot: Slot) {
-        let backlog = self.lossy_backlogs.get_mut(&slot);
-        let backlog = backlog.expect("the slot has a lossy policy");
+        let backlog = self
+            .lossy_backlogs
+            .get_mut(&slot)
+            .expect("the slot has a lossy policy");
         if !backlog.is_scheduled {
             backlog.is_scheduled = true;
             self.work_lists.overflowed.push(slot);
@@ -129,6 +131,7 @@ impl Outboxes {
             assert!(older.is_none(), "a policy moves ahead of its backlog");
             return 0;
         };
+
         let mut newer = std::mem::replace(backlog, older.map(|older| *older).unwrap_or_default());
         backlog.policy = newer.policy;
         backlog.is_scheduled = newer.is_scheduled;
@@ -170,21 +173,26 @@ impl Outboxes {
             .lossy_backlogs
             .get_mut(&slot)
             .filter(|backlog| backlog.is_scheduled)?;
+        backlog.is_scheduled = false;
+
         let outbox = &mut self.slots[slot.index()];
         let position = outbox.full.partition_point(|batch| batch.is_fixed);
-        backlog.is_scheduled = false;
         let Some(batch) = outbox.full.remove(position) else {
             return Some(BacklogProgress::default());
         };
+
         let bytes_before = backlog.len() + batch.len();
         let dropped_before = backlog.dropped;
         let entry_count = backlog.add(&batch, outbox.dialect);
         backlog.trim_to(self.limits.pending);
         outbox.pending -= bytes_before - backlog.len();
+
+        // Each call moves one batch, so further ones need another call.
         if position < outbox.full.len() {
             backlog.is_scheduled = true;
             self.work_lists.overflowed.push(slot);
         }
+
         let progress = BacklogProgress {
             dropped: backlog.dropped - dropped_before,
             steps: entry_count * ENTRY_STEPS + batch.len() / cost::COPIED_BYTES_PER_STEP,
@@ -243,12 +251,15 @@ impl LossyBacklog {
             let message = dialect.read_line(&rest[..=newline]);
             let body_len = message.map_or(0, |message| message.size + b"\r\n".len());
             let (bytes, after) = rest.split_at(newline + 1 + body_len);
-            let is_replaceable = self.policy == SlowPolicy::KeepLast;
-            let replaceable = message.filter(|message| {
-                is_replaceable && is_replaceable_message(message, &bytes[newline + 1..])
-            });
-            let key =
-                replaceable.map(|message| [message.subject, b" ", message.sid].concat().into());
+
+            let mut key = None;
+            if self.policy == SlowPolicy::KeepLast
+                && let Some(message) = &message
+                && is_replaceable_message(message, &bytes[newline + 1..])
+            {
+                key = Some([message.subject, b" ", message.sid].concat().into());
+            }
+
             self.push(BacklogEntry {
                 bytes: bytes.into(),
                 is_message: message.is_some(),
@@ -316,9 +327,11 @@ impl LossyBacklog {
             }
             outbox.full.push_front(batch);
         }
+
         if self.entries.is_empty() {
             (self.entries, self.positions) = Default::default();
         }
+
         // Keep `excused` nonzero even if only protocol lines remain, because that is what triggers
         // the next refill.
         outbox.excused = self.entry_bytes.max(self.len().min(1));

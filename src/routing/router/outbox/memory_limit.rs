@@ -71,11 +71,15 @@ impl Outboxes {
     ) {
         let mut backlogs = self.backlogs();
         let mut local_bytes: u64 = backlogs.iter().map(|backlog| backlog.bytes).sum();
+
+        // This shard may use what the others leave, and at least an equal share.
         let peer_bytes = server_total
             .load(Relaxed)
             .saturating_sub(self.memory.counted);
-        let allowed_bytes =
-            (limits.total.saturating_sub(peer_bytes)).max(limits.total / limits.shards);
+        let unused_bytes = limits.total.saturating_sub(peer_bytes);
+        let allowed_bytes = unused_bytes.max(limits.total / limits.shards);
+
+        // Overflow the largest backlogs of clients until the rest fits.
         backlogs.retain(|backlog| {
             let outbox = &mut self.slots[backlog.slot.index()];
             let overflows =
@@ -87,14 +91,16 @@ impl Outboxes {
             }
             !overflows
         });
+
         // Choose the limit so that, if all backlogs grow proportionally, the largest reaches it
         // just as the allowed memory is used up.
         let largest = backlogs.first().map_or(0, |backlog| backlog.pending);
-        let scaled_limit =
-            (largest as u128 * u128::from(allowed_bytes)).checked_div(u128::from(local_bytes));
-        let scaled_limit = scaled_limit.unwrap_or_else(|| allowed_bytes.into());
+        let scaled_limit = (largest as u128 * u128::from(allowed_bytes))
+            .checked_div(u128::from(local_bytes))
+            .unwrap_or_else(|| allowed_bytes.into());
         let scaled_limit = usize::try_from(scaled_limit).unwrap_or(usize::MAX);
         self.limits.pending = scaled_limit.max(limits.pending_min).min(limits.pending_max);
+
         if local_bytes != self.memory.counted {
             // Wrapping arithmetic lets `fetch_add` also subtract.
             server_total.fetch_add(local_bytes.wrapping_sub(self.memory.counted), Relaxed);
@@ -118,6 +124,8 @@ impl Outboxes {
                 bytes: outbox.pending as u64,
             })
             .collect();
+
+        // Outboxes with the same payloads divide the largest backlog among them.
         backlogs.sort_cold_by_key(|backlog| (backlog.shared_address, Reverse(backlog.pending)));
         let same_payload = |a: &Backlog, b: &Backlog| {
             a.shared_address.is_some() && a.shared_address == b.shared_address
@@ -128,6 +136,7 @@ impl Outboxes {
                 backlog.bytes = bytes_per_outbox;
             }
         }
+
         backlogs.sort_cold_by_key(|backlog| (Reverse(backlog.pending), backlog.slot.0));
         backlogs
     }
@@ -142,8 +151,9 @@ impl Outbox {
 
     /// The address of the newest shared payload, if shared payloads make up most of its batch.
     fn newest_shared(&self) -> Option<usize> {
-        let newest = [Some(&self.open), self.full.back()].into_iter().flatten();
-        let mut shared = newest.filter(|batch| batch.spliced_bytes() > batch.len() / 2);
-        shared.next()?.last_tail_address()
+        std::iter::once(&self.open)
+            .chain(self.full.back())
+            .find(|batch| batch.spliced_bytes() > batch.len() / 2)?
+            .last_tail_address()
     }
 }

@@ -32,6 +32,7 @@ mod tests;
 
 use super::send_batch::SendBatch;
 use crate::lanes::{Pause, Sender};
+use backpressure::LastPause;
 use flush_scheduler::SendQueue;
 use lossy_backlog::LossyBacklogs;
 use memory_limit::MemoryAccounting;
@@ -145,8 +146,7 @@ struct Outbox {
     /// The credit that this outbox may spend on pausing publishers, measured in the drained bytes
     /// that earn it.
     credit: usize,
-    /// When the outbox last paused a publisher, and the byte count of `traffic` at that time.
-    last_pause: Option<(MonoTime, u64)>,
+    last_pause: Option<LastPause>,
     /// The publishers that this outbox has paused. They resume when `pending` falls to
     /// `resume_below`.
     paused_publishers: Vec<Sender>,
@@ -227,11 +227,13 @@ impl Outboxes {
         if self.slots.len() <= index {
             self.slots.resize_with(index + 1, Outbox::default);
         }
+
         let outbox = &mut self.slots[index];
         assert!(
             !outbox.is_accepting && outbox.pending == 0,
             "slot {slot} has an outbox"
         );
+
         outbox.is_accepting = true;
         outbox.progress_at = self.now;
         outbox.credit = CREDIT_MAX;
@@ -251,6 +253,7 @@ impl Outboxes {
         self.sinks.close(slot, &mut self.resumes);
         self.windows.close(slot);
         self.lossy_backlogs.remove(&slot);
+
         let mut outbox = std::mem::take(&mut self.slots[slot.index()]);
         self.resumes.append(&mut outbox.paused_publishers);
         outbox
@@ -258,14 +261,9 @@ impl Outboxes {
 
     /// Removes a slot from all work lists.
     fn unschedule(&mut self, slot: Slot) {
-        let work_lists = &mut self.work_lists;
-        for slots in [
-            &mut work_lists.dirty,
-            &mut work_lists.heavy,
-            &mut work_lists.overflowed,
-        ] {
-            slots.retain(|other| *other != slot);
-        }
+        self.work_lists.dirty.retain(|other| *other != slot);
+        self.work_lists.heavy.retain(|other| *other != slot);
+        self.work_lists.overflowed.retain(|other| *other != slot);
         self.send_queue.remove(slot);
     }
 
@@ -281,6 +279,7 @@ impl Outboxes {
     pub fn discard(&mut self, slot: Slot) {
         self.remove_gate(slot);
         self.clear_lossy_backlog(slot);
+
         let outbox = &mut self.slots[slot.index()];
         outbox.is_accepting = false;
         outbox.pending -= outbox.open.len() + outbox.full.iter().map(SendBatch::len).sum::<usize>();
@@ -355,10 +354,8 @@ impl Outboxes {
     pub fn backlog(&self, slot: Slot) -> (usize, usize) {
         let outbox = &self.slots[slot.index()];
         let open = usize::from(!outbox.open.is_empty());
-        (
-            outbox.full.len() + open + usize::from(outbox.in_flight),
-            outbox.pending,
-        )
+        let batches = outbox.full.len() + open + usize::from(outbox.in_flight);
+        (batches, outbox.pending)
     }
 }
 
@@ -373,6 +370,14 @@ impl Outbox {
     #[inline]
     fn next_batch(&self) -> &SendBatch {
         self.full.front().unwrap_or(&self.open)
+    }
+
+    /// Removes the batch that is sent next. It may be empty.
+    #[inline]
+    fn take_next_batch(&mut self) -> SendBatch {
+        self.full
+            .pop_front()
+            .unwrap_or_else(|| std::mem::take(&mut self.open))
     }
 
     /// Marks the outbox as dirty.

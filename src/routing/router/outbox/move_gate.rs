@@ -67,6 +67,7 @@ impl Outboxes {
         outbox.is_dirty = false;
         outbox.is_heavy = false;
         outbox.in_flight = true;
+
         let gate = Gate {
             id,
             admitted: all_shards,
@@ -100,11 +101,9 @@ impl Outboxes {
             self.lossy_backlogs.insert(id.slot, *backlog);
         }
 
-        let mut admitted = ShardSet::EMPTY;
-        admitted.insert(this_shard);
         let gate = Gate {
             id,
-            admitted,
+            admitted: ShardSet::single(this_shard),
             fallback: GateVerdict::OldShard,
         };
         self.gates.insert(id.slot, gate);
@@ -146,15 +145,12 @@ impl Outboxes {
     /// Prepends the bytes from the old shard to those queued here, and allows the outbox to be
     /// sent. Returns the number of messages that the client's policy dropped to make them fit.
     pub fn prepend_moved_outbox(&mut self, slot: Slot, moved: MovedOutbox) -> u64 {
-        let MovedOutbox {
-            outbox: mut older,
-            backlog,
-        } = moved;
+        let mut older = moved.outbox;
         if !older.open.is_empty() {
             older.full.push_back(std::mem::take(&mut older.open));
         }
         self.slots[slot.index()].pending += older.pending;
-        let dropped = self.prepend_lossy_backlog(slot, backlog, &mut older.full);
+        let dropped = self.prepend_lossy_backlog(slot, moved.backlog, &mut older.full);
 
         let outbox = &mut self.slots[slot.index()];
         older.full.append(&mut outbox.full);
@@ -164,19 +160,18 @@ impl Outboxes {
         outbox.progress_at = self.now;
         self.refill(slot);
 
+        // Together, the two parts may exceed the limit.
         let outbox = &mut self.slots[slot.index()];
-        let is_lossy = self
-            .lossy_backlogs
-            .get(&slot)
-            .is_some_and(LossyBacklog::is_lossy);
         if outbox.counted_bytes() > self.limits.pending && outbox.is_accepting {
-            if is_lossy {
+            let backlog = self.lossy_backlogs.get(&slot);
+            if backlog.is_some_and(LossyBacklog::is_lossy) {
                 self.schedule_split(slot);
             } else {
                 outbox.is_accepting = false;
                 self.work_lists.overflowed.push(slot);
             }
         }
+
         self.mark_dirty_if_pending(slot);
         dropped
     }

@@ -40,26 +40,31 @@ impl Outboxes {
         slot: Slot,
         action: impl FnOnce(&mut Window, &mut Scratch, &mut Vec<u8>) -> T,
     ) -> Option<T> {
-        let outbox = self
-            .slots
-            .get_mut(slot.index())
-            .filter(|outbox| outbox.is_accepting)?;
+        let outbox = self.slots.get_mut(slot.index())?;
+        if !outbox.is_accepting {
+            return None;
+        }
         let window = self.windows.by_slot.get_mut(slot.index())?.as_deref_mut()?;
+
         window.now = self.now;
         let buffer = outbox.open_buffer(&mut self.spare_buffers, &mut self.memory);
         let len_before = buffer.len();
         let result = action(window, &mut self.windows.scratch, buffer);
         let added = buffer.len() - len_before;
+
+        // What the window holds back counts against the outbox's limit.
         outbox.window_bytes = window.queued_bytes();
         let limit = self.limits.pending.saturating_sub(outbox.window_bytes);
         if added > 0 {
             outbox.record_added_bytes(added, slot, &mut self.work_lists, limit);
             return Some(result);
         }
+
         if outbox.counted_bytes() + outbox.window_bytes > self.limits.pending {
             outbox.is_accepting = false;
             self.work_lists.overflowed.push(slot);
         }
+
         // Nothing was appended, so return the unused buffer to the pool.
         if outbox.open.is_empty() {
             let unused = std::mem::take(&mut outbox.open);
@@ -83,24 +88,23 @@ impl Outboxes {
     pub(in crate::router) fn deliver_to_window(
         &mut self,
         slot: Slot,
-        sid_and_message: (&[u8], &Message<'_>),
+        head: &[u8],
+        message: &Message<'_>,
         is_own: bool,
         lacks_copy: impl FnOnce() -> bool,
     ) -> (Delivered, PushOutcome) {
-        let (head, message) = sid_and_message;
-        let push = |window: &mut Window, scratch: &mut _, out: &mut _| {
+        let outcome = self.with_window(slot, |window, scratch, out| {
             window.push_live(head, message, is_own, lacks_copy, scratch, out)
-        };
-        let Some(outcome) = self.with_window(slot, push) else {
+        });
+        let Some(outcome) = outcome else {
             return (Delivered::Rejected, PushOutcome::Skipped);
         };
+
         let outbox = &mut self.slots[slot.index()];
         if outcome == PushOutcome::Accepted {
             outbox.traffic.count(message.payload().len());
         }
-        (
-            outbox.delivery_status(self.cold_above.saturating_sub(outbox.window_bytes)),
-            outcome,
-        )
+        let cold_above = self.cold_above.saturating_sub(outbox.window_bytes);
+        (outbox.delivery_status(cold_above), outcome)
     }
 }

@@ -18,6 +18,7 @@ impl Outboxes {
         if !outbox.is_accepting {
             return;
         }
+
         let buffer = outbox.open_buffer(&mut self.spare_buffers, &mut self.memory);
         let len_before = buffer.len();
         encode(buffer);
@@ -26,6 +27,7 @@ impl Outboxes {
             added += shared.len();
             outbox.open.splice(shared);
         }
+
         outbox.record_added_bytes(added, slot, &mut self.work_lists, usize::MAX);
     }
 }

@@ -10,7 +10,7 @@
 //!   outbox may hold a gigabyte, which would take a shard too long to read.
 //! - The batch in flight is not sampled, because the runtime owns it.
 
-use super::Outboxes;
+use super::{Outbox, Outboxes};
 use crate::router::SendBatch;
 use hashbrown::HashMap;
 use std::cmp::Reverse;
@@ -42,42 +42,52 @@ pub struct BacklogSource {
 impl Outboxes {
     /// Finds what dominates an outbox. Returns `None` if it holds no message.
     pub fn backlog_source(&self, slot: Slot) -> Option<BacklogSource> {
-        let outbox = self.slots.get(slot.index())?;
-        let dialect = outbox.dialect;
-        let batches: Vec<&SendBatch> = outbox.full.iter().chain([&outbox.open]).collect();
-        let step = batches.len().div_ceil(BATCHES_MAX);
-        let mut bytes_by_kind: HashMap<MessageKind, usize, RandomState> = HashMap::default();
-        // Start with the newest batches, which hold what caused the overflow.
-        for batch in batches.iter().rev().step_by(step) {
-            let mut reader = Reader::new(batch, dialect);
-            let messages = std::iter::from_fn(|| reader.next_message());
-            for (kind, bytes) in messages.take(MESSAGES_MAX) {
-                *bytes_by_kind.entry(kind).or_default() += bytes;
-            }
-        }
+        let bytes_by_kind = self.slots.get(slot.index())?.sample();
         let total_bytes: usize = bytes_by_kind.values().sum();
         let mut by_subscription: HashMap<&[u8], usize, RandomState> = HashMap::default();
         for (kind, bytes) in &bytes_by_kind {
             *by_subscription.entry(&kind.sid).or_default() += bytes;
         }
+
         // Break ties by name, so that the result is deterministic.
-        let subscriptions = by_subscription.into_iter();
-        let (sid, subscription_bytes) =
-            subscriptions.max_by_key(|(sid, bytes)| (*bytes, Reverse(*sid)))?;
-        let subjects = bytes_by_kind.iter().filter(|(kind, _)| &*kind.sid == sid);
-        let (kind, bytes) = subjects.max_by_key(|(kind, bytes)| (**bytes, Reverse(*kind)))?;
+        let (sid, subscription_bytes) = by_subscription
+            .into_iter()
+            .max_by_key(|(sid, bytes)| (*bytes, Reverse(*sid)))?;
+        let (kind, bytes) = bytes_by_kind
+            .iter()
+            .filter(|(kind, _)| &*kind.sid == sid)
+            .max_by_key(|(kind, bytes)| (**bytes, Reverse(*kind)))?;
+
         let percent = |part: usize| u8::try_from(part * 100 / total_bytes).unwrap_or(100);
-        let is_dominant = bytes * DOMINANT_SUBJECT_DIVISOR >= subscription_bytes;
-        Some(BacklogSource {
-            subject: is_dominant.then(|| kind.subject.clone()),
+        let mut source = BacklogSource {
+            subject: None,
             sid: sid.into(),
-            percent: percent(if is_dominant {
-                *bytes
-            } else {
-                subscription_bytes
-            }),
+            percent: percent(subscription_bytes),
             subscription_percent: percent(subscription_bytes),
-        })
+        };
+        if bytes * DOMINANT_SUBJECT_DIVISOR >= subscription_bytes {
+            source.subject = Some(kind.subject.clone());
+            source.percent = percent(*bytes);
+        }
+        Some(source)
+    }
+}
+
+impl Outbox {
+    /// The bytes of each kind of message in a sample of the waiting batches.
+    fn sample(&self) -> HashMap<MessageKind, usize, RandomState> {
+        let batches: Vec<&SendBatch> = self.full.iter().chain([&self.open]).collect();
+        let step = batches.len().div_ceil(BATCHES_MAX);
+
+        // Start with the newest batches, which hold what caused the overflow.
+        let mut bytes_by_kind = HashMap::default();
+        for batch in batches.iter().rev().step_by(step) {
+            let mut reader = Reader::new(batch, self.dialect);
+            for (kind, bytes) in std::iter::from_fn(|| reader.next_message()).take(MESSAGES_MAX) {
+                *bytes_by_kind.entry(kind).or_default() += bytes;
+            }
+        }
+        bytes_by_kind
     }
 }
 
@@ -140,8 +150,7 @@ impl<'a> Reader<'a> {
         false
     }
 
-    fn skip(&mut self, bytes: usize) {
-        let mut remaining = bytes;
+    fn skip(&mut self, mut remaining: usize) {
         while let Some(slice) = self.slices_reversed.last_mut() {
             if remaining < slice.len() {
                 *slice = &slice[remaining..];

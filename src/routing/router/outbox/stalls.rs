@@ -76,6 +76,7 @@ impl Outboxes {
     ) -> StallDecision {
         let now = self.now;
         let stalls = &mut self.stalls;
+
         if now.since(stalls.swept_at) >= MEMORY {
             stalls.swept_at = now;
             stalls

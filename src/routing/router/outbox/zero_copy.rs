@@ -44,10 +44,11 @@ impl ZeroCopy {
     /// receive buffer if the outbox can be sent in this turn.
     #[inline(never)]
     pub(super) fn append(&mut self, slot: Slot, outbox: &mut Outbox, tail: &[u8]) {
-        let source = self.source.as_ref().filter(|_| !outbox.in_flight);
-        let Some(source) = source.filter(|source| contains(source, tail)) else {
-            return outbox.open.buffer_mut().extend_from_slice(tail);
+        let source = match &self.source {
+            Some(source) if !outbox.in_flight && contains(source, tail) => source,
+            _ => return outbox.open.buffer_mut().extend_from_slice(tail),
         };
+
         outbox.open.borrow(source.slice_ref(tail));
         if self.borrowers.last() != Some(&slot) {
             self.borrowers.push(slot);

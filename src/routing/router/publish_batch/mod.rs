@@ -18,7 +18,7 @@
 mod route_writer;
 
 use super::outbox::sink_key;
-use super::{OpenLink, Origin, Publisher, Router, Traffic};
+use super::{Origin, Publisher, Router, Traffic};
 use crate::interest::{
     Branch, CacheHint, Recipients, RemoteStream, Scope, SubscriptionId, is_batchable,
 };
@@ -114,6 +114,7 @@ struct BatchRoute<'a> {
 impl Router {
     /// Publishes the leading messages of `reader` that share a destination. `subject` is the first
     /// message's subject. The batch may turn out empty.
+    ///
     /// `admits` returns `true` if a message needs no special handling by the session, and charges
     /// the budget for that check.
     #[inline]
@@ -133,6 +134,8 @@ impl Router {
         let Some(mut route) = self.start_batch_route(scope, subject, hint) else {
             return ConsumedBatch::default();
         };
+
+        // Read messages for as long as they have that destination.
         let mut offsets = std::mem::take(&mut self.offsets);
         let mut traffic = Traffic::default();
         for (message, offset) in reader.by_ref() {
@@ -148,6 +151,8 @@ impl Router {
                 break;
             }
         }
+
+        // Send them together.
         let batch = reader.batch(&offsets);
         let len = batch.bytes.len();
         let routing = Routing {
@@ -160,11 +165,13 @@ impl Router {
         if len > 0 {
             self.send_publish_batch(&route, batch, routing, traffic, hint);
         }
+
         if sender.origin() == Origin::Link && self.links.awaits_responses() {
             for message in batch.messages() {
                 self.record_responses(sender.slot(), scope.account(), &message, 1);
             }
         }
+
         offsets.clear();
         self.offsets = offsets;
         ConsumedBatch { len, traffic }
@@ -180,12 +187,15 @@ impl Router {
         let batch = forwarded.batch;
         let scope = forwarded.scope;
         let first = batch.subjects().next();
-        let route = first.and_then(|(subject, _)| self.start_batch_route(scope, subject, hint));
         let Some(mut route) =
-            route.filter(|candidate| !matches!(candidate.destination, Destination::Shards(_)))
+            first.and_then(|(subject, _)| self.start_batch_route(scope, subject, hint))
         else {
             return 0;
         };
+        if matches!(route.destination, Destination::Shards(_)) {
+            return 0;
+        }
+
         let mut traffic = Traffic::default();
         let mut count = 0;
         for (subject, size) in batch.subjects() {
@@ -199,6 +209,7 @@ impl Router {
                 break;
             }
         }
+
         let routing = Routing {
             scope,
             publisher: forwarded.publisher,
@@ -237,8 +248,12 @@ impl Router {
             return None;
         }
         let resolved = self.interest.answer(scope, subject, hint)?;
+
+        if resolved.answer.is_filtered() {
+            return None;
+        }
+
         match resolved.answer.recipients() {
-            _ if resolved.answer.is_filtered() => None,
             Recipients::None => None,
             &Recipients::One { slot, subscription } => {
                 let accepts_all = self.outboxes.accepts_publish_batch(slot)
@@ -247,14 +262,12 @@ impl Router {
             }
             Recipients::Shards(shards) => Some(Destination::Shards(*shards)),
             Recipients::Many(fanout) => {
-                let is_eligible =
-                    |link: &Slot| !self.links.relays() && !self.links.moving.contains(*link);
-                let link = fanout.sole_link().filter(is_eligible)?;
-                let is_unrestricted = |candidate: &OpenLink| {
-                    candidate.policy.permissions.is_none() && candidate.policy.leaf.is_none()
-                };
-                let accepts_all = self.links.get(link).is_some_and(is_unrestricted);
-                accepts_all.then_some(Destination::Route(link, fanout.remote_stream))
+                let slot = fanout.sole_link()?;
+                if self.links.relays() || self.links.moving.contains(slot) {
+                    return None;
+                }
+                let is_unrestricted = self.links.get(slot)?.policy.is_unrestricted();
+                is_unrestricted.then_some(Destination::Route(slot, fanout.remote_stream))
             }
         }
     }
@@ -300,12 +313,14 @@ impl<'a> BatchRoute<'a> {
 
     #[inline(never)]
     fn try_extend(&mut self, router: &mut Router, subject: &'a [u8], hint: &mut CacheHint) -> bool {
-        if !std::mem::replace(&mut self.has_computed_branch, true) {
+        if !self.has_computed_branch {
+            self.has_computed_branch = true;
             self.branch = router.interest.branch(self.scope, self.subject);
             if self.branch.is_some_and(|branch| branch.covers(subject)) {
                 return true;
             }
         }
+
         let is_same_destination =
             router.batch_destination(self.scope, subject, hint) == Some(self.destination);
         if is_same_destination {

@@ -32,23 +32,20 @@ impl Router {
         traffic: Traffic,
         hint: &mut CacheHint,
     ) {
-        let resolved = self.interest.answer(route.scope, route.subject, hint);
-        let resolved = resolved.expect("the subject was resolved when the batch started");
+        let resolved = self
+            .interest
+            .answer(route.scope, route.subject, hint)
+            .expect("the subject was resolved when the batch started");
         let Recipients::Many(fanout) = resolved.answer.recipients() else {
             unreachable!("no interest changes during a batch");
         };
-        let cost_per_message = fanout.local_cost(0);
-        resolved
-            .budget
-            .charge(cost_per_message * batch.offset_table.len());
-        let mut watch = Unwatched;
-        let mut delivering = delivering!(
-            self,
-            resolved.delivery_counts,
-            resolved.subscribers,
-            None,
-            &mut watch
-        );
+        let steps = fanout.local_cost(0) * batch.offset_table.len();
+        resolved.budget.charge(steps);
+
+        // Write the batch as a whole if possible, and otherwise each message on the general path.
+        let delivery_counts = resolved.delivery_counts;
+        let watch = &mut Unwatched;
+        let mut delivering = delivering!(self, delivery_counts, resolved.subscribers, None, watch);
         let is_written = delivering.write_publish_batch(link, batch, routing, traffic);
         for message in batch.messages() {
             let envelope = Envelope {
@@ -79,22 +76,22 @@ impl Delivering<'_, Unwatched> {
         let Some(link) = self.links.get(slot) else {
             return false;
         };
+
         let account = routing.scope.account();
         let name = link.account_name(account, self.subscribers.accounts());
         let head_max = LINE_OVERHEAD_BYTES + name.len();
         let bytes_max = batch.bytes.len() + batch.offset_table.len() * head_max;
+        let observer = self.observed.as_ref();
         let accepts_all = link.has_headers
             && self.links.throttles.is_empty()
-            && !self
-                .observed
-                .as_ref()
-                .is_some_and(|observer| observer.observes(slot))
+            && !observer.is_some_and(|observer| observer.observes(slot))
             && head_max + PUBLISH_BATCH_BYTES_MAX <= LINE_BYTES_MAX
             && self.outboxes.pending(slot) + bytes_max <= link.policy.pending_max
             && writer::are_valid_args([name, b"", b""]);
         if !accepts_all {
             return false;
         }
+
         // With this much free space, the outbox accepts either all messages or none.
         let delivered = link.with_limit(self.outboxes, |outboxes| {
             // Yields the last message's outcome, which stands for the whole batch.
@@ -112,6 +109,7 @@ impl Delivering<'_, Unwatched> {
         if delivered == Delivered::Rejected {
             return false;
         }
+
         let family = link.kind.family();
         self.counters.to_links.add(traffic);
         self.links.traffic_mut(account, family).sent.add(traffic);

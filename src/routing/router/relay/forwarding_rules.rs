@@ -19,6 +19,7 @@ use crate::router::delivery::{Delivering, Envelope};
 use crate::router::link_delivery::REDIRECTED_HOPS;
 use crate::router::{Outboxes, SystemApi, Watch};
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
@@ -38,8 +39,10 @@ impl Links {
     /// ([`Origin::Response`]), because only one server awaits it.
     #[inline]
     fn sender_of(&self, routing: &Routing) -> Option<&OpenLink> {
-        let is_from_link = routing.publisher.origin() == Origin::Link;
-        let id = routing.publisher.connection().filter(|_| is_from_link)?;
+        if routing.publisher.origin() != Origin::Link {
+            return None;
+        }
+        let id = routing.publisher.connection()?;
         let shard = routing.publisher.shard;
         let slot = id.slot;
         let link = if shard == self.shard {
@@ -47,6 +50,8 @@ impl Links {
         } else {
             self.directory.get(LinkLocation { shard, slot })
         };
+
+        // The slot may have been reused.
         let link = link.filter(|link| link.id == id)?;
         let counts_as_client = routing.scope.audience() == Audience::SERVED
             && (!link.kind.is_leaf() || self.api_role() == ApiRole::Imported);
@@ -61,20 +66,23 @@ impl Links {
         let Some(relay) = &self.relay else {
             return true;
         };
+
         let sender = self.sender_of(routing);
         let is_routed = routing.scope.audience() == Audience::ROUTED;
         let source_kind = sender
-            .map(|entry| entry.kind)
+            .map(|sender| sender.kind)
             .or_else(|| is_routed.then_some(LinkKind::Route));
         let origin = match source_kind.map(LinkKind::family) {
             Some(LinkFamily::Routes) => &relay.context.origin,
             Some(LinkFamily::Leafs) => sender.map_or(&[][..], OpenLink::origin),
             Some(LinkFamily::Gateways) | None => &[],
         };
+
         let is_rerouted = !is_routed
             && routing.hops >= REDIRECTED_HOPS
             && source_kind == Some(LinkKind::Route)
             && link.kind != LinkKind::GatewayIn;
+
         let crossed_accounts = || {
             let source_account = sender.and_then(|sender| sender.edge.as_ref()?.account);
             let source_account = source_account.unwrap_or_else(|| routing.scope.account());
@@ -90,6 +98,7 @@ impl Links {
             }
             LinkKind::Route | LinkKind::GatewayIn | LinkKind::GatewayOut => false,
         };
+
         (link.kind.receives_messages_from(source_kind) || is_rerouted) && !is_echo
     }
 
@@ -105,22 +114,36 @@ impl Links {
         if reply.is_empty() || is_ack(reply) {
             return None;
         }
+
         match link.kind {
             // A service import has replaced the reply subject.
             LinkKind::Route if envelope.routing.scope.audience() == Audience::SERVED => None,
             // The other server has a reply route of its own.
-            LinkKind::Route => relay
-                .context
-                .mark
-                .filter(|_| self.sender_of(&envelope.routing).is_some()),
+            LinkKind::Route => {
+                let mark = relay.context.mark?;
+                self.sender_of(&envelope.routing).and(Some(mark))
+            }
             LinkKind::GatewayOut => {
                 let subscribed_at = relay.subscribed_at.get(&envelope.routing.scope.account())?;
-                let local_mark = relay.gateway.as_ref().map(|(_, mark)| *mark);
-                local_mark
-                    .filter(|_| outboxes.now().since(*subscribed_at) < INTEREST_PROPAGATION_DELAY)
+                if outboxes.now().since(*subscribed_at) >= INTEREST_PROPAGATION_DELAY {
+                    return None;
+                }
+                relay.local_mark
             }
             LinkKind::Spoke | LinkKind::Hub | LinkKind::GatewayIn => None,
         }
+    }
+
+    /// The cluster that a message came from, if it came from a leaf node that is clustered.
+    #[inline]
+    fn leaf_cluster_of(&self, routing: &Routing) -> Option<Arc<[u8]>> {
+        // After a service import, the message no longer counts as coming from a leaf node.
+        if routing.scope.audience() == Audience::SERVED {
+            return None;
+        }
+        let sender = self.sender_of(routing)?;
+        let edge = sender.edge.as_ref()?;
+        (sender.kind.is_leaf() && edge.is_cluster).then(|| Arc::clone(&edge.origin))
     }
 }
 
@@ -160,12 +183,12 @@ pub(super) fn imported_subjects<'a>(
     exporter: AccountId,
     subject: &'a [u8],
 ) -> impl Iterator<Item = Cow<'a, [u8]>> {
-    let imports = accounts
+    accounts
         .get(importer)
         .into_iter()
-        .flat_map(|entry| &entry.stream_imports);
-    let matching = imports.filter(move |import| import.from == exporter && import.matches(subject));
-    matching.map(|import| import.local_subject(subject))
+        .flat_map(|account| &account.stream_imports)
+        .filter(move |import| import.from == exporter && import.matches(subject))
+        .map(|import| import.local_subject(subject))
 }
 
 impl<W: Watch> Delivering<'_, W> {
@@ -181,11 +204,9 @@ impl<W: Watch> Delivering<'_, W> {
         let Some(link) = link.filter(|link| self.links.may_forward(link, &envelope.routing)) else {
             return false;
         };
-        if let Some(permissions) = link
-            .policy
-            .leaf
-            .as_ref()
-            .and_then(|leaf| leaf.user_permissions.as_ref())
+
+        if let Some(leaf) = &link.policy.leaf
+            && let Some(permissions) = &leaf.user_permissions
             && permissions.hides_stored_subjects()
             && self.has_hidden_message(envelope, permissions)
         {
@@ -197,6 +218,7 @@ impl<W: Watch> Delivering<'_, W> {
         if let Some(importer) = link.importer_from(account) {
             return self.import_to_leaf(envelope, slot, importer, &queue_names.collect::<Vec<_>>());
         }
+
         // A mapping or a consumer can produce a subject with a routing prefix. The other server
         // would strip it and publish the rest, bypassing all permissions.
         if may_be_marked(first.subject)
@@ -204,26 +226,18 @@ impl<W: Watch> Delivering<'_, W> {
         {
             return false;
         }
-        let leaf_policy = link.policy.leaf.as_ref();
-        if leaf_policy
-            .is_some_and(|leaf_policy| leaf_policy.carries(SystemApi::Sends, first.subject))
+        if let Some(leaf) = &link.policy.leaf
+            && leaf.carries(SystemApi::Sends, first.subject)
         {
             return self.forward_to_hub(envelope, slot, &queue_names.collect::<Vec<_>>());
         }
+
         let reply_prefix = self.links.reply_prefix_for(link, envelope, self.outboxes);
         let subject_prefix = self.links.reply_route(link, account, first.subject);
-        let sender = match link.kind {
-            // After a service import, the message no longer counts as coming from a leaf node.
-            _ if envelope.routing.scope.audience() == Audience::SERVED => None,
-            LinkKind::Route => self.links.sender_of(&envelope.routing),
+        let origin = match link.kind {
+            LinkKind::Route => self.links.leaf_cluster_of(&envelope.routing),
             _ => None,
         };
-        let edge = sender
-            .filter(|entry| entry.kind.is_leaf())
-            .and_then(|entry| entry.edge.as_ref());
-        let origin = edge
-            .filter(|edge| edge.is_cluster)
-            .map(|edge| edge.origin.clone());
         let origin = origin.as_deref().unwrap_or_default();
         if reply_prefix.is_none() && subject_prefix.is_none() {
             if link.kind.is_leaf() && may_have_copies(envelope.uniform) {
@@ -232,8 +246,10 @@ impl<W: Watch> Delivering<'_, W> {
             }
             return self.write_to_link(envelope, slot, queue_names, origin);
         }
+
+        // With a mark on the subject or the reply subject, each message is encoded again.
         let with_prefix = |mark: Option<ReplyMark>, text| {
-            mark.map_or_else(|| Vec::from(text), |entry| entry.prepend_to(text))
+            mark.map_or_else(|| Vec::from(text), |mark| mark.prepend_to(text))
         };
         let subject = with_prefix(subject_prefix, first.subject);
         let reply = with_prefix(reply_prefix, first.reply());
@@ -241,14 +257,9 @@ impl<W: Watch> Delivering<'_, W> {
             let mut tail = Vec::new();
             let headers = single.first.headers();
             let payload = single.first.payload();
-            let uniform = UniformBatch::single(Message::write(
-                &subject, &reply, headers, payload, &mut tail,
-            ));
-            let envelope = Envelope {
-                uniform: &uniform,
-                shared: None,
-                routing: envelope.routing,
-            };
+            let marked = Message::write(&subject, &reply, headers, payload, &mut tail);
+            let uniform = UniformBatch::single(marked);
+            let envelope = envelope.with_rewritten(&uniform);
             self.write_to_link(&envelope, slot, queue_names.clone(), origin);
         }
         true
@@ -267,36 +278,35 @@ impl<W: Watch> Delivering<'_, W> {
         let first = &envelope.uniform.first;
         let exporter = envelope.routing.scope.account();
         let mut has_recipient = false;
+
         let has_qos = may_have_copies(envelope.uniform);
         let lacks_copy = has_qos && !imports_copy(accounts, importer, exporter, first.subject);
         for subject in imported_subjects(accounts, importer, exporter, first.subject) {
             let link = self.links.get(slot);
             let reaches_plain_subscriptions = envelope.routing.hops < REDIRECTED_HOPS
-                && link.is_some_and(|entry| entry.policy.exports(importer, &subject, b""));
+                && link.is_some_and(|link| link.policy.exports(importer, &subject, b""));
             if queue_names.is_empty() && !reaches_plain_subscriptions {
                 continue;
             }
+
             let uniform = envelope.uniform.with_first(Message {
                 subject: &subject,
                 ..*first
             });
+            let envelope = envelope.with_batch(&uniform);
+
             // Only the first import carries the queue names, so that each group gets the message
             // once.
             let groups = std::mem::take(&mut queue_names).iter().copied();
-            let envelope = Envelope {
-                uniform: &uniform,
-                ..*envelope
-            };
-            let copy_state = link.filter(|_| has_qos).map(|link| {
-                if lacks_copy {
+            has_recipient |= if has_qos && let Some(link) = link {
+                let copy_state = if lacks_copy {
                     CopyState::Missing
                 } else {
                     link.policy.outgoing_copy(importer, &subject)
-                }
-            });
-            has_recipient |= match copy_state {
-                Some(copy_state) => self.write_with_note(&envelope, slot, &groups, copy_state),
-                None => self.write_to_link(&envelope, slot, groups, b""),
+                };
+                self.write_with_note(&envelope, slot, &groups, copy_state)
+            } else {
+                self.write_to_link(&envelope, slot, groups, b"")
             };
         }
         has_recipient

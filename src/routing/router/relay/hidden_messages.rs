@@ -32,12 +32,12 @@ fn is_hidden_response(message: &Message<'_>, permissions: &Permissions) -> bool 
     let is_hidden = |subject: &[u8]| permissions.hidden_overlap(subject).is_some();
     if message.header_len.is_some() && is_direct_get_response(message.headers()) {
         // The stream appends its header after those of the stored message.
-        let subjects =
-            headers::iter(message.headers()).filter(|(name, _)| *name == b"Nats-Subject");
-        return subjects
+        return headers::iter(message.headers())
+            .filter(|(name, _)| *name == b"Nats-Subject")
             .last()
             .is_some_and(|(_, subject)| is_hidden(subject));
     }
+
     message.payload().starts_with(GET_RESPONSE_START)
         && serde_json::from_slice::<GetResponse>(message.payload())
             .is_ok_and(|response| is_hidden(response.message.subject.as_bytes()))
@@ -70,6 +70,7 @@ impl<W: Watch> Delivering<'_, W> {
             return true;
         }
 
+        // A single message is the hidden one. A batch is split, and each message is checked again.
         let mut has_recipient = false;
         for mut single in envelope.uniform.iter_single() {
             let mut tail = Vec::new();
@@ -81,11 +82,7 @@ impl<W: Watch> Delivering<'_, W> {
                 let error = Message::write(single.first.subject, b"", headers, body, &mut tail);
                 single = UniformBatch::single(error);
             }
-            let envelope = Envelope {
-                uniform: &single,
-                shared: None,
-                routing: envelope.routing,
-            };
+            let envelope = envelope.with_rewritten(&single);
             has_recipient |= self.relay_to_link(&envelope, slot, queue_names.iter().copied());
         }
         has_recipient

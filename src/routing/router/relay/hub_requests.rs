@@ -13,22 +13,21 @@ use crate::interest::Audience;
 use crate::links::LinkKind;
 use crate::router::Watch;
 use crate::router::delivery::{Delivering, Envelope};
+use crate::router::link_writer::rewrite;
 use std::sync::Arc;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
 use trunkline_protocols::protocol::headers;
-use trunkline_protocols::protocol::message::{Message, UniformBatch};
 
 impl Links {
     /// The link of `account` that leads to the same hub as `link`, or to another server of that
     /// hub's cluster.
     fn edge_to_hub_of(&self, link: &OpenLink, account: AccountId) -> Option<&Edge> {
         let hub = link.edge.as_ref()?;
-        let leafs = &self.relay.as_ref()?.leafs;
-        let local_links = leafs
-            .get(&account)
+        let local_links = self
+            .account_leafs(account)
             .into_iter()
-            .flat_map(|leafs_entry| &leafs_entry.by_origin);
+            .flat_map(|leafs| &leafs.by_origin);
         local_links
             .filter_map(|(_, slot)| self.get(*slot))
             .chain(self.directory.leafs_from(account, Arc::default()))
@@ -51,6 +50,7 @@ impl Links {
             return Some(header_block.to_vec());
         };
         let mut client = client.ok()?;
+
         let name = client.last_account();
         if link.policy.leaf.as_ref()?.bound_accounts.contains(name) {
             let account = accounts.find_by_name(name.as_bytes())?;
@@ -59,6 +59,7 @@ impl Links {
                 *name = remote_name.to_string();
             }
         }
+
         let value = serde_json::to_vec(&client).ok()?;
         Some(headers::with(header_block, REQUEST_INFO, &value))
     }
@@ -75,10 +76,11 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> bool {
         let audience = envelope.routing.scope.audience();
         let may_name_account = audience == Audience::SERVED || audience.is_from_peer();
+
         let mut is_sent = false;
         for single in envelope.uniform.iter_single() {
             let message = &single.first;
-            let accounts = self.subscribers.accounts();
+
             // Search the raw bytes, because the hub may parse the lines differently, and find a
             // header that this server's parser does not.
             let info_header_offset =
@@ -86,24 +88,19 @@ impl<W: Watch> Delivering<'_, W> {
             if info_header_offset.is_some() && !may_name_account {
                 continue;
             }
+
+            let accounts = self.subscribers.accounts();
             let link = self.links.get(slot);
-            let header_block = link.and_then(|link| {
+            let Some(headers) = link.and_then(|link| {
                 self.links
                     .headers_for_hub(link, message.headers(), accounts)
-            });
-            let Some(header_block) = header_block else {
+            }) else {
                 continue;
             };
-            let subject = message.subject;
-            let reply = message.reply();
+
             let mut tail = Vec::new();
-            let rewritten =
-                Message::write(subject, reply, &header_block, message.payload(), &mut tail);
-            let envelope = Envelope {
-                uniform: &UniformBatch::single(rewritten),
-                shared: None,
-                routing: envelope.routing,
-            };
+            let rewritten = rewrite(message, message.reply(), &headers, &mut tail);
+            let envelope = envelope.with_rewritten(&rewritten);
             is_sent |= self.write_to_link(&envelope, slot, queue_names.iter().copied(), b"");
         }
         is_sent

@@ -40,7 +40,13 @@ pub(super) struct InterestTable {
 struct LeafWeights {
     sums: [u64; LEAF_SOURCES.len()],
     /// Sorted by origin.
-    origins: Vec<(Arc<[u8]>, [u64; LEAF_SOURCES.len()])>,
+    origins: Vec<OriginWeights>,
+}
+
+#[derive(Debug)]
+struct OriginWeights {
+    origin: Arc<[u8]>,
+    sums: [u64; LEAF_SOURCES.len()],
 }
 
 /// The properties of a link that determine which interest it receives.
@@ -111,12 +117,14 @@ impl InterestRecipient<'_> {
 impl LeafWeights {
     fn find(&self, origin: &[u8]) -> Result<usize, usize> {
         self.origins
-            .binary_search_by(|(entry_origin, _)| (**entry_origin).cmp(origin))
+            .binary_search_by(|entry| (*entry.origin).cmp(origin))
     }
 
     fn for_origin(&self, origin: &[u8]) -> [u64; LEAF_SOURCES.len()] {
-        self.find(origin)
-            .map_or_else(|_| Default::default(), |position| self.origins[position].1)
+        self.find(origin).map_or_else(
+            |_| Default::default(),
+            |position| self.origins[position].sums,
+        )
     }
 }
 
@@ -141,6 +149,7 @@ impl InterestTable {
         let index = source_index(change.source);
         let adjust =
             |sum: &mut u64| *sum = *sum + u64::from(change.after) - u64::from(change.before);
+
         let Some(origin) = change.origin else {
             let sums = self.non_leaf.entry(change.name.into()).or_default();
             adjust(&mut sums[index]);
@@ -150,27 +159,28 @@ impl InterestTable {
             }
             return is_masked;
         };
+
         let weights = self.leafs.entry(change.name.into()).or_default();
         adjust(&mut weights.sums[index]);
         let position = weights.find(origin).unwrap_or_else(|position| {
             // Allocate the first origin exactly, instead of `Vec`'s minimum capacity.
-            weights
-                .origins
-                .reserve_exact(usize::from(weights.origins.is_empty()));
-            weights
-                .origins
-                .insert(position, (Arc::clone(origin), Default::default()));
+            let origins = &mut weights.origins;
+            origins.reserve_exact(usize::from(origins.is_empty()));
+            let origin = Arc::clone(origin);
+            let sums = Default::default();
+            origins.insert(position, OriginWeights { origin, sums });
             position
         });
-        adjust(&mut weights.origins[position].1[index]);
-        if weights.origins[position].1 == [0; LEAF_SOURCES.len()] {
+        adjust(&mut weights.origins[position].sums[index]);
+        if weights.origins[position].sums == [0; LEAF_SOURCES.len()] {
             weights.origins.remove(position);
         }
+
         // Each link excludes at most one origin, so two others always suffice.
         let others = weights
             .origins
             .iter()
-            .filter(|(entry_origin, sums)| entry_origin != origin && sums[index] > 0);
+            .filter(|entry| entry.origin != *origin && entry.sums[index] > 0);
         let is_masked = others.take(2).count() == 2;
         if weights.origins.is_empty() {
             self.leafs.remove(change.name);
@@ -181,23 +191,23 @@ impl InterestTable {
     /// The number of subscriptions to `name` that are announced on a link.
     pub(super) fn weight(&self, name: &[u8], recipient: InterestRecipient<'_>) -> u64 {
         let sum_received = |sources: &[InterestSource], sums: &[u64]| -> u64 {
-            let pairs = sources.iter().zip(sums);
-            let sum_received = pairs.filter(|(source, _)| recipient.receives(name, **source));
-            sum_received.map(|(_, sum)| *sum).sum()
+            std::iter::zip(sources, sums)
+                .filter(|(source, _)| recipient.receives(name, **source))
+                .map(|(_, sum)| *sum)
+                .sum()
         };
-        let non_leaf = self
-            .non_leaf
-            .get(name)
-            .map_or(0, |sums| sum_received(&NON_LEAF_SOURCES, sums));
-        let leafs = self.leafs.get(name).map_or(0, |weights| {
-            let excluded = recipient
-                .kind
-                .is_leaf()
-                .then(|| weights.for_origin(recipient.origin));
-            sum_received(&LEAF_SOURCES, &weights.sums)
-                - excluded.map_or(0, |excluded| sum_received(&LEAF_SOURCES, &excluded))
-        });
-        non_leaf + leafs
+
+        let mut weight = 0;
+        if let Some(sums) = self.non_leaf.get(name) {
+            weight += sum_received(&NON_LEAF_SOURCES, sums);
+        }
+        if let Some(weights) = self.leafs.get(name) {
+            weight += sum_received(&LEAF_SOURCES, &weights.sums);
+            if recipient.kind.is_leaf() {
+                weight -= sum_received(&LEAF_SOURCES, &weights.for_origin(recipient.origin));
+            }
+        }
+        weight
     }
 
     /// The weight of this server's spokes (the leaf nodes that it is the hub of) with one origin.
@@ -211,14 +221,17 @@ impl InterestTable {
 
     /// The weight of this server's spokes, for each origin that has any.
     pub(super) fn spokes(&self, name: &[u8]) -> impl Iterator<Item = (&[u8], u64)> {
-        let origins = self
-            .leafs
+        self.leafs
             .get(name)
             .into_iter()
-            .flat_map(|weights| &weights.origins);
-        let weights =
-            origins.map(|(origin, sums)| (&**origin, sums[source_index(InterestSource::Spoke)]));
-        weights.filter(|(_, weight)| *weight > 0)
+            .flat_map(|weights| &weights.origins)
+            .map(|entry| {
+                (
+                    &*entry.origin,
+                    entry.sums[source_index(InterestSource::Spoke)],
+                )
+            })
+            .filter(|(_, weight)| *weight > 0)
     }
 
     /// The next name in a link's listing. A name may be returned twice.
@@ -231,20 +244,20 @@ impl InterestTable {
             let mut range = map.range::<[u8], _>((Bound::Excluded(last), Bound::Unbounded));
             range.next().map(|(name, _)| &**name)
         }
-        // Client subscriptions are announced on routes by `links`, not from here.
-        let has_non_leaf = !cursor.in_leaf_section && recipient.kind != LinkKind::Route;
-        let mut next = after(&self.non_leaf, &cursor.last_name).filter(|_| has_non_leaf);
-        if next.is_none() && !recipient.is_isolated {
-            let was_in_leaf_section = std::mem::replace(&mut cursor.in_leaf_section, true);
-            next = after(
-                &self.leafs,
-                if was_in_leaf_section {
-                    &cursor.last_name
-                } else {
-                    b""
-                },
-            );
+
+        // Client subscriptions are announced on routes by `announcer`, not from here.
+        let mut next = None;
+        if !cursor.in_leaf_section && recipient.kind != LinkKind::Route {
+            next = after(&self.non_leaf, &cursor.last_name);
         }
+        if next.is_none() && !recipient.is_isolated {
+            if !cursor.in_leaf_section {
+                cursor.in_leaf_section = true;
+                cursor.last_name = Box::default();
+            }
+            next = after(&self.leafs, &cursor.last_name);
+        }
+
         cursor.last_name = next?.into();
         next
     }

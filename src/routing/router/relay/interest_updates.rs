@@ -6,12 +6,13 @@
 //! receiving its initial subscription list, a line may be duplicated.
 
 use super::interest_table::{self, InterestName, InterestTable, TableCursor, WeightChange};
-use super::{Links, OpenLink, Router};
+use super::{Links, OpenLink, Relay, Router};
 use crate::account::{Accounts, ServiceImports};
 use crate::interest::AnnouncedPattern;
 use crate::links::{InterestSource, LinkKind};
+use crate::router::link_move::ChangedInterestKey;
 use crate::router::{LinkPolicy, Outboxes, announcer};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::budget::cost;
 use trunkline_base::ids::{AccountId, Slot};
@@ -29,7 +30,14 @@ pub struct RelayCursor {
 #[derive(Debug, Default)]
 pub(super) struct ImplicitInterest {
     patterns: BTreeSet<Box<[u8]>>,
-    compiled_from: Option<(Arc<ServiceImports>, Arc<Mappings>)>,
+    compiled_from: Option<ImplicitSources>,
+}
+
+/// The parts of an account's configuration from which its [`ImplicitInterest`] was compiled.
+#[derive(Debug)]
+struct ImplicitSources {
+    services: Arc<ServiceImports>,
+    mappings: Arc<Mappings>,
 }
 
 pub(super) fn entry_of(account: AccountId, name: &[u8]) -> AnnouncedPattern<'_> {
@@ -52,20 +60,11 @@ pub(in crate::router) fn relay_client_entry(
 }
 
 pub(super) fn set_client_weight(router: &mut Router, account: AccountId, name: &[u8], after: u32) {
-    let table = router
-        .links
-        .relay
-        .as_ref()
-        .and_then(|state| state.tables.get(&account));
+    let relay = router.links.relay.as_ref();
+    let table = relay.and_then(|relay| relay.tables.get(&account));
     let before = table.map_or(0, |table| table.client_weight(name));
-    change_non_leaf_weight(
-        router,
-        account,
-        name,
-        InterestSource::Clients,
-        before,
-        after,
-    );
+    let source = InterestSource::Clients;
+    change_non_leaf_weight(router, account, name, source, before, after);
 }
 
 pub(super) fn change_non_leaf_weight(
@@ -96,50 +95,40 @@ pub fn refresh_implicit_interest(
     api_group: &[u8],
 ) {
     let accounts = Arc::clone(router.interest.accounts());
-    let leafs = router
-        .links
-        .relay
-        .as_mut()
-        .and_then(|it| it.leafs.get_mut(&account));
+    let leafs = router.links.account_leafs_mut(account);
     let (Some(config), Some(leafs)) = (accounts.get(account), leafs) else {
         return;
     };
-    let is_current = |(services, mappings): &(Arc<ServiceImports>, Arc<Mappings>)| {
-        Arc::ptr_eq(services, &config.services) && Arc::ptr_eq(mappings, &config.mappings)
-    };
-    if leafs
-        .implicit
-        .compiled_from
-        .as_ref()
-        .is_some_and(is_current)
+    if let Some(sources) = &leafs.implicit.compiled_from
+        && Arc::ptr_eq(&sources.services, &config.services)
+        && Arc::ptr_eq(&sources.mappings, &config.mappings)
     {
         return;
     }
-    let imports = config.services.iter().map(|import| {
-        if import.is_jetstream_api() {
-            interest_table::interest_name(import.local_pattern(), api_group)
+
+    let mut patterns = BTreeSet::from([loop_subject.into()]);
+    for import in config.services.iter() {
+        let queue = if import.is_jetstream_api() {
+            api_group
         } else {
-            import.local_pattern().into()
-        }
-    });
-    let mappings = config
-        .model()
-        .mappings
-        .iter()
-        .map(|it| it.source.as_bytes());
-    let patterns = imports.chain(mappings.chain([loop_subject]).map(Box::from));
+            b""
+        };
+        patterns.insert(interest_table::interest_name(import.local_pattern(), queue));
+    }
+    for mapping in &config.model().mappings {
+        patterns.insert(mapping.source.as_bytes().into());
+    }
     let after = ImplicitInterest {
-        patterns: patterns.collect(),
-        compiled_from: Some((Arc::clone(&config.services), Arc::clone(&config.mappings))),
+        patterns,
+        compiled_from: Some(ImplicitSources {
+            services: Arc::clone(&config.services),
+            mappings: Arc::clone(&config.mappings),
+        }),
     };
+
     let before = std::mem::take(&mut leafs.implicit);
     update_implicit_interest(router, account, &before, &after);
-    if let Some(leafs) = router
-        .links
-        .relay
-        .as_mut()
-        .and_then(|it| it.leafs.get_mut(&account))
-    {
+    if let Some(leafs) = router.links.account_leafs_mut(account) {
         leafs.implicit = after;
     }
 }
@@ -160,14 +149,15 @@ pub(super) fn update_implicit_interest(
 
 /// Applies a weight change to the interest table, and sends it to the links whose state it changes.
 pub(super) fn apply_change(router: &mut Router, account: AccountId, change: &WeightChange<'_>) {
-    let Some(mut relay) = router
-        .links
-        .relay
-        .take_if(|_| change.before != change.after)
-    else {
+    if change.before == change.after {
+        return;
+    }
+    // The relay is taken out so that the links can be changed while it is borrowed.
+    let Some(mut relay) = router.links.relay.take() else {
         return;
     };
     router.links.record_for_migrating(account, change);
+
     let entry = entry_of(account, change.name);
     let table = relay.tables.entry(account).or_default();
     let is_masked = table.apply(change) && entry.queue.is_empty();
@@ -175,51 +165,33 @@ pub(super) fn apply_change(router: &mut Router, account: AccountId, change: &Wei
         change.source,
         InterestSource::Clients | InterestSource::Spoke
     );
-    if is_local && change.before == 0 && relay.gateway.is_some() {
+    if is_local && change.before == 0 && relay.local_mark.is_some() {
         relay.subscribed_at.insert(account, router.now);
     }
-    let leafs = relay.leafs.get(&account).into_iter().flat_map(|leafs| {
-        let isolated = (!change.source.is_leaf()).then_some(&leafs.isolated);
-        leafs
-            .non_isolated
-            .iter()
-            .chain(isolated.into_iter().flatten())
-    });
+
+    // Send the change to the account's leaf nodes, then to the inbound gateways.
     let mut line_writer = InterestWriter {
         accounts: router.interest.accounts(),
         outboxes: &mut router.outboxes,
-        gateway_name: relay.gateway.as_ref().map_or("", |(name, _)| name),
+        gateway_name: &relay.gateway_name,
         steps: cost::SUBSCRIPTION,
     };
-    for slot in leafs
-        .chain(&relay.inbound_gateways)
-        .take_while(|_| !is_masked)
-    {
-        line_writer.steps += cost::OPERATION;
-        let link = router.links.get_mut(*slot);
-        if let Some(link) = link.filter(|link| link.as_recipient().is_affected_by(change)) {
-            let weight = table.weight(change.name, link.as_recipient());
-            // Always send while the list is incomplete: a name can move from a part of the table
-            // that is still to be listed into a part that has already been listed.
-            let is_synced = link.edge.as_ref().is_some_and(|edge| edge.is_synced);
-            // The list will include this name. An account's implicit interest is added before a
-            // link's list starts.
-            let is_before_list = change.source == InterestSource::Account
-                && link
-                    .edge
-                    .as_ref()
-                    .is_some_and(|edge| !edge.has_list_started);
-            if is_before_list {
-                continue;
-            }
-            if !is_synced || should_send(link.kind, entry, change, weight) {
-                line_writer.send_to_edge(link, entry, weight);
+    if !is_masked {
+        let leafs = relay.leafs.get(&account).into_iter().flat_map(|leafs| {
+            let isolated = (!change.source.is_leaf()).then_some(&leafs.isolated);
+            std::iter::chain(&leafs.non_isolated, isolated.into_iter().flatten())
+        });
+        for slot in leafs.chain(&relay.inbound_gateways) {
+            line_writer.steps += cost::OPERATION;
+            if let Some(link) = router.links.get_mut(*slot) {
+                line_writer.send_change_to_edge(link, table, entry, change);
             }
         }
     }
-    if let Some(origin) = change
-        .origin
-        .filter(|_| change.source == InterestSource::Spoke)
+
+    // Routes get only the interest of spokes from the tables.
+    if change.source == InterestSource::Spoke
+        && let Some(origin) = change.origin
     {
         let weight = table.spoke_weight(change.name, origin);
         if should_send(LinkKind::Route, entry, change, weight) {
@@ -228,6 +200,7 @@ pub(super) fn apply_change(router: &mut Router, account: AccountId, change: &Wei
             }
         }
     }
+
     let steps = line_writer.steps;
     if table.is_empty() {
         relay.tables.remove(&account);
@@ -252,15 +225,16 @@ pub(in crate::router) fn send_weight(
     let response_weight = u32::from(router.interest.is_response_pattern(entry));
     let client_weight = u64::from(announcer::weight_on_links(router, entry).max(response_weight));
     let is_deferred = router.links.is_withdrawal_deferred(entry);
+
     let relay = router.links.relay.take();
     let table = relay.as_ref().and_then(|relay| relay.tables.get(&account));
-    let gateway = relay.as_ref().and_then(|relay| relay.gateway.as_ref());
     let mut line_writer = InterestWriter {
         accounts: router.interest.accounts(),
         outboxes: &mut router.outboxes,
-        gateway_name: gateway.map_or("", |(name, _)| name),
+        gateway_name: relay.as_ref().map_or("", |relay| &relay.gateway_name),
         steps: cost::LOOKUP,
     };
+
     if let Some(link) = router.links.get_mut(slot) {
         let weight = match (link.kind, origin) {
             // The subscriber may just be migrating. The link is updated once that is settled.
@@ -268,14 +242,18 @@ pub(in crate::router) fn send_weight(
             (_, Some(origin)) => Some(table.map_or(0, |table| table.spoke_weight(name, origin))),
             (_, None) => Some(table.map_or(0, |table| table.weight(name, link.as_recipient()))),
         };
-        match weight.filter(|weight| *weight > 0 || may_withdraw) {
-            Some(weight) if link.kind == LinkKind::Route => {
-                line_writer.send_to_route(link, entry, origin.unwrap_or_default(), weight);
+        if let Some(weight) = weight
+            && (weight > 0 || may_withdraw)
+        {
+            match link.kind {
+                LinkKind::Route => {
+                    line_writer.send_to_route(link, entry, origin.unwrap_or_default(), weight)
+                }
+                _ => line_writer.send_to_edge(link, entry, weight),
             }
-            Some(weight) => line_writer.send_to_edge(link, entry, weight),
-            None => {}
         }
     }
+
     let steps = line_writer.steps;
     router.links.relay = relay;
     router.interest.budget.charge(steps);
@@ -292,26 +270,24 @@ pub fn send_next_relayed_interest(
     let Some(relay) = router.links.relay.take() else {
         return false;
     };
+
     let mut line_writer = InterestWriter {
         accounts: router.interest.accounts(),
         outboxes: &mut router.outboxes,
-        gateway_name: relay.gateway.as_ref().map_or("", |(name, _)| name),
+        gateway_name: &relay.gateway_name,
         steps: cost::LOOKUP,
     };
-    let has_more =
-        line_writer.send_next(&relay.tables, &mut router.links, slot, cursor, old_policy);
+    let has_more = line_writer.send_next(&relay, &mut router.links, slot, cursor, old_policy);
+
     let steps = line_writer.steps;
     router.links.relay = Some(relay);
     router.interest.budget.charge(steps);
-    if let Some(edge) = router
-        .links
-        .get_mut(slot)
-        .and_then(|state| state.edge.as_mut())
-    {
+
+    if let Some(edge) = router.links.edge_mut(slot) {
         edge.has_list_started = true;
-        edge.is_synced = has_more.is_none();
+        edge.is_synced = !has_more;
     }
-    has_more.is_some()
+    has_more
 }
 
 impl Links {
@@ -320,9 +296,9 @@ impl Links {
         &self,
         link: &OpenLink,
     ) -> BTreeSet<InterestName> {
-        let relay_and_leaf = self.relay.as_ref().zip(link.leaf_identity());
-        let leafs = relay_and_leaf.and_then(|(relay, (account, _))| relay.leafs.get(&account));
-        leafs.map_or_else(BTreeSet::new, |leafs| leafs.implicit.patterns.clone())
+        link.leaf_identity()
+            .and_then(|(account, _)| self.account_leafs(account))
+            .map_or_default(|leafs| leafs.implicit.patterns.clone())
     }
 
     /// Records a weight change for the migrating links that it affects.
@@ -332,20 +308,20 @@ impl Links {
             let Some(link) = self.get(slot) else {
                 continue;
             };
-            let origin = match link.kind {
-                LinkKind::Route if change.source == InterestSource::Spoke => change.origin.cloned(),
-                LinkKind::Route => continue,
-                _ if link
-                    .leaf_identity()
-                    .is_some_and(|(leaf_account, _)| leaf_account != account) =>
-                {
-                    continue;
-                }
-                _ if link.as_recipient().is_affected_by(change) => None,
-                _ => continue,
+
+            let (is_affected, origin) = if link.kind == LinkKind::Route {
+                (change.source == InterestSource::Spoke, change.origin)
+            } else {
+                let is_in_account = link.leaf_identity().is_none_or(|(own, _)| own == account);
+                (
+                    is_in_account && link.as_recipient().is_affected_by(change),
+                    None,
+                )
             };
-            self.moving
-                .record_change(slot, (account, change.name.into(), origin));
+            if is_affected {
+                let key = ChangedInterestKey::new(account, change.name.into(), origin.cloned());
+                self.moving.record_change(slot, key);
+            }
         }
     }
 }
@@ -363,6 +339,7 @@ fn should_send(
     has_weight || weight == 0 || change.before == 0 && weight == u64::from(change.after)
 }
 
+/// Writes interest lines, and sums up their cost in budget steps.
 struct InterestWriter<'a> {
     accounts: &'a Accounts,
     outboxes: &'a mut Outboxes,
@@ -372,35 +349,40 @@ struct InterestWriter<'a> {
 }
 
 impl InterestWriter<'_> {
-    /// Advances a link's subscription list by one step. Returns `None` at the end of the list.
+    /// Advances a link's subscription list by one step. Returns `false` at the end of the list.
     fn send_next(
         &mut self,
-        tables: &BTreeMap<AccountId, InterestTable>,
+        relay: &Relay,
         links: &mut Links,
         slot: Slot,
         cursor: &mut RelayCursor,
         old_policy: Option<&LinkPolicy>,
-    ) -> Option<()> {
-        let link = links
-            .get_mut(slot)
-            .filter(|state| state.kind != LinkKind::GatewayOut)?;
+    ) -> bool {
+        let link = links.get_mut(slot);
+        let Some(link) = link.filter(|link| link.kind != LinkKind::GatewayOut) else {
+            return false;
+        };
+
+        // Find the next table. A leaf node is sent only that of its own account.
         let leaf_account = link.edge.as_ref().and_then(|edge| edge.account);
-        let first = leaf_account.map_or(cursor.account, |leaf_account| {
-            leaf_account.max(cursor.account)
-        });
-        let (account, table) = tables.range(first..).next()?;
-        if leaf_account.is_some_and(|leaf_account| leaf_account != *account) {
-            return None;
+        let first = leaf_account.map_or(cursor.account, |own| own.max(cursor.account));
+        let Some((account, table)) = relay.tables.range(first..).next() else {
+            return false;
+        };
+        if leaf_account.is_some_and(|own| own != *account) {
+            return false;
         }
         if cursor.account != *account {
             cursor.account = *account;
             cursor.table = TableCursor::default();
         }
+
         let Some(name) = table.next_name(&mut cursor.table, link.as_recipient()) else {
             cursor.account = AccountId(account.0 + 1);
             cursor.table = TableCursor::default();
-            return Some(());
+            return true;
         };
+
         let entry = entry_of(*account, name);
         if link.kind == LinkKind::Route {
             let imports = |policy: &LinkPolicy| policy.imports(entry.account, entry.pattern);
@@ -416,7 +398,33 @@ impl InterestWriter<'_> {
         } else if let weight @ 1.. = table.weight(name, link.as_recipient()) {
             self.send_to_edge(link, entry, weight);
         }
-        Some(())
+        true
+    }
+
+    /// Sends a leaf node or gateway its new weight, if `change` (already in `table`) requires that.
+    fn send_change_to_edge(
+        &mut self,
+        link: &mut OpenLink,
+        table: &InterestTable,
+        entry: AnnouncedPattern<'_>,
+        change: &WeightChange<'_>,
+    ) {
+        // An account's implicit interest is added before a link's list starts, and the list will
+        // include it.
+        let edge = link.edge.as_ref();
+        let is_before_list = change.source == InterestSource::Account
+            && edge.is_some_and(|edge| !edge.has_list_started);
+        if is_before_list || !link.as_recipient().is_affected_by(change) {
+            return;
+        }
+
+        // Always send while the list is incomplete: a name can move from a part of the table that
+        // is still to be listed into a part that has already been listed.
+        let is_synced = edge.is_some_and(|edge| edge.is_synced);
+        let weight = table.weight(change.name, link.as_recipient());
+        if !is_synced || should_send(link.kind, entry, change, weight) {
+            self.send_to_edge(link, entry, weight);
+        }
     }
 
     /// Sends a weight to a leaf node or gateway.
@@ -425,14 +433,13 @@ impl InterestWriter<'_> {
         if !link.policy.should_announce(entry.account, entry.pattern) {
             return;
         }
+
         let mut weight = u32::try_from(weight).unwrap_or(u32::MAX);
         if link.kind == LinkKind::GatewayIn {
             weight = weight.min(1);
             // nats-server ignores an account's plain subscriptions until it has received this line.
-            if link
-                .edge
-                .as_mut()
-                .is_some_and(|edge| edge.announced_accounts.insert(entry.account))
+            if let Some(edge) = &mut link.edge
+                && edge.announced_accounts.insert(entry.account)
             {
                 let name = self.accounts.name(entry.account);
                 link.write(self.outboxes, |out| {

@@ -1,5 +1,6 @@
 //! Forwards a reply from another cluster to its target server in this cluster. The reply subject's
 //! mark (routing prefix) identifies that server. *Off the hot path.*
+//!
 //! The route to that server may be on a different shard than the gateway. The encoded lines are
 //! then sent to that shard as a control message, in order with other messages.
 
@@ -32,9 +33,11 @@ impl Links {
     /// The other shard through which this shard's messages reach a link. `None` if they reach it
     /// locally.
     fn other_shard_for(&self, link_key: LinkKey) -> Option<ShardId> {
-        let is_local = |link: &OpenLink| !self.moving.has_left(link.id.slot);
-        let shard = self.shard_of(link_key);
-        shard.filter(|_| !self.find_by_key(link_key).is_some_and(is_local))
+        let local = self.find_by_key(link_key);
+        if local.is_some_and(|link| !self.moving.has_left(link.id.slot)) {
+            return None;
+        }
+        self.shard_of(link_key)
     }
 }
 
@@ -57,11 +60,15 @@ impl Router {
         let account_field = route.share.pinned_account().map_or(account, |_| "");
         let route = route.key();
         let shard = self.links.other_shard_for(route);
+
+        // A publish that went to a local route has delivered the reply. If it went to another
+        // shard, only that shard can tell.
         let published_in = published_in
             .filter(|account| self.reaches_route(route, shard, *account, message.subject));
         if shard.is_none() && published_in.is_some() {
             return true;
         }
+
         let mut lines = Vec::new();
         writer::write_head(account_field.as_bytes(), message, true, &mut lines);
         lines.extend_from_slice(message.tail);
@@ -70,6 +77,7 @@ impl Router {
             lines,
             published: published_in.map(|account| (account, message.subject.into())),
         };
+
         match shard {
             Some(shard) => link_mail::send_control(self, shard, LinkControl::Reply(reply)),
             None => self.write_reply(&reply),
@@ -84,6 +92,7 @@ impl Router {
         {
             return;
         }
+
         match self.links.find_by_key(reply.route) {
             None => self.counters.dropped_interest_gone += 1,
             Some(route) if self.outboxes.pending(route.id.slot) < route.policy.pending_max => {
@@ -107,6 +116,7 @@ impl Router {
         let resolved = self
             .interest
             .answer(scope, subject, &mut CacheHint::default());
+
         resolved.is_some_and(|resolved| match (shard, resolved.answer.recipients()) {
             (Some(shard), _) => resolved.answer.shards().contains(shard),
             (None, Recipients::Many(fanout)) => {

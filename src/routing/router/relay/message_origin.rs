@@ -66,12 +66,14 @@ impl MessageContext {
 
     fn unpack(&mut self, packed: &[u8]) {
         let ([role, has_mark], rest) = packed.split_first_chunk().unwrap_or((&[0; 2], b""));
-        let (mark, origin) = ReplyMark::from_bytes(rest)
-            .filter(|_| *has_mark > 0)
-            .unzip();
+        let (mark, origin) = match ReplyMark::from_bytes(rest) {
+            Some((mark, origin)) if *has_mark > 0 => (Some(mark), origin),
+            _ => (None, rest),
+        };
+
         self.api_role = API_ROLES[usize::from(*role)];
         self.mark = mark;
-        origin.unwrap_or(rest).clone_into(&mut self.origin);
+        origin.clone_into(&mut self.origin);
     }
 }
 
@@ -142,10 +144,11 @@ fn update_context(
     differs: impl FnOnce(&MessageContext) -> bool,
     change: impl FnOnce(&mut MessageContext),
 ) {
-    let context = router.links.relay.as_mut().map(|relay| &mut relay.context);
-    if let Some(context) = context.filter(|context| differs(context)) {
-        change(context);
-        router.lanes.set_context(|out| context.pack(out));
+    if let Some(relay) = &mut router.links.relay
+        && differs(&relay.context)
+    {
+        change(&mut relay.context);
+        router.lanes.set_context(|out| relay.context.pack(out));
     }
 }
 

@@ -38,6 +38,7 @@ use interest_table::{InterestRecipient, InterestTable};
 use interest_updates::ImplicitInterest;
 use message_origin::MessageContext;
 use reply_routes::ReplyRoutes;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,8 +61,10 @@ pub(super) struct Relay {
     leafs: BTreeMap<AccountId, AccountLeafs>,
     inbound_gateways: BTreeSet<Slot>,
     outbound_gateways: BTreeSet<Slot>,
-    /// The name of this server's gateway, and the mark (routing prefix) for its reply subjects.
-    gateway: Option<(String, ReplyMark)>,
+    /// The name of this server's gateway. Empty if it has none.
+    gateway_name: String,
+    /// The mark (routing prefix) for this server's reply subjects, if it has a gateway.
+    local_mark: Option<ReplyMark>,
     /// When each account last got a new subscription that is announced to gateways.
     subscribed_at: BTreeMap<AccountId, MonoTime>,
     reply_routes: ReplyRoutes,
@@ -148,7 +151,8 @@ impl Relay {
             tables: _,
             inbound_gateways: _,
             outbound_gateways: _,
-            gateway: _,
+            gateway_name: _,
+            local_mark: _,
             subscribed_at: _,
             peer_contexts: _,
             may_have_leafs: _,
@@ -170,9 +174,8 @@ impl Relay {
     fn remove(&mut self, slot: Slot, edge: &Edge) {
         self.inbound_gateways.remove(&slot);
         self.outbound_gateways.remove(&slot);
-        if let Some(leafs) = edge
-            .account
-            .and_then(|account| self.leafs.get_mut(&account))
+        if let Some(account) = edge.account
+            && let Some(leafs) = self.leafs.get_mut(&account)
         {
             leafs.by_origin.remove(&(Arc::clone(&edge.origin), slot));
             leafs.isolated.remove(&slot);
@@ -190,7 +193,19 @@ impl Links {
 
     /// The mark for this server's reply subjects, if it has a gateway.
     pub fn local_mark(&self) -> Option<ReplyMark> {
-        Some(self.relay.as_ref()?.gateway.as_ref()?.1)
+        self.relay.as_ref()?.local_mark
+    }
+
+    fn edge_mut(&mut self, slot: Slot) -> Option<&mut Edge> {
+        self.get_mut(slot)?.edge.as_mut()
+    }
+
+    fn account_leafs(&self, account: AccountId) -> Option<&AccountLeafs> {
+        self.relay.as_ref()?.leafs.get(&account)
+    }
+
+    fn account_leafs_mut(&mut self, account: AccountId) -> Option<&mut AccountLeafs> {
+        self.relay.as_mut()?.leafs.get_mut(&account)
     }
 
     /// An account's leaf nodes with this origin, on all shards. A migrating link may appear twice.
@@ -199,8 +214,10 @@ impl Links {
         account: AccountId,
         origin: &Arc<[u8]>,
     ) -> impl Iterator<Item = &OpenLink> {
-        let on_peers = self.directory.leafs_from(account, Arc::clone(origin));
-        let on_peers = on_peers.take_while(|link| *link.origin() == **origin);
+        let on_peers = self
+            .directory
+            .leafs_from(account, Arc::clone(origin))
+            .take_while(|link| *link.origin() == **origin);
         self.local_leafs_with_origin(account, origin)
             .chain(on_peers)
     }
@@ -211,25 +228,20 @@ impl Links {
         account: AccountId,
         origin: &Arc<[u8]>,
     ) -> impl Iterator<Item = &OpenLink> {
-        let leafs = self
-            .relay
-            .as_ref()
-            .and_then(|entry| entry.leafs.get(&account));
         let range = (Arc::clone(origin), Slot(0))..=(Arc::clone(origin), Slot(u32::MAX));
-        let found = leafs.map(|leafs| leafs.by_origin.range(range));
-        (found.into_iter().flatten()).filter_map(|(_, slot)| self.get(*slot))
+        self.account_leafs(account)
+            .map(|leafs| leafs.by_origin.range(range))
+            .into_iter()
+            .flatten()
+            .filter_map(|(_, slot)| self.get(*slot))
     }
 
     /// The gateways of this shard.
     pub fn gateways(&self) -> impl Iterator<Item = &OpenLink> {
-        let relay = self.relay.iter();
-        let slots = relay.flat_map(|relay| {
-            relay
-                .outbound_gateways
-                .iter()
-                .chain(&relay.inbound_gateways)
-        });
-        slots.filter_map(|slot| self.get(*slot))
+        self.relay
+            .iter()
+            .flat_map(|relay| std::iter::chain(&relay.outbound_gateways, &relay.inbound_gateways))
+            .filter_map(|slot| self.get(*slot))
     }
 }
 
@@ -242,16 +254,14 @@ impl Router {
         refresh: impl FnOnce(&mut Router),
     ) {
         let slot = link.id.slot;
+
+        // Implicit interest is not sent to a link whose list has not started.
         if let Some(edge) = &mut link.edge {
             edge.has_list_started = false;
         }
         self.links.add(link);
         refresh(self);
-        if let Some(edge) = self
-            .links
-            .get_mut(slot)
-            .and_then(|entry| entry.edge.as_mut())
-        {
+        if let Some(edge) = self.links.edge_mut(slot) {
             edge.has_list_started = true;
         }
     }
@@ -265,12 +275,15 @@ pub fn start_relaying(router: &mut Router, gateway: Option<(&str, &str)>, may_ha
         relay.may_have_leafs |= may_have_leafs;
         return;
     }
+
     router.links.relay = Some(Box::new(Relay {
-        gateway: gateway.map(|(name, server)| (name.to_owned(), ReplyMark::new(name, server))),
+        gateway_name: gateway.map_or("", |(name, _)| name).to_owned(),
+        local_mark: gateway.map(|(name, server)| ReplyMark::new(name, server)),
         peer_contexts: vec![MessageContext::default(); router.lanes.peers().count() + 1],
         may_have_leafs,
         ..Relay::default()
     }));
+
     let mut cursor = AnnouncedCursor::default();
     while router.links.accepts_links() && index_next_pattern(router, &mut cursor) {}
 }
@@ -280,13 +293,11 @@ pub fn start_relaying(router: &mut Router, gateway: Option<(&str, &str)>, may_ha
 pub(super) fn index_next_pattern(router: &mut Router, cursor: &mut AnnouncedCursor) -> bool {
     let mut found = Vec::new();
     let has_more = router.interest.walk_announced(cursor, |entry, weight| {
-        found.push((
-            entry.account,
-            interest_name(entry.pattern, entry.queue),
-            weight,
-        ));
+        let name = interest_name(entry.pattern, entry.queue);
+        found.push((entry.account, name, weight));
     });
     router.interest.budget.charge(cost::NODE);
+
     for (account, name, weight) in found {
         interest_updates::set_client_weight(router, account, &name, weight);
     }
@@ -301,18 +312,15 @@ pub(super) fn remove_link(router: &mut Router, slot: Slot) -> Option<LinkKey> {
         return Some(link.key());
     };
     relay.remove(slot, edge);
-    let has_no_leafs = |account: &AccountId| {
-        let leafs = relay.leafs.get(account);
-        leafs.is_some_and(|leafs| leafs.by_origin.is_empty())
-    };
-    if let Some(account) = edge.account.filter(has_no_leafs) {
-        let leafs = relay.leafs.remove(&account).unwrap_or_default();
-        interest_updates::update_implicit_interest(
-            router,
-            account,
-            &leafs.implicit,
-            &ImplicitInterest::default(),
-        );
+
+    // An account's implicit interest ends with its last leaf node on this shard.
+    if let Some(account) = edge.account
+        && let Entry::Occupied(leafs) = relay.leafs.entry(account)
+        && leafs.get().by_origin.is_empty()
+    {
+        let before = leafs.remove().implicit;
+        let after = ImplicitInterest::default();
+        interest_updates::update_implicit_interest(router, account, &before, &after);
     }
     Some(link.key())
 }

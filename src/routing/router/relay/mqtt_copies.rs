@@ -1,7 +1,9 @@
 //! Determines whether an MQTT message's copy passes the same imports and leaf node links as the
 //! message. *Hot path* of MQTT across leaf nodes.
+//!
 //! A QoS 1 or 2 message may be followed by a *copy* for the session stores of other JetStreams. A
 //! *note* is the `Nmqtt-Copy` header, which records what happened to that copy.
+//!
 //! Invariant: a copy is reported as missing only if no session store behind the import or link
 //! receives it.
 
@@ -87,26 +89,29 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> bool {
         let link = self.links.get(slot);
         let size_limit = link.and_then(|link| Some(link.policy.leaf.as_ref()?.size_limit));
+
         let mut has_recipient = false;
         for single in envelope.uniform.iter_single() {
             let annotation =
                 self.annotated_tail(&single.first, copy_state, envelope.uniform.count == 1);
-            let annotated = annotation.as_ref().map(|annotation| Message {
-                tail: &annotation.tail[..],
-                line_len: annotation.line_len,
-                header_len: annotation.header_len,
-                ..single.first
-            });
-            let annotated = annotated.filter(|annotated| {
-                size_limit.is_none_or(|entry| annotated.size() <= entry.payload_max)
-            });
-            let tail = annotation.as_ref().map(|annotation| &annotation.tail);
+            let mut message = single.first;
+            let mut shared = envelope.shared;
+            if let Some(annotation) = &annotation {
+                let annotated = Message {
+                    tail: &annotation.tail[..],
+                    line_len: annotation.line_len,
+                    header_len: annotation.header_len,
+                    ..single.first
+                };
+                if size_limit.is_none_or(|limit| annotated.size() <= limit.payload_max) {
+                    message = annotated;
+                    shared = Some(&annotation.tail).filter(|tail| tail.len() >= SHARED_TAIL_BYTES);
+                }
+            }
+
             let envelope = Envelope {
-                shared: match annotated {
-                    Some(_) => tail.filter(|tail| tail.len() >= SHARED_TAIL_BYTES),
-                    None => envelope.shared,
-                },
-                uniform: &UniformBatch::single(annotated.unwrap_or(single.first)),
+                uniform: &UniformBatch::single(message),
+                shared,
                 routing: envelope.routing,
             };
             has_recipient |= self.write_to_link(&envelope, slot, queue_names.clone(), b"");
@@ -125,27 +130,24 @@ impl<W: Watch> Delivering<'_, W> {
         if !copy_state.is_needed_in(message) {
             return None;
         }
-        if let Some(cached) = self
-            .scratch
-            .annotated_tails
-            .iter()
-            .find(|entry| entry.copy_state == copy_state)
-        {
+
+        let cache = &mut self.scratch.annotated_tails;
+        if let Some(cached) = cache.iter().find(|entry| entry.copy_state == copy_state) {
             debug_assert!(is_single, "the tails of an earlier message are forgotten");
             return Some(cached.clone());
         }
+
         let mut tail = Vec::with_capacity(message.tail.len() + NOTE_BYTES_MAX);
         let written = copy_state.write_annotated(message, &mut tail);
-        let line_len = written.line_len;
-        let header_len = written.header_len;
         let annotated = AnnotatedTail {
             copy_state,
+            line_len: written.line_len,
+            header_len: written.header_len,
             tail: Bytes::from(tail),
-            line_len,
-            header_len,
         };
+
         if is_single {
-            self.scratch.annotated_tails.push(annotated.clone());
+            cache.push(annotated.clone());
         }
         Some(annotated)
     }

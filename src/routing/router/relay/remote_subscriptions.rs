@@ -35,13 +35,35 @@ pub struct RelayedInterest {
     weights: BTreeMap<TaggedKey, u32>,
     /// The readers that have all of `weights`.
     synced: ShardSet,
-    /// The readers that have the weights up to and including this key.
-    catching_up: Option<(ShardSet, TaggedKey)>,
+    catching_up: Option<CatchUp>,
 }
 
-/// An account, a name and a tag. On a route, the tag is the origin. On a leaf node link, it is
-/// empty, or the pattern from which a stream import derived this one.
-type TaggedKey = (AccountId, InterestName, Box<[u8]>);
+/// New readers that have only the first of a link's weights.
+#[derive(Debug)]
+struct CatchUp {
+    readers: ShardSet,
+    /// The last key that they have.
+    last: TaggedKey,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TaggedKey {
+    account: AccountId,
+    name: InterestName,
+    /// On a route, the origin. On a leaf node link, it is empty, or the pattern from which a stream
+    /// import derived this one.
+    tag: Box<[u8]>,
+}
+
+impl TaggedKey {
+    fn new(entry: AnnouncedPattern<'_>, tag: &[u8]) -> TaggedKey {
+        TaggedKey {
+            account: entry.account,
+            name: interest_table::interest_name(entry.pattern, entry.queue),
+            tag: tag.into(),
+        }
+    }
+}
 
 /// The sources that are behind links, indexed by their encoding in an announcement.
 const SOURCES: [InterestSource; 5] = [
@@ -67,7 +89,7 @@ impl RelayedInterest {
     /// Iterates over all entries, with their tags and weights.
     pub fn iter(&self) -> impl Iterator<Item = (AnnouncedPattern<'_>, &[u8], u32)> {
         let entries = self.weights.iter();
-        entries.map(|((account, name, tag), weight)| (entry_of(*account, name), &**tag, *weight))
+        entries.map(|(key, weight)| (entry_of(key.account, &key.name), &*key.tag, *weight))
     }
 
     /// Iterates over the entries from `first` on, sorted by account and name.
@@ -75,9 +97,8 @@ impl RelayedInterest {
         &self,
         first: AnnouncedPattern<'_>,
     ) -> impl Iterator<Item = AnnouncedPattern<'_>> + use<'_> {
-        let name = interest_table::interest_name(first.pattern, first.queue);
-        let rest = self.weights.range((first.account, name, Box::default())..);
-        rest.map(|((account, name, _), _)| entry_of(*account, name))
+        let rest = self.weights.range(TaggedKey::new(first, b"")..);
+        rest.map(|(key, _)| entry_of(key.account, &key.name))
     }
 
     fn source_of(&self, tag: &[u8]) -> (InterestSource, Option<Arc<[u8]>>) {
@@ -99,7 +120,7 @@ impl RelayedInterest {
     /// The readers that have the weight of a name.
     fn readers_of(&self, key: &TaggedKey) -> ShardSet {
         match &self.catching_up {
-            Some((readers, last)) if key <= last => self.synced.union(*readers),
+            Some(catch_up) if *key <= catch_up.last => self.synced.union(catch_up.readers),
             _ => self.synced,
         }
     }
@@ -108,9 +129,8 @@ impl RelayedInterest {
 impl Links {
     /// The shards whose interest tables need the subscriptions behind a kind of link.
     fn readers_for(&self, kind: LinkKind) -> ShardSet {
-        let is_relayed = |may_have_leafs| may_have_leafs || kind != LinkKind::GatewayOut;
         match &self.relay {
-            Some(relay) if is_relayed(relay.may_have_leafs) => {
+            Some(relay) if relay.may_have_leafs || kind != LinkKind::GatewayOut => {
                 self.preparation.full_pattern_shards()
             }
             _ => ShardSet::EMPTY,
@@ -135,24 +155,20 @@ pub fn relay(
     if !router.links.relays() {
         return;
     }
+
+    // A link without weights has nothing that a reader could lack.
     if relayed.weights.is_empty() {
         relayed.synced = router.links.readers_for(relayed.kind);
         relayed.catching_up = None;
     }
-    let name = interest_table::interest_name(entry.pattern, entry.queue);
-    let key = (entry.account, name, tag.into());
+
+    let key = TaggedKey::new(entry, tag);
     let before = match weight {
         0 => relayed.weights.remove(&key),
         _ => relayed.weights.insert(key.clone(), weight),
     };
-    broadcast_weight_change(
-        router,
-        relayed,
-        &key,
-        before.unwrap_or(0),
-        weight,
-        relayed.readers_of(&key),
-    );
+    let readers = relayed.readers_of(&key);
+    broadcast_weight_change(router, relayed, &key, before.unwrap_or(0), weight, readers);
 }
 
 /// Withdraws a link's announcements, as far as the budget allows. Returns whether all are
@@ -177,14 +193,20 @@ pub fn withdraw_relayed(router: &mut Router, relayed: &mut RelayedInterest) -> b
 /// Sends a link's next name to the new readers.
 pub fn sync_readers(router: &mut Router, relayed: &mut RelayedInterest) {
     router.interest.budget.charge(cost::OPERATION);
-    let (readers, last) = relayed.catching_up.take().unzip();
-    let all_readers = router.links.readers_for(relayed.kind);
-    let readers = readers.unwrap_or_else(|| all_readers.without(relayed.synced));
-    let after = last.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+    let catch_up = relayed.catching_up.take();
+    let (readers, after) = match &catch_up {
+        Some(catch_up) => (catch_up.readers, Bound::Excluded(&catch_up.last)),
+        None => {
+            let all_readers = router.links.readers_for(relayed.kind);
+            (all_readers.without(relayed.synced), Bound::Unbounded)
+        }
+    };
+
     match relayed.weights.range((after, Bound::Unbounded)).next() {
         Some((key, weight)) => {
             broadcast_weight_change(router, relayed, key, 0, *weight, readers);
-            relayed.catching_up = Some((readers, key.clone()));
+            let last = key.clone();
+            relayed.catching_up = Some(CatchUp { readers, last });
         }
         None => relayed.synced = relayed.synced.union(readers),
     }
@@ -194,7 +216,7 @@ pub fn sync_readers(router: &mut Router, relayed: &mut RelayedInterest) {
 fn broadcast_weight_change(
     router: &mut Router,
     relayed: &RelayedInterest,
-    (account, name, tag): &TaggedKey,
+    key: &TaggedKey,
     before: u32,
     after: u32,
     readers: ShardSet,
@@ -203,26 +225,29 @@ fn broadcast_weight_change(
         return;
     }
     let local_shard = router.lanes.shard();
-    let (source, origin) = relayed.source_of(tag);
+    let (source, origin) = relayed.source_of(&key.tag);
+
     if readers != ShardSet::single(local_shard) {
         let source_index = SOURCES.iter().position(|candidate| *candidate == source);
         let source_index = source_index.expect("the source is a link") as u64;
         let mut encoded = Vec::new();
         encoded.put_varints(&[readers.bits(), source_index, before.into()]);
         encoded.extend_from_slice(origin.as_deref().unwrap_or_default());
-        let update = InterestUpdate::new(Layer::interest_table(*account), name, &encoded, after);
+        let layer = Layer::interest_table(key.account);
+        let update = InterestUpdate::new(layer, &key.name, &encoded, after);
         router.lanes.announce_change(&update);
         router.interest.budget.charge(cost::SUBSCRIPTION);
     }
+
     if readers.contains(local_shard) {
         let change = WeightChange {
-            name,
+            name: &key.name,
             source,
             origin: origin.as_ref(),
             before,
             after,
         };
-        interest_updates::apply_change(router, *account, &change);
+        interest_updates::apply_change(router, key.account, &change);
     }
 }
 
@@ -236,6 +261,7 @@ pub(in crate::router) fn apply_weight_change(router: &mut Router, update: &Inter
     if !ShardSet::from_bits(readers).contains(router.lanes.shard()) {
         return;
     }
+
     let source = SOURCES[usize::try_from(source).unwrap_or(usize::MAX)];
     let origin = source.is_leaf().then(|| Arc::from(encoded));
     let change = WeightChange {
@@ -259,21 +285,18 @@ pub fn set_link_interest(
     subscription: &RemoteSubscription<'_>,
     weight: u32,
 ) -> Result<bool, LimitExceeded> {
-    let Router {
-        interest, lanes, ..
-    } = router;
-    link_interest.set_weight(interest, subscription, weight, &mut |update| {
-        lanes.announce(update)
+    link_interest.set_weight(&mut router.interest, subscription, weight, &mut |update| {
+        router.lanes.announce(update)
     })
 }
 
 /// Removes a link's interest, as far as the budget allows. Returns whether all of it is removed.
 pub fn remove_link_interest(router: &mut Router, link_interest: &mut LinkInterest) -> bool {
-    let Router {
-        interest, lanes, ..
-    } = router;
-    while link_interest.remove_next(interest, &mut |update| lanes.announce(update))
-        && !interest.budget.is_spent()
-    {}
+    let interest = &mut router.interest;
+    while link_interest.remove_next(interest, &mut |update| router.lanes.announce(update)) {
+        if interest.budget.is_spent() {
+            break;
+        }
+    }
     link_interest.is_empty()
 }

@@ -16,7 +16,8 @@
 //! time.
 
 use super::forwarding_rules::INTEREST_PROPAGATION_DELAY;
-use super::{LinkKey, Links, OpenLink, Router, interest_updates};
+use super::interest_updates::change_non_leaf_weight;
+use super::{LinkKey, Links, OpenLink, Router};
 use crate::interest::{CacheHint, InterestUpdate, Layer, Recipients, ReplyRoute, Scope};
 use crate::links::{InterestSource, LinkKind};
 use std::collections::{BTreeMap, VecDeque};
@@ -37,9 +38,26 @@ pub(super) struct ReplyRoutes {
     by_subject: BTreeMap<Box<[u8]>, Vec<PendingRoute>>,
     /// The number of routes per link.
     counts: BTreeMap<LinkKey, usize>,
-    /// Expiry time, link, account and reply subject of each route, in the order of insertion. It
-    /// may include routes that were already removed.
-    expiry_queue: VecDeque<(MonoTime, LinkKey, AccountId, Box<[u8]>)>,
+    /// The routes in the order of insertion. It may include routes that were already removed.
+    expiry_queue: VecDeque<Expiry>,
+}
+
+/// When a reply route expires.
+#[derive(Debug)]
+struct Expiry {
+    at: MonoTime,
+    link: LinkKey,
+    account: AccountId,
+    reply: Box<[u8]>,
+}
+
+/// Who receives a reply without a reply route on a link.
+#[derive(Default)]
+struct ReplyRecipients {
+    /// Whether the link is known to get the reply.
+    is_covered: bool,
+    /// Whether the reply may have other recipients.
+    has_others: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +86,7 @@ impl ReplyRoutes {
             "each route has an end"
         );
     }
+
     #[inline]
     fn find(&self, link: LinkKey, account: AccountId, reply: &[u8]) -> Option<&PendingRoute> {
         let mut routes = self.by_subject.get(reply)?.iter();
@@ -93,19 +112,18 @@ impl Links {
     /// When `expire_reply_routes` has something to do.
     #[inline]
     pub fn next_reply_route_expiry(&self) -> Option<MonoTime> {
-        Some(self.reply_routes()?.expiry_queue.front()?.0)
+        Some(self.reply_routes()?.expiry_queue.front()?.at)
     }
 
     /// The subjects of an account's reply routes. The interest tables of two shards may differ in
     /// these subjects.
     pub(in crate::router) fn reply_routes_in(&self, account: AccountId) -> Vec<Box<[u8]>> {
-        let entries = self
-            .reply_routes()
+        self.reply_routes()
             .into_iter()
-            .flat_map(|routes| &routes.by_subject);
-        let matching =
-            entries.filter(|(_, routes)| routes.iter().any(|route| route.account == account));
-        matching.map(|(reply, _)| reply.clone()).collect()
+            .flat_map(|routes| &routes.by_subject)
+            .filter(|(_, routes)| routes.iter().any(|route| route.account == account))
+            .map(|(reply, _)| reply.clone())
+            .collect()
     }
 
     #[inline]
@@ -122,19 +140,24 @@ pub fn start_reply_route(
     reply: &[u8],
     mark: ReplyMark,
 ) {
-    let is_match =
-        |link: &&OpenLink| link.kind == LinkKind::GatewayOut && link.hash == mark.cluster();
-    let gateway = router.links.peers().find(is_match);
+    if !Pattern::new(reply).is_some_and(Pattern::is_literal) {
+        return;
+    }
+
     // A leaf node must not be able to direct replies to a cluster of its choice.
     let leaf = router.links.get(from).filter(|link| link.kind.is_leaf());
-    let is_literal = Pattern::new(reply).is_some_and(Pattern::is_literal);
-    let Some(link) = leaf.or(gateway).filter(|_| is_literal) else {
+    let gateway = router
+        .links
+        .peers()
+        .find(|link| link.kind == LinkKind::GatewayOut && link.hash == mark.cluster());
+    let Some(link) = leaf.or(gateway) else {
         return;
     };
     let link_key = link.key();
     let is_gateway = leaf.is_none();
     // nats-server does not republish the responses of service imports.
     let republishes = is_gateway && !link.is_trunkline && !is_imported_reply(reply);
+
     // Only the link's shard knows whether the reply route has been replaced. An announcement that
     // this shard has received from it may not have been queued for the responder's shard yet.
     let is_local = router.links.find_by_key(link_key).is_some();
@@ -142,45 +165,52 @@ pub fn start_reply_route(
     if routes.is_none_or(|routes| is_local && routes.find(link_key, account, reply).is_some()) {
         return;
     }
+
     // A known wildcard subscription may belong to a client other than the requester.
-    let (is_covered, has_other_recipients) = recipients_of_reply(router, link_key, account, reply);
-    if is_covered && (!is_gateway || router.interest.has_remote_pattern(account, reply)) {
+    let recipients = recipients_of_reply(router, link_key, account, reply);
+    if recipients.is_covered && (!is_gateway || router.interest.has_remote_pattern(account, reply))
+    {
         return;
     }
+
+    // Announce the route to the other shards, and apply it here.
+    let is_detour = republishes && recipients.has_others;
     let mut encoded = mark.to_bytes().as_flattened().to_vec();
-    let flags = [
-        link_key.is_accepted_leaf,
-        republishes && has_other_recipients,
-    ]
-    .map(u64::from);
-    let expires_at = router.now.after(INTEREST_PROPAGATION_DELAY).nanos();
-    encoded.put_varints(&[link_key.number.0, flags[0], flags[1], expires_at]);
+    encoded.put_varints(&[
+        link_key.number.0,
+        link_key.is_accepted_leaf.into(),
+        is_detour.into(),
+        router.now.after(INTEREST_PROPAGATION_DELAY).nanos(),
+    ]);
     let update = InterestUpdate::new(Layer::reply_routes(account), reply, &encoded, 1);
     router.lanes.announce_change(&update);
     apply_reply_route(router, &update);
 }
 
-/// Whether a link is known to get a reply, and whether the reply may have other recipients.
 fn recipients_of_reply(
     router: &mut Router,
     link: LinkKey,
     account: AccountId,
     reply: &[u8],
-) -> (bool, bool) {
+) -> ReplyRecipients {
     let slot = router.links.find_by_key(link).map(|link| link.id.slot);
     let scope = Scope::published(account);
-    let resolved = router
-        .interest
-        .answer(scope, reply, &mut CacheHint::default());
+    let hint = &mut CacheHint::default();
+    let resolved = router.interest.answer(scope, reply, hint);
+
     match resolved.map(|resolved| resolved.answer.recipients()) {
-        None | Some(Recipients::None) => (false, false),
+        None | Some(Recipients::None) => ReplyRecipients::default(),
         Some(Recipients::Many(fanout)) if slot.is_some_and(|slot| fanout.links.contains(&slot)) => {
-            let has_no_locals = fanout.targets.is_empty() && fanout.groups.is_empty();
-            let has_other_recipients =
-                !has_no_locals || !fanout.shards.is_empty() || fanout.links.len() > 1;
-            (true, has_other_recipients)
+            let has_locals = !fanout.targets.is_empty() || !fanout.groups.is_empty();
+            ReplyRecipients {
+                is_covered: true,
+                has_others: has_locals || !fanout.shards.is_empty() || fanout.links.len() > 1,
+            }
         }
-        Some(_) => (false, true),
+        Some(_) => ReplyRecipients {
+            is_covered: false,
+            has_others: true,
+        },
     }
 }
 
@@ -188,68 +218,60 @@ fn recipients_of_reply(
 pub(in crate::router) fn apply_reply_route(router: &mut Router, update: &InterestUpdate<'_>) {
     let account = update.layer.account();
     let reply = update.pattern;
+
     // The update's `queue` field carries the encoded route, not a queue name.
     let (mark, mut encoded) =
         ReplyMark::from_bytes(update.queue).expect("the announcing shard encoded a mark");
-    let numbers = encoded
+    let [number, is_accepted_leaf, is_detour, expires_at] = encoded
         .take_varints()
         .expect("four varints follow the mark");
-    let [number, is_accepted_leaf, is_detour, expires_at] = numbers;
     let expires_at = MonoTime::ZERO.after(Duration::from_nanos(expires_at));
     let link = LinkKey {
         number: ClientNumber(number),
         is_accepted_leaf: is_accepted_leaf > 0,
     };
+
     let is_in_table = router.links.has_interest_tables();
-    let routes = router
-        .links
-        .relay
-        .as_mut()
-        .map(|relay| &mut relay.reply_routes);
-    // The route may already have expired while a shard without sessions was asleep.
-    let routes = routes.filter(|_| router.now < expires_at);
-    let Some(routes) = routes.filter(|routes| routes.find(link, account, reply).is_none()) else {
+    let Some(relay) = &mut router.links.relay else {
         return;
     };
-    routes
-        .by_subject
-        .entry(reply.into())
-        .or_default()
-        .push(PendingRoute {
-            link,
-            account,
-            mark,
-            is_detour: is_detour > 0,
-            is_in_table,
-        });
-    *routes.counts.entry(link).or_default() += 1;
-    routes
-        .expiry_queue
-        .push_back((expires_at, link, account, reply.into()));
-    refresh_reply_route(router, account, reply);
-    interest_updates::change_non_leaf_weight(
-        router,
+    let routes = &mut relay.reply_routes;
+    // The route may already have expired while a shard without sessions was asleep.
+    if expires_at <= router.now || routes.find(link, account, reply).is_some() {
+        return;
+    }
+
+    let same_subject = routes.by_subject.entry(reply.into()).or_default();
+    same_subject.push(PendingRoute {
+        link,
         account,
-        reply,
-        InterestSource::Gateway,
-        0,
-        is_in_table.into(),
-    );
+        mark,
+        is_detour: is_detour > 0,
+        is_in_table,
+    });
+    *routes.counts.entry(link).or_default() += 1;
+    routes.expiry_queue.push_back(Expiry {
+        at: expires_at,
+        link,
+        account,
+        reply: reply.into(),
+    });
+
+    refresh_reply_route(router, account, reply);
+    let weight = is_in_table.into();
+    change_non_leaf_weight(router, account, reply, InterestSource::Gateway, 0, weight);
     expire_reply_routes(router);
 }
 
+/// Removes the routes that have expired, and the oldest ones beyond [`ROUTES_MAX`].
 pub fn expire_reply_routes(router: &mut Router) {
     while let Some(relay) = &mut router.links.relay {
-        let expiry_queue = &mut relay.reply_routes.expiry_queue;
-        let is_due = expiry_queue.len() > ROUTES_MAX
-            || expiry_queue
-                .front()
-                .is_some_and(|entry| entry.0 <= router.now);
-        let Some((_, link, account, reply)) = is_due.then(|| expiry_queue.pop_front()).flatten()
-        else {
+        let queue = &mut relay.reply_routes.expiry_queue;
+        let is_full = queue.len() > ROUTES_MAX;
+        let Some(oldest) = queue.pop_front_if(|oldest| is_full || oldest.at <= router.now) else {
             return;
         };
-        remove_reply_route(router, link, account, &reply);
+        remove_reply_route(router, oldest.link, oldest.account, &oldest.reply);
     }
 }
 
@@ -266,14 +288,18 @@ fn remove_served_routes(router: &mut Router, slot: Slot, account: AccountId, pat
     let Some(link) = router.links.get(slot).map(OpenLink::key) else {
         return;
     };
+
+    // A literal pattern serves only its own subject, which saves the scan.
     if Pattern::new(pattern).is_some_and(Pattern::is_literal) {
-        let route =
-            (router.links.reply_routes()).and_then(|routes| routes.find(link, account, pattern));
-        if route.is_some_and(|route| !route.is_detour) {
+        if let Some(routes) = router.links.reply_routes()
+            && let Some(route) = routes.find(link, account, pattern)
+            && !route.is_detour
+        {
             remove_reply_route(router, link, account, pattern);
         }
         return;
     }
+
     let is_served = |route: &PendingRoute, reply: &[u8]| {
         route.account == account && !route.is_detour && matches(pattern, reply)
     };
@@ -299,17 +325,16 @@ fn reply_routes_on(
     let Some(routes) = routes.filter(|routes| routes.counts.contains_key(&link)) else {
         return Vec::new();
     };
+
     let mut found = Vec::new();
     for (reply, pending) in &routes.by_subject {
-        let matching = pending
-            .iter()
-            .filter(|entry| entry.link == link && predicate(entry, reply));
-        found.extend(matching.map(|route| (route.account, reply.clone())));
+        for route in pending {
+            if route.link == link && predicate(route, reply) {
+                found.push((route.account, reply.clone()));
+            }
+        }
     }
-    router
-        .interest
-        .budget
-        .charge(routes.by_subject.len() * cost::NODE);
+    router.charge(routes.by_subject.len() * cost::NODE);
     found
 }
 
@@ -319,25 +344,27 @@ fn refresh_reply_route(router: &mut Router, account: AccountId, reply: &[u8]) {
     let pending = links
         .reply_routes()
         .and_then(|routes| routes.by_subject.get(reply));
+
     let mut found: Option<ReplyRoute> = None;
-    for route in pending
-        .into_iter()
-        .flatten()
-        .filter(|entry| entry.account == account)
-    {
+    for route in pending.into_iter().flatten() {
+        if route.account != account {
+            continue;
+        }
         let slot = links.find_by_key(route.link).map(|link| link.id.slot);
         let shard = links.shard_of(route.link);
         if slot.is_none() && shard.is_none() {
             continue;
         }
+
+        // A detour replaces all other routes of the subject.
         let found = found.get_or_insert_default();
         if route.is_detour {
             *found = ReplyRoute::default();
         }
         found.links.extend(slot);
-        shard
-            .into_iter()
-            .for_each(|entry| found.shards.insert(entry));
+        if let Some(shard) = shard {
+            found.shards.insert(shard);
+        }
         if route.is_detour {
             found.is_detour = true;
             break;
@@ -350,28 +377,23 @@ fn remove_reply_route(router: &mut Router, link: LinkKey, account: AccountId, re
     let Some(relay) = &mut router.links.relay else {
         return;
     };
-    let ReplyRoutes {
-        by_subject, counts, ..
-    } = &mut relay.reply_routes;
-    let Some(routes) = by_subject.get_mut(reply) else {
+    let routes = &mut relay.reply_routes;
+    let Some(same_subject) = routes.by_subject.get_mut(reply) else {
         return;
     };
     let is_match = |route: &mut PendingRoute| route.link == link && route.account == account;
-    let Some(route) = routes.extract_if(.., is_match).next() else {
+    let Some(route) = same_subject.extract_if(.., is_match).next() else {
         return;
     };
-    if routes.is_empty() {
-        by_subject.remove(reply);
+
+    if same_subject.is_empty() {
+        routes.by_subject.remove(reply);
     }
-    let remaining = counts.remove(&link).map_or(0, |count| count - 1);
-    counts.extend((remaining > 0).then_some((link, remaining)));
+    if let Some(count @ 2..) = routes.counts.remove(&link) {
+        routes.counts.insert(link, count - 1);
+    }
+
     refresh_reply_route(router, account, reply);
-    interest_updates::change_non_leaf_weight(
-        router,
-        account,
-        reply,
-        InterestSource::Gateway,
-        route.is_in_table.into(),
-        0,
-    );
+    let weight = route.is_in_table.into();
+    change_non_leaf_weight(router, account, reply, InterestSource::Gateway, weight, 0);
 }

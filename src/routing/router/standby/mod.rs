@@ -25,6 +25,7 @@
 use super::{LinkControl, Router, link_mail};
 use crate::interest::{InterestUpdate, Layer};
 use crate::lanes::{Item, Parcel};
+use crate::links::FIRST_LINK_SHARD;
 use hashbrown::HashTable;
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -104,11 +105,8 @@ struct Replay {
 impl SharedInterest {
     /// Creates the table for the shards from `first` on.
     pub fn new(first: ShardId) -> SharedInterest {
-        assert_ne!(
-            first,
-            crate::links::FIRST_LINK_SHARD,
-            "it takes links at once"
-        );
+        assert_ne!(first, FIRST_LINK_SHARD, "it takes links at once");
+
         let table = Table {
             parts: std::iter::repeat_n(Arc::default(), PART_COUNT).collect(),
             last_sealed_at: vec![MonoTime::ZERO; SHARDS_MAX],
@@ -130,27 +128,28 @@ impl Table {
             return;
         }
         self.last_sealed_at[from.index()] = parcel.sealed_at();
+
         for item in parcel.items() {
-            match item {
-                Item::InterestUpdate(update) if is_shared(&update) => self.set(from, &update),
-                _ => {}
+            if let Item::InterestUpdate(update) = item
+                && is_shared(&update)
+            {
+                self.set(from, &update);
             }
         }
     }
 
     fn set(&mut self, from: ShardId, update: &InterestUpdate<'_>) {
-        let key = key_of(from, update);
-        let hash = self.hasher.hash_one(key);
-        let rehash =
-            |entry: &OwnedUpdate| self.hasher.hash_one(key_of(entry.from, &entry.as_update()));
+        let key = UpdateKey::new(from, update);
+        let hash = self.hasher.hash_one(&key);
+        let rehash = |entry: &OwnedUpdate| self.hasher.hash_one(entry.key());
+
         // Pick the part by the middle bits, because a part's hash table uses the lowest and highest
         // ones.
         let part = Arc::make_mut(&mut self.parts[(hash >> 32) as usize % PART_COUNT]);
-        if let Ok(old) =
-            part.find_entry(hash, |entry| key_of(entry.from, &entry.as_update()) == key)
-        {
+        if let Ok(old) = part.find_entry(hash, |entry| entry.key() == key) {
             old.remove();
         }
+
         if update.weight > 0 {
             let first = InterestUpdate {
                 is_first: true,
@@ -163,8 +162,24 @@ impl Table {
     }
 }
 
-fn key_of<'a>(from: ShardId, update: &InterestUpdate<'a>) -> (u8, u32, &'a [u8], &'a [u8]) {
-    (from.0, update.layer.number(), update.pattern, update.queue)
+/// What identifies an update in the table.
+#[derive(PartialEq, Eq, Hash)]
+struct UpdateKey<'a> {
+    from: u8,
+    layer: u32,
+    pattern: &'a [u8],
+    queue: &'a [u8],
+}
+
+impl<'a> UpdateKey<'a> {
+    fn new(from: ShardId, update: &InterestUpdate<'a>) -> UpdateKey<'a> {
+        UpdateKey {
+            from: from.0,
+            layer: update.layer.number(),
+            pattern: update.pattern,
+            queue: update.queue,
+        }
+    }
 }
 
 /// Whether an update belongs in the shared table. A link's migration changes its queue groups
@@ -184,6 +199,10 @@ impl OwnedUpdate {
             from,
             is_first: update.is_first,
         }
+    }
+
+    fn key(&self) -> UpdateKey<'_> {
+        UpdateKey::new(self.from, &self.as_update())
     }
 
     fn as_update(&self) -> InterestUpdate<'_> {
@@ -249,25 +268,23 @@ pub(super) fn try_defer(router: &mut Router, from: ShardId, update: &InterestUpd
     let Stage::Replaying(state) = &mut router.standby.stage else {
         return false;
     };
-    is_shared(update) && {
-        state.queued.push_back(OwnedUpdate::new(from, update));
-        // Replay two updates for each one queued, so that the replay ends however fast they arrive.
-        replay(router, 2);
-        true
+    if !is_shared(update) {
+        return false;
     }
+
+    state.queued.push_back(OwnedUpdate::new(from, update));
+    // Replay two updates for each one queued, so that the replay ends however fast they arrive.
+    replay(router, 2);
+    true
 }
 
 /// Handles [`LinkControl::LeaveStandby`].
 pub fn start_replay(router: &mut Router) {
     if let Stage::Sharing(shared) = &router.standby.stage {
-        let Table {
-            parts,
-            last_sealed_at,
-            ..
-        } = shared.lock().clone();
-        router.standby.snapshot_sealed_at = last_sealed_at;
+        let snapshot = shared.lock().clone();
+        router.standby.snapshot_sealed_at = snapshot.last_sealed_at;
         router.standby.stage = Stage::Replaying(Replay {
-            parts,
+            parts: snapshot.parts,
             current_part: Vec::new(),
             queued: VecDeque::new(),
         });
@@ -301,6 +318,7 @@ fn replay(router: &mut Router, updates_max: usize) {
     let Stage::Replaying(state) = &mut router.standby.stage else {
         return;
     };
+
     for _ in 0..updates_max {
         let Some(update) = state.next() else {
             router.standby.stage = Stage::Ready;

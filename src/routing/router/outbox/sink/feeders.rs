@@ -25,6 +25,7 @@ impl Feeders {
         if sender.origin() != Origin::Client {
             return false;
         }
+
         let added = self.bytes_by_sender.entry(sender).or_default();
         let was_paused = *added > ALLOWANCE_BYTES;
         *added += bytes;
@@ -56,6 +57,7 @@ impl Feeders {
                 .expect("a paused client has a byte count");
             resume(sender);
         }
+
         self.bytes_by_sender
             .retain(|_, added| *added > ALLOWANCE_BYTES);
     }

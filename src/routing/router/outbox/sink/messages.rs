@@ -1,5 +1,6 @@
 //! The storage format of messages in a sink (the input queue of a session without a socket). *Hot
 //! path* of streams.
+//!
 //! A message's *tail* is its wire bytes after the subject: the rest of the control line, the
 //! headers and the payload.
 
@@ -12,6 +13,7 @@ use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::publish_batch::{PublishBatch, offsets};
 
 /// The trace context of a traced message in a sink.
+///
 /// The message's outcome is only known later, when the session processes it. So the delivery
 /// carries a share of the trace's weight, as a copy for another shard does, and the session returns
 /// that share with its report.
@@ -109,11 +111,17 @@ const NOT_RARE: u16 = u16::MAX;
 /// traced or rejected.
 #[derive(Debug)]
 struct Span {
+    source: SpanSource,
+    /// The index after the span's last message.
+    end: usize,
+}
+
+/// What the messages of a span have in common.
+#[derive(Debug, PartialEq, Eq)]
+struct SpanSource {
     key: u64,
     origin: Origin,
     is_imported: bool,
-    /// The index after the span's last message.
-    end: usize,
 }
 
 /// Fields that few messages need, stored out of line.
@@ -134,14 +142,17 @@ impl SinkBatch {
     #[inline]
     pub(super) fn push(&mut self, incoming: IncomingMessage<'_>, is_rejected: bool) -> usize {
         let IncomingMessage { message, trace, .. } = incoming;
-        let shared = incoming.shared.filter(|_| !is_rejected);
+        let bytes_before = self.bytes;
+
+        // A rejected message keeps only its subject and its reply subject.
+        let shared = if is_rejected { None } else { incoming.shared };
         let (tail, headers_offset, header_len, size) = if is_rejected {
             (message.reply(), message.reply_len, 0, 0)
         } else {
             let header_len = message.header_len.unwrap_or(0);
             (message.tail, message.line_len, header_len, message.size())
         };
-        let bytes_before = self.bytes;
+
         let subject_offset = to_u32(self.copied.len());
         self.copied.extend_from_slice(incoming.subject);
         self.copied.push(b' ');
@@ -149,6 +160,7 @@ impl SinkBatch {
         if shared.is_none() {
             self.copied.extend_from_slice(tail);
         }
+
         let is_ordinary = trace.is_none() && !is_rejected;
         let mut rare = NOT_RARE;
         if shared.is_some() || !is_ordinary {
@@ -160,8 +172,13 @@ impl SinkBatch {
             });
             self.bytes += size_of::<RareFields>();
         }
-        let span_key = (incoming.key, incoming.sender.origin(), incoming.is_imported);
-        let span = self.extend_span(span_key, is_ordinary, 1);
+
+        let source = SpanSource {
+            key: incoming.key,
+            origin: incoming.sender.origin(),
+            is_imported: incoming.is_imported,
+        };
+        let span = self.extend_span(source, is_ordinary, 1);
         self.entries.push(Entry {
             sender: incoming.sender,
             subject_offset,
@@ -184,18 +201,22 @@ impl SinkBatch {
         else {
             return 0;
         };
+
         // The range from the first message's subject to the end of the last message's payload.
-        let start = offsets(first)[0];
-        let end_offset = offsets(last)[5];
+        let [start, ..] = offsets(first);
+        let [.., end_offset] = offsets(last);
+
         let bytes_before = self.bytes;
         let base = to_u32(self.copied.len());
         let wire = &batch.bytes[start as usize..end_offset as usize];
         self.copied.extend_from_slice(wire);
-        let span = self.extend_span(
-            (key, sender.origin(), false),
-            true,
-            batch.offset_table.len(),
-        );
+
+        let source = SpanSource {
+            key,
+            origin: sender.origin(),
+            is_imported: false,
+        };
+        let span = self.extend_span(source, true, batch.offset_table.len());
         self.entries.extend(batch.offset_table.iter().map(|packed| {
             let [subject, tail, reply_end, headers, payload, end] = offsets(packed);
             Entry {
@@ -211,31 +232,19 @@ impl SinkBatch {
                 is_subject_valid: true,
             }
         }));
+
         self.bytes += wire.len() + batch.offset_table.len() * size_of::<Entry>();
         self.bytes - bytes_before
     }
 
     /// Extends the last span, or starts a new one, for the next `count` entries. Returns its index.
     #[inline]
-    fn extend_span(
-        &mut self,
-        span_key: (u64, Origin, bool),
-        may_extend: bool,
-        count: usize,
-    ) -> u16 {
+    fn extend_span(&mut self, source: SpanSource, may_extend: bool, count: usize) -> u16 {
         let end = self.entries.len() + count;
         match self.spans.last_mut() {
-            Some(span) if may_extend && (span.key, span.origin, span.is_imported) == span_key => {
-                span.end = end;
-            }
+            Some(span) if may_extend && span.source == source => span.end = end,
             _ => {
-                let (key, origin, is_imported) = span_key;
-                self.spans.push(Span {
-                    key,
-                    origin,
-                    is_imported,
-                    end,
-                });
+                self.spans.push(Span { source, end });
                 self.bytes += size_of::<Span>();
             }
         }
@@ -250,13 +259,13 @@ impl SinkBatch {
         let rare = self.rare.get(usize::from(entry.rare));
         let [subject, reply, headers, payload] = self.slices(entry);
         Some(SinkMessage {
-            key: span.key,
+            key: span.source.key,
             subject,
             reply,
             headers,
             payload,
             sender: entry.sender,
-            is_imported: span.is_imported,
+            is_imported: span.source.is_imported,
             trace: rare.and_then(|rare| rare.trace),
             is_rejected: rare.is_some_and(|rare| rare.is_rejected),
         })

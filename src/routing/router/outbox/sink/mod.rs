@@ -74,17 +74,17 @@ impl Sinks {
     }
 
     fn get_mut(&mut self, slot: Slot) -> &mut Sink {
-        let sink = self.by_slot[slot.index()].as_deref_mut();
-        sink.expect("the slot has a sink")
+        sink_in(&mut self.by_slot, slot)
     }
 
     /// The batch to which new messages are appended.
     #[inline]
     fn open_batch(&mut self, slot: Slot) -> &mut SinkBatch {
-        let sink = self.by_slot[slot.index()].as_deref_mut();
-        let batches = &mut sink.expect("the slot has a sink").batches;
-        let is_full = |batch: &SinkBatch| batch.bytes() >= BATCH_BYTES;
-        if batches.back().is_none_or(is_full) {
+        let batches = &mut sink_in(&mut self.by_slot, slot).batches;
+        if batches
+            .back()
+            .is_none_or(|last| last.bytes() >= BATCH_BYTES)
+        {
             batches.push_back(self.spare.pop().unwrap_or_default());
         }
         batches.back_mut().expect("there is an open batch")
@@ -99,6 +99,14 @@ impl Sinks {
     }
 }
 
+/// Like [`Sinks::get_mut`], but leaves the other fields of [`Sinks`] free to borrow.
+#[inline]
+fn sink_in(by_slot: &mut [Option<Box<Sink>>], slot: Slot) -> &mut Sink {
+    by_slot[slot.index()]
+        .as_deref_mut()
+        .expect("the slot has a sink")
+}
+
 impl Outboxes {
     /// Redirects a slot's messages into a sink. Its outbox must be open and empty.
     pub fn open_sink(&mut self, slot: Slot) {
@@ -106,6 +114,7 @@ impl Outboxes {
         assert_eq!(outbox.pending, 0, "the outbox of slot {slot} must be empty");
         outbox.is_accepting = false;
         outbox.dialect = Dialect::Internal;
+
         let sinks = &mut self.sinks.by_slot;
         if sinks.len() <= slot.index() {
             sinks.resize_with(slot.index() + 1, || None);
@@ -133,11 +142,13 @@ impl Outboxes {
         {
             return has_copy;
         }
+
         let pending_before = sink.pending_bytes;
         let sender = message.sender;
         if pending_before > 2 * BYTES_MAX {
             return false;
         }
+
         let is_rejected = pending_before > BYTES_MAX && !has_reply_in_payload(message.subject);
         let bytes = self.sinks.open_batch(slot).push(message, is_rejected);
         self.record_sink_arrivals(slot, sender, 1, bytes);
@@ -148,9 +159,9 @@ impl Outboxes {
     #[inline]
     pub(in crate::router) fn accepts_publish_batch(&self, slot: Slot) -> bool {
         // Including its entries, a batch of minimal messages takes several times its wire size.
-        let has_capacity =
-            |sink: &Sink| sink.pending_bytes + 4 * PUBLISH_BATCH_BYTES_MAX <= BYTES_MAX;
-        (self.sinks.get(slot)).is_some_and(|sink| sink.gates.is_empty() && has_capacity(sink))
+        self.sinks.get(slot).is_some_and(|sink| {
+            sink.gates.is_empty() && sink.pending_bytes + 4 * PUBLISH_BATCH_BYTES_MAX <= BYTES_MAX
+        })
     }
 
     /// Queues messages for the subscription `key`. [`Outboxes::accepts_publish_batch`] must be true
@@ -170,21 +181,21 @@ impl Outboxes {
     #[inline]
     fn record_sink_arrivals(&mut self, slot: Slot, sender: Sender, count: usize, bytes: usize) {
         self.sinks.received += count as u64;
-        let Sinks {
-            by_slot, unread, ..
-        } = &mut self.sinks;
-        let sink = by_slot[slot.index()].as_deref_mut();
-        let sink = sink.expect("the slot has a sink");
+        let sink = sink_in(&mut self.sinks.by_slot, slot);
         let pending_before = sink.pending_bytes;
         sink.pending_bytes += bytes;
         sink.received += count as u64;
         sink.credit += 2 * (count * cost::STORE_MESSAGE + bytes / cost::COPIED_BYTES_PER_STEP);
-        if !std::mem::replace(&mut sink.is_notified, true) {
-            unread.push(slot);
+
+        if !sink.is_notified {
+            sink.is_notified = true;
+            self.sinks.unread.push(slot);
         }
-        if sink.pending_bytes >= BATCH_BYTES && !std::mem::replace(&mut sink.is_heavy, true) {
+        if sink.pending_bytes >= BATCH_BYTES && !sink.is_heavy {
+            sink.is_heavy = true;
             self.work_lists.heavy.push(slot);
         }
+
         if pending_before > OUTBOX_SHARE_BYTES && sink.feeders.add(sender, bytes) {
             self.pause(sender, Pause::Long);
         }
@@ -243,6 +254,7 @@ impl Outboxes {
         if sink.pending_bytes <= OUTBOX_SHARE_BYTES / 2 {
             sink.feeders.release_all(|sender| self.resumes.push(sender));
         }
+
         if self.sinks.spare.len() < SPARE_MAX && batch.clear() {
             self.sinks.spare.push(batch);
         }
@@ -252,8 +264,8 @@ impl Outboxes {
 /// Parses a sink subscription's key from its SID, which is the key in decimal.
 #[inline]
 pub(in crate::router) fn sink_key(sid: &[u8]) -> u64 {
-    let add_digit = |key: u64, digit: &u8| key * 10 + u64::from(digit - b'0');
-    sid.iter().fold(0, add_digit)
+    sid.iter()
+        .fold(0, |key, digit| key * 10 + u64::from(digit - b'0'))
 }
 
 /// Whether a message wraps a client's request in a server's request. The client's reply subject is

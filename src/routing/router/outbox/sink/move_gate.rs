@@ -46,10 +46,10 @@ impl Outboxes {
     /// The set of shards that a gate admits, for modification.
     pub fn sink_gate(&mut self, slot: Slot, id: u64) -> &mut ShardSet {
         let mut gates = self.sinks.get_mut(slot).gates.iter_mut();
-        let gate = gates.find(|gate| gate.id == id);
-        &mut gate
-            .expect("a gate exists until its migration ends")
-            .admitted
+        let gate = gates
+            .find(|gate| gate.id == id)
+            .expect("a gate exists until its migration ends");
+        &mut gate.admitted
     }
 
     pub fn remove_sink_gate(&mut self, slot: Slot, id: u64) {
