@@ -139,10 +139,8 @@ impl Dials {
 
     /// Adds a configured target unless it exists. A target that is backing off is dialled at once.
     pub(super) fn configure(&mut self, url: &RouteUrl, now: MonoTime) {
-        let is_match = |candidate: &&mut Target| {
-            candidate.origin == TargetOrigin::Configured && candidate.url == *url
-        };
-        match self.targets.iter_mut().find(is_match) {
+        let mut targets = self.targets.iter_mut();
+        match targets.find(|target| target.is_configured() && target.url == *url) {
             Some(target) if matches!(target.state, State::Due(_)) => target.state = State::Due(now),
             Some(_) => {}
             None => self.add(url.clone(), TargetOrigin::Configured, None, State::Due(now)),
@@ -162,11 +160,11 @@ impl Dials {
             TargetOrigin::Inbound => State::Idle,
             TargetOrigin::Configured | TargetOrigin::Gossip(_) => State::Due(now),
         };
-        let is_match = |candidate: &&mut Target| {
-            let has_address = (&candidate.url.host, candidate.url.port) == (&url.host, url.port);
-            candidate.is_for(server) || candidate.origin == TargetOrigin::Configured && has_address
-        };
-        if let Some(target) = self.targets.iter_mut().find(is_match) {
+
+        let existing = self.targets.iter_mut().find(|target| {
+            target.is_for(server) || target.is_configured() && has_same_address(&target.url, &url)
+        });
+        if let Some(target) = existing {
             if matches!((&target.state, &state), (State::Due(_), State::Due(_))) {
                 target.state = state;
             }
@@ -177,8 +175,11 @@ impl Dials {
 
     /// Replaces the login of the learnt targets. Those that are backing off are dialled at once.
     pub(super) fn set_login(&mut self, login: Option<&Login>, now: MonoTime) {
-        let targets = self.targets.iter_mut();
-        for target in targets.filter(|target| target.origin != TargetOrigin::Configured) {
+        for target in self
+            .targets
+            .iter_mut()
+            .filter(|target| !target.is_configured())
+        {
             target.url.login = login.cloned();
             if target.failures.is_some() && matches!(target.state, State::Due(_)) {
                 target.state = State::Due(now);
@@ -208,8 +209,7 @@ impl Dials {
     }
 
     fn learnt(&self) -> impl Iterator<Item = &Target> {
-        let targets = self.targets.iter();
-        targets.filter(|target| target.origin != TargetOrigin::Configured)
+        self.targets.iter().filter(|target| !target.is_configured())
     }
 
     pub(super) fn get_mut(&mut self, id: DialId) -> Option<&mut Target> {
@@ -218,18 +218,19 @@ impl Dials {
 
     pub(super) fn is_configured(&self, server: &str) -> bool {
         let mut targets = self.targets.iter();
-        targets.any(|target| target.origin == TargetOrigin::Configured && target.is_for(server))
+        targets.any(|target| target.is_configured() && target.is_for(server))
     }
 
-    /// The dial in flight that has requested `slot` from `server_id`.
+    /// The dial in flight that has requested `slot` from `server`.
     pub(super) fn find_requesting(
         &mut self,
         server: &str,
         slot: &RouteSlot,
     ) -> Option<&mut Target> {
-        let requests_slot = |candidate: &Target| matches!(&candidate.state, State::Dialling(Some(requested)) if requested == slot);
-        let mut targets = self.targets.iter_mut();
-        targets.find(|target| target.is_for(server) && requests_slot(target))
+        self.targets.iter_mut().find(|target| {
+            target.is_for(server)
+                && matches!(&target.state, State::Dialling(Some(requested)) if requested == slot)
+        })
     }
 
     /// Removes a server's learnt targets whose origin satisfies `should_remove`.
@@ -239,9 +240,7 @@ impl Dials {
         should_remove: impl Fn(TargetOrigin) -> bool,
     ) {
         self.targets.retain(|target| {
-            target.origin == TargetOrigin::Configured
-                || !target.is_for(server)
-                || !should_remove(target.origin)
+            target.is_configured() || !target.is_for(server) || !should_remove(target.origin)
         });
     }
 
@@ -269,35 +268,43 @@ impl Dials {
                 }
                 _ => {}
             }
+
             if connectivity == Some(Connectivity::None) {
                 target.address = None;
             }
         }
     }
 
-    /// The targets that are eligible to be dialled, with their due times.
-    fn eligible(&self) -> impl Iterator<Item = (MonoTime, usize)> {
-        let is_dialling = |target: &&Target| matches!(target.state, State::Dialling(_));
-        let dialling: Vec<&Target> = self.targets.iter().filter(is_dialling).collect();
+    /// The due time and the index of the first target that is eligible to be dialled.
+    fn first_eligible(&self) -> Option<(MonoTime, usize)> {
+        let dialling: Vec<&Target> = self
+            .targets
+            .iter()
+            .filter(|target| matches!(target.state, State::Dialling(_)))
+            .collect();
+        if dialling.len() >= DIALS_MAX {
+            return None;
+        }
+
+        let is_busy = |server| dialling.iter().any(|other| other.is_for(server));
         let targets = self.targets.iter().enumerate();
-        targets.filter_map(move |(index, target)| {
-            let State::Due(at) = target.state else {
-                return None;
-            };
-            let is_busy = |server| dialling.iter().any(|other| other.is_for(server));
-            let is_eligible =
-                dialling.len() < DIALS_MAX && !target.server_id.as_deref().is_some_and(is_busy);
-            is_eligible.then_some((at, index))
-        })
+        targets
+            .filter_map(|(index, target)| match target.state {
+                State::Due(at) if !target.server_id.as_deref().is_some_and(is_busy) => {
+                    Some((at, index))
+                }
+                _ => None,
+            })
+            .min()
     }
 
     pub(super) fn next_deadline(&self) -> Option<MonoTime> {
-        self.eligible().min().map(|(at, _)| at)
+        self.first_eligible().map(|(at, _)| at)
     }
 
     /// Starts the most overdue dial.
     pub(super) fn start_next(&mut self, now: MonoTime) -> Option<Dial> {
-        let (_, index) = self.eligible().min().filter(|(at, _)| *at <= now)?;
+        let (_, index) = self.first_eligible().filter(|(at, _)| *at <= now)?;
         let target = &mut self.targets[index];
         target.state = State::Dialling(None);
         Some(Dial {
@@ -326,8 +333,10 @@ impl Dials {
     ) -> Option<Record> {
         let index = self.targets.iter().position(|target| target.id == id)?;
         let target = &mut self.targets[index];
-        let is_configured = target.origin == TargetOrigin::Configured;
+        let is_configured = target.is_configured();
         target.is_self = *failure == DialFailure::SelfConnect;
+
+        // Only rejections and errors count as failures, and are logged.
         let reason = match failure {
             DialFailure::Rejected(reason) | DialFailure::Failed(reason) => reason,
             DialFailure::SelfConnect | DialFailure::WrongServer if !is_configured => {
@@ -335,12 +344,13 @@ impl Dials {
                 return None;
             }
             DialFailure::SelfConnect => {
-                // A host name may resolve to further addresses later.
-                let is_hostname = target.url.host.parse::<IpAddr>().is_err();
-                let retry_state = is_hostname.then(|| State::Due(now.after(BACKOFF_MAX)));
                 target.server_id = None;
                 target.failures = None;
-                target.state = retry_state.unwrap_or(State::Idle);
+                // A host name may resolve to further addresses later.
+                target.state = match target.url.host.parse::<IpAddr>() {
+                    Ok(_) => State::Idle,
+                    Err(_) => State::Due(now.after(BACKOFF_MAX)),
+                };
                 return None;
             }
             DialFailure::NotNeeded | DialFailure::WrongServer => {
@@ -357,6 +367,8 @@ impl Dials {
         });
         failures.count = failures.count.saturating_add(1);
         let failing_for = now.since(failures.since);
+
+        // Schedule the retry.
         let backoff_max = if is_configured && !options.connect_backoff {
             CONFIGURED_BACKOFF_MAX
         } else if !is_configured && failing_for < MINUTE {
@@ -368,27 +380,28 @@ impl Dials {
         failures.delay =
             random_between(&mut self.rng, BACKOFF_MIN, failures.delay * 3).min(backoff_max);
         let is_rejected = matches!(failure, DialFailure::Rejected(_));
-        let delay = failures
-            .delay
-            .max(EARLY_BACKOFF_MAX * u32::from(is_rejected));
+        let mut delay = failures.delay;
+        if is_rejected {
+            delay = delay.max(EARLY_BACKOFF_MAX);
+        }
         target.state = State::Due(now.after(delay));
-        let should_log = failures.logged_at.is_none_or(|at| now.since(at) >= MINUTE);
-        let grace = if target.server_id.is_some() {
-            CROSSED_DIAL_GRACE
-        } else {
-            STARTUP_GRACE
+
+        // Log an error at most once per minute.
+        let grace = match target.server_id {
+            Some(_) => CROSSED_DIAL_GRACE,
+            None => STARTUP_GRACE,
         };
-        let level = if should_log && (is_rejected || is_configured && failing_for >= grace) {
-            Level::Error
-        } else {
-            Level::Debug
-        };
-        if level == Level::Error {
+        let is_error = is_rejected || is_configured && failing_for >= grace;
+        let mut level = Level::Debug;
+        if is_error && failures.logged_at.is_none_or(|at| now.since(at) >= MINUTE) {
             failures.logged_at = Some(now);
+            level = Level::Error;
         }
         let count = failures.count;
         let url = &target.url;
         let text = format!("Error trying to connect to route {url} (attempt {count}): {reason}");
+
+        // A learnt target is eventually dropped.
         let gives_up = match options.connect_retries {
             0 => failing_for >= LEARNT_RETRY_TIMEOUT,
             retries => count > retries,
@@ -401,6 +414,10 @@ impl Dials {
 }
 
 impl Target {
+    pub(super) fn is_configured(&self) -> bool {
+        self.origin == TargetOrigin::Configured
+    }
+
     pub(super) fn is_for(&self, server: &str) -> bool {
         self.server_id.as_deref() == Some(server)
     }
@@ -414,6 +431,11 @@ impl Target {
     pub(super) fn is_failing(&self) -> bool {
         self.failures.is_some()
     }
+}
+
+/// Whether two URLs have the same host and port.
+pub(super) fn has_same_address(left: &RouteUrl, right: &RouteUrl) -> bool {
+    left.host == right.host && left.port == right.port
 }
 
 /// A random duration between `min` and `max`, in whole milliseconds.

@@ -15,7 +15,7 @@
 //!   work.
 
 use super::dials::random_between;
-use super::link::{AccountShare, LinkCommand, LinkEvent, SizeLimit};
+use super::link::{AccountShare, LinkEvent, SizeLimit};
 use super::link::{EdgeInfo, FIRST_HUB_NUMBER, Link, LinkCloseReason, LinkInfo};
 use super::membership::{Effect, Handshake, URL_BYTES_MAX, URLS_MAX};
 use super::retries::{DialStatus, Phase, Retries};
@@ -26,7 +26,7 @@ use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::ClientNumber;
-use trunkline_base::log::{Level, Record};
+use trunkline_base::log::Level;
 use trunkline_base::rng::Rng;
 use trunkline_configuration::config::leafnodes::{LeafRemote, LeafUrl, Leafnodes};
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
@@ -94,10 +94,10 @@ struct Remote {
     urls: Vec<LeafUrl>,
     /// The number of URLs tried in this round.
     tried_in_round: usize,
-    /// The hosts and ports that accepted a connection but gave no link. They are skipped until the
+    /// The URLs whose hosts accepted a connection but gave no link. They are skipped until the
     /// others have been tried, because a dial uses the first candidate that accepts a connection,
     /// and a nearby failing host would always be first.
-    failed_hosts: Vec<(String, u16)>,
+    failed_hosts: Vec<LeafUrl>,
     retries: Retries,
     /// The credentials that the hub presented for the last link.
     credentials: ServerCredentials,
@@ -121,6 +121,7 @@ impl Hubs {
     /// unchanged.
     pub fn configure(&mut self, options: &Leafnodes, now: MonoTime) {
         self.backoff_min = options.reconnect;
+
         let mut previous = std::mem::take(&mut self.remotes);
         for configured in &options.remotes {
             let new = Arc::new(LeafRemote {
@@ -138,9 +139,11 @@ impl Hubs {
             remote.retries.retry_now(now);
             self.remotes.push(remote);
         }
+
+        // Close the links of the remotes that were removed or changed.
         for link in previous.iter().filter_map(|old| old.retries.link()) {
-            let command = LinkCommand::Close(LinkCloseReason::Removed);
-            self.effects.push(Effect::Command(link, command));
+            self.effects
+                .push(Effect::close(link, LinkCloseReason::Removed));
         }
     }
 
@@ -150,11 +153,12 @@ impl Hubs {
         if self.cluster == name {
             return;
         }
+
         name.clone_into(&mut self.cluster);
         for remote in &mut self.remotes {
             if let Some(link) = remote.retries.link() {
-                let command = LinkCommand::Close(LinkCloseReason::Renamed);
-                self.effects.push(Effect::Command(link, command));
+                self.effects
+                    .push(Effect::close(link, LinkCloseReason::Renamed));
             }
             if !remote.options.is_disabled {
                 remote.retries = Retries::new(Phase::Due(now));
@@ -169,8 +173,8 @@ impl Hubs {
             if let Some(link) = remote.retries.link()
                 && is_revoked(index, &remote.credentials)
             {
-                let command = LinkCommand::Close(LinkCloseReason::Revoked);
-                self.effects.push(Effect::Command(link, command));
+                self.effects
+                    .push(Effect::close(link, LinkCloseReason::Revoked));
             }
         }
     }
@@ -186,7 +190,10 @@ impl Hubs {
 
     /// When the next dial is due ([`Hubs::next_dial`]).
     pub fn deadline(&self) -> Option<MonoTime> {
-        let remotes = self.remotes.iter().filter(|_| !self.is_lame_duck);
+        if self.is_lame_duck {
+            return None;
+        }
+        let remotes = self.remotes.iter();
         remotes.filter_map(|remote| remote.retries.due_at()).min()
     }
 
@@ -195,11 +202,13 @@ impl Hubs {
     pub fn next_dial(&mut self, now: MonoTime) -> Option<HubDial> {
         let at = self.deadline().filter(|at| *at <= now)?;
         let mut remotes = self.remotes.iter_mut().enumerate();
-        let (index, remote) = remotes.find(|(_, entry)| entry.retries.due_at() == Some(at))?;
+        let (index, remote) = remotes.find(|(_, remote)| remote.retries.due_at() == Some(at))?;
+
         self.dials_started += 1;
         remote.retries.phase = Phase::Dialling(self.dials_started);
         let candidates = remote.candidates();
         remote.rotate_urls(1);
+
         Some(HubDial {
             id: self.dials_started,
             index,
@@ -225,10 +234,12 @@ impl Hubs {
         let link = Link::with_number(FIRST_HUB_NUMBER + dial.id);
         remote.retries.mark_up(link, now);
         remote.credentials = handshake.credentials.clone();
+
         remote.rotate_urls(dial.skipped_candidates);
         remote.tried_in_round = 0;
         remote.failed_hosts.clear();
         remote.discover(&handshake.info, &mut self.rng);
+
         let options = &remote.options;
         let info = &handshake.info;
         let kind = if options.is_hub {
@@ -236,10 +247,10 @@ impl Hubs {
         } else {
             LinkKind::Hub
         };
-        let server_limit = usize::try_from(info.max_payload)
-            .ok()
-            .filter(|max| *max > 0);
-        let server_limit = server_limit.map(SizeLimit::strict);
+        let server_limit = match usize::try_from(info.max_payload) {
+            Ok(payload_max @ 1..) => Some(SizeLimit::strict(payload_max)),
+            _ => None,
+        };
         let edge = EdgeInfo {
             remote_account: info.remote_account.clone(),
             domain: info.domain.clone(),
@@ -251,14 +262,13 @@ impl Hubs {
             deny_exports: options.deny_exports.clone(),
             ..EdgeInfo::new(kind, info.cluster.clone())
         };
-        let import = info.import.clone();
-        let export = info.export.clone();
+
         Some(LinkInfo {
             share: AccountShare::single_account(options.account.clone()),
             is_dialled: true,
             is_configured: true,
-            import,
-            export,
+            import: info.import.clone(),
+            export: info.export.clone(),
             ..handshake.into_edge(link, edge)
         })
     }
@@ -268,17 +278,21 @@ impl Hubs {
         let Some(remote) = find_dialling(&mut self.remotes, dial) else {
             return;
         };
+
         let persistent = PERSISTENT_REJECTIONS
             .iter()
             .find(|(text, _)| reason.contains(text));
         let wait = persistent.map_or(Duration::ZERO, |(_, wait)| *wait);
         let (level, reason) = remote.retries.mark_failed(reason, wait, now);
         remote.record_failure(dial);
+
+        // Continue the round after the URL that has failed.
         remote.rotate_urls(dial.skipped_candidates);
         remote.tried_in_round += dial.skipped_candidates + 1;
         if remote.tried_in_round >= remote.urls.len() {
             remote.tried_in_round = 0;
         }
+
         remote.schedule_dial(self.backoff_min, &mut self.rng, now);
         self.effects
             .push(remote.failure_log(dial, level, &reason, now));
@@ -289,30 +303,30 @@ impl Hubs {
         let Some(remote) = find_dialling(&mut self.remotes, dial) else {
             return;
         };
+
         let (level, reason) = remote.retries.mark_failed(reason, Duration::ZERO, now);
         let has_failed_hosts = !remote.failed_hosts.is_empty();
         remote.record_failure(dial);
         if dial.candidates.len() < remote.urls.len() {
             remote.rotate_urls(dial.candidates.len() - 1);
         }
+
         // An overloaded hub drops or stalls connections rather than refusing them at once, so in
         // that case a long backoff only shrinks gradually.
-        let is_not_listening =
-            !dial.has_connected && now.since(dial.started_at) < FAST_FAILURE_THRESHOLD;
-        remote.retries.backoff = if has_failed_hosts {
-            remote.retries.backoff
-        } else if is_not_listening {
-            Duration::ZERO
-        } else {
-            remote.retries.backoff / 2
-        };
-        let upper_bound = remote
-            .retries
-            .backoff
-            .max(self.backoff_min.saturating_mul(2));
-        let delay = random_between(&mut self.rng, self.backoff_min, upper_bound);
+        let retries = &mut remote.retries;
+        let waited = now.since(dial.started_at);
+        if !has_failed_hosts {
+            if !dial.has_connected && waited < FAST_FAILURE_THRESHOLD {
+                retries.backoff = Duration::ZERO;
+            } else {
+                retries.backoff /= 2;
+            }
+        }
+
         // The time already spent waiting for a response counts towards the backoff.
-        (remote.retries).schedule(delay.saturating_sub(now.since(dial.started_at)), now);
+        let upper_bound = retries.backoff.max(self.backoff_min.saturating_mul(2));
+        let delay = random_between(&mut self.rng, self.backoff_min, upper_bound);
+        retries.schedule(delay.saturating_sub(waited), now);
         self.effects
             .push(remote.failure_log(dial, level, &reason, now));
     }
@@ -320,9 +334,10 @@ impl Hubs {
     /// Handles an event that a shard reported for a link.
     pub fn handle_link_event(&mut self, number: ClientNumber, event: &LinkEvent, now: MonoTime) {
         let mut remotes = self.remotes.iter_mut();
-        let Some(remote) = remotes.find(|entry| entry.retries.has_link(number)) else {
+        let Some(remote) = remotes.find(|remote| remote.retries.has_link(number)) else {
             return;
         };
+
         match event {
             LinkEvent::Info(info) => remote.discover(info, &mut self.rng),
             LinkEvent::Synced | LinkEvent::ReplicaLinkRequested(..) => {}
@@ -339,21 +354,7 @@ impl Hubs {
 
     /// The dial status of each remote, in the order of the options.
     pub fn status(&self) -> Vec<DialStatus> {
-        let status = |remote: &Remote| {
-            let configured = &remote.options.urls;
-            let discovered = remote.urls.iter().filter(|url| !configured.contains(url));
-            let mut discovered: Vec<String> = discovered.map(LeafUrl::to_string).collect();
-            discovered.sort_cold();
-            let urls = configured.iter().map(LeafUrl::to_string);
-            DialStatus {
-                name: remote.options.account.clone(),
-                urls: urls.chain(discovered).collect(),
-                is_configured: true,
-                is_disabled: remote.options.is_disabled,
-                ..remote.retries.status()
-            }
-        };
-        self.remotes.iter().map(status).collect()
+        self.remotes.iter().map(Remote::status).collect()
     }
 }
 
@@ -378,6 +379,25 @@ impl Remote {
         }
     }
 
+    fn status(&self) -> DialStatus {
+        let configured = &self.options.urls;
+        let discovered = self.urls.iter().filter(|url| !configured.contains(url));
+        let mut urls: Vec<String> = configured
+            .iter()
+            .chain(discovered)
+            .map(LeafUrl::to_string)
+            .collect();
+        urls[configured.len()..].sort_cold();
+
+        DialStatus {
+            name: self.options.account.clone(),
+            urls,
+            is_configured: true,
+            is_disabled: self.options.is_disabled,
+            ..self.retries.status()
+        }
+    }
+
     /// Replaces the discovered URLs with those in an `INFO`, if it has any.
     fn discover(&mut self, info: &RouteInfo, rng: &mut Rng) {
         let (scheme, advertised) = if self.options.urls[0].is_websocket {
@@ -388,21 +408,24 @@ impl Remote {
         if advertised.is_empty() || self.options.ignores_discovered {
             return;
         }
-        let advertised = advertised.iter().filter(|url| url.len() <= URL_BYTES_MAX);
-        let advertised =
-            advertised.filter_map(|url| LeafUrl::parse(&format!("{scheme}://{url}")).ok());
-        let mut advertised: Vec<LeafUrl> = advertised.take(URLS_MAX).collect();
+
+        let mut advertised: Vec<LeafUrl> = advertised
+            .iter()
+            .filter(|url| url.len() <= URL_BYTES_MAX)
+            .filter_map(|url| LeafUrl::parse(&format!("{scheme}://{url}")).ok())
+            .take(URLS_MAX)
+            .collect();
         shuffle(&mut advertised, rng);
         let configured = &self.options.urls;
         self.urls
             .retain(|url| configured.contains(url) || advertised.contains(url));
+
         // The last URL is the current link's. Keep it last, so that its server is tried last when
         // the link ends.
         let current = self.urls.pop();
         for url in advertised {
-            let is_same =
-                |existing: &LeafUrl| (&existing.host, existing.port) == (&url.host, url.port);
-            if !self.urls.iter().chain(&current).any(is_same) {
+            let mut known = self.urls.iter().chain(&current);
+            if !known.any(|other| has_same_host(other, &url)) {
                 self.urls.push(url);
             }
         }
@@ -415,30 +438,33 @@ impl Remote {
             0 => 1,
             _ => CANDIDATES_MAX,
         };
+
         // If any configured URL uses TLS, all URLs do. The first configured login is the default
         // for URLs without one.
         let configured = &self.options.urls;
         let is_secure = configured.iter().any(|url| url.is_secure);
         let login = configured.iter().find_map(|url| url.login.as_ref());
-        let with_defaults = |url: &LeafUrl| LeafUrl {
-            is_secure: url.is_secure || is_secure,
-            login: url.login.as_ref().or(login).cloned(),
-            ..url.clone()
-        };
+
         let has_untried = self.urls.iter().any(|url| !self.has_failed(url));
-        let urls = self.urls.iter();
-        let eligible = urls.filter(|url| !has_untried || !self.has_failed(url));
-        eligible.take(count).map(with_defaults).collect()
+        self.urls
+            .iter()
+            .filter(|url| !has_untried || !self.has_failed(url))
+            .take(count)
+            .map(|url| LeafUrl {
+                is_secure: url.is_secure || is_secure,
+                login: url.login.as_ref().or(login).cloned(),
+                ..url.clone()
+            })
+            .collect()
     }
 
     fn has_failed(&self, url: &LeafUrl) -> bool {
-        let is_same = |(host, port): &(String, u16)| *host == url.host && *port == url.port;
-        self.failed_hosts.iter().any(is_same)
+        let mut failed = self.failed_hosts.iter();
+        failed.any(|other| has_same_host(other, url))
     }
 
     fn record_failure(&mut self, dial: &HubDial) {
-        self.failed_hosts
-            .push((dial.url.host.clone(), dial.url.port));
+        self.failed_hosts.push(dial.url.clone());
         if !dial.has_connected || self.urls.iter().all(|url| self.has_failed(url)) {
             self.failed_hosts.clear();
         }
@@ -459,7 +485,7 @@ impl Remote {
              {reason}; next attempt in {:.1}s",
             delay.as_secs_f64()
         );
-        Effect::Log(Record::new(level, text))
+        Effect::log(level, text)
     }
 
     /// Schedules the next dial after a server responded. The backoff grows at the start of each
@@ -470,6 +496,7 @@ impl Remote {
             .saturating_mul(BACKOFF_FACTOR_MAX)
             .min(BACKOFF_MAX)
             .max(min);
+
         let delay = if self.tried_in_round == 0 {
             let upper_bound = retries.backoff.saturating_mul(3).max(min.saturating_mul(2));
             retries.backoff = random_between(rng, min, upper_bound.min(max));
@@ -484,7 +511,7 @@ impl Remote {
 /// Whether a link established with `old` remains valid under `new`. Timeouts and TLS settings other
 /// than the pinned certificates may differ.
 fn is_compatible(old: &LeafRemote, new: &LeafRemote) -> bool {
-    let pinned = |entry: &LeafRemote| entry.tls.as_ref().map(|tls| tls.pinned_certs.clone());
+    let pinned = |remote: &LeafRemote| remote.tls.as_ref().map(|tls| tls.pinned_certs.clone());
     let normalized = LeafRemote {
         tls: old.tls.clone(),
         dial_timeout: old.dial_timeout,
@@ -494,9 +521,15 @@ fn is_compatible(old: &LeafRemote, new: &LeafRemote) -> bool {
     normalized == *old && pinned(old) == pinned(new)
 }
 
+/// Whether two URLs have the same host and port.
+fn has_same_host(left: &LeafUrl, right: &LeafUrl) -> bool {
+    left.host == right.host && left.port == right.port
+}
+
 fn find_dialling<'a>(remotes: &'a mut [Remote], dial: &HubDial) -> Option<&'a mut Remote> {
-    let mut all = remotes.iter_mut();
-    all.find(|remote| remote.retries.phase == Phase::Dialling(dial.id))
+    remotes
+        .iter_mut()
+        .find(|remote| remote.retries.phase == Phase::Dialling(dial.id))
 }
 
 #[cfg(test)]

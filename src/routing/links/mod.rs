@@ -41,6 +41,7 @@ pub use link::{
     AccountShare, EdgeInfo, FIRST_LINK_SHARD, Link, LinkCloseReason, LinkCommand, LinkEvent,
     LinkInfo, LinkKey, RouteSlot, SizeLimit,
 };
+use membership::logins::distinct;
 pub use membership::replicas::{ReplicaDial, ReplicaLinkInfo};
 pub use membership::{ClusterSetup, Effect, Handshake, Membership, MeshStatus, Rejection};
 pub use membership::{Departure, DuplicateName, RouteFailure};

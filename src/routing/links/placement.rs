@@ -16,7 +16,14 @@ use trunkline_base::ids::{ClientNumber, ShardId};
 #[derive(Debug)]
 pub struct Placement {
     shards: u8,
-    assignments: BTreeMap<ClientNumber, (ShardId, LinkKind, RouteSlot)>,
+    assignments: BTreeMap<ClientNumber, Assignment>,
+}
+
+#[derive(Debug)]
+struct Assignment {
+    shard: ShardId,
+    kind: LinkKind,
+    slot: RouteSlot,
 }
 
 impl Placement {
@@ -37,23 +44,28 @@ impl Placement {
         // Per shard: the number of links with this kind and slot, and the total number of links as
         // a tie-breaker.
         let mut counts = vec![(0, 0); usize::from(self.shards)];
-        for (shard, link_kind, link_slot) in self.assignments.values() {
-            let (same_kind_and_slot, total) = &mut counts[shard.index()];
-            *same_kind_and_slot += usize::from(*link_kind == kind && link_slot == slot);
+        for other in self.assignments.values() {
+            let (same_kind_and_slot, total) = &mut counts[other.shard.index()];
+            *same_kind_and_slot += usize::from(other.kind == kind && other.slot == *slot);
             *total += 1;
         }
+
         // The first shard also accepts clients and coordinates streams, so iterate in reverse to
         // make it lose ties.
-        let shards = (0..self.shards).rev().map(ShardId);
-        let shard = shards.min_by_key(|shard| counts[shard.index()]);
-        let shard = shard.unwrap_or(FIRST_LINK_SHARD);
-        self.assignments.insert(number, (shard, kind, slot.clone()));
+        let shard = (0..self.shards)
+            .rev()
+            .map(ShardId)
+            .min_by_key(|shard| counts[shard.index()])
+            .unwrap_or(FIRST_LINK_SHARD);
+        let slot = slot.clone();
+        self.assignments
+            .insert(number, Assignment { shard, kind, slot });
         shard
     }
 
     /// The shard on which a link started. That shard forwards commands if the link has migrated.
     pub fn first_shard_of(&self, number: ClientNumber) -> Option<ShardId> {
-        Some(self.assignments.get(&number)?.0)
+        Some(self.assignments.get(&number)?.shard)
     }
 
     /// Removes a closed link.

@@ -119,6 +119,7 @@ impl Retries {
         self.mark_rejected(reason, wait, now);
         self.attempts = self.attempts.saturating_add(1);
         let reason = self.last_error.clone().unwrap_or_default();
+
         if self
             .logged_at
             .is_none_or(|at| now.since(at) >= LOG_INTERVAL)
@@ -126,6 +127,7 @@ impl Retries {
             self.logged_at = Some(now);
             self.logged_reasons.clear();
         }
+
         let is_new_reason = self.logged_reasons.len() < LOGGED_REASONS_MAX
             && !self.logged_reasons.contains(&reason);
         if is_new_reason {
@@ -141,6 +143,7 @@ impl Retries {
         if matches!(self.phase, Phase::Up { since, .. } if now.since(since) >= STABLE_AFTER) {
             self.backoff = Duration::ZERO;
         }
+
         let reason = if was_silent {
             "the other server has stopped responding"
         } else {

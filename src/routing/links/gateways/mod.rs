@@ -9,18 +9,17 @@
 //! - A configured cluster is retried forever. A discovered cluster is dropped when its dials fail
 //!   and it has no inbound link to this server.
 
-use super::dials::random_between;
-use super::link::{EdgeInfo, FIRST_GATEWAY_NUMBER, Link, LinkCloseReason, LinkInfo};
-use super::link::{LinkCommand, LinkEvent};
+use super::dials::{has_same_address, random_between};
+use super::link::{EdgeInfo, FIRST_GATEWAY_NUMBER, Link, LinkCloseReason, LinkEvent, LinkInfo};
 use super::membership::{Effect, Handshake, URL_BYTES_MAX, URLS_MAX};
 use super::retries::{DialStatus, Phase, Retries};
-use super::{LinkKind, shuffle};
+use super::{LinkKind, distinct, shuffle};
 use crate::auth::ServerCredentials;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ClientNumber;
-use trunkline_base::log::{Level, Record};
+use trunkline_base::log::Level;
 use trunkline_base::rng::Rng;
 use trunkline_configuration::config::cluster::RouteUrl;
 use trunkline_configuration::config::gateway::{GATEWAY_PORT, Gateway};
@@ -146,20 +145,20 @@ impl Gateways {
 
     /// Updates the set of servers in this cluster.
     pub fn update_neighbours(&mut self, neighbours: Neighbours) {
-        let urls_changed = neighbours.gateway_urls != self.neighbours.gateway_urls;
+        // A gateway link that is older than a new neighbour could not detect the duplicate name in
+        // its handshake, so check now.
         for name in neighbours.names.difference(&self.neighbours.names) {
-            // A gateway link that is older than this new neighbour could not detect the duplicate
-            // name in its handshake, so check now.
-            let is_outbound = |entry: &RemoteCluster| {
-                entry.retries.link().is_some() && entry.server_name == *name
-            };
-            let is_inbound = |entry: &InboundLink| entry.server_name == *name;
-            if self.clusters.values().any(is_outbound) || self.inbound.iter().any(is_inbound) {
+            if self
+                .linked()
+                .any(|(_, cluster)| cluster.server_name == *name)
+                || self.inbound.iter().any(|link| link.server_name == *name)
+            {
                 let text = format!("{DUPLICATE_NAME}: {name:?}");
-                self.effects
-                    .push(Effect::Log(Record::new(Level::Error, text)));
+                self.effects.push(Effect::log(Level::Error, text));
             }
         }
+
+        let urls_changed = neighbours.gateway_urls != self.neighbours.gateway_urls;
         self.neighbours = neighbours;
         if urls_changed {
             self.send_info_to_inbound();
@@ -184,16 +183,26 @@ impl Gateways {
 
     /// The gossip lines that tell a new server in this cluster about the linked clusters.
     pub fn gossip_for_new_server(&self) -> Vec<u8> {
-        let entries = self.clusters.iter();
-        let linked = entries.filter(|(_, cluster)| cluster.retries.link().is_some());
-        let lines = linked.flat_map(|(name, cluster)| self.gossip_line("GW", name, cluster));
-        lines.collect()
+        self.linked()
+            .flat_map(|(name, cluster)| self.gossip_line("GW", name, cluster))
+            .collect()
+    }
+
+    /// The clusters with an outbound link, and their names.
+    fn linked(&self) -> impl Iterator<Item = (&String, &RemoteCluster)> {
+        let clusters = self.clusters.iter();
+        clusters.filter(|(_, cluster)| cluster.retries.link().is_some())
     }
 
     /// When the next dial is due ([`Gateways::next_dial`]).
     pub fn deadline(&self) -> Option<MonoTime> {
-        let entries = self.clusters.values().filter(|_| !self.is_lame_duck);
-        entries.filter_map(|cluster| cluster.retries.due_at()).min()
+        if self.is_lame_duck {
+            return None;
+        }
+        let clusters = self.clusters.values();
+        clusters
+            .filter_map(|cluster| cluster.retries.due_at())
+            .min()
     }
 
     /// Takes a dial that is due. The caller must follow up with [`Gateways::handle_dialled`] or
@@ -204,18 +213,21 @@ impl Gateways {
         let (name, cluster) = entries.find(|(_, entry)| entry.retries.due_at() == Some(at))?;
         self.last_link_number += 1;
         cluster.retries.phase = Phase::Dialling(self.last_link_number);
-        // A bcrypt hash cannot be sent as a password.
-        let gateway_block_logins = self.setup.options.login.iter();
-        let gateway_block_logins =
-            gateway_block_logins.filter(|login| !login.password.looks_like_bcrypt());
-        let url_logins = cluster.configured.iter().flat_map(|url| &url.login);
-        let default_login = url_logins.chain(gateway_block_logins).next();
-        let with_login = |url: &RouteUrl| RouteUrl {
-            login: url.login.as_ref().or(default_login).cloned(),
-            ..url.clone()
-        };
-        let mut urls: Vec<RouteUrl> = cluster.urls().map(with_login).collect();
+
+        // The first configured login is the default for URLs without one. A bcrypt hash cannot be
+        // sent as a password.
+        let mut block_logins = self.setup.options.login.iter();
+        let block_login = block_logins.find(|login| !login.password.looks_like_bcrypt());
+        let url_login = cluster.configured.iter().find_map(|url| url.login.as_ref());
+        let default_login = url_login.or(block_login);
+        let mut urls: Vec<RouteUrl> = cluster.urls().cloned().collect();
+        for url in &mut urls {
+            if url.login.is_none() {
+                url.login = default_login.cloned();
+            }
+        }
         shuffle(&mut urls, &mut self.rng);
+
         Some(GatewayDial {
             id: self.last_link_number,
             name: name.clone(),
@@ -231,6 +243,7 @@ impl Gateways {
         let local_name = &self.setup.options.name;
         let expected = &dial.name;
         let actual = &info.gateway;
+
         if actual.is_empty() {
             let port = info.port_kind();
             return Err(format!(
@@ -242,6 +255,7 @@ impl Gateways {
                 "Connection from {local_name:?} rejected, wanted to connect to {expected:?}, this is {actual:?}"
             ));
         }
+
         self.validate_peer(info)
     }
 
@@ -259,6 +273,7 @@ impl Gateways {
         cluster.server_name.clone_from(&handshake.info.server_name);
         let is_configured = cluster.is_configured();
         self.replace_urls(&handshake.info);
+
         let edge = EdgeInfo::new(LinkKind::GatewayOut, dial.name.clone());
         Some(LinkInfo {
             is_dialled: true,
@@ -272,11 +287,13 @@ impl Gateways {
         let Some(cluster) = find_dialling(&mut self.clusters, dial) else {
             return;
         };
+
         let (level, reason) = cluster.retries.mark_failed(reason, Duration::ZERO, now);
         let name = &dial.name;
         let attempts = cluster.retries.attempts;
         let options = &self.setup.options;
         cluster.schedule_dial(options.connect_backoff, &mut self.rng, now);
+
         let is_configured = cluster.is_configured();
         let kind = if is_configured {
             "explicit"
@@ -285,7 +302,8 @@ impl Gateways {
         };
         let text =
             format!("Error connecting to {kind} gateway {name:?} (attempt {attempts}): {reason}");
-        self.effects.push(Effect::Log(Record::new(level, text)));
+        self.effects.push(Effect::log(level, text));
+
         let has_inbound = self.inbound.iter().any(|entry| entry.cluster == *name);
         if !is_configured && attempts > options.connect_retries && !has_inbound {
             self.clusters.remove(name);
@@ -310,6 +328,7 @@ impl Gateways {
             ));
         }
         self.validate_peer(info)?;
+
         // Close any earlier link from the same server. That server must have lost it, although this
         // side has not noticed yet.
         self.close_inbound(LinkCloseReason::Replaced, |old| {
@@ -325,17 +344,24 @@ impl Gateways {
             credentials: handshake.credentials.clone(),
         });
         self.learn(info, now);
-        let cluster = self.clusters.get_mut(&info.gateway);
-        let is_configured = cluster.as_ref().is_some_and(|entry| entry.is_configured());
+
         // The cluster is alive, so skip the backoff.
-        if let Some(cluster) = cluster.filter(|entry| entry.retries.attempts > 0) {
-            cluster.retries.retry_now(now);
+        let mut is_configured = false;
+        if let Some(cluster) = self.clusters.get_mut(&info.gateway) {
+            is_configured = cluster.is_configured();
+            if cluster.retries.attempts > 0 {
+                cluster.retries.retry_now(now);
+            }
         }
-        let others = self.clusters.iter();
-        let others = others.filter(|(name, _)| **name != info.gateway);
-        let lines = others.flat_map(|(name, cluster)| self.gossip_line("", name, cluster));
-        let command = LinkCommand::Send(lines.collect());
-        self.effects.push(Effect::Command(link, command));
+
+        // Gossip the other clusters to the server.
+        let lines = self
+            .clusters
+            .iter()
+            .filter(|(name, _)| **name != info.gateway)
+            .flat_map(|(name, cluster)| self.gossip_line("", name, cluster));
+        self.effects.push(Effect::send(link, lines.collect()));
+
         let edge = EdgeInfo::new(LinkKind::GatewayIn, info.gateway.clone());
         Ok(LinkInfo {
             is_configured,
@@ -349,9 +375,10 @@ impl Gateways {
         let urls = advertised_urls(info);
         let has_capacity = self.clusters.len() < CLUSTERS_MAX || self.clusters.contains_key(name);
         if has_capacity && self.may_link(name) && !urls.is_empty() {
-            let cluster = self.clusters.entry(name.clone());
-            let cluster = cluster.or_insert_with(|| RemoteCluster::new(now));
-            cluster.add_urls(urls);
+            self.clusters
+                .entry(name.clone())
+                .or_insert_with(|| RemoteCluster::new(now))
+                .add_urls(urls);
         }
     }
 
@@ -365,6 +392,7 @@ impl Gateways {
             }
             return;
         };
+
         match event {
             LinkEvent::Info(info) if info.gateway_cmd == GATEWAY_GOSSIP => self.learn(info, now),
             LinkEvent::Info(info) if info.gateway_cmd == 0 && info.gateway == *name => {
@@ -384,16 +412,9 @@ impl Gateways {
 
     /// The distinct credentials that other servers presented for their links.
     pub fn credentials(&self) -> Vec<ServerCredentials> {
-        let outbound = self.clusters.values();
-        let outbound = outbound.filter(|entry| entry.retries.link().is_some());
+        let outbound = self.linked().map(|(_, cluster)| &cluster.credentials);
         let inbound = self.inbound.iter().map(|entry| &entry.credentials);
-        let mut distinct = Vec::new();
-        for entry in outbound.map(|entry| &entry.credentials).chain(inbound) {
-            if !distinct.contains(entry) {
-                distinct.push(entry.clone());
-            }
-        }
-        distinct
+        distinct(outbound.chain(inbound))
     }
 
     /// Closes the links that were established with these credentials.
@@ -403,11 +424,13 @@ impl Gateways {
         reason: LinkCloseReason,
     ) {
         self.close_inbound(reason, |entry| entry.credentials == *credentials);
-        let entries = self.clusters.values();
-        let matching = entries.filter(|entry| entry.credentials == *credentials);
-        let links = matching.filter_map(|entry| entry.retries.link());
-        let commands = links.map(|link| Effect::Command(link, LinkCommand::Close(reason)));
-        self.effects.extend(commands);
+        for cluster in self.clusters.values() {
+            if cluster.credentials == *credentials
+                && let Some(link) = cluster.retries.link()
+            {
+                self.effects.push(Effect::close(link, reason));
+            }
+        }
     }
 
     /// Closes the links whose certificates are revoked. For an outbound link, `is_revoked` also
@@ -416,28 +439,31 @@ impl Gateways {
         self.close_inbound(LinkCloseReason::Revoked, |entry| {
             is_revoked(None, &entry.credentials)
         });
+
         for (name, cluster) in &self.clusters {
             if let Some(link) = cluster.retries.link()
                 && is_revoked(Some(name.as_str()), &cluster.credentials)
             {
-                let command = LinkCommand::Close(LinkCloseReason::Revoked);
-                self.effects.push(Effect::Command(link, command));
+                self.effects
+                    .push(Effect::close(link, LinkCloseReason::Revoked));
             }
         }
     }
 
     /// The dial status of each cluster, sorted by name.
     pub fn status(&self) -> Vec<DialStatus> {
-        let status = |(name, cluster): (&String, &RemoteCluster)| DialStatus {
-            name: name.clone(),
-            urls: cluster.urls().map(RouteUrl::to_string).collect(),
-            is_configured: cluster.is_configured(),
-            inbound: (self.inbound.iter())
-                .filter(|entry| entry.cluster == *name)
-                .count(),
-            ..cluster.retries.status()
-        };
-        self.clusters.iter().map(status).collect()
+        let mut all = Vec::new();
+        for (name, cluster) in &self.clusters {
+            let inbound = self.inbound.iter().filter(|link| link.cluster == *name);
+            all.push(DialStatus {
+                name: name.clone(),
+                urls: cluster.urls().map(RouteUrl::to_string).collect(),
+                is_configured: cluster.is_configured(),
+                inbound: inbound.count(),
+                ..cluster.retries.status()
+            });
+        }
+        all
     }
 
     /// Applies the configured list of clusters. A cluster that was removed from the list is treated
@@ -447,35 +473,41 @@ impl Gateways {
         for cluster in self.clusters.values_mut() {
             let previous = std::mem::take(&mut cluster.configured);
             // If no URLs were discovered, keep the previously configured ones as discovered URLs.
-            cluster.learnt = Some(std::mem::take(&mut cluster.learnt))
-                .filter(|learnt| !learnt.is_empty())
-                .unwrap_or(previous);
+            if cluster.learnt.is_empty() {
+                cluster.learnt = previous;
+            }
         }
-        for remote in options
-            .gateways
-            .iter()
-            .filter(|entry| entry.name != options.name)
-        {
-            let cluster = self.clusters.entry(remote.name.clone());
-            let cluster = cluster.or_insert_with(|| RemoteCluster::new(now));
+
+        for remote in &options.gateways {
+            if remote.name == options.name {
+                continue;
+            }
+            let entry = self.clusters.entry(remote.name.clone());
+            let cluster = entry.or_insert_with(|| RemoteCluster::new(now));
             cluster.configured.clone_from(&remote.urls);
             if cluster.retries.link().is_none() {
                 cluster.learnt.clear();
             }
             cluster.retries.retry_now(now);
         }
-        if !options.rejects_unknown {
-            return;
+
+        if options.rejects_unknown {
+            self.remove_unknown_clusters();
         }
-        let unknown = self
+    }
+
+    /// Forgets the clusters that are not configured, and closes their links.
+    fn remove_unknown_clusters(&mut self) {
+        for (_, cluster) in self
             .clusters
-            .values()
-            .filter(|entry| !entry.is_configured());
-        let links = unknown.filter_map(|cluster| cluster.retries.link());
-        let commands =
-            links.map(|link| Effect::Command(link, LinkCommand::Close(LinkCloseReason::Removed)));
-        self.effects.extend(commands);
-        self.clusters.retain(|_, cluster| cluster.is_configured());
+            .extract_if(.., |_, cluster| !cluster.is_configured())
+        {
+            if let Some(link) = cluster.retries.link() {
+                self.effects
+                    .push(Effect::close(link, LinkCloseReason::Removed));
+            }
+        }
+
         let known_names: BTreeSet<String> = self.clusters.keys().cloned().collect();
         self.close_inbound(LinkCloseReason::Removed, |entry| {
             !known_names.contains(&entry.cluster)
@@ -484,28 +516,27 @@ impl Gateways {
 
     fn may_link(&self, name: &str) -> bool {
         let options = &self.setup.options;
-        let is_forbidden_char = |ch: char| ch.is_whitespace() || ch.is_control();
-        let is_valid_name =
-            (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(is_forbidden_char);
-        let is_known = || options.gateways.iter().any(|entry| entry.name == name);
-        is_valid_name && name != options.name && (!options.rejects_unknown || is_known())
+        let is_valid_name = (1..=NAME_BYTES_MAX).contains(&name.len())
+            && !name.contains(|ch: char| ch.is_whitespace() || ch.is_control());
+        let is_known = options.gateways.iter().any(|remote| remote.name == name);
+        is_valid_name && name != options.name && (is_known || !options.rejects_unknown)
     }
 
     /// The checks that apply to both inbound and outbound links.
     fn validate_peer(&self, info: &RouteInfo) -> Result<(), String> {
         let name = &info.server_name;
         let version = &info.version;
+
         // `gateway_iom` advertises interest-only mode, which is required.
         if !info.gateway_iom {
-            Err(format!(
+            return Err(format!(
                 "Remote server has version {version:.32?}: gateways need nats-server 2.9 or later"
-            ))
-        } else if *name == self.setup.local_info.server_name || self.neighbours.names.contains(name)
-        {
-            Err(format!("{DUPLICATE_NAME}: {name:?}"))
-        } else {
-            Ok(())
+            ));
         }
+        if *name == self.setup.local_info.server_name || self.neighbours.names.contains(name) {
+            return Err(format!("{DUPLICATE_NAME}: {name:?}"));
+        }
+        Ok(())
     }
 
     /// Replaces a cluster's discovered URLs with those that a dialled server advertised, and
@@ -513,7 +544,9 @@ impl Gateways {
     fn replace_urls(&mut self, info: &RouteInfo) {
         let name = &info.gateway;
         let urls = advertised_urls(info);
-        if let Some(cluster) = self.clusters.get_mut(name).filter(|_| !urls.is_empty()) {
+        if !urls.is_empty()
+            && let Some(cluster) = self.clusters.get_mut(name)
+        {
             cluster.learnt = urls;
             let line = self.gossip_line("GW", name, &self.clusters[name]);
             self.gossip.extend(line);
@@ -535,15 +568,15 @@ impl Gateways {
 
     fn send_info_to_inbound(&mut self) {
         let line = self.local_info().line();
-        let command =
-            |entry: &InboundLink| Effect::Command(entry.link, LinkCommand::Send(line.clone()));
-        self.effects.extend(self.inbound.iter().map(command));
+        for entry in &self.inbound {
+            self.effects.push(Effect::send(entry.link, line.clone()));
+        }
     }
 
     fn close_inbound(&mut self, reason: LinkCloseReason, predicate: impl Fn(&InboundLink) -> bool) {
-        let closed = self.inbound.extract_if(.., |entry| predicate(entry));
-        let commands = closed.map(|entry| Effect::Command(entry.link, LinkCommand::Close(reason)));
-        self.effects.extend(commands);
+        for entry in self.inbound.extract_if(.., |entry| predicate(entry)) {
+            self.effects.push(Effect::close(entry.link, reason));
+        }
     }
 }
 
@@ -564,12 +597,12 @@ impl RemoteCluster {
 
     /// The distinct addresses, configured ones first.
     fn urls(&self) -> impl Iterator<Item = &RouteUrl> {
-        let is_new = |url: &&RouteUrl| {
-            let is_same =
-                |existing: &RouteUrl| (&existing.host, existing.port) == (&url.host, url.port);
-            !self.configured.iter().any(is_same)
-        };
-        let learnt = self.learnt.iter().filter(is_new);
+        let learnt = self.learnt.iter().filter(|url| {
+            !self
+                .configured
+                .iter()
+                .any(|other| has_same_address(other, url))
+        });
         self.configured.iter().chain(learnt)
     }
 
@@ -585,9 +618,11 @@ impl RemoteCluster {
     /// at once.
     fn schedule_dial(&mut self, use_backoff: bool, rng: &mut Rng, now: MonoTime) {
         let retries = &mut self.retries;
-        let backoff = retries
-            .backoff
-            .max(BACKOFF_MIN * u32::from(retries.attempts > 0));
+        let mut backoff = retries.backoff;
+        if retries.attempts > 0 {
+            backoff = backoff.max(BACKOFF_MIN);
+        }
+
         retries.backoff = if use_backoff {
             (backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX)
         } else {
@@ -598,10 +633,12 @@ impl RemoteCluster {
 }
 
 fn advertised_urls(info: &RouteInfo) -> Vec<RouteUrl> {
-    let advertised = info.gateway_urls.iter().take(URLS_MAX);
-    let advertised = advertised.filter(|url| url.len() <= URL_BYTES_MAX);
-    let parse = |url| RouteUrl::parse_with_port(&format!("nats://{url}"), GATEWAY_PORT).ok();
-    advertised.filter_map(parse).collect()
+    info.gateway_urls
+        .iter()
+        .take(URLS_MAX)
+        .filter(|url| url.len() <= URL_BYTES_MAX)
+        .filter_map(|url| RouteUrl::parse_with_port(&format!("nats://{url}"), GATEWAY_PORT).ok())
+        .collect()
 }
 
 fn find_dialling<'a>(

@@ -1,6 +1,7 @@
 //! Tests of the gateways of a server in the cluster `east`.
 
 use super::*;
+use crate::links::LinkCommand;
 use crate::links::tests::met;
 use trunkline_configuration::config::gateway::RemoteGateway;
 

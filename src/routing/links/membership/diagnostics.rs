@@ -56,9 +56,16 @@ pub struct DuplicateName {
 pub(super) struct MeshHistory {
     /// Oldest first.
     pub(super) departures: VecDeque<Departure>,
-    /// Other servers with this server's name, by ID, with their address and the time of their last
-    /// handshake.
-    name_clashes: BTreeMap<String, (String, MonoTime)>,
+    /// Other servers with this server's name, by ID.
+    name_clashes: BTreeMap<String, NameClash>,
+}
+
+#[derive(Debug)]
+struct NameClash {
+    /// The other server's route address, as `host:port`.
+    address: String,
+    /// The time of its last handshake.
+    at: MonoTime,
 }
 
 impl MeshHistory {
@@ -69,6 +76,7 @@ impl MeshHistory {
         if self.departures.len() == HISTORY_MAX {
             self.departures.pop_front();
         }
+
         self.departures.push_back(Departure {
             name: info.server_name.clone(),
             id: info.server_id.clone(),
@@ -90,7 +98,7 @@ impl MeshHistory {
             .retain(|entry| entry.name != info.server_name);
         let port = format!(":{}", info.port);
         self.name_clashes
-            .retain(|_, (address, _)| !address.ends_with(&port));
+            .retain(|_, clash| !clash.address.ends_with(&port));
     }
 }
 
@@ -122,14 +130,15 @@ impl Membership {
         if self.check_name(info).is_ok() {
             return;
         }
+
         let name_clashes = &mut self.history.name_clashes;
         // Replace any entry with this address, because the other server gets a new ID on every
         // restart.
-        name_clashes.retain(|_, (known_address, _)| *known_address != address);
+        name_clashes.retain(|_, clash| clash.address != address);
         if name_clashes.len() == HISTORY_MAX {
             name_clashes.pop_first();
         }
-        name_clashes.insert(info.server_id.clone(), (address, now));
+        name_clashes.insert(info.server_id.clone(), NameClash { address, at: now });
     }
 
     pub(super) fn duplicate_names(&self) -> Vec<DuplicateName> {
@@ -144,16 +153,17 @@ impl Membership {
             }
         }
         by_name.retain(|_, addresses| addresses.len() > 1);
+
         let remote_duplicates = by_name.into_iter().map(|(name, addresses)| DuplicateName {
             name: name.to_owned(),
             addresses,
             last_seen_at: None,
         });
         let name_clashes = self.history.name_clashes.values();
-        let local_duplicates = name_clashes.map(|(address, at)| DuplicateName {
+        let local_duplicates = name_clashes.map(|clash| DuplicateName {
             name: self.setup.local_info.server_name.clone(),
-            addresses: vec![address.clone()],
-            last_seen_at: Some(*at),
+            addresses: vec![clash.address.clone()],
+            last_seen_at: Some(clash.at),
         });
         remote_duplicates.chain(local_duplicates).collect()
     }
@@ -164,10 +174,12 @@ impl Membership {
             Some(DialFailure::Failed(text)) => (&**text, false),
             _ => ("", false),
         };
+
         let address = target.url.to_string();
         let mut departures = self.history.departures.iter();
         let departure =
             departures.rfind(|entry| target.is_for(&entry.id) || entry.address == address);
+
         let printable = reason.chars().filter(|ch| !ch.is_control());
         RouteFailure {
             reason: printable.take(REASON_CHARS_MAX).collect(),

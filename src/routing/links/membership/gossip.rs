@@ -3,7 +3,7 @@
 
 use super::{Effect, Membership};
 use crate::links::dials::TargetOrigin;
-use crate::links::link::{LinkCommand, RouteSlot};
+use crate::links::link::RouteSlot;
 use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::cluster::RouteUrl;
 use trunkline_protocols::protocol::route::greeting::{GossipMode, RouteInfo};
@@ -22,19 +22,23 @@ impl Membership {
         if is_already_gossiped || server_info.gossip_mode == GossipMode::Disabled {
             return;
         }
+
         let mut announcement = server_info.clone();
         announcement.route_acc_add_reqid.clear();
         announcement.route_account = match slot {
             RouteSlot::Pinned(account) => account.clone(),
             RouteSlot::Pooled(_) => String::new(),
         };
+
         for (remote_id, remote) in &self.remotes {
+            // A remote without a pool has no dedicated routes either.
             let has_pool = self.pool_size(&remote.info).is_some();
             let should_notify = *remote_id != server_info.server_id
                 && (has_pool || announcement.route_account.is_empty());
-            let Some(first_link) = remote.links.values().next().filter(|_| should_notify) else {
+            if !should_notify {
                 continue;
-            };
+            }
+
             // The mode controls whether the connection that the remote then makes to the announced
             // server is gossiped in turn.
             announcement.gossip_mode = match origin {
@@ -45,16 +49,22 @@ impl Membership {
                 TargetOrigin::Inbound => GossipMode::Disabled,
                 TargetOrigin::Gossip(_) => GossipMode::Default,
             };
-            let command = LinkCommand::Send(announcement.line());
-            self.effects.push(Effect::Command(first_link.link, command));
+            if let Some(link) = remote.first_link() {
+                self.effects.push(Effect::send(link, announcement.line()));
+            }
         }
     }
 
+    /// Makes a server a dial target, at the URL in its `INFO`.
     pub(super) fn learn(&mut self, info: &RouteInfo, origin: TargetOrigin, now: MonoTime) {
-        let url = RouteUrl::parse(&info.ip).ok();
-        if let Some(url) = url.filter(|_| info.server_id != self.setup.local_info.server_id) {
-            let login = self.login().filter(|_| info.auth_required);
-            let url = RouteUrl { login, ..url };
+        if info.server_id != self.setup.local_info.server_id
+            && let Ok(mut url) = RouteUrl::parse(&info.ip)
+        {
+            url.login = if info.auth_required {
+                self.login()
+            } else {
+                None
+            };
             self.dials.learn(&info.server_id, url, origin, now);
         }
     }

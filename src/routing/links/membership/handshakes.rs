@@ -2,12 +2,12 @@
 //! registers the link. Each link fills a *slot*: a position in the route pool, or a pinned account.
 //! *Control path.*
 
-use super::{Effect, EstablishedLink, Membership, REMOTES_MAX, REPLACE_MIN_AGE, Remote};
+use super::{
+    Effect, EstablishedLink, Membership, REMOTES_MAX, REPLACE_MIN_AGE, Remote, connectivity,
+};
 use crate::auth::ServerCredentials;
 use crate::links::dials::{Connectivity, DialFailure, DialId, State, TargetOrigin};
-use crate::links::link::{
-    AccountShare, EdgeInfo, Link, LinkCloseReason, LinkCommand, LinkInfo, RouteSlot,
-};
+use crate::links::link::{AccountShare, EdgeInfo, Link, LinkCloseReason, LinkInfo, RouteSlot};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
@@ -59,15 +59,17 @@ impl Membership {
         if info.server_id == self.setup.local_info.server_id {
             return Err(DialFailure::SelfConnect);
         }
-        if target.origin != TargetOrigin::Configured && !target.is_for(&info.server_id) {
+        if !target.is_configured() && !target.is_for(&info.server_id) {
             return Err(DialFailure::WrongServer);
         }
+
         target.server_id = Some(info.server_id.clone());
         let address = target.url.to_string();
         self.record_name_clash(info, address, now);
-        if self.connectivity_of(&info.server_id) == Connectivity::Full {
+        if connectivity(self.remotes.get(&info.server_id)) == Connectivity::Full {
             return Err(DialFailure::NotNeeded);
         }
+
         // If the other server's cluster name is generated and loses to this server's, it adopts
         // this server's name when it reads `CONNECT`.
         let local = &self.setup.local_info;
@@ -76,6 +78,7 @@ impl Membership {
         if !peer_adopts_our_name {
             self.reconcile_cluster_name(&info.cluster, info.cluster_dynamic, now)?;
         }
+
         self.validate_peer(info)?;
         self.update_pool_size(info);
         Ok(())
@@ -95,14 +98,17 @@ impl Membership {
             Some(remote) => remote.missing_slots().cloned().collect(),
             None => self.slots_for(info),
         };
-        let is_free = |slot: &RouteSlot| self.dials.find_requesting(server, slot).is_none();
-        let slot = missing.into_iter().find(is_free);
-        let slot = slot.ok_or(DialFailure::NotNeeded)?;
+        let slot = missing
+            .into_iter()
+            .find(|slot| self.dials.find_requesting(server, slot).is_none())
+            .ok_or(DialFailure::NotNeeded)?;
+
         let mut request = self.local_info();
         match &slot {
             RouteSlot::Pooled(index) => request.route_pool_idx = i64::from(*index),
             RouteSlot::Pinned(account) => request.route_account.clone_from(account),
         }
+
         let target = self.dials.get_mut(dial).ok_or(DialFailure::NotNeeded)?;
         target.state = State::Dialling(Some(slot));
         if let TargetOrigin::Gossip(mode) = target.origin {
@@ -125,6 +131,7 @@ impl Membership {
         let State::Dialling(Some(slot)) = target.state.clone() else {
             return Err(DialFailure::NotNeeded);
         };
+
         let origin = target.origin;
         self.dials.record_success(dial, handshake.address, now);
         self.update_pool_size(&handshake.info);
@@ -158,19 +165,17 @@ impl Membership {
             || remote_name.is_empty()
             || is_dynamic && *remote_name < *local.cluster
         {
-            let remote_name = remote_name.to_owned();
-            let local_name = local.cluster.clone();
             return Err(Rejection::ClusterName {
-                remote_name,
-                local_name,
+                remote_name: remote_name.to_owned(),
+                local_name: local.cluster.clone(),
             });
         }
+
         local.cluster = remote_name.to_owned();
         local.cluster_dynamic = is_dynamic;
-        self.log(
-            Level::Info,
-            format!("Cluster name updated to {remote_name}"),
-        );
+        let text = format!("Cluster name updated to {remote_name}");
+        self.log(Level::Info, text);
+
         // The remotes learn the name when they are dialled again.
         for server in self.remotes.keys().cloned().collect::<Vec<_>>() {
             self.close_remote(&server, LinkCloseReason::Renamed);
@@ -195,11 +200,13 @@ impl Membership {
         self.validate_peer(info)?;
         let slot = self.requested_slot(info)?;
         self.update_pool_size(info);
+
         let remote = self.remotes.get(&info.server_id);
         let existing = remote.and_then(|remote| remote.links.get(&slot));
         if existing.is_some_and(|old| now.since(old.since) < REPLACE_MIN_AGE) {
             return Err(Rejection::Duplicate);
         }
+
         // Both servers are requesting this slot at once. Between two Trunkline servers, the dial of
         // the lower ID wins. Against nats-server, this server's dial gives way.
         if let Some(crossing_dial) = self.dials.find_requesting(&info.server_id, &slot) {
@@ -208,19 +215,20 @@ impl Membership {
             }
             crossing_dial.state = State::Dialling(None);
         }
+
         Ok(self.register(handshake, slot, TargetOrigin::Inbound, None, now))
     }
 
     /// Checks that the other server does not have this server's name.
+    ///
     /// # Errors
     /// If another server has the same name as this one.
     pub fn check_name(&self, info: &RouteInfo) -> Result<(), Rejection> {
         let local = &self.setup.local_info;
         if info.server_name == local.server_name && info.server_id != local.server_id {
-            Err(Rejection::DuplicateName(info.server_name.clone()))
-        } else {
-            Ok(())
+            return Err(Rejection::DuplicateName(info.server_name.clone()));
         }
+        Ok(())
     }
 
     /// The checks that apply to both inbound and outbound links.
@@ -238,25 +246,25 @@ impl Membership {
         }
     }
 
+    /// Adds a link to its remote, which replaces any link in the same slot.
     fn register(
         &mut self,
-        handshake: Handshake,
+        mut handshake: Handshake,
         slot: RouteSlot,
         origin: TargetOrigin,
         dial: Option<DialId>,
         now: MonoTime,
     ) -> LinkInfo {
-        let mut info = handshake.info;
+        let info = &mut handshake.info;
         if info.ip.is_empty() {
             let host = handshake.address.ip().to_canonical().to_string();
             info.ip = format!("nats-route://{}/", host_port(&host, info.port));
         }
-        let slots = self.slots_for(&info);
-        self.history.record_link(&info);
-        self.link_counter += 1;
-        let link = Link::with_number(self.link_counter);
-        let remote = self.remotes.entry(info.server_id.clone());
-        let remote = remote.or_insert_with(|| Remote {
+        self.history.record_link(info);
+
+        let slots = self.slots_for(info);
+        let entry = self.remotes.entry(info.server_id.clone());
+        let remote = entry.or_insert_with(|| Remote {
             info: info.clone(),
             slots,
             pinned: Arc::clone(&self.pins.all),
@@ -264,52 +272,43 @@ impl Membership {
             was_silent: false,
             has_failed_replica_dial: false,
         });
-        let is_pooled = |slot: &RouteSlot| matches!(slot, RouteSlot::Pooled(_));
+
         // Gossip once for each pinned account, and once for the whole pool.
+        let is_pooled = |slot: &RouteSlot| matches!(slot, RouteSlot::Pooled(_));
         let should_gossip = !is_pooled(&slot) || !remote.links.keys().any(is_pooled);
-        let replaced = remote.links.insert(
-            slot.clone(),
-            EstablishedLink {
-                link,
-                since: now,
-                dial,
-                address: handshake.address,
-                compression: handshake.compression,
-                is_synced: false,
-                credentials: handshake.credentials,
-            },
-        );
-        if let Some(replaced) = replaced {
-            self.push_command(replaced.link, LinkCommand::Close(LinkCloseReason::Replaced));
+
+        self.link_counter += 1;
+        let link = Link::with_number(self.link_counter);
+        let established = EstablishedLink {
+            link,
+            since: now,
+            dial,
+            address: handshake.address,
+            compression: handshake.compression,
+            is_synced: false,
+            credentials: std::mem::take(&mut handshake.credentials),
+        };
+        if let Some(old) = remote.links.insert(slot.clone(), established) {
+            self.effects
+                .push(Effect::close(old.link, LinkCloseReason::Replaced));
         }
+
         if origin == TargetOrigin::Inbound {
-            self.learn(&info, origin, now);
+            self.learn(info, origin, now);
         }
         if should_gossip {
-            self.gossip(&info, &slot, origin);
+            self.gossip(info, &slot, origin);
         }
         self.schedule_dials(now);
+
         LinkInfo {
-            edge: None,
-            link,
-            address: handshake.address,
-            share: self.share_of(slot, &info),
+            share: self.share_of(slot, info),
             has_headers: info.headers && self.setup.local_info.headers,
-            has_traces: info.proto >= ROUTE_PROTOCOL,
             is_dialled: dial.is_some(),
             is_configured: self.dials.is_configured(&info.server_id),
-            compression: handshake.compression,
-            round_trip: handshake.round_trip,
-            is_trunkline: !info.trunkline.is_empty(),
-            version: if info.trunkline.is_empty() {
-                info.version
-            } else {
-                info.trunkline
-            },
-            server_id: info.server_id,
-            server_name: info.server_name,
-            import: info.import,
-            export: info.export,
+            import: info.import.take(),
+            export: info.export.take(),
+            ..handshake.into_link_info(link, None)
         }
     }
 }
@@ -318,6 +317,10 @@ impl Handshake {
     /// Builds the properties of a leaf node or gateway link. The result defaults to an inbound link
     /// for all accounts.
     pub(in crate::links) fn into_edge(self, link: Link, edge: EdgeInfo) -> LinkInfo {
+        self.into_link_info(link, Some(Box::new(edge)))
+    }
+
+    fn into_link_info(self, link: Link, edge: Option<Box<EdgeInfo>>) -> LinkInfo {
         let info = self.info;
         let is_trunkline = !info.trunkline.is_empty();
         LinkInfo {
@@ -340,7 +343,7 @@ impl Handshake {
             round_trip: self.round_trip,
             import: None,
             export: None,
-            edge: Some(Box::new(edge)),
+            edge,
         }
     }
 }

@@ -7,25 +7,18 @@
 //! A reload of the route credentials closes the links that other servers opened with the old ones.
 //! Unless both passwords are listed, the mesh is then incomplete until all servers have reloaded.
 
-use super::Membership;
+use super::{Effect, Membership};
 use crate::auth::ServerCredentials;
 use crate::links::dials::TargetOrigin;
-use crate::links::link::{LinkCloseReason, LinkCommand, LinkEvent};
+use crate::links::link::{LinkCloseReason, LinkEvent};
 use trunkline_base::clock::MonoTime;
 use trunkline_configuration::config::cluster::Login;
 
 impl Membership {
     /// The distinct credentials that the remotes presented for their links.
     pub fn distinct_credentials(&self) -> Vec<ServerCredentials> {
-        let mut distinct = Vec::new();
-        let routes = self.remotes.values().flat_map(|entry| entry.links.values());
-        let from_routes = routes.map(|entry| &entry.credentials);
-        for presented in from_routes.chain(self.replica_links.credentials()) {
-            if !distinct.contains(presented) {
-                distinct.push(presented.clone());
-            }
-        }
-        distinct
+        let from_routes = self.links().map(|entry| &entry.credentials);
+        distinct(from_routes.chain(self.replica_links.credentials()))
     }
 
     /// Closes the links that were established with these credentials. If this server knows a remote
@@ -38,16 +31,18 @@ impl Membership {
         now: MonoTime,
     ) {
         self.close_replica_links_with(credentials, reason);
+
         let mut closed = Vec::new();
         for (server, remote) in &self.remotes {
             let links = remote.links.values();
             if !links.clone().any(|entry| entry.credentials == *credentials) {
                 continue;
             }
+
             for entry in links {
                 let target = entry.dial.and_then(|dial| self.dials.get_mut(dial));
                 let is_dialled_back =
-                    target.is_some_and(|entry| entry.origin == TargetOrigin::Inbound);
+                    target.is_some_and(|target| target.origin == TargetOrigin::Inbound);
                 if is_dialled_back || entry.credentials == *credentials {
                     closed.push(entry.link);
                 }
@@ -55,8 +50,9 @@ impl Membership {
             self.dials
                 .remove_learnt(server, |origin| origin == TargetOrigin::Inbound);
         }
+
         for link in closed {
-            self.push_command(link, LinkCommand::Close(reason));
+            self.effects.push(Effect::close(link, reason));
             self.handle_link_event(link.number, LinkEvent::Ended { was_silent: false }, now);
         }
     }
@@ -68,7 +64,20 @@ impl Membership {
         let from_routes = options.routes.iter().filter_map(|url| url.login.as_ref());
         let mut logins = options.login.iter().chain(from_routes);
         logins
-            .find(|entry| !entry.password.looks_like_bcrypt())
+            .find(|login| !login.password.looks_like_bcrypt())
             .cloned()
     }
+}
+
+/// Copies the credentials, without repetitions.
+pub(in crate::links) fn distinct<'a>(
+    all: impl Iterator<Item = &'a ServerCredentials>,
+) -> Vec<ServerCredentials> {
+    let mut distinct = Vec::new();
+    for credentials in all {
+        if !distinct.contains(credentials) {
+            distinct.push(credentials.clone());
+        }
+    }
+    distinct
 }

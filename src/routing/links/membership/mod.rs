@@ -19,7 +19,7 @@
 mod diagnostics;
 mod gossip;
 mod handshakes;
-mod logins;
+pub(super) mod logins;
 pub(super) mod replicas;
 mod routed;
 pub(super) mod slots;
@@ -38,7 +38,7 @@ use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ClientNumber;
 use trunkline_base::log::{Level, Record};
-use trunkline_configuration::config::cluster::{Cluster, Compression, RouteUrl};
+use trunkline_configuration::config::cluster::{Cluster, Compression};
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
 pub use diagnostics::{Departure, DuplicateName, RouteFailure};
@@ -71,6 +71,20 @@ pub struct ClusterSetup {
 pub enum Effect {
     Command(Link, LinkCommand),
     Log(Record),
+}
+
+impl Effect {
+    pub(super) fn send(link: Link, lines: Vec<u8>) -> Effect {
+        Effect::Command(link, LinkCommand::Send(lines))
+    }
+
+    pub(super) fn close(link: Link, reason: LinkCloseReason) -> Effect {
+        Effect::Command(link, LinkCommand::Close(reason))
+    }
+
+    pub(super) fn log(level: Level, text: String) -> Effect {
+        Effect::Log(Record::new(level, text))
+    }
 }
 
 /// One server's view of the cluster.
@@ -125,6 +139,7 @@ impl Membership {
         for url in &setup.options.routes {
             dials.configure(url, now);
         }
+
         Membership {
             pins: PinnedAccounts::new(&setup.pinned),
             setup,
@@ -153,17 +168,28 @@ impl Membership {
     }
 
     pub fn has_link(&self, number: ClientNumber) -> bool {
-        let mut links = self.remotes.values().flat_map(|entry| entry.links.values());
-        links.any(|entry| entry.link.number == number)
+        self.links().any(|entry| entry.link.number == number)
+    }
+
+    /// The links of all routes.
+    fn links(&self) -> impl Iterator<Item = &EstablishedLink> {
+        self.remotes
+            .values()
+            .flat_map(|remote| remote.links.values())
+    }
+
+    fn remote_infos(&self) -> impl Iterator<Item = &RouteInfo> {
+        self.remotes.values().map(|remote| &remote.info)
     }
 
     /// Sends lines to each remote, on one of its links.
     pub fn send_to_remotes(&mut self, lines: &[u8]) {
-        let remotes = self.remotes.values().filter(|_| !lines.is_empty());
-        let links = remotes.filter_map(|remote| remote.links.values().next());
-        let commands =
-            links.map(|entry| Effect::Command(entry.link, LinkCommand::Send(lines.to_vec())));
-        self.effects.extend(commands);
+        if lines.is_empty() {
+            return;
+        }
+        for link in self.remotes.values().filter_map(Remote::first_link) {
+            self.effects.push(Effect::send(link, lines.to_vec()));
+        }
     }
 
     pub fn take_effects(&mut self) -> Vec<Effect> {
@@ -173,9 +199,10 @@ impl Membership {
 
     /// When the next dial is due ([`Membership::next_dial`]).
     pub fn deadline(&self) -> Option<MonoTime> {
-        self.dials
-            .next_deadline()
-            .filter(|_| !self.setup.local_info.ldm)
+        if self.setup.local_info.ldm {
+            return None;
+        }
+        self.dials.next_deadline()
     }
 
     /// Takes a dial that is due. The caller must follow up with [`Membership::handle_dialled`] or
@@ -195,6 +222,8 @@ impl Membership {
             LinkEvent::Ended { .. } => self.replica_links.remove(number),
             _ => {}
         }
+
+        // Everything else concerns the links of routes only.
         let found = self.remotes.iter_mut().find_map(|(server, remote)| {
             let mut links = remote.links.iter();
             let (slot, entry) = links.find(|(_, entry)| entry.link.number == number)?;
@@ -203,6 +232,7 @@ impl Membership {
         let Some((server, slot, link, remote)) = found else {
             return;
         };
+
         match event {
             LinkEvent::Rejected { .. } | LinkEvent::ReplicaLinkRequested(..) => {}
             LinkEvent::Ended { was_silent } => {
@@ -221,11 +251,11 @@ impl Membership {
                 }
             }
             LinkEvent::Synced => {
-                remote
-                    .links
-                    .entry(slot)
-                    .and_modify(|entry| entry.is_synced = true);
+                if let Some(entry) = remote.links.get_mut(&slot) {
+                    entry.is_synced = true;
+                }
             }
+            // Gateway gossip is for `Gateways`.
             LinkEvent::Info(info) if !info.gateway.is_empty() => {}
             LinkEvent::Info(info) if !info.route_acc_add_reqid.is_empty() => {
                 self.handle_pin_request(&server, link, *info);
@@ -238,12 +268,14 @@ impl Membership {
                     self.handle_replica_request(server, shards, now);
                 }
             }
+            // An `INFO` about a third server is gossip.
             LinkEvent::Info(info) => {
                 if !self.remotes.contains_key(&info.server_id) {
                     self.learn(&info, TargetOrigin::Gossip(info.gossip_mode), now);
                 }
             }
         }
+
         self.schedule_dials(now);
     }
 
@@ -253,19 +285,19 @@ impl Membership {
         setup.local_info.cluster.clone_from(&previous.cluster);
         setup.local_info.cluster_dynamic = previous.cluster_dynamic;
         setup.local_info.ldm = previous.ldm;
-        let has_same_permissions = setup.options.permissions == self.setup.options.permissions;
-        let has_same_ports = (
-            &setup.local_info.leafnode_urls,
-            &setup.local_info.gateway_url,
-        ) == (&previous.leafnode_urls, &previous.gateway_url);
+
+        let must_send_info = setup.options.permissions != self.setup.options.permissions
+            || setup.local_info.leafnode_urls != previous.leafnode_urls
+            || setup.local_info.gateway_url != previous.gateway_url;
         let old_login = self.login();
         let previous = std::mem::replace(&mut self.setup, setup);
+
         if old_login != self.login() {
             self.dials.set_login(self.login().as_ref(), now);
         }
         self.apply_slot_config(previous.options.pool_size, &previous.pinned);
         self.apply_routes(now);
-        if !has_same_permissions || !has_same_ports {
+        if must_send_info {
             // On a new `INFO`, each remote announces again the interest that its permissions had
             // excluded.
             self.broadcast_info();
@@ -285,19 +317,27 @@ impl Membership {
         for url in routes {
             self.dials.configure(url, now);
         }
-        let removed = self.dials.targets.extract_if(.., |target| {
-            target.origin == TargetOrigin::Configured && !routes.contains(&target.url)
+
+        let targets = &mut self.dials.targets;
+        let removed = targets.extract_if(.., |target| {
+            target.is_configured() && !routes.contains(&target.url)
         });
         for target in removed.collect::<Vec<_>>() {
-            // A URL that differs only in its login is the same route.
-            let has_address = |url: &RouteUrl| url.to_string() == target.url.to_string();
-            let is_still_configured = self.setup.options.routes.iter().any(has_address);
-            let Some(server) = target.server_id.filter(|_| !is_still_configured) else {
+            let Some(server) = target.server_id else {
                 continue;
             };
-            let links = self.remotes.get(&server).map(|entry| entry.links.values());
-            let was_dialled = |entry: &EstablishedLink| entry.dial == Some(target.id);
-            if links.into_iter().flatten().any(was_dialled) && !self.dials.is_configured(&server) {
+
+            // A URL that differs only in its login is the same route.
+            let mut routes = self.setup.options.routes.iter();
+            let is_still_configured = routes.any(|url| url.to_string() == target.url.to_string())
+                || self.dials.is_configured(&server);
+            let was_dialled = self.remotes.get(&server).is_some_and(|remote| {
+                remote
+                    .links
+                    .values()
+                    .any(|link| link.dial == Some(target.id))
+            });
+            if was_dialled && !is_still_configured {
                 self.close_remote(&server, LinkCloseReason::Removed);
                 self.dials.remove_learnt(&server, |_| true);
             }
@@ -307,25 +347,19 @@ impl Membership {
     /// Sends this server's `INFO` on all links.
     fn broadcast_info(&mut self) {
         let line = self.local_info().line();
-        let links = self.remotes.values().flat_map(|entry| entry.links.values());
-        let commands =
-            links.map(|entry| Effect::Command(entry.link, LinkCommand::Send(line.clone())));
-        self.effects.extend(commands);
+        let effects = self
+            .links()
+            .map(|entry| Effect::send(entry.link, line.clone()));
+        self.effects.append(&mut effects.collect());
     }
 
     /// Closes all links of a remote.
     fn close_remote(&mut self, server: &str, reason: LinkCloseReason) {
-        let remote = self.remotes.remove(server);
-        for entry in remote
-            .into_iter()
-            .flat_map(|entry| entry.links.into_values())
-        {
-            self.push_command(entry.link, LinkCommand::Close(reason));
+        if let Some(remote) = self.remotes.remove(server) {
+            for entry in remote.links.values() {
+                self.effects.push(Effect::close(entry.link, reason));
+            }
         }
-    }
-
-    fn connectivity_of(&self, server: &str) -> Connectivity {
-        connectivity(self.remotes.get(server))
     }
 
     fn schedule_dials(&mut self, now: MonoTime) {
@@ -338,13 +372,17 @@ impl Membership {
     /// Logs a warning if some servers of the cluster have a gateway and others do not. Logs only
     /// once while that lasts.
     fn check_gateway_mismatch(&mut self) {
-        let lacks_gateway = |info: &RouteInfo| info.gateway_url.is_empty();
         let local = &self.setup.local_info;
-        let mut infos = self.remotes.values().map(|candidate| &candidate.info);
-        let mismatched = infos.find(|candidate| lacks_gateway(candidate) != lacks_gateway(local));
-        let was_warned = std::mem::replace(&mut self.warned_about_gateways, mismatched.is_some());
-        if let Some(mismatched) = mismatched.filter(|_| !was_warned) {
-            let (with_gateway, without_gateway) = if lacks_gateway(local) {
+        let lacks_gateway = local.gateway_url.is_empty();
+        let mismatched = self
+            .remote_infos()
+            .find(|info| info.gateway_url.is_empty() != lacks_gateway);
+        let has_mismatch = mismatched.is_some();
+
+        if !self.warned_about_gateways
+            && let Some(mismatched) = mismatched
+        {
+            let (with_gateway, without_gateway) = if lacks_gateway {
                 (mismatched, local)
             } else {
                 (local, mismatched)
@@ -356,18 +394,20 @@ impl Membership {
             );
             self.log(Level::Warn, text);
         }
-    }
-
-    fn push_command(&mut self, link: Link, command: LinkCommand) {
-        self.effects.push(Effect::Command(link, command));
+        self.warned_about_gateways = has_mismatch;
     }
 
     fn log(&mut self, level: Level, text: String) {
-        self.effects.push(Effect::Log(Record::new(level, text)));
+        self.effects.push(Effect::log(level, text));
     }
 }
 
 impl Remote {
+    /// The link for lines that the remote needs only once.
+    fn first_link(&self) -> Option<Link> {
+        Some(self.links.values().next()?.link)
+    }
+
     fn missing_slots(&self) -> impl Iterator<Item = &RouteSlot> {
         let slots = self.slots.iter();
         slots.filter(|slot| !self.links.contains_key(slot))

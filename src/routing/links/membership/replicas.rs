@@ -15,9 +15,9 @@
 //!   remote's last route.
 //! - Nothing is retried here. A shard repeats its request while it lacks a link.
 
-use super::{Handshake, Membership, REPLACE_MIN_AGE, Rejection, Remote};
+use super::{Effect, Handshake, Membership, REPLACE_MIN_AGE, Rejection, Remote};
 use crate::auth::ServerCredentials;
-use crate::links::link::{Link, LinkCloseReason, LinkCommand};
+use crate::links::link::{Link, LinkCloseReason};
 use std::net::SocketAddr;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
@@ -51,12 +51,18 @@ pub struct ReplicaDial {
     pub compression: Compression,
 }
 
+impl ReplicaDial {
+    fn is_for(&self, server_id: &str, shards: [u8; 2]) -> bool {
+        self.server_id == server_id && self.shards == shards
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct ReplicaLinks {
     open: Vec<OpenLink>,
     due: Vec<ReplicaDial>,
-    /// The server ID and shards of each dial that is due or in flight.
-    dialling: Vec<(String, [u8; 2])>,
+    /// The dials that are due or in flight.
+    dialling: Vec<ReplicaDial>,
 }
 
 #[derive(Debug)]
@@ -96,11 +102,19 @@ impl Membership {
     /// Records the end of a dial. `failure` is the reason if it produced no link.
     pub fn handle_replica_dial_end(&mut self, dial: &ReplicaDial, failure: Option<&str>) {
         let dialling = &mut self.replica_links.dialling;
-        dialling.retain(|(server, shards)| (server, shards) != (&dial.server_id, &dial.shards));
+        dialling.retain(|other| !other.is_for(&dial.server_id, dial.shards));
         let Some(remote) = self.remotes.get_mut(&dial.server_id) else {
             return;
         };
-        let had_failed = std::mem::replace(&mut remote.has_failed_replica_dial, failure.is_some());
+
+        // Warn only about the first of consecutive failures.
+        let is_expected = remote.has_failed_replica_dial || remote.info.ldm;
+        let level = if is_expected {
+            Level::Debug
+        } else {
+            Level::Warn
+        };
+        remote.has_failed_replica_dial = failure.is_some();
         if let Some(reason) = failure {
             let name = &remote.info.server_name;
             let url = &dial.url;
@@ -108,15 +122,7 @@ impl Membership {
                 "No replica link to {name:?} at {url}, so its streams are replicated over the \
                  route: {reason}"
             );
-            let is_expected = had_failed || remote.info.ldm;
-            self.log(
-                if is_expected {
-                    Level::Debug
-                } else {
-                    Level::Warn
-                },
-                text,
-            );
+            self.log(level, text);
         }
     }
 
@@ -136,6 +142,7 @@ impl Membership {
             let text = "Replica link for a shard that does not exist";
             return Err(Rejection::Violation(text.to_owned()));
         }
+
         self.link_counter += 1;
         let info = ReplicaLinkInfo {
             link: Link {
@@ -148,8 +155,10 @@ impl Membership {
             remote_shard_count: remote.info.trunkline_shards,
             round_trip: handshake.round_trip,
         };
-        let is_old = |entry: &OpenLink| entry.server_id == server_id && entry.shards == shards;
-        self.close_replica_links(LinkCloseReason::Replaced, |_, entry| is_old(entry));
+
+        self.close_replica_links(LinkCloseReason::Replaced, |_, old| {
+            old.server_id == server_id && old.shards == shards
+        });
         self.replica_links.open.push(OpenLink {
             server_id,
             shards,
@@ -167,33 +176,32 @@ impl Membership {
         local_shard: ShardId,
         remote_shard: ShardId,
     ) {
-        let is_match = |remote: &&Remote| {
-            let info = &remote.info;
-            info.trunkline_shards > 0 && fnv_1a_64(info.server_name.as_bytes()) == name_hash
-        };
         // A route from before the server's restart may still linger, so pick the newest.
-        let newest_link_time =
-            |remote: &&Remote| remote.links.values().map(|entry| entry.since).max();
-        let Some(remote) = self
+        let newest = self
             .remotes
             .values()
-            .filter(is_match)
-            .max_by_key(newest_link_time)
-        else {
+            .filter(|remote| remote.info.trunkline_shards > 0)
+            .filter(|remote| fnv_1a_64(remote.info.server_name.as_bytes()) == name_hash)
+            .max_by_key(|remote| remote.links.values().map(|link| link.since).max());
+        let Some(remote) = newest else {
             return;
         };
+
         let server_id = remote.info.server_id.clone();
         let shards = [local_shard.0, remote_shard.0 % remote.info.trunkline_shards];
-        let is_missing = self.replica_links.find(&server_id, shards).is_none();
+        if self.replica_links.find(&server_id, shards).is_some() {
+            return;
+        }
+
         // The server that dialled the route's first link dials the replica link too. Both servers
         // see the same first link, so only one of them dials.
-        match remote.links.values().next().filter(|_| is_missing) {
+        match remote.links.values().next() {
             Some(first) if first.dial.is_none() => {
                 let request = RouteInfo {
                     trunkline_replica_link: Some(shards),
                     ..self.local_info()
                 };
-                self.push_command(first.link, LinkCommand::Send(request.line()));
+                self.effects.push(Effect::send(first.link, request.line()));
             }
             Some(_) => self.dial_replica_link(server_id, shards),
             None => {}
@@ -217,30 +225,38 @@ impl Membership {
     }
 
     fn dial_replica_link(&mut self, server_id: String, shards: [u8; 2]) {
+        let dialling = &self.replica_links.dialling;
+        if dialling.len() >= DIALS_MAX
+            || dialling.iter().any(|dial| dial.is_for(&server_id, shards))
+        {
+            return;
+        }
+
+        // Use the address of a link that this server has dialled.
         let remote = self.remotes.get(&server_id);
-        let remote = remote.filter(|remote| self.has_shards(remote, shards));
-        let mut routes = remote.into_iter().flat_map(|remote| remote.links.values());
-        let Some(route) = routes.find(|entry| entry.dial.is_some()) else {
+        let Some(route) = remote
+            .filter(|remote| self.has_shards(remote, shards))
+            .and_then(|remote| remote.links.values().find(|link| link.dial.is_some()))
+        else {
             return;
         };
+
         // Fall back to any target for this server, because a reload of the login replaces the
         // route's original dial target.
         let targets = || self.dials.targets.iter();
-        let target = targets().find(|target| Some(target.id) == route.dial);
-        let target = target.or_else(|| targets().find(|target| target.is_for(&server_id)));
-        let key = (server_id, shards);
-        let replica_links = &mut self.replica_links;
-        let may_dial =
-            replica_links.dialling.len() < DIALS_MAX && !replica_links.dialling.contains(&key);
-        if let Some(target) = target.filter(|_| may_dial) {
-            replica_links.due.push(ReplicaDial {
-                server_id: key.0.clone(),
+        let original = targets().find(|target| Some(target.id) == route.dial);
+        if let Some(target) =
+            original.or_else(|| targets().find(|target| target.is_for(&server_id)))
+        {
+            let dial = ReplicaDial {
+                server_id,
                 shards,
                 url: target.url.clone(),
                 address: route.address,
                 compression: route.compression,
-            });
-            replica_links.dialling.push(key);
+            };
+            self.replica_links.dialling.push(dial.clone());
+            self.replica_links.due.push(dial);
         }
     }
 
@@ -270,12 +286,11 @@ impl Membership {
         reason: LinkCloseReason,
         should_close: impl Fn(bool, &OpenLink) -> bool,
     ) {
-        let remotes = &self.remotes;
-        let should_close =
-            |entry: &mut OpenLink| should_close(remotes.contains_key(&entry.server_id), entry);
-        let closing = self.replica_links.open.extract_if(.., should_close);
-        for entry in closing.collect::<Vec<_>>() {
-            self.push_command(entry.link, LinkCommand::Close(reason));
+        let closing = self.replica_links.open.extract_if(.., |entry| {
+            should_close(self.remotes.contains_key(&entry.server_id), entry)
+        });
+        for entry in closing {
+            self.effects.push(Effect::close(entry.link, reason));
         }
     }
 }

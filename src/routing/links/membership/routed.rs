@@ -2,7 +2,7 @@
 //! path.*
 
 use super::Membership;
-use crate::links::dials::{Target, TargetOrigin};
+use crate::links::dials::{Target, has_same_address};
 use trunkline_configuration::config::cluster::RouteUrl;
 use trunkline_protocols::protocol::info::RoutedPeers;
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
@@ -16,16 +16,20 @@ impl Membership {
         if self.setup.local_info.trunkline_plain {
             return routed;
         }
-        for info in self.remotes.values().map(|remote| &remote.info) {
+
+        for info in self.remote_infos() {
             if lacks_jetstream(info) {
                 routed.servers_without_jetstream += 1;
             } else {
                 routed.with_jetstream.push(info.server_name.clone())
             }
         }
-        let targets = self.dials.targets.iter();
-        for target in targets
-            .filter(|candidate| candidate.origin == TargetOrigin::Configured && !candidate.is_self)
+
+        for target in self
+            .dials
+            .targets
+            .iter()
+            .filter(|target| target.is_configured() && !target.is_self)
         {
             match self.server_at(target) {
                 Some(info) => routed.routes_without_jetstream += usize::from(lacks_jetstream(info)),
@@ -38,16 +42,14 @@ impl Membership {
     /// The linked server that responded at a target (a dialled address), or that dialled in from
     /// its address.
     fn server_at(&self, target: &Target) -> Option<&RouteInfo> {
-        let has_address =
-            |url: RouteUrl| (&url.host, url.port) == (&target.url.host, target.url.port);
-        let mut infos = self.remotes.values().map(|remote| &remote.info);
-        let responder = target
-            .server_id
-            .as_ref()
-            .and_then(|id| self.remotes.get(id));
-        responder
-            .map(|remote| &remote.info)
-            .or_else(|| infos.find(|info| RouteUrl::parse(&info.ip).is_ok_and(has_address)))
+        if let Some(id) = &target.server_id
+            && let Some(responder) = self.remotes.get(id)
+        {
+            return Some(&responder.info);
+        }
+        self.remote_infos().find(|info| {
+            RouteUrl::parse(&info.ip).is_ok_and(|url| has_same_address(&url, &target.url))
+        })
     }
 }
 

@@ -15,9 +15,9 @@
 //! Invariant: a remote's links are consistent with each other, so no account is carried on two of
 //! them.
 
-use super::{Membership, Rejection};
+use super::{Effect, Membership, Rejection};
 use crate::links::dials::State;
-use crate::links::link::{AccountShare, Link, LinkCloseReason, LinkCommand, RouteSlot, pool_index};
+use crate::links::link::{AccountShare, Link, LinkCloseReason, RouteSlot, pool_index};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::go_text::go_quote;
@@ -55,11 +55,9 @@ impl PinnedAccounts {
 impl Membership {
     /// The size of the link pool to a server. `None` if either server has pooling disabled.
     pub(super) fn pool_size(&self, info: &RouteInfo) -> Option<u16> {
-        let sizes = [
-            u16::try_from(info.route_pool_size).ok()?,
-            self.setup.options.pool_size,
-        ];
-        (!sizes.contains(&0)).then(|| sizes[0].max(sizes[1]))
+        let remote_size = u16::try_from(info.route_pool_size).ok()?;
+        let local_size = self.setup.options.pool_size;
+        (remote_size > 0 && local_size > 0).then(|| remote_size.max(local_size))
     }
 
     pub(super) fn slots_for(&self, info: &RouteInfo) -> Vec<RouteSlot> {
@@ -74,17 +72,18 @@ impl Membership {
         let account = &info.route_account;
         let index = info.route_pool_idx;
         let quoted = go_quote(account);
+
         let slot = match (self.pool_size(info), account.is_empty()) {
             (None, true) => Ok(RouteSlot::Pooled(0)),
             (None, false) => Err(format!(
                 "Not possible to have a dedicated route for account {quoted} between those servers"
             )),
-            (Some(size), true) => {
-                let slot = u16::try_from(index).ok().filter(|index| *index < size);
-                let invalid_index =
-                    || format!("Invalid route pool index: {index} - pool size is {size}");
-                slot.map(RouteSlot::Pooled).ok_or_else(invalid_index)
-            }
+            (Some(size), true) => match u16::try_from(index) {
+                Ok(index) if index < size => Ok(RouteSlot::Pooled(index)),
+                _ => Err(format!(
+                    "Invalid route pool index: {index} - pool size is {size}"
+                )),
+            },
             (Some(_), false) if self.pins.all.contains(account) => {
                 Ok(RouteSlot::Pinned(account.clone()))
             }
@@ -100,12 +99,13 @@ impl Membership {
         let Some(size) = self.pool_size(info) else {
             return AccountShare::all_accounts();
         };
-        let remote_size = u16::try_from(info.route_pool_size).ok();
+        let pool_size = match u16::try_from(info.route_pool_size) {
+            Ok(remote_size) if info.trunkline.is_empty() => remote_size,
+            _ => size,
+        };
         AccountShare {
             slot,
-            pool_size: remote_size
-                .filter(|_| info.trunkline.is_empty())
-                .unwrap_or(size),
+            pool_size,
             pinned: Arc::clone(&self.pins.all),
         }
     }
@@ -117,6 +117,7 @@ impl Membership {
         if !has_new_pool && *old_pinned == *configured {
             return;
         }
+
         self.pins.update(&configured);
         for account in configured.iter().filter(|name| !old_pinned.contains(name)) {
             self.send_pin_request(account, old_pool_size);
@@ -135,11 +136,12 @@ impl Membership {
             route_pool_size: i64::from(pool_size),
             ..RouteInfo::default()
         };
-        let remotes = self.remotes.values();
-        let with_pools = remotes.filter(|remote| remote.info.route_pool_size > 0 && pool_size > 0);
-        let links = with_pools.filter_map(|remote| remote.links.values().next());
-        for link in links.map(|entry| entry.link).collect::<Vec<_>>() {
-            self.push_command(link, LinkCommand::Send(request.line()));
+
+        for remote in self.remotes.values() {
+            let has_pool = remote.info.route_pool_size > 0 && pool_size > 0;
+            if has_pool && let Some(link) = remote.first_link() {
+                self.effects.push(Effect::send(link, request.line()));
+            }
         }
     }
 
@@ -150,17 +152,20 @@ impl Membership {
         if account.is_empty() {
             return self.reconcile_slots(server, false);
         }
+
         let has_capacity = self.pins.adopted.len() < ADOPTED_MAX && account.len() <= NAME_BYTES_MAX;
         if !has_capacity && !self.pins.all.contains(&account) {
             let account = go_quote(&account);
             let text = format!("Account {account:.NAME_BYTES_MAX$} does not get a dedicated route");
             return self.log(Level::Warn, text);
         }
+
         let ack = RouteInfo {
             route_acc_add_reqid: info.route_acc_add_reqid,
             ..RouteInfo::default()
         };
-        self.push_command(link, LinkCommand::Send(ack.line()));
+        self.effects.push(Effect::send(link, ack.line()));
+
         if !self.pins.all.contains(&account) {
             self.pins.adopted.insert(account);
             self.pins.update(&self.setup.pinned);
@@ -171,9 +176,9 @@ impl Membership {
     /// Updates a remote's pool size from a new handshake, in case the remote has reloaded.
     pub(super) fn update_pool_size(&mut self, info: &RouteInfo) {
         if let Some(remote) = self.remotes.get_mut(&info.server_id) {
-            let old_size =
-                std::mem::replace(&mut remote.info.route_pool_size, info.route_pool_size);
-            self.reconcile_slots(&info.server_id, old_size != info.route_pool_size);
+            let has_new_pool = remote.info.route_pool_size != info.route_pool_size;
+            remote.info.route_pool_size = info.route_pool_size;
+            self.reconcile_slots(&info.server_id, has_new_pool);
         }
     }
 
@@ -185,6 +190,7 @@ impl Membership {
                 *slot = None;
             }
         }
+
         for server in self.remotes.keys().cloned().collect::<Vec<_>>() {
             self.reconcile_slots(&server, has_new_pool);
         }
@@ -200,33 +206,36 @@ impl Membership {
         if !has_new_pool && old == new {
             return;
         }
+
+        // An account that was pinned or unpinned changes the pooled link that it belongs to.
         let slots = self.slots_for(&remote.info);
-        let divisor = self.share_of(RouteSlot::Pooled(0), &remote.info).pool_size;
-        let has_pool = self.pool_size(&remote.info).is_some();
-        let all_pins = old.iter().chain(new.iter());
-        let moved_accounts =
-            all_pins.filter(|name| has_pool && old.contains(name) != new.contains(name));
-        let changed_pool_indexes: BTreeSet<u16> = moved_accounts
-            .map(|name| pool_index(name, divisor))
-            .collect();
-        let is_outdated = |slot: &RouteSlot| match slot {
-            RouteSlot::Pooled(index) => has_new_pool || changed_pool_indexes.contains(index),
-            RouteSlot::Pinned(_) => !slots.contains(slot),
-        };
-        let Some(mut remote) = self.remotes.remove(server) else {
-            return;
-        };
-        for (slot, entry) in std::mem::take(&mut remote.links) {
-            if is_outdated(&slot) {
-                self.push_command(entry.link, LinkCommand::Close(LinkCloseReason::Removed))
-            } else {
-                _ = remote.links.insert(slot, entry);
+        let mut changed_pool_indexes = BTreeSet::new();
+        if self.pool_size(&remote.info).is_some() {
+            let divisor = self.share_of(RouteSlot::Pooled(0), &remote.info).pool_size;
+            for name in old.iter().chain(new.iter()) {
+                if old.contains(name) != new.contains(name) {
+                    changed_pool_indexes.insert(pool_index(name, divisor));
+                }
             }
         }
-        if !remote.links.is_empty() {
-            remote.slots = slots;
-            remote.pinned = Arc::clone(&self.pins.all);
-            self.remotes.insert(server.to_owned(), remote);
+
+        let remote = self
+            .remotes
+            .get_mut(server)
+            .expect("the remote was found above");
+        let outdated = remote.links.extract_if(.., |slot, _| match slot {
+            RouteSlot::Pooled(index) => has_new_pool || changed_pool_indexes.contains(index),
+            RouteSlot::Pinned(_) => !slots.contains(slot),
+        });
+        for (_, entry) in outdated {
+            self.effects
+                .push(Effect::close(entry.link, LinkCloseReason::Removed));
+        }
+
+        remote.slots = slots;
+        remote.pinned = Arc::clone(&self.pins.all);
+        if remote.links.is_empty() {
+            self.remotes.remove(server);
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Views of the cluster for clients, gateways and monitoring. *Control path.*
 
 use super::{Departure, DuplicateName, Membership, Remote, RouteFailure, URL_BYTES_MAX, URLS_MAX};
-use crate::links::dials::{Target, TargetOrigin};
 use crate::links::gateways::Neighbours;
 use crate::links::retries::DialStatus;
 use std::collections::BTreeSet;
@@ -42,86 +41,90 @@ impl Membership {
     /// The cluster topology that is advertised to clients.
     pub fn topology(&self) -> Topology {
         let local = &self.setup.local_info;
-        // URLs are advertised only once this server has had a link.
-        let is_advertised = !self.setup.options.no_advertise && self.link_counter > 0;
-        let urls = |select_urls: fn(&RouteInfo) -> &Vec<String>| {
-            let mut seen = BTreeSet::new();
-            let mut unseen_urls = |info| {
-                let urls = select_urls(info)
-                    .iter()
-                    .take(URLS_MAX)
-                    .filter(|_| is_advertised);
-                let urls = urls.filter(|url| url.len() <= URL_BYTES_MAX && seen.insert(*url));
-                urls.cloned().collect::<Vec<_>>()
-            };
-            let mut all = unseen_urls(local);
-            let local = all.len();
-            let others = self.remotes.values().map(|remote| &remote.info);
-            all.extend(others.filter(|info| !info.ldm).flat_map(unseen_urls));
-            Urls {
-                all,
-                local_count: local,
-            }
-        };
-        let others = self.remotes.values().map(|remote| &remote.info);
-        let infos = std::iter::once(local).chain(others.filter(|info| !info.ldm));
         let mut seen = BTreeSet::new();
-        let leaf_urls = infos.filter_map(|info| info.leafnode_urls.first());
-        let leaf_urls = leaf_urls.filter(|url| url.len() <= URL_BYTES_MAX && seen.insert(*url));
+        let leafnode_urls = std::iter::once(local)
+            .chain(self.remaining_infos())
+            .filter_map(|info| info.leafnode_urls.first())
+            .filter(|url| url.len() <= URL_BYTES_MAX && seen.insert(*url))
+            .take(URLS_MAX);
+
         Topology {
-            leafnode_urls: leaf_urls.take(URLS_MAX).cloned().collect(),
+            leafnode_urls: leafnode_urls.cloned().collect(),
             cluster: local.cluster.clone(),
             is_dynamic: local.cluster_dynamic,
-            connect_urls: urls(|info| &info.connect_urls),
-            websocket_urls: urls(|info| &info.ws_connect_urls),
+            connect_urls: self.client_urls(|info| &info.connect_urls),
+            websocket_urls: self.client_urls(|info| &info.ws_connect_urls),
             routed: self.routed_peers(),
         }
     }
 
-    pub fn status(&self) -> MeshStatus {
-        let targets = self.dials.targets.iter();
-        let unreachable = targets.filter(|target| {
-            let server = target.server_id.as_ref();
-            let is_linked = server.is_some_and(|server| self.remotes.contains_key(server));
-            target.origin == TargetOrigin::Configured && target.is_failing() && !is_linked
-        });
-        let links = || self.remotes.values().flat_map(|entry| entry.links.values());
-        let is_pending =
-            |entry: &Target| entry.origin == TargetOrigin::Configured && entry.is_pending();
-        MeshStatus {
-            is_synced: !self.dials.targets.iter().any(is_pending)
-                && links().all(|entry| entry.is_synced),
-            links: links().count(),
-            server_ids: self.remotes.keys().cloned().collect(),
-            configured_ids: (self.remotes.keys())
-                .filter(|id| self.dials.is_configured(id))
+    /// The distinct URLs that `select` finds in the servers' `INFO`s, this server's first.
+    fn client_urls(&self, select: fn(&RouteInfo) -> &Vec<String>) -> Urls {
+        // URLs are advertised only once this server has had a link.
+        if self.setup.options.no_advertise || self.link_counter == 0 {
+            return Urls::default();
+        }
+
+        let mut seen = BTreeSet::new();
+        let mut unseen_urls = |info| -> Vec<String> {
+            let urls = select(info).iter().take(URLS_MAX);
+            urls.filter(|url| url.len() <= URL_BYTES_MAX && seen.insert(*url))
                 .cloned()
-                .collect(),
-            links_missing: self
-                .remotes
-                .values()
-                .flat_map(Remote::missing_slots)
-                .count(),
-            route_failures: unreachable
-                .clone()
-                .map(|target| self.route_failure(target))
-                .collect(),
+                .collect()
+        };
+        let mut all = unseen_urls(&self.setup.local_info);
+        let local_count = all.len();
+        all.extend(self.remaining_infos().flat_map(unseen_urls));
+        Urls { all, local_count }
+    }
+
+    /// The `INFO`s of the remotes that are not in lame duck mode.
+    fn remaining_infos(&self) -> impl Iterator<Item = &RouteInfo> {
+        self.remote_infos().filter(|info| !info.ldm)
+    }
+
+    pub fn status(&self) -> MeshStatus {
+        let server_ids: BTreeSet<String> = self.remotes.keys().cloned().collect();
+        let configured_ids = server_ids.iter().filter(|id| self.dials.is_configured(id));
+        let missing_slots = self.remotes.values().flat_map(Remote::missing_slots);
+        let mut status = MeshStatus {
+            configured_ids: configured_ids.cloned().collect(),
+            server_ids,
+            links: self.links().count(),
+            links_missing: missing_slots.count(),
             departures: self.history.departures.iter().cloned().collect(),
             duplicate_names: self.duplicate_names(),
-            unreachable: unreachable.map(|target| target.url.to_string()).collect(),
+            is_synced: self.links().all(|link| link.is_synced),
             ..MeshStatus::default()
+        };
+
+        // Add the configured routes that are incomplete.
+        for target in self
+            .dials
+            .targets
+            .iter()
+            .filter(|target| target.is_configured())
+        {
+            status.is_synced &= !target.is_pending();
+            let server = target.server_id.as_ref();
+            let is_linked = server.is_some_and(|server| self.remotes.contains_key(server));
+            if target.is_failing() && !is_linked {
+                status.unreachable.push(target.url.to_string());
+                status.route_failures.push(self.route_failure(target));
+            }
         }
+        status
     }
 
     /// The remotes' names and gateway URLs, for the gateway state machine.
     pub fn neighbours(&self) -> Neighbours {
-        let infos = || self.remotes.values().map(|remote| &remote.info);
-        let urls = infos()
-            .filter(|info| !info.ldm)
-            .map(|remote_info| &remote_info.gateway_url);
-        let urls = urls.filter(|url| (1..=URL_BYTES_MAX).contains(&url.len()));
+        let names = self.remote_infos().map(|info| info.server_name.clone());
+        let urls = self
+            .remaining_infos()
+            .map(|info| &info.gateway_url)
+            .filter(|url| (1..=URL_BYTES_MAX).contains(&url.len()));
         Neighbours {
-            names: infos().map(|info| info.server_name.clone()).collect(),
+            names: names.collect(),
             gateway_urls: urls.cloned().collect(),
         }
     }
