@@ -69,13 +69,13 @@ enum Step {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Response {
-    error: Option<Rejection>,
+    error: Option<HolderError>,
     config: HolderConfig,
     message: Letter,
 }
 
 #[derive(Debug, Deserialize)]
-struct Rejection {
+struct HolderError {
     err_code: u16,
     description: String,
 }
@@ -95,7 +95,7 @@ struct Letter {
     time: String,
 }
 
-fn refusal(reason: impl Display) -> ApiError {
+fn rejection(reason: impl Display) -> ApiError {
     ApiError {
         code: 400,
         ..errors::STREAM_GENERAL.with(reason)
@@ -118,7 +118,7 @@ impl Stream {
         let mut others = republishing.moves.values();
         if others.any(|other| other.holder == holder && other.request.sequence == options.sequence)
         {
-            return Err(refusal("this dead letter is being republished"));
+            return Err(rejection("this dead letter is being republished"));
         }
 
         let new_move = Move {
@@ -296,9 +296,11 @@ impl Republishing {
     }
 
     pub(super) fn next_deadline(&self) -> Option<u64> {
-        let moves = self.moves.values();
-        let timed = moves.filter(|current| !matches!(current.step, Step::Committing(..)));
-        timed.map(|current| current.deadline).min()
+        self.moves
+            .values()
+            .filter(|current| !matches!(current.step, Step::Committing(..)))
+            .map(|current| current.deadline)
+            .min()
     }
 }
 
@@ -324,7 +326,7 @@ impl Move {
 
         match self.step {
             Step::AwaitingInfo if response.config.deny_delete => {
-                return Err(refusal(format_args!(
+                return Err(rejection(format_args!(
                     "{holder} does not allow deleting a message"
                 )));
             }
@@ -355,7 +357,7 @@ impl Move {
         if !has_header("Nats-Dead-Letter-Stream", stream)
             || !has_header("Nats-Dead-Letter-Subject", subject)
         {
-            return Err(refusal(format_args!(
+            return Err(rejection(format_args!(
                 "message {sequence} of {} is not a dead letter of {stream} with that subject",
                 self.holder
             )));
@@ -407,13 +409,15 @@ impl Move {
         quota: &Quota,
     ) -> Result<Option<Sequence>, ApiError> {
         let letter = self.letter_id();
-        if let Some(sequence) = intake.core.republished_as(&letter) {
+        let mut records = intake.core.load_republished();
+        if let Some(sequence) = records.stored_as(&letter) {
             return Ok(Some(sequence));
         }
 
         let stored = intake.store_dead_letter(message, quota)?;
         if let Some(sequence) = stored {
-            intake.core.record_republished(letter, sequence);
+            records.insert(letter, sequence);
+            intake.core.save_republished(records);
         }
         Ok(stored)
     }
@@ -441,14 +445,14 @@ impl Move {
 /// Checks that the stream can have stored this subject, because a client can forge a letter.
 fn check_subject(config: &StreamConfig, subject: &str) -> Result<(), ApiError> {
     if config.mirror.is_some() {
-        return Err(refusal("a mirror stores only the messages of its origin"));
+        return Err(rejection("a mirror stores only the messages of its origin"));
     }
 
     let is_literal = Pattern::new(subject.as_bytes()).is_some_and(|pattern| pattern.is_literal());
     let renames = config.subject_transform.is_some() || !config.sources.is_empty();
     let is_own = renames || config.subjects.iter().any(|own| overlap(own, subject));
     if !is_literal || !is_own || Subject::new(subject.as_bytes()).is_none() {
-        return Err(refusal(format_args!(
+        return Err(rejection(format_args!(
             "{} does not store the subject {subject:?}",
             config.name
         )));

@@ -118,7 +118,7 @@ pub(super) struct Core {
     /// The additional memory that the stream and its consumers may use.
     pub(super) memory_allowance: u64,
     /// The dead letters that may remain after republishing, if the log keeps no states.
-    republished: Box<[republished::Republished]>,
+    republished: Box<[republished::Record]>,
     /// See [`Allowance::is_low`](crate::capacity::Allowance::is_low).
     pub(super) is_short_of_memory: bool,
     pub(super) created: Time,

@@ -23,48 +23,52 @@ pub(in crate::stream) struct LetterId {
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct Republished {
+pub(super) struct Record {
     letter: LetterId,
     stored_as: Sequence,
 }
 
-impl Core {
+/// The records of one stream, oldest first.
+#[derive(Debug)]
+pub(in crate::stream) struct Republished(Vec<Record>);
+
+impl Republished {
     /// Returns the sequence of the letter's new message, if the stream has stored one.
-    pub(in crate::stream) fn republished_as(&self, letter: &LetterId) -> Option<Sequence> {
-        let records = self.load_republished();
-        let record = records.iter().find(|record| record.letter == *letter)?;
+    pub(in crate::stream) fn stored_as(&self, letter: &LetterId) -> Option<Sequence> {
+        let record = self.0.iter().find(|record| record.letter == *letter)?;
         Some(record.stored_as)
     }
 
-    pub(in crate::stream) fn record_republished(&mut self, letter: LetterId, stored_as: Sequence) {
-        let mut records = self.load_republished();
-        if records.len() >= RECORDS_MAX {
-            records.remove(0);
+    pub(in crate::stream) fn insert(&mut self, letter: LetterId, stored_as: Sequence) {
+        if self.0.len() >= RECORDS_MAX {
+            self.0.remove(0);
         }
-        records.push(Republished { letter, stored_as });
-        self.save_republished(records);
+        self.0.push(Record { letter, stored_as });
     }
+}
 
+impl Core {
     pub(in crate::stream) fn forget_republished(&mut self, letter: &LetterId) {
         let mut records = self.load_republished();
-        records.retain(|record| record.letter != *letter);
+        records.0.retain(|record| record.letter != *letter);
         self.save_republished(records);
     }
 
-    fn load_republished(&self) -> Vec<Republished> {
+    /// Returns a copy of the records. Changes take effect with [`Core::save_republished`].
+    pub(in crate::stream) fn load_republished(&self) -> Republished {
         if !self.log.keeps_states() {
-            return self.republished.to_vec();
+            return Republished(self.republished.to_vec());
         }
-        work::get(&self.log, work::REPUBLISHED).unwrap_or_default()
+        Republished(work::get(&self.log, work::REPUBLISHED).unwrap_or_default())
     }
 
-    fn save_republished(&mut self, records: Vec<Republished>) {
+    pub(in crate::stream) fn save_republished(&mut self, records: Republished) {
         if !self.log.keeps_states() {
-            self.republished = records.into();
-        } else if records.is_empty() {
+            self.republished = records.0.into();
+        } else if records.0.is_empty() {
             work::remove(&mut self.log, work::REPUBLISHED);
         } else {
-            work::put(&mut self.log, work::REPUBLISHED, &records);
+            work::put(&mut self.log, work::REPUBLISHED, &records.0);
         }
     }
 }
