@@ -3,11 +3,10 @@
 
 use super::consumer_api::ConsumerRequests;
 use super::jobs::Job;
-use super::readers::Digest;
-use super::readers::{DirectGet, MessageGet, StreamInfoJob, stream_info};
+use super::readers::{Digest, DirectGet, MessageGet, StreamInfoJob, stream_info};
 use super::request::{NO_RESPONDERS, TOO_MANY_REQUESTS, error_response, parse_direct_get};
 use super::retention::{DeleteJob, DryRun, new_purge_job};
-use super::saved::{Created, config_state_name, consumers_after, parse_progress, parse_state};
+use super::saved::{consumer_definition, consumers_after, parse_progress};
 use super::sourcing::reject_serving_mirror;
 use super::{Request, Stream};
 use crate::admission::Origin;
@@ -15,7 +14,6 @@ use crate::api::{
     Call, ConsumerInfo, DryRunRequest, InfoRequest, Kind, StreamInfo, reject_dry_run,
 };
 use crate::config::filling;
-use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, Interest, Moment};
 use crate::errors::{self, ApiError};
 use crate::json;
@@ -36,10 +34,7 @@ impl Stream {
         if !rule.admits(Origin::SameAccount, request.reply) {
             return;
         }
-        let kind = request.call.kind;
-        let is_too_busy = self
-            .core
-            .is_too_busy_for(self.jobs.len(), request.reply.len() + request.body.len());
+
         if !request.call.is_served_by_asset() {
             self.core.log.confirm_leadership();
         } else if self.core.is_filling {
@@ -47,67 +42,76 @@ impl Stream {
                 .core
                 .respond_informational(request.reply, NO_RESPONDERS, b"");
         }
-        if !request.headers.is_empty()
-            && let Err(error) = reject_dry_run(kind, request.headers)
-        {
-            return (self.core).reject(request.reply, error, |error| {
+
+        if let Err(error) = self.start_request(request, interest) {
+            self.core.reject(request.reply, error, |error| {
                 error_response(&request.call, error)
             });
+        }
+    }
+
+    /// Serves a request, or starts the job that will. The caller responds with any error.
+    #[inline]
+    fn start_request(
+        &mut self,
+        request: &Request<'_>,
+        interest: &mut dyn Interest,
+    ) -> Result<(), ApiError> {
+        let kind = request.call.kind;
+        if !request.headers.is_empty() {
+            reject_dry_run(kind, request.headers)?;
         }
         if self.core.has_consistent_reads
             && matches!(kind, Kind::ConsumerCreate | Kind::ConsumerReset)
             && let Some(error) = reject_serving_mirror(request.headers)
         {
-            return (self.core).reject(request.reply, error, |error| {
-                error_response(&request.call, error)
-            });
+            return Err(error);
         }
-        let result = match kind {
-            Kind::DirectGet | Kind::DirectGetLast if is_too_busy => {
-                return self
-                    .core
-                    .respond_informational(request.reply, TOO_MANY_REQUESTS, b"");
-            }
-            Kind::DirectGet | Kind::DirectGetLast => return self.handle_direct_get(request),
-            Kind::Fill if json::is_empty(request.body) => self.transfers().start_fill(request),
-            _ if self.core.is_filling && !is_inspection(kind, &self.core.config.name) => {
-                Err(filling::not_open_error())
-            }
-            _ if is_too_busy && self.may_need_job(request) => Err(errors::STREAM_TOO_MANY_REQUESTS),
-            _ if saves_state(kind) && self.core.is_disk_behind(false) => {
-                Err(errors::STREAM_TOO_MANY_REQUESTS)
-            }
-            Kind::StreamInfo => self.start_info(request),
-            Kind::Fill => Digest::new(request, &self.core.server)
-                .map(|job| self.start_job(Job::Digest(Box::new(job)))),
-            Kind::StreamPurge => new_purge_job(&mut self.core, request)
-                .map(|job| self.start_job(Job::Purge(Box::new(job)))),
-            Kind::MessageGet => MessageGet::new(request, &self.core.server)
-                .map(|job| self.start_job(Job::Get(Box::new(job)))),
+
+        // Direct gets are rejected with a status instead of an error.
+        let request_bytes = request.reply.len() + request.body.len();
+        let is_too_busy = self.core.is_too_busy_for(self.jobs.len(), request_bytes);
+        if matches!(kind, Kind::DirectGet | Kind::DirectGetLast) {
+            self.handle_direct_get(request, is_too_busy);
+            return Ok(());
+        }
+        if kind == Kind::Fill && json::is_empty(request.body) {
+            return self.transfers().start_fill(request);
+        }
+
+        if self.core.is_filling && !is_inspection(kind, &self.core.config.name) {
+            return Err(filling::not_open_error());
+        }
+        if is_too_busy && self.may_need_job(request)
+            || saves_state(kind) && self.core.is_disk_behind(false)
+        {
+            return Err(errors::STREAM_TOO_MANY_REQUESTS);
+        }
+
+        let job = match kind {
+            Kind::StreamInfo => return self.start_info(request),
+            Kind::Republish => return self.start_republish(request),
             Kind::Backup => {
                 self.save_pending_state();
-                self.transfers().start_backup(request)
+                return self.transfers().start_backup(request);
             }
-            Kind::Republish => self.start_republish(request),
-            Kind::MessageDelete => DeleteJob::new(&self.core, request)
-                .map(|job| self.start_job(Job::Delete(Box::new(job)))),
+            Kind::Fill => Job::Digest(Box::new(Digest::new(request, &self.core.server)?)),
+            Kind::StreamPurge => Job::Purge(Box::new(new_purge_job(&mut self.core, request)?)),
+            Kind::MessageGet => Job::Get(Box::new(MessageGet::new(request, &self.core.server)?)),
+            Kind::MessageDelete => Job::Delete(Box::new(DeleteJob::new(&self.core, request)?)),
             // Only consumer requests remain, because the catalog handles all other kinds before
             // they reach the stream.
-            _ => {
-                let mut requests =
-                    ConsumerRequests::new(&mut self.core, &mut self.definition_watch);
-                requests.handle(request, interest).map(|job| {
-                    if let Some(job) = job {
-                        self.start_job(Job::Consumer(job));
-                    }
-                })
-            }
+            _ => match self.consumer_requests().handle(request, interest)? {
+                Some(job) => Job::Consumer(job),
+                None => return Ok(()),
+            },
         };
-        if let Err(error) = result {
-            self.core.reject(request.reply, error, |error| {
-                error_response(&request.call, error)
-            });
-        }
+        self.start_job(job);
+        Ok(())
+    }
+
+    fn consumer_requests(&mut self) -> ConsumerRequests<'_> {
+        ConsumerRequests::new(&mut self.core, &mut self.definition_watch)
     }
 
     /// Responds to the request that created or updated the stream. `is_change` says whether the
@@ -120,12 +124,8 @@ impl Stream {
         time: Moment,
     ) {
         self.core.time = time;
-        let mut job = StreamInfoJob::new(
-            reply,
-            call.kind,
-            call.response_type,
-            &InfoRequest::default(),
-        );
+        let options = InfoRequest::default();
+        let mut job = StreamInfoJob::new(reply, call.kind, call.response_type, &options);
         job.did_create = is_change && call.kind == Kind::StreamCreate;
         self.start_info_response(job);
     }
@@ -137,8 +137,7 @@ impl Stream {
         }
 
         let call = &request.call;
-        let reply = request.reply;
-        let job = StreamInfoJob::new(reply, call.kind, call.response_type, &options);
+        let job = StreamInfoJob::new(request.reply, call.kind, call.response_type, &options);
         // With `durability: written`, this lets a client wait until its messages are fsynced.
         self.core.log.require_sync();
         self.start_info_response(job);
@@ -150,13 +149,18 @@ impl Stream {
             return Err(errors::STREAM_TOO_MANY_REQUESTS);
         }
 
-        let requests = &mut ConsumerRequests::new(&mut self.core, &mut self.definition_watch);
-        let job = DryRun::new(requests, change, reply)?;
+        let job = DryRun::new(&mut self.consumer_requests(), change, reply)?;
         self.start_job(Job::DryRun(Box::new(job)));
         Ok(())
     }
 
-    fn handle_direct_get(&mut self, request: &Request<'_>) {
+    fn handle_direct_get(&mut self, request: &Request<'_>, is_too_busy: bool) {
+        if is_too_busy {
+            return self
+                .core
+                .respond_informational(request.reply, TOO_MANY_REQUESTS, b"");
+        }
+
         match parse_direct_get(request) {
             Ok(get_request) => {
                 let get = DirectGet::new(request.reply, &get_request, &self.core.log);
@@ -221,36 +225,34 @@ impl Stream {
         max: usize,
         time: Moment,
     ) -> Vec<ConsumerInfo> {
-        let states = self.core.log.states();
+        self.saved_consumers(after, max)
+            .into_iter()
+            .filter_map(|name| self.saved_consumer_info(name, time))
+            .collect()
+    }
+
+    /// Returns `None` if one of the consumer's states is unreadable.
+    fn saved_consumer_info(&self, name: &str, time: Moment) -> Option<ConsumerInfo> {
+        let log = &self.core.log;
         let parent = self.core.parent();
-        let names = self.saved_consumers(after, max);
-        let infos = names.into_iter().filter_map(|name| {
-            let created: Created<ConsumerConfig> =
-                parse_state(states.get(&config_state_name(name)[..])?)?;
-            let mut consumer = match states.get(name.as_bytes()) {
-                Some(saved) => Consumer::from_saved(
-                    name,
-                    created.config,
-                    &parent,
-                    &parse_progress(saved)?,
-                    &self.core.log,
-                    time,
-                ),
-                None => Consumer::new(name, created.config, &parent, &self.core.log, time),
-            };
-            // Count the consumer's remaining messages for a single slice (a bounded amount of
-            // work), which is enough for most consumers.
-            consumer.prepare(&self.core.log);
-            let mut info = consumer.info(created.created, time);
-            info.cluster = self
-                .core
-                .cluster
-                .as_ref()
-                .map(|cluster| cluster.for_consumer(name));
-            info.ledger = None;
-            Some(info)
-        });
-        infos.collect()
+        let definition = consumer_definition(log.states(), name)?;
+        let mut consumer = match log.states().get(name.as_bytes()) {
+            Some(saved) => {
+                let progress = parse_progress(saved)?;
+                Consumer::from_saved(name, definition.config, &parent, &progress, log, time)
+            }
+            None => Consumer::new(name, definition.config, &parent, log, time),
+        };
+
+        // Count the consumer's remaining messages for a single slice (a bounded amount of work),
+        // which is enough for most consumers.
+        consumer.prepare(log);
+
+        let mut info = consumer.info(definition.created, time);
+        let cluster = self.core.cluster.as_ref();
+        info.cluster = cluster.map(|cluster| cluster.for_consumer(name));
+        info.ledger = None;
+        Some(info)
     }
 }
 

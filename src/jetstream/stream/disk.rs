@@ -17,6 +17,7 @@
 //! - **The disk stalls.** Requests wait, and the count of `trunkline_store_write_seconds` stops
 //!   rising. `coordinator/disk_watch.rs` says how a cluster reacts.
 
+use super::sourcing::Sourcing;
 use super::{Quota, Stream};
 use crate::config::{Compression, StreamConfig};
 use crate::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_STORE_FAILED};
@@ -64,8 +65,8 @@ impl Stream {
             || self.core.consumers.awaits_log(&self.core.log)
             || self.has_full_commit_batch()
             || self.core.log.has_pending_cut()
-            || self.sourcing.as_ref().is_some_and(|part| part.awaits_log())
-            || self.service().is_some_and(|part| part.awaits_log())
+            || self.sourcing.as_deref().is_some_and(Sourcing::awaits_log)
+            || self.service().is_some_and(|service| service.awaits_log())
     }
 
     /// Whether any subscriber gets the uncommitted messages as soon as they are durable.
@@ -84,13 +85,13 @@ impl Stream {
         if self.core.replies.bytes() == 0 {
             return None;
         }
+
         // A replica's replies wait for Raft logs, whose write errors the stream cannot see. A full
         // disk is taken as the error instead.
-        let is_full = || self.core.log.is_replicated() && self.core.is_disk_full();
-        self.core
-            .log
-            .write_error()
-            .or_else(|| is_full().then_some(FileError::Full))
+        match self.core.log.write_error() {
+            None if self.core.log.is_replicated() && self.is_disk_full() => Some(FileError::Full),
+            write_error => write_error,
+        }
     }
 
     /// Fails the requests that have waited too long because of `file_error`. Their changes are
@@ -98,9 +99,8 @@ impl Stream {
     #[cold]
     pub fn fail_stalled_replies(&mut self, file_error: FileError) {
         let error = write_failure_error(file_error);
-        self.core
-            .replies
-            .fail_stalled(self.core.log.durable(), &error);
+        let durable = self.core.log.durable();
+        self.core.replies.fail_stalled(durable, &error);
     }
 
     /// Whether so much data is waiting that it should be written even if no client waits for it.
@@ -122,15 +122,16 @@ impl Stream {
         if self.core.log.storage() == Storage::Memory {
             return;
         }
+
         let disk = &self.core.server.capacity.disk;
         let available = quota.account.min(quota.server).min(disk.available());
         let stream_max = StreamConfig::limit(self.core.config.max_bytes).unwrap_or(u64::MAX);
         let max_bytes = stream_max.min(self.core.log.bytes().saturating_add(available));
-        self.core.log.maintenance().set_free_space(disk.available());
-        self.core
-            .log
-            .maintenance()
-            .set_compression(self.core.config.compression == Compression::S2);
-        self.core.log.choose_segment_size(max_bytes, disk.is_full());
+
+        let log = &mut self.core.log;
+        let is_compressed = self.core.config.compression == Compression::S2;
+        log.maintenance().set_free_space(disk.available());
+        log.maintenance().set_compression(is_compressed);
+        log.choose_segment_size(max_bytes, disk.is_full());
     }
 }

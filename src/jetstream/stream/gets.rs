@@ -5,7 +5,7 @@
 //! Such a get is *plain*. It needs neither a parsed request nor a filter, and only becomes a queued
 //! job if it must wait.
 //!
-//! Without this, `kv-get --window 64` uses 2.5 times the CPU time.
+//! Gain: without this, `kv-get --window 64` uses 2.5 times the CPU time.
 //!
 //! Invariant: clients cannot distinguish a batch from the same gets going through
 //! [`Stream::handle_request`] one by one.
@@ -39,6 +39,7 @@ impl Stream {
         let prefix = self.key_prefix(first.subject.as_bytes())?;
         let mut key = plain_get_key(first, prefix)?;
         let mut reply = first.reply;
+
         self.core.time = time;
         let slice_end = self.core.log.slice_end();
         let mut extra_count = 0;
@@ -47,12 +48,15 @@ impl Stream {
                 let upcoming = rest
                     .peek_ahead()
                     .map_while(|get| plain_get_key(&get, prefix));
-                (self.core.log).prefetch_last_messages(std::iter::once(key).chain(upcoming));
+                let keys = std::iter::once(key).chain(upcoming);
+                self.core.log.prefetch_last_messages(keys);
             }
+
             self.get_last(key, reply);
             if self.core.log.meter.has_reached(slice_end) {
                 return Some(extra_count);
             }
+
             let Some(next) = rest.next() else {
                 return Some(extra_count);
             };
@@ -85,11 +89,10 @@ impl Stream {
     fn key_prefix<'m>(&self, subject: &'m [u8]) -> Option<&'m [u8]> {
         const API_PREFIX: &[u8] = b"API.DIRECT.GET.";
         let rest = subject.strip_prefix(b"$JS.")?;
-        let in_domain = || {
+        let after_api = rest.strip_prefix(API_PREFIX).or_else(|| {
             let rest = rest.strip_prefix(self.core.server.domain.as_bytes())?;
             rest.strip_prefix(b".")?.strip_prefix(API_PREFIX)
-        };
-        let after_api = rest.strip_prefix(API_PREFIX).or_else(in_domain)?;
+        })?;
         let rest = after_api.strip_prefix(self.core.config.name.as_bytes())?;
         let key = rest.strip_prefix(b".")?;
         Some(&subject[..subject.len() - key.len()])
@@ -101,9 +104,10 @@ impl Stream {
                 .core
                 .respond_informational(reply, TOO_MANY_REQUESTS, b"");
         }
+
         if Reader::new(&mut self.core).send_last(reply, key) != SliceStatus::Idle {
             let job = Job::DirectGet(Box::new(DirectGet::last_for_subject(reply, key)));
-            self.jobs.push(&mut self.core, job);
+            self.queue_job(job);
         }
     }
 }

@@ -4,6 +4,7 @@
 //! value counts as absent.
 
 use std::borrow::Cow;
+use trunkline_protocols::protocol::headers;
 
 /// A header that a stream interprets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +73,7 @@ impl<'a> PublishHeaders<'a> {
             let Some(colon) = memchr::memchr(b':', line) else {
                 continue;
             };
+
             let name = &line[..colon];
             let value = trim_leading_spaces(&line[colon + 1..]);
             match NAMES.iter().position(|known_name| *known_name == name) {
@@ -95,22 +97,30 @@ impl<'a> PublishHeaders<'a> {
     /// Returns the subject of the schedule that the message cancels.
     #[inline]
     pub(super) fn cancelled_schedule(&self) -> Option<&'a [u8]> {
-        let is_cancellation = self.get(HeaderName::ScheduleNext) == Some(b"purge");
-        self.get(HeaderName::Scheduler).filter(|_| is_cancellation)
+        match self.get(HeaderName::ScheduleNext) {
+            Some(b"purge") => self.get(HeaderName::Scheduler),
+            _ => None,
+        }
     }
 
     /// Parses a numeric header. An invalid value becomes `u64::MAX`, which matches no sequence.
     pub(super) fn number(&self, name: HeaderName) -> Option<u64> {
-        let parse_number = |value: &[u8]| std::str::from_utf8(value).ok()?.parse().ok();
+        let value = self.get(name)?;
         // `parse` accepts a sign, which nats-server does not.
-        let is_all_digits = |value: &&[u8]| value.iter().all(u8::is_ascii_digit);
-        self.get(name).map(|value| {
-            Some(value)
-                .filter(is_all_digits)
-                .and_then(parse_number)
-                .unwrap_or(u64::MAX)
-        })
+        if !value.iter().all(u8::is_ascii_digit) {
+            return Some(u64::MAX);
+        }
+        let digits = str::from_utf8(value).unwrap_or_default();
+        Some(digits.parse().unwrap_or(u64::MAX))
     }
+}
+
+/// Returns the value of the first header with this name, which need not be a [`HeaderName`]. An
+/// empty value counts as present.
+#[inline]
+pub(super) fn header_value<'a>(block: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    let (_, value) = headers::iter(block).find(|(key, _)| *key == name.as_bytes())?;
+    Some(value)
 }
 
 /// Returns the message ID of a publish that can safely be sent again by itself. A message of a
@@ -139,7 +149,9 @@ pub(super) fn id_if_plain<'a>(block: &'a [u8], stream: &str) -> Option<&'a [u8]>
         if let Some(value) = value_of(line, NAMES[HeaderName::Id as usize]) {
             id.get_or_insert(value);
         } else if let Some(value) = value_of(line, NAMES[HeaderName::ExpectedStream as usize]) {
-            (value == stream.as_bytes()).then_some(())?;
+            if value != stream.as_bytes() {
+                return None;
+            }
         } else if is_named(line, REQUEST_INFO) || NAMES.iter().any(|name| is_named(line, name)) {
             return None;
         }
@@ -150,9 +162,8 @@ pub(super) fn id_if_plain<'a>(block: &'a [u8], stream: &str) -> Option<&'a [u8]>
 /// Returns the value of a header line, if it has this name.
 #[inline(always)]
 fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
-    Some(trim_leading_spaces(
-        line.strip_prefix(name)?.strip_prefix(b":")?,
-    ))
+    let value = line.strip_prefix(name)?.strip_prefix(b":")?;
+    Some(trim_leading_spaces(value))
 }
 
 /// Returns the headers as they are stored: without a status, and without `Nats-Request-Info`.
@@ -191,31 +202,34 @@ pub(super) fn copy_from_origin(
     if block.is_empty() && write_source.is_none() {
         return;
     }
+
     let name = NAMES[HeaderName::Source as usize];
-    let is_dropped = |line: &&[u8]| {
+    let is_dropped = |line: &[u8]| {
         line.starts_with(b"Nats-Expected-")
             || line.starts_with(b"Nats-Batch-")
             || write_source.is_some() && is_named(line, name)
     };
-    if write_source.is_none() && !lines(block).any(|line| is_dropped(&line)) {
+    if write_source.is_none() && !lines(block).any(is_dropped) {
         return out.extend_from_slice(block);
     }
+
     out.extend_from_slice(VERSION);
     out.extend_from_slice(b"\r\n");
     let empty_len = out.len();
-    for line in lines(block)
-        .skip(1)
-        .filter(|line| !line.is_empty() && !is_dropped(line))
-    {
-        out.extend_from_slice(line);
-        out.extend_from_slice(b"\r\n");
+    for line in lines(block).skip(1) {
+        if !line.is_empty() && !is_dropped(line) {
+            out.extend_from_slice(line);
+            out.extend_from_slice(b"\r\n");
+        }
     }
+
     if let Some(write) = write_source {
         out.extend_from_slice(name);
         out.extend_from_slice(b": ");
         write(out);
         out.extend_from_slice(b"\r\n");
     }
+
     if out.len() == empty_len {
         out.clear()
     } else {
@@ -232,6 +246,7 @@ pub(super) fn extended(block: &[u8], headers: &[(&str, &[u8])]) -> Vec<u8> {
     if !out.ends_with(b"\n") {
         out.extend_from_slice(b"\r\n");
     }
+
     for (name, value) in headers {
         for part in [name.as_bytes(), b": ", value, b"\r\n"] {
             out.extend_from_slice(part);
@@ -254,10 +269,12 @@ fn without_header(block: &[u8], name: &[u8]) -> Vec<u8> {
     out.extend_from_slice(b"\r\n");
     // An empty block is the version line plus the blank line that ends it.
     let empty_len = out.len() + 2;
+
     for line in lines(block).skip(1).filter(|line| !is_named(line, name)) {
         out.extend_from_slice(line);
         out.extend_from_slice(b"\r\n");
     }
+
     if out.len() <= empty_len {
         out.clear();
     }

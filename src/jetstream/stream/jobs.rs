@@ -54,12 +54,6 @@ const JOBS_PER_SLICE: usize = 2;
 const SHORT_JOBS_PER_SLICE: usize = 64;
 
 impl Jobs {
-    /// Queues a job for later slices.
-    pub(super) fn push(&mut self, core: &mut Core, job: Job) {
-        self.adopt_dropped(core);
-        self.round_robin.push_back(job);
-    }
-
     /// Queues jobs to free the messages that the core has dropped, ahead of any later job.
     #[inline]
     fn adopt_dropped(&mut self, core: &mut Core) {
@@ -80,9 +74,6 @@ impl Jobs {
 
     #[inline]
     pub(super) fn dry_run_bytes(&self) -> usize {
-        if self.round_robin.is_empty() {
-            return 0;
-        }
         let sizes = self.round_robin.iter().map(|job| match job {
             Job::DryRun(job) => job.bytes(),
             _ => 0,
@@ -100,12 +91,10 @@ impl Jobs {
     /// Aborts all jobs and notifies their clients, because the stream has lost leadership or is
     /// deleted.
     pub(super) fn abort_all(&mut self, core: &mut Core) {
-        let Jobs {
-            listings,
-            round_robin,
-        } = std::mem::take(self);
-        listings.iter().for_each(|info_job| info_job.abort(core));
-        for job in &round_robin {
+        for info_job in std::mem::take(&mut self.listings) {
+            info_job.abort(core);
+        }
+        for job in &std::mem::take(&mut self.round_robin) {
             match job {
                 Job::Purge(job) => job.abort(core),
                 Job::Delete(job) => job.abort(core),
@@ -128,10 +117,16 @@ impl Jobs {
 }
 
 impl Stream {
+    /// Queues a job for later slices.
+    pub(super) fn queue_job(&mut self, job: Job) {
+        self.jobs.adopt_dropped(&mut self.core);
+        self.jobs.round_robin.push_back(job);
+    }
+
     /// Runs the first slice of a job immediately. Most jobs need no more.
     pub(super) fn start_job(&mut self, mut job: Job) {
         if self.run_job(&mut job) != SliceStatus::Idle {
-            self.jobs.push(&mut self.core, job);
+            self.queue_job(job);
         }
     }
 
@@ -179,6 +174,7 @@ impl Stream {
     /// Runs one slice of some of the jobs.
     pub(super) fn run_jobs(&mut self) -> SliceStatus {
         self.jobs.adopt_dropped(&mut self.core);
+
         if let Some(mut info_job) = self.jobs.listings.pop_front()
             && self.run_info_job(&mut info_job) != SliceStatus::Idle
         {
@@ -189,6 +185,7 @@ impl Stream {
         } else {
             SliceStatus::More
         };
+
         let mut unvisited = self.jobs.round_robin.len();
         let mut budget = LoopBudget::new(&self.core.log, unvisited.min(SHORT_JOBS_PER_SLICE));
         let mut long_jobs = 0;
@@ -205,11 +202,13 @@ impl Stream {
             if job_status != SliceStatus::Idle {
                 self.jobs.round_robin.push_back(job);
             }
+
             unvisited -= 1;
             long_jobs += usize::from(job_status == SliceStatus::More);
             any_finished |= job_status == SliceStatus::Idle;
             status = status.or(job_status);
         }
+
         // After a job has finished, ask for another slice if other jobs have not run yet. If all
         // the jobs that ran are waiting for reads, the others run when one of those reads
         // completes.
@@ -231,11 +230,12 @@ impl Stream {
             Job::Trim => Ok(self.trim()),
             Job::TrimSubjects(job) => job.run(core),
             Job::DryRun(job) => job.run(core),
-            Job::Free(dropped) => Ok(if dropped.free_some() {
-                SliceStatus::Idle
-            } else {
-                SliceStatus::More
-            }),
+            Job::Free(dropped) => {
+                if dropped.free_some() {
+                    return SliceStatus::Idle;
+                }
+                Ok(SliceStatus::More)
+            }
             Job::Get(job) => Ok(job.run(&mut Reader::new(core))),
             Job::DirectGet(job) => Ok(job.run(&mut Reader::new(core))),
             Job::Digest(job) => Ok(job.run(&mut Reader::new(core))),

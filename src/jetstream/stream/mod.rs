@@ -165,6 +165,7 @@ impl Stream {
         let mut stream = Stream::with_log(server, config, created, log, seed);
         let warning = STREAM_EXTENSIONS.warning(&stream.core.config.metadata);
         stream.core.warnings.extend(warning);
+
         stream.core.is_async = stream.core.config.persist_mode == PersistMode::Async;
         stream.core.update_settings();
         stream.save(saved::STREAM);
@@ -263,6 +264,7 @@ impl Stream {
         self.core.account = limits;
         self.core.server = server;
         self.core.update_settings();
+
         self.core.consumers.invalidate_owner_checks()
             || self.service().is_some()
             || self.core.has_consistent_reads != was_consistent
@@ -278,7 +280,8 @@ impl Stream {
     pub fn consumer_cluster_info(&self, name: &str) -> Option<Cluster> {
         let info = self.core.consumer_info(name)?;
         let is_replicated = info.config.is_durable() || info.config.num_replicas > 1;
-        (info.cluster).filter(|it| is_replicated && !it.replicas.is_empty())
+        info.cluster
+            .filter(|cluster| is_replicated && !cluster.replicas.is_empty())
     }
 
     /// Whether the stream enforces its limits, and runs its timers and consumers.
@@ -347,12 +350,10 @@ impl Stream {
     /// Returns the approximate memory used for metadata about messages. The stream's limits do not
     /// bound this: it may be many times the messages' size, and IDs outlive their messages.
     pub fn index_bytes(&self) -> u64 {
-        let sourcing_bytes = self
-            .sourcing
-            .as_ref()
-            .map_or(0, |sourcing| sourcing.bytes());
+        let sourcing_bytes = self.sourcing.as_deref().map_or(0, Sourcing::bytes);
         let service_bytes = self.service().map_or(0, Service::index_bytes);
         let (_, removed_ids_bytes) = self.core.log.files().removed_ids();
+
         service_bytes
             + removed_ids_bytes
             + self.core.log.memory().index
@@ -364,25 +365,25 @@ impl Stream {
     pub fn asset_bytes(&self) -> u64 {
         /// Maximum number of states that belong to the stream itself. Each consumer has two.
         const OWN_STATES: usize = 6;
-        let (id_states, id_states_bytes) = self.core.log.files().removed_ids();
-        let standby_consumers = if self.core.role == Role::Following && !self.core.has_service {
-            self.core
-                .log
-                .states()
-                .len()
-                .saturating_sub(OWN_STATES + id_states)
-                / 2
-        } else {
-            0
-        };
-        let consumers =
-            self.core.consumers.bytes() + standby_consumers * crate::consumer::TYPICAL_BYTES;
-        (self.core.config_bytes + consumers) as u64
-            + self.core.log.memory().removed_states
-            + (self.core.log.files().states_bytes() - id_states_bytes)
+        let core = &self.core;
+        let (id_states, id_states_bytes) = core.log.files().removed_ids();
+
+        let mut consumer_bytes = core.consumers.bytes();
+        if core.role == Role::Following && !core.has_service {
+            let states = core.log.states().len();
+            let standby_consumers = states.saturating_sub(OWN_STATES + id_states) / 2;
+            consumer_bytes += standby_consumers * crate::consumer::TYPICAL_BYTES;
+        }
+
+        (core.config_bytes + consumer_bytes) as u64
+            + core.log.memory().removed_states
+            + (core.log.files().states_bytes() - id_states_bytes)
             + self.service().map_or(0, Service::asset_bytes)
-            + self.backups.as_ref().map_or(0, |it| it.asset_bytes())
-            + self.republishing.as_ref().map_or(0, |moves| moves.bytes()) as u64
+            + self
+                .backups
+                .as_deref()
+                .map_or(0, TransferState::asset_bytes)
+            + self.republishing.as_deref().map_or(0, Republishing::bytes) as u64
             + self.jobs.dry_run_bytes() as u64
     }
 
@@ -405,16 +406,16 @@ impl Stream {
             // Deliveries must be sent first, because this work may remove their messages.
             return SliceStatus::More;
         }
+
         let mut status = self.run_slice(quota).or(self.core.count_removals());
         if self.core.is_ready() {
-            let Admission {
-                ids, removed_ids, ..
-            } = &mut self.admission;
+            let removed_ids = &mut self.admission.removed_ids;
             if removed_ids.is_behind() {
-                status = status.or(removed_ids.save(ids, &mut self.core));
+                status = status.or(removed_ids.save(&self.admission.ids, &mut self.core));
             }
             status = status.or(removed_ids.expire(&mut self.core));
         }
+
         if status == SliceStatus::More {
             self.core.log.meter.count(cost::SLICE);
         } else if status == SliceStatus::Idle {
@@ -442,16 +443,15 @@ impl Stream {
             self.core.timers.schedules = Schedules::default();
             return atomic_status.or(self.run_jobs());
         }
-        let scan_status = self
-            .core
-            .timers
-            .scan_slice(&mut self.core.log, self.core.time.wall);
+
+        let core = &mut self.core;
+        let scan_status = core.timers.scan_slice(&mut core.log, core.time.wall);
         let trim_status = self.trim();
+
         // Schedules may keep firing indefinitely, and each of their messages may add a job.
         let mut status = atomic_status
             .or(trim_status)
-            .or(self.intake().publish_scheduled(quota));
-        status = status
+            .or(self.intake().publish_scheduled(quota))
             .or(scan_status)
             .or(self.intake().publish_backlog(quota));
         if self.core.has_consistent_reads || self.mirror_notices.is_some() {
@@ -460,9 +460,11 @@ impl Stream {
         if self.republishing.is_some() {
             self.run_republishing(quota);
         }
+
         if trim_status != SliceStatus::More {
             status = status.or(self.run_jobs());
         }
+
         // The work above may have queued new atomic jobs.
         if atomic_status == SliceStatus::Idle && !self.core.atomic.is_empty() {
             SliceStatus::More
@@ -476,19 +478,20 @@ impl Stream {
         if !self.core.is_ready() {
             return None;
         }
-        if !self.core.is_active() {
-            return self
-                .admission
-                .next_deadline(&self.core.config, self.core.time);
+
+        let core = &self.core;
+        let admission_deadline = self.admission.next_deadline(&core.config, core.time);
+        if !core.is_active() {
+            return admission_deadline;
         }
+
         let times = [
-            self.age_expiry.next_expiry(&self.core),
-            self.core.timers.schedules.next_time(),
+            self.age_expiry.next_expiry(core),
+            core.timers.schedules.next_time(),
             self.republishing
                 .as_deref()
                 .and_then(Republishing::next_deadline),
-            self.admission
-                .next_deadline(&self.core.config, self.core.time),
+            admission_deadline,
         ];
         times.into_iter().flatten().min()
     }
@@ -496,11 +499,10 @@ impl Stream {
     /// Returns when [`Feeds::run_feeds`] next has work to do, unless an event arrives first.
     #[inline]
     pub fn feeds_deadline(&self) -> MonoTime {
-        let sourcing = self
-            .sourcing
-            .as_ref()
-            .filter(|_| self.core.role == Role::Leading);
-        sourcing.map_or(MonoTime::NEVER, |sourcing| sourcing.next_deadline())
+        match &self.sourcing {
+            Some(sourcing) if self.core.role == Role::Leading => sourcing.next_deadline(),
+            _ => MonoTime::NEVER,
+        }
     }
 
     /// Panics if the stream's state is inconsistent. The simulators call this after each step.
@@ -520,13 +522,13 @@ impl Stream {
             dead_letter_inbox: _,
             republishing: _,
         } = self;
-        if let Some(count) = core
-            .follower_consumer_count
-            .get()
-            .filter(|_| core.role == Role::Following)
+
+        if core.role == Role::Following
+            && let Some(count) = core.follower_consumer_count.get()
         {
             assert_eq!(*count, saved::listed_consumers(core.log.states()));
         }
+
         core.log.check_invariants();
         if core.keeps_ledger() {
             core.ledger.check_invariants(&core.log);
@@ -534,8 +536,12 @@ impl Stream {
         core.consumers.check_invariants();
         core.timers.check_invariants();
         admission.check_invariants(&core.config);
-        sourcing.iter().for_each(|it| it.check_invariants());
-        service.iter().for_each(|it| it.check_invariants());
+        if let Some(sourcing) = sourcing {
+            sourcing.check_invariants();
+        }
+        if let Some(service) = service {
+            service.check_invariants();
+        }
     }
 }
 

@@ -6,11 +6,10 @@
 
 use super::messages::Outgoing;
 use super::{Outlet, Stream, StreamEffect};
-use crate::consumer::Event;
+use crate::consumer::{Consumer, Event};
 use crate::responses::ResponseKind;
 use std::sync::Arc;
-use trunkline_log::Filter;
-use trunkline_log::Losses;
+use trunkline_log::{Filter, Losses};
 
 impl Stream {
     /// Sends all messages that are ready: first the responses, then the consumers' outputs. Call
@@ -30,14 +29,13 @@ impl Stream {
         if !replies.failures.is_empty() {
             for failure in replies.failures.take() {
                 if let Some(attempt) = crate::failures::attempt_of(failure.reason) {
-                    self.core
-                        .ledger
-                        .attempts
-                        .record_failure(attempt, failure.count);
+                    let attempts = &mut self.core.ledger.attempts;
+                    attempts.record_failure(attempt, failure.count);
                 }
                 outlet.count_failure(failure);
             }
         }
+
         while let Some(held) = replies.next_queue(durable).pop_ready(durable) {
             outlet.send(&Outgoing {
                 reply: held.reply,
@@ -53,14 +51,15 @@ impl Stream {
     #[inline]
     fn drain_consumers(&mut self, outlet: &mut impl Outlet) -> bool {
         let mut must_run = false;
+        let core = &mut self.core;
         loop {
-            let outputs = &mut self.core.consumers.outputs;
-            let log = &mut self.core.log;
-            let Some(undelivered) = outputs.drain(&self.core.ack_tokens, log, outlet) else {
+            let outputs = &mut core.consumers.outputs;
+            let Some(undelivered) = outputs.drain(&core.ack_tokens, &mut core.log, outlet) else {
                 return must_run;
             };
-            let time = self.core.time;
-            must_run |= (self.core).with_consumer(&undelivered.consumer, time, |consumer, _, _| {
+
+            let time = core.time;
+            must_run |= core.with_consumer(&undelivered.consumer, time, |consumer, _, _| {
                 consumer.handle_undelivered(&undelivered.subject, undelivered.sequence, time.now);
             });
         }
@@ -110,11 +109,9 @@ impl Stream {
     }
 
     pub fn poll_effect(&mut self) -> Option<StreamEffect> {
-        let sourcing_effect = self
-            .sourcing
+        self.sourcing
             .as_mut()
-            .and_then(|sourcing| sourcing.poll_effect(&self.core.log));
-        sourcing_effect
+            .and_then(|sourcing| sourcing.poll_effect(&self.core.log))
             .or_else(|| self.backups.as_mut()?.effects.pop_front())
             .or_else(|| self.service.as_mut()?.poll_effect())
             .or_else(|| self.dispatcher().poll_effect())
@@ -129,6 +126,6 @@ impl Stream {
 
     /// Whether any consumer has a dead letter that awaits its ack.
     pub fn has_dead_letters(&self) -> bool {
-        self.has_dead_letter_inbox() && self.consumers().iter().any(|it| it.has_dead_letters())
+        self.has_dead_letter_inbox() && self.consumers().iter().any(Consumer::has_dead_letters)
     }
 }

@@ -54,9 +54,8 @@ impl ErrorResponses {
     }
 
     fn send_error(&mut self, queued: &HeldResponse<'_>, send: &mut impl FnMut(Response<'_>)) {
-        let Response {
-            subject, payload, ..
-        } = queued.response;
+        let subject = queued.response.subject;
+        let payload = queued.response.payload;
         let mut send = |headers: &[u8], payload: &[u8]| {
             send(Response {
                 subject,
@@ -64,6 +63,7 @@ impl ErrorResponses {
                 payload,
             });
         };
+
         match queued.kind() {
             ResponseKind::Service | ResponseKind::Republished => {}
             ResponseKind::Reply if payload.starts_with(API_RESPONSE_PREFIX) => {
@@ -129,11 +129,13 @@ impl PendingResponses {
                 let Some(queued) = queue.pop_held() else {
                     break;
                 };
+
                 remaining -= 1;
-                match queued.kind() {
-                    ResponseKind::Service | ResponseKind::Republished => {}
-                    _ if is_committed => send(queued.response),
-                    _ => self.errors.send_error(&queued, &mut send),
+                let kind = queued.kind();
+                if !is_committed {
+                    self.errors.send_error(&queued, &mut send);
+                } else if !matches!(kind, ResponseKind::Service | ResponseKind::Republished) {
+                    send(queued.response);
                 }
             }
         }
@@ -147,6 +149,7 @@ impl Stream {
     pub fn take_pending_responses(&mut self) -> (PendingResponses, Vec<ReplySubject>) {
         let core = &mut self.core;
         let errors = ErrorResponses::new(&core.config.name);
+
         // This moves the end of the log to a position that no entry will reach, so every response
         // queued below gets an error.
         core.log.confirm_leadership();
@@ -156,6 +159,7 @@ impl Stream {
                 core.respond(queued.publication().reply, b"", &errors.publish_error);
             }
         }
+
         let (confirmations, pulls) = core.consumers.take_unsent(&core.log);
         let [unordered, ordered] = std::mem::take(&mut core.replies).into_queues();
         let entries = core
@@ -200,25 +204,23 @@ impl Stream {
         let durable = self.core.log.durable();
         let mut errors = ErrorResponses::new(&self.core.config.name);
         let is_consistent = self.core.has_consistent_reads;
+
         self.core.replies.remove_if(durable, |queued| {
             let is_status = queued.response.headers.starts_with(b"NATS/1.0 ");
+            let is_api_response = queued.response.payload.starts_with(API_RESPONSE_PREFIX);
             let should_fail = match queued.kind() {
                 ResponseKind::Service | ResponseKind::Republished => false,
-                ResponseKind::Reply if queued.response.payload.starts_with(API_RESPONSE_PREFIX) => {
-                    true
-                }
-                ResponseKind::Reply if is_consistent && is_status => true,
-                ResponseKind::Copy if is_consistent => true,
-                ResponseKind::Reply
-                | ResponseKind::Copy
-                | ResponseKind::Confirmation
-                | ResponseKind::NotStored => fail_all,
+                ResponseKind::Reply => fail_all || is_api_response || is_consistent && is_status,
+                ResponseKind::Copy => fail_all || is_consistent,
+                ResponseKind::Confirmation | ResponseKind::NotStored => fail_all,
             };
+
             if should_fail {
                 errors.send_error(queued, &mut send);
             }
             should_fail
         });
+
         if fail_all {
             let outputs = &mut self.core.consumers.outputs;
             outputs.remove_confirmations(durable, |subject| {

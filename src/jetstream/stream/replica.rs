@@ -20,8 +20,7 @@ use super::sourcing::POSITIONS;
 use super::{Consumers, Role, Stream};
 use crate::api::Cluster;
 use crate::config::StreamConfig;
-use crate::consumer::lost_work_state_name;
-use crate::consumer::{Moment, ReplySubject, Status};
+use crate::consumer::{Moment, ReplySubject, Status, lost_work_state_name};
 use crate::stream::core::LOST_WORK_STATE;
 use std::fmt::Debug;
 use trunkline_consensus::replica::StateMachine;
@@ -99,6 +98,7 @@ impl Stream {
             self.update(config.clone())
                 .inspect_err(|_| self.core.revision = old_revision)?;
         }
+
         self.definitions().adjust_consumer_replicas();
         self.core.log.require_sync();
         Ok(())
@@ -106,13 +106,11 @@ impl Stream {
 
     /// Turns a new stream into a follower that waits for its first Raft snapshot.
     pub fn start_following(&mut self, group: u64) {
-        self.core.log.start_replication(
-            Applied {
-                group,
-                ..Applied::default()
-            },
-            None,
-        );
+        let applied = Applied {
+            group,
+            ..Applied::default()
+        };
+        self.core.log.start_replication(applied, None);
         self.save(STREAM);
         self.core.role = Role::Following;
     }
@@ -127,14 +125,14 @@ impl Stream {
         {
             return false;
         }
-        self.core.log.start_replication(
-            Applied {
-                group,
-                index: 1,
-                erased_at: 0,
-            },
-            None,
-        );
+
+        let applied = Applied {
+            group,
+            index: 1,
+            erased_at: 0,
+        };
+        self.core.log.start_replication(applied, None);
+
         // A memory log has stored no states so far, and no log has the states of in-memory
         // consumers.
         self.admission.fast.mark_unsaved();
@@ -142,13 +140,7 @@ impl Stream {
         self.save(STREAM);
         self.save(POSITIONS);
         self.save(LOST_WORK_STATE);
-        let names: Vec<String> = self
-            .core
-            .consumers
-            .names_after("")
-            .map(str::to_owned)
-            .collect();
-        for name in &names {
+        for name in &self.core.consumer_names() {
             self.save(&saved::config_state_name(name));
             self.save(&lost_work_state_name(name));
             self.core
@@ -156,6 +148,7 @@ impl Stream {
                     consumer.save_full_state(log, time.now, outputs);
                 });
         }
+
         self.core.log.lead_new_group();
         true
     }
@@ -167,11 +160,14 @@ impl Stream {
         self.core.role = Role::Leading;
         self.core.log.replicator().become_leader();
         self.admission.snapshot_ids = None;
+
         let states = self.core.log.states().clone();
         self.core
             .open_ledger(states.get(LOST_WORK_STATE), time.wall);
         self.restore_leader_state(&states);
-        (self.admission.fast).restore(&self.core.log, &self.core.server, time.now.nanos());
+        self.admission
+            .fast
+            .restore(&self.core.log, &self.core.server, time.now.nanos());
         self.resume_leading();
     }
 
@@ -180,12 +176,12 @@ impl Stream {
     pub(super) fn resume_leading(&mut self) {
         self.age_expiry.restart(&mut self.core);
         let recovery = Recovery::for_takeover(&mut self.core, &mut self.admission);
-        self.jobs.push(&mut self.core, Job::Recover(recovery));
+        self.queue_job(Job::Recover(recovery));
         self.core.is_recovering = true;
+
         // The previous leader may not have finished enforcing the per-subject limit.
         if self.core.config.max_msgs_per_subject > 0 {
-            self.jobs
-                .push(&mut self.core, Job::TrimSubjects(TrimSubjects::default()));
+            self.queue_job(Job::TrimSubjects(TrimSubjects::default()));
         }
     }
 
@@ -194,26 +190,20 @@ impl Stream {
     pub fn wind_down(&mut self, time: Moment) -> Vec<(String, ReplySubject, String)> {
         self.finish_changes();
         self.admission.removed_ids.stop_expiring();
+
         let mut pulls = Vec::new();
-        for name in self
-            .core
-            .consumers
-            .names_after("")
-            .map(str::to_owned)
-            .collect::<Vec<_>>()
-        {
+        for name in self.core.consumer_names() {
+            let Some(consumer) = self.core.consumers.get_mut(&name) else {
+                continue;
+            };
+            consumer.record_due_for_next_leader(self.core.config.retention, time.now);
+
             let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{name}", self.core.config.name);
-            let consumer_pulls = self.core.consumers.get_mut(&name).map(|it| {
-                it.record_due_for_next_leader(self.core.config.retention, time.now);
-                it.take_transferable_pulls(time.now)
-            });
-            pulls.extend(
-                consumer_pulls
-                    .into_iter()
-                    .flatten()
-                    .map(|(reply, body)| (subject.clone(), reply, body)),
-            );
+            for (reply, body) in consumer.take_transferable_pulls(time.now) {
+                pulls.push((subject.clone(), reply, body));
+            }
         }
+
         self.core.consumers.save_all_progress(&mut self.core.log);
         self.core
             .consumers
@@ -236,6 +226,7 @@ impl Stream {
         self.core.role = Role::Following;
         self.core.is_recovering = false;
         self.core.follower_consumer_count.take();
+
         self.core.abandon_work();
         self.core.log.detach_tap();
         self.jobs = Jobs::default();

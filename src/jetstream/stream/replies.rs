@@ -66,15 +66,12 @@ impl Replies {
     /// Queues a response that depends on all changes so far. This includes a request that changes
     /// nothing because an earlier request made the same change, which may not be durable yet.
     pub(super) fn respond(&mut self, log: &Log, subject: &[u8], headers: &[u8], payload: &[u8]) {
-        self.queue_ordered(
-            log,
-            Response {
-                subject,
-                headers,
-                payload,
-            },
-            false,
-        );
+        let response = Response {
+            subject,
+            headers,
+            payload,
+        };
+        self.queue_ordered(log, response, false);
     }
 
     fn queue_ordered(&mut self, log: &Log, response: Response<'_>, is_report: bool) {
@@ -97,6 +94,7 @@ impl Replies {
             if is_report {
                 return unordered.push(Position::default(), response);
             }
+
             let failure = failures::from_error(Outcome::RejectedRequest, error);
             failure_counts.add(failure.with_message(b"", response.subject));
             unordered.write(Position::default(), response.subject, b"", |bytes| {
@@ -122,9 +120,11 @@ impl Replies {
         if let Some(failure) = failures::from_response(subject, headers, payload) {
             self.failures.add(failure);
         }
+
         if log.write_error().is_none() || subject.is_empty() {
             return self.queue_ordered(log, response, true);
         }
+
         log.meter.count(response.cost());
         self.unordered.push(Position::default(), response);
     }
@@ -151,15 +151,14 @@ impl Replies {
         write: impl FnOnce(&mut Vec<u8>),
         payload: &[u8],
     ) {
-        let queue = match waits_for {
-            Some(_) => &mut self.ordered,
-            None => &mut self.unordered,
+        let Some(position) = waits_for else {
+            let position = Position::default();
+            return self.unordered.write_headers(position, to, write, payload);
         };
-        queue.write_headers(waits_for.unwrap_or_default(), to, write, payload);
-        if let Some(position) = waits_for {
-            queue.set_kind(ResponseKind::Copy);
-            self.requests_wait_for = position;
-        }
+
+        self.ordered.write_headers(position, to, write, payload);
+        self.ordered.set_kind(ResponseKind::Copy);
+        self.requests_wait_for = position;
     }
 
     /// Sets the payload of the copy that was just queued without `waits_for`.

@@ -4,7 +4,7 @@
 use crate::api::{
     self, Call, ConsumerRequest, DeletionRequest, InfoRequest, Kind, MessageRequest, NamesRequest,
     PauseRequest, PurgeRequest, PurgeResponse, Server, StatusRequest, Success, UnpinRequest,
-    requires_higher_level,
+    requires_higher_level, serialize_response,
 };
 use crate::errors::{self, ApiError};
 use crate::json::{self, UnknownFields};
@@ -39,6 +39,7 @@ impl Request<'_> {
             Kind::ConsumerDelete => self.check_empty_body(),
             Kind::ConsumerPause => self.optional_body::<PauseRequest>(server).map(drop),
             Kind::Backup if json::is_empty(self.body) => Err(errors::BAD_REQUEST),
+            // The remaining kinds are validated first only on a standalone server.
             _ if is_in_cluster => Ok(()),
             Kind::StreamInfo => self.optional_body::<InfoRequest>(server).map(drop),
             Kind::StreamPurge => self.parse_purge(server).map(drop),
@@ -68,12 +69,13 @@ impl Request<'_> {
     /// Whether a consumer info request asks for the Trunkline status, which is the only option of
     /// such a request.
     pub(super) fn wants_status(&self) -> Result<bool, ApiError> {
-        let mut parsed = StatusRequest::default();
-        if !json::is_empty(self.body) {
-            let read = json::read(self.body, UnknownFields::Reject);
-            parsed = read.map_err(|_| errors::NOT_EMPTY_REQUEST)?;
-        }
-        check_api_level(self).map(|()| parsed.trunkline)
+        let parsed = if json::is_empty(self.body) {
+            StatusRequest::default()
+        } else {
+            json::read(self.body, UnknownFields::Reject).map_err(|_| errors::NOT_EMPTY_REQUEST)?
+        };
+        check_api_level(self)?;
+        Ok(parsed.trunkline)
     }
 
     pub(super) fn parse_unpin(&self, server: &Server) -> Result<UnpinRequest, ApiError> {
@@ -153,6 +155,7 @@ fn set_consumer_name(request: &Request<'_>, parsed: &mut ConsumerRequest) -> Res
     let rest = std::str::from_utf8(call.rest).unwrap_or_default();
     // The rest of the subject is `NAME.FILTER`, `NAME` or empty.
     let (name, filter) = rest.split_once('.').unwrap_or((rest, ""));
+
     let config = &mut parsed.config;
     let is_durable = call.kind == Kind::DurableCreate;
     let name = match (is_durable, name) {
@@ -160,12 +163,14 @@ fn set_consumer_name(request: &Request<'_>, parsed: &mut ConsumerRequest) -> Res
         (false, "") => config.name.clone(),
         (false, name) => name.to_owned(),
     };
+
     if call.stream != parsed.stream {
         return Err(errors::STREAM_MISMATCH);
     }
     if name.contains(['/', '\\']) {
         return Err(errors::CONSUMER_NAME_CONTAINS_PATH_SEPARATORS);
     }
+
     let durable = &config.durable;
     if is_durable && durable.is_empty() {
         return Err(errors::CONSUMER_DURABLE_NAME_NOT_SET);
@@ -178,6 +183,7 @@ fn set_consumer_name(request: &Request<'_>, parsed: &mut ConsumerRequest) -> Res
         return Err(errors::CONSUMER_EPHEMERAL_WITH_DURABLE_NAME);
     }
     config.name = name;
+
     if !filter.is_empty() && !config.filter_subjects.is_empty() {
         return Err(errors::CONSUMER_MULTIPLE_FILTERS_NOT_ALLOWED);
     }
@@ -198,35 +204,25 @@ pub(super) fn check_api_level(request: &Request<'_>) -> Result<(), ApiError> {
 /// Builds the error response for a request that a stream or the catalog (the account's list of
 /// streams) rejects.
 pub fn error_response(call: &Call<'_>, error: ApiError) -> Vec<u8> {
+    let response_type = call.response_type;
     match call.kind {
-        Kind::StreamInfo => api::serialize_response(call.response_type, Err::<api::Info, _>(error)),
-        Kind::StreamPurge => {
-            api::serialize_response(call.response_type, Err::<PurgeResponse, _>(error))
-        }
-        Kind::StreamNames => {
-            api::serialize_response(call.response_type, Err::<api::List<String>, _>(error))
-        }
+        Kind::StreamInfo => serialize_response::<api::Info>(response_type, Err(error)),
+        Kind::StreamPurge => serialize_response::<PurgeResponse>(response_type, Err(error)),
+        Kind::StreamNames => serialize_response::<api::List<String>>(response_type, Err(error)),
         Kind::StreamList => {
             let empty_list = api::List::<String> {
                 streams: Some(Vec::new()),
                 ..api::List::default()
             };
-            api::write(call.response_type, Some(error), empty_list)
+            api::write(response_type, Some(error), empty_list)
         }
-        Kind::ConsumerNames | Kind::ConsumerList => api::serialize_response(
-            call.response_type,
-            Err::<api::ConsumerList<String>, _>(error),
-        ),
-        Kind::Restore => {
-            api::serialize_response(call.response_type, Err::<api::RestoreResponse, _>(error))
+        Kind::ConsumerNames | Kind::ConsumerList => {
+            serialize_response::<api::ConsumerList<String>>(response_type, Err(error))
         }
-        Kind::ConsumerPause => {
-            api::serialize_response(call.response_type, Err::<api::PauseResponse, _>(error))
-        }
-        Kind::ConsumerReset => {
-            api::serialize_response(call.response_type, Err::<api::ResetResponse, _>(error))
-        }
-        _ => api::serialize_response(call.response_type, Err::<Success, _>(error)),
+        Kind::Restore => serialize_response::<api::RestoreResponse>(response_type, Err(error)),
+        Kind::ConsumerPause => serialize_response::<api::PauseResponse>(response_type, Err(error)),
+        Kind::ConsumerReset => serialize_response::<api::ResetResponse>(response_type, Err(error)),
+        _ => serialize_response::<Success>(response_type, Err(error)),
     }
 }
 
@@ -239,6 +235,7 @@ pub(super) fn parse_direct_get(request: &Request<'_>) -> Result<MessageRequest, 
     if request.body.is_empty() && !is_last {
         return Err("408 Empty Request");
     }
+
     let read = json::read(request.body, UnknownFields::Ignore);
     let mut parsed: MessageRequest = read.map_err(|_| "408 Malformed Request")?;
     if is_last {
@@ -255,6 +252,7 @@ pub(super) fn parse_direct_get(request: &Request<'_>) -> Result<MessageRequest, 
         parsed.last = subject.to_owned();
         return Ok(parsed);
     }
+
     if parsed.is_empty() {
         return Err("408 Empty Request");
     }

@@ -4,11 +4,10 @@
 use super::jobs::Job;
 use super::recovery::{Recovery, write_owner_state};
 use super::retention::TrimSubjects;
-use super::saved::{Created, Damage, STREAM, parse_state, work};
+use super::saved::{STREAM, stream_definition, work};
 use super::sourcing::POSITIONS;
 use super::{Role, Stream};
 use crate::api::Server;
-use crate::config::StreamConfig;
 use crate::consumer::Moment;
 use crate::stream::core::LOST_WORK_STATE;
 use std::collections::BTreeMap;
@@ -30,45 +29,48 @@ impl Stream {
         seed: u64,
         time: Moment,
     ) -> Option<Stream> {
-        let definition: Created<StreamConfig> = parse_state(states.get(STREAM)?)?;
-        if let Some(applied) = Applied::from_states(states).filter(|_| !log.is_replicated()) {
+        let definition = stream_definition(states)?;
+        if !log.is_replicated()
+            && let Some(applied) = Applied::from_states(states)
+        {
             log.start_replication(applied, Some(applied));
         }
+
         let mut stream = Stream::with_log(server, definition.config, definition.created, log, seed);
-        stream.core.time = time;
-        stream
-            .core
-            .open_ledger(states.get(LOST_WORK_STATE), time.wall);
-        stream.core.damage = definition.damage;
-        stream.core.revision = definition.revision;
-        stream.core.is_async = definition.is_async;
-        stream.core.update_settings();
+        let core = &mut stream.core;
+        core.time = time;
+        core.open_ledger(states.get(LOST_WORK_STATE), time.wall);
+        core.damage = definition.damage;
+        core.revision = definition.revision;
+        core.is_async = definition.is_async;
+        core.update_settings();
         if definition.is_restoring {
             stream.transfers().abort_interrupted_restore();
             return Some(stream);
         }
-        if stream.core.log.is_replicated() {
-            stream.core.role = Role::Following;
+
+        if core.log.is_replicated() {
+            core.role = Role::Following;
         }
-        if let Some(report) = stream.core.log.damage() {
-            stream.core.damage.add(report, stream.core.config.retention);
+        if let Some(report) = core.log.damage() {
+            core.damage.add(report, core.config.retention);
         }
-        let is_leading = stream.core.role == Role::Leading;
+        let is_leading = core.role == Role::Leading;
         if is_leading {
             stream.restore_leader_state(states);
         }
+
         let recovery = Recovery::new(&mut stream.core, &mut stream.admission);
-        stream.jobs.push(&mut stream.core, Job::Recover(recovery));
+        stream.queue_job(Job::Recover(recovery));
         stream.core.is_recovering = true;
+
         // The server may have stopped while it was enforcing the per-subject limit. Skip this after
         // corruption, which may have resurrected messages that must not displace others.
         if is_leading
             && stream.core.config.max_msgs_per_subject > 0
             && stream.core.log.damage().is_none()
         {
-            stream
-                .jobs
-                .push(&mut stream.core, Job::TrimSubjects(TrimSubjects::default()));
+            stream.queue_job(Job::TrimSubjects(TrimSubjects::default()));
         }
         Some(stream)
     }
@@ -165,13 +167,12 @@ impl Stream {
     pub fn damaged_consumers(&self) -> impl Iterator<Item = (&str, &'static str)> {
         let offline_text = "is damaged, and offline until it is created again or deleted";
         let rewound_text = "may have lost progress to damage, and will redeliver some messages";
-        let Damage {
-            offline_consumers: names,
-            set_back: rewound,
-            ..
-        } = &self.core.damage;
-        let names = names.iter().map(move |name| (&**name, offline_text));
-        names.chain(rewound.iter().map(move |name| (&**name, rewound_text)))
+        let damage = &self.core.damage;
+        let offline = damage.offline_consumers.iter();
+        let rewound = damage.set_back.iter();
+        offline
+            .map(move |name| (&**name, offline_text))
+            .chain(rewound.map(move |name| (&**name, rewound_text)))
     }
 
     /// Continues writing a checkpoint, if one is due. Call this after [`Log::take_requests`].
@@ -180,18 +181,20 @@ impl Stream {
         if !self.core.log.needs_checkpoint() {
             return;
         }
+
         // A full disk needs its reserve for the records that free space.
         if self.core.is_ready() && !self.core.is_disk_full() {
             let ids = &self.admission.ids;
             let timers = &self.core.timers;
-            let needs_scan = timers.needs_scan(&self.core.config);
+            let missing = timers.missing(&self.core.config);
             self.core
                 .log
                 .checkpointer()
-                .write(&mut |cursor, out| write_owner_state(ids, timers, needs_scan, cursor, out));
+                .write(&mut |cursor, out| write_owner_state(ids, timers, missing, cursor, out));
         } else {
             self.core.log.checkpointer().postpone();
         }
+
         self.log_mut().take_requests(ops);
     }
 
@@ -209,7 +212,10 @@ impl Stream {
         let Some(name) = self.core.log.maintenance().outdated_state() else {
             return false;
         };
-        let is_service_state = self.service().is_some_and(|it| it.owns_state(&name));
+
+        let is_service_state = self
+            .service()
+            .is_some_and(|service| service.owns_state(&name));
         let is_log_state = [APPLIED_STATE, LOSSES_STATE].contains(&&*name)
             || name.starts_with(work::PREFIX)
             || *name == *ERASED_STATE && self.core.server.limits.has_archive;
@@ -217,11 +223,13 @@ impl Stream {
             self.core.log.rewrite_state(&name);
             return true;
         }
+
         if self.core.damage.needs_operator() && *name != *STREAM {
             // Save the damage record with the configuration first, because the corrupt file that
             // reveals the damage may be deleted next.
             self.save(STREAM);
         }
+
         if !self.save(&name) && !self.core.save_offline_state(&name) {
             self.core.log.remove_state(&name);
         }
@@ -232,38 +240,39 @@ impl Stream {
     /// before a commit batch starts or a Raft entry ends.
     #[inline]
     pub fn save_pending_state(&mut self) {
-        self.core.save_lost_work();
-        self.core.save_stuck_removals();
-        self.admission.fast.save_changes(&mut self.core.log);
-        // `Stream::run` continues if work is left.
-        let _ = self
-            .admission
-            .removed_ids
-            .save(&self.admission.ids, &mut self.core);
         let core = &mut self.core;
+        core.save_lost_work();
+        core.save_stuck_removals();
+        self.admission.fast.save_changes(&mut core.log);
+
+        // `Stream::run` continues if work is left.
+        let _ = self.admission.removed_ids.save(&self.admission.ids, core);
+
         if core.config.allow_msg_schedules && core.role != Role::Following && core.is_ready() {
             core.timers.schedules.save(&mut core.log);
         }
         if let Some(sourcing) = &mut self.sourcing {
-            sourcing.save_positions(&mut self.core);
+            sourcing.save_positions(core);
         }
     }
 
     /// Writes the full value of a state, whichever component owns it. Returns whether it has a
     /// value.
     pub(super) fn save(&mut self, name: &[u8]) -> bool {
-        let value = match self
-            .service()
-            .filter(|it| name != STREAM && it.owns_state(name))
+        let value = if name != STREAM
+            && let Some(service) = self.service()
+            && service.owns_state(name)
         {
-            Some(service) => service.serialize_state(name),
-            None if name == POSITIONS => {
-                self.sourcing.as_ref().map(|sourcing| sourcing.serialize())
-            }
-            None => return self.core.save(name),
+            service.serialize_state(name)
+        } else if name == POSITIONS {
+            self.sourcing.as_ref().map(|sourcing| sourcing.serialize())
+        } else {
+            return self.core.save(name);
         };
-        value
-            .inspect(|value| self.core.put_state(name, value))
-            .is_some()
+
+        if let Some(value) = &value {
+            self.core.put_state(name, value);
+        }
+        value.is_some()
     }
 }

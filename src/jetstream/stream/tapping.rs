@@ -12,8 +12,11 @@ use trunkline_log::{Change, Storage};
 impl Stream {
     pub fn tap_state(&self) -> TapState {
         let log = &self.core.log;
-        match log.tap().filter(|_| log.storage() == Storage::Memory) {
-            Some(tap) if tap.changed_states.iter().any(|it| is_config_state(it)) => {
+        if log.storage() != Storage::Memory {
+            return log.tap_state();
+        }
+        match log.tap() {
+            Some(tap) if tap.changed_states.iter().any(|name| is_config_state(name)) => {
                 TapState::Changed(0)
             }
             Some(_) => TapState::Unchanged,
@@ -36,16 +39,17 @@ impl Stream {
         let TapRequest::Follow { from, bytes } = request else {
             return self.core.log.handle_tap_request(request, wall_ns);
         };
+
+        // A half-done change allows no cut, so only messages can be read.
         if self.has_change_in_progress() {
             let end = self.core.log.next_sequence();
-            return if from < end {
-                self.core
-                    .log
-                    .handle_tap_request(TapRequest::Read { from, end, bytes }, wall_ns)
-            } else {
-                Err(TapError::Wait)
-            };
+            if from >= end {
+                return Err(TapError::Wait);
+            }
+            let read = TapRequest::Read { from, end, bytes };
+            return self.core.log.handle_tap_request(read, wall_ns);
         }
+
         self.save_pending_state();
         self.dispatcher().save_consumers();
         self.core.log.handle_tap_request(request, wall_ns)
@@ -68,6 +72,7 @@ impl Stream {
             (TapRequest::Follow { .. }, Some(tap)) => std::mem::take(&mut tap.changed_states),
             _ => return core.log.handle_tap_request(request, wall_ns),
         };
+
         let mut chunk = core.log.handle_tap_request(request, wall_ns)?;
         for name in changed.iter().filter(|name| is_config_state(name)) {
             match core.serialize_state(name) {

@@ -28,6 +28,7 @@ impl Stream {
         let Some(transfers) = &mut self.backups else {
             return SliceStatus::Idle;
         };
+
         let status = transfers.run_backups(&mut self.core, quota, clients);
         let target = &mut FillTarget {
             follower: Follower::new(&mut self.core, &mut self.admission),
@@ -35,6 +36,7 @@ impl Stream {
             sourcing: &mut self.sourcing,
         };
         let status = status.or(transfers.run_fill(target, quota));
+
         match transfers.run_restore(&mut target.follower, quota, is_serving) {
             RestoreProgress::Slice(restore_status) => return status.or(restore_status),
             RestoreProgress::Complete(positions) => {

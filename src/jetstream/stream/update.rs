@@ -35,10 +35,12 @@ impl Stream {
         let config_bytes = estimate_memory(&config);
         self.core
             .check_growth(self.core.config_bytes, config_bytes)?;
+
         self.core.config_bytes = config_bytes;
         let old = std::mem::replace(&mut self.core.config, config);
         let warning = STREAM_EXTENSIONS.new_warning(&old.metadata, &self.core.config.metadata);
         self.core.warnings.extend(warning);
+
         self.confirm_config();
         self.core.save_config(STREAM);
         self.apply_config_change(&old);
@@ -49,9 +51,8 @@ impl Stream {
     /// left it in doubt, removals were suspended, so this also catches up on them.
     fn confirm_config(&mut self) {
         if self.core.damage.confirm(self.core.log.damage()) {
-            let trim = TrimSubjects::default();
-            self.jobs.push(&mut self.core, Job::TrimSubjects(trim));
-            self.jobs.push(&mut self.core, Job::Trim);
+            self.queue_job(Job::TrimSubjects(TrimSubjects::default()));
+            self.queue_job(Job::Trim);
             self.core
                 .handle_interest_ended(Filter::all(), Cause::Released);
         }
@@ -67,44 +68,49 @@ impl Stream {
         }
         self.feeds().sync_with_config();
         self.feeds().search_readded_sources(old);
+
         let new = &self.core.config;
         self.core.timers.handle_config_update(old, new);
         self.admission.update(old, new);
-        let limits = |config: &StreamConfig| {
-            (
-                config.max_msgs,
-                config.max_bytes,
-                config.max_age,
-                config.discard,
-            )
-        };
-        let has_new_limits = limits(new) != limits(old);
+
+        let has_new_limits = new.max_msgs != old.max_msgs
+            || new.max_bytes != old.max_bytes
+            || new.max_age != old.max_age
+            || new.discard != old.discard;
         let has_new_retention = new.retention != old.retention;
         let has_new_subject_limit = new.max_msgs_per_subject != old.max_msgs_per_subject;
         if has_new_limits || has_new_retention || has_new_subject_limit {
             self.core.start_trim(has_new_retention);
         }
+
         if has_new_subject_limit {
-            let trim = TrimSubjects::default();
-            self.jobs.push(&mut self.core, Job::TrimSubjects(trim));
+            self.queue_job(Job::TrimSubjects(TrimSubjects::default()));
         }
         if has_new_limits {
-            self.jobs.push(&mut self.core, Job::Trim);
+            self.queue_job(Job::Trim);
         }
         if has_new_retention {
-            // Remove the messages that consumers have finished with. Messages that match no
-            // consumer's filter are kept, unless the stream has no consumers at all.
-            let state = self.core.state();
-            let all = Filter::all();
-            let filters = self.core.consumers.iter().map(|consumer| consumer.filter());
-            let filters = filters.chain(self.core.consumers.is_empty().then_some(&all));
-            let filters: BTreeMap<Vec<&[u8]>, &Filter> = filters
-                .map(|filter| (filter.patterns().collect(), filter))
-                .collect();
-            for filter in filters.into_values() {
-                let release = ReleaseJob::new(filter.clone(), state.first, state.last);
-                self.core.atomic.push(AtomicJob::Release(release));
-            }
+            self.release_finished_messages();
+        }
+    }
+
+    /// Queues the removal of the messages that consumers have finished with. Messages that match no
+    /// consumer's filter are kept, unless the stream has no consumers at all.
+    fn release_finished_messages(&mut self) {
+        // Consumers with the same patterns share one job.
+        let all = Filter::all();
+        let mut filters: BTreeMap<Vec<&[u8]>, &Filter> = BTreeMap::new();
+        for consumer in self.core.consumers.iter() {
+            filters.insert(consumer.filter().patterns().collect(), consumer.filter());
+        }
+        if self.core.consumers.is_empty() {
+            filters.insert(Vec::new(), &all);
+        }
+
+        let state = self.core.state();
+        for filter in filters.into_values() {
+            let release = ReleaseJob::new(filter.clone(), state.first, state.last);
+            self.core.atomic.push(AtomicJob::Release(release));
         }
     }
 }

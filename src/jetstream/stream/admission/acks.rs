@@ -77,6 +77,7 @@ impl PublishAcks {
         else {
             return;
         };
+
         bytes.extend_from_slice(&self.prefix);
         write_decimal(*sequence, bytes);
         match outcome {

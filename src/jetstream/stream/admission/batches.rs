@@ -11,7 +11,7 @@ use crate::api::{Server, requires_higher_level};
 use crate::capacity::BatchPermit;
 use crate::errors::{self, ApiError};
 use crate::stream::Publication;
-use crate::stream::headers::{HeaderName, PublishHeaders, without_api_level};
+use crate::stream::headers::{HeaderName, PublishHeaders, header_value, without_api_level};
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_protocols::protocol::headers;
 
@@ -61,10 +61,8 @@ impl AtomicBatches {
         now: u64,
     ) {
         batch.expires_at = server.limits.batch_deadline(now);
-        self.next_timeout = self
-            .next_deadline()
-            .unwrap_or(u64::MAX)
-            .min(batch.expires_at);
+        let earliest = self.next_deadline().unwrap_or(u64::MAX);
+        self.next_timeout = earliest.min(batch.expires_at);
         self.bytes += batch.bytes;
         self.open.insert(id.into(), batch);
     }
@@ -82,14 +80,13 @@ impl AtomicBatches {
         if self.next_deadline().is_none_or(|next| next > now) {
             return;
         }
-        let expired = self
-            .open
-            .iter()
-            .filter(|(_, batch)| batch.expires_at <= now);
-        for id in expired.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
-            self.take(&id);
+
+        let expired = self.open.extract_if(.., |_, batch| batch.expires_at <= now);
+        for (id, batch) in Vec::from_iter(expired) {
+            self.bytes -= batch.bytes;
             self.abandon(&id, AbandonReason::Timeout);
         }
+
         let deadlines = self.open.values().map(|batch| batch.expires_at);
         self.next_timeout = deadlines.min().unwrap_or(0);
     }
@@ -164,17 +161,10 @@ pub(in crate::stream) enum CommitKind {
 
 impl BatchPosition {
     fn parse(block: &[u8]) -> Result<BatchPosition, ApiError> {
-        let header = |name: &[u8]| {
-            let mut fields = headers::iter(block);
-            fields
-                .find(|(field_name, _)| *field_name == name)
-                .map(|(_, value)| value)
-        };
-        let digits = header(b"Nats-Batch-Sequence").unwrap_or_default();
-        let digits = std::str::from_utf8(digits).unwrap_or_default();
-        let sequence = digits.parse();
-        let sequence = sequence.map_err(|_| errors::ATOMIC_PUBLISH_MISSING_SEQUENCE)?;
-        let commit = match header(b"Nats-Batch-Commit") {
+        let sequence = header_value(block, "Nats-Batch-Sequence")
+            .and_then(|digits| str::from_utf8(digits).ok()?.parse().ok())
+            .ok_or(errors::ATOMIC_PUBLISH_MISSING_SEQUENCE)?;
+        let commit = match header_value(block, "Nats-Batch-Commit") {
             None => CommitKind::None,
             Some(b"1") => CommitKind::Stored,
             Some(b"eob") => CommitKind::EndMarker,
@@ -205,22 +195,27 @@ impl AtomicBatches {
         server: &Server,
         message: &Publication<'_>,
         id: &[u8],
-        &BatchPosition { sequence, commit }: &BatchPosition,
+        position: &BatchPosition,
     ) -> Result<Batch, ApiError> {
+        let BatchPosition { sequence, commit } = *position;
         let messages_max = server.limits.batch_messages_max();
         let is_too_large =
             sequence.saturating_sub(u64::from(commit == CommitKind::EndMarker)) > messages_max;
         let too_large = || errors::ATOMIC_PUBLISH_TOO_LARGE.with(messages_max);
+
         let batch = match self.take(id) {
             Some(batch) => batch,
             None if sequence == 1 => self.start(server).ok_or(errors::ATOMIC_PUBLISH_TOO_MANY)?,
             None if is_too_large => return Err(too_large()),
             None => return Err(errors::ATOMIC_PUBLISH_INCOMPLETE),
         };
-        let is_next = batch.messages.len() as u64 + 1 == sequence;
-        let (reason, error) = if commit == CommitKind::Invalid {
+        if commit == CommitKind::Invalid {
             return Err(errors::ATOMIC_PUBLISH_INVALID_COMMIT);
-        } else if requires_higher_level(message.headers) {
+        }
+
+        // The remaining errors also publish an advisory.
+        let is_next = batch.messages.len() as u64 + 1 == sequence;
+        let (reason, error) = if requires_higher_level(message.headers) {
             (AbandonReason::Unsupported, errors::REQUIRED_API_LEVEL)
         } else if !is_next || (sequence == 1 && commit == CommitKind::EndMarker) {
             (AbandonReason::Incomplete, errors::ATOMIC_PUBLISH_INCOMPLETE)
@@ -256,19 +251,14 @@ impl AdmissionContext<'_> {
         publish_headers: &PublishHeaders<'_>,
     ) -> Result<BatchPosition, NotAccepted> {
         let position = BatchPosition::parse(message.headers);
-        let is_stored = !position
-            .as_ref()
-            .is_ok_and(|position| position.commit == CommitKind::EndMarker);
-        self.check_batched(message, publish_headers, is_stored)?;
+        let is_control = matches!(&position, Ok(parsed) if parsed.commit == CommitKind::EndMarker);
+        self.check_batched(message, publish_headers, !is_control)?;
+
         if !self.config.allow_atomic {
             return Err(errors::ATOMIC_PUBLISH_DISABLED.into());
         }
-        if publish_headers
-            .get(HeaderName::BatchId)
-            .unwrap_or_default()
-            .len()
-            > ID_BYTES_MAX
-        {
+        let id = publish_headers.get(HeaderName::BatchId).unwrap_or_default();
+        if id.len() > ID_BYTES_MAX {
             return Err(errors::ATOMIC_PUBLISH_INVALID_ID.into());
         }
         Ok(position?)

@@ -53,6 +53,7 @@ impl<'a> CheckedMessage<'a> {
             Some(value) => Lifetime::parse(value),
             None => Some(Lifetime::Unlimited),
         };
+
         if let Some(Lifetime::Seconds(seconds)) = &mut lifetime
             && let Some(min_seconds) = context.config.marker_ttl_seconds()
             && *seconds < min_seconds
@@ -64,19 +65,22 @@ impl<'a> CheckedMessage<'a> {
             let value = min_seconds.to_string();
             headers = Cow::Owned(block::with(&headers, "Nats-TTL", value.as_bytes()));
         }
+
         if has_schedule && rollup.is_none() {
             rollup = Some(Rollup::Subject);
             headers = Cow::Owned(block::with(&headers, "Nats-Rollup", b"sub"));
         }
+
+        let time = match context.config.mirror {
+            // A mirror keeps its origin's timestamps, which may be equal.
+            Some(_) => context.now.max(context.log.last_time()),
+            None => context.log.next_timestamp(context.now),
+        };
         CheckedMessage {
             subject: message.subject,
             headers,
             payload: Cow::Borrowed(message.payload),
-            time: match context.config.mirror {
-                // A mirror keeps its origin's timestamps, which may be equal.
-                Some(_) => context.now.max(context.log.last_time()),
-                None => context.log.next_timestamp(context.now),
-            },
+            time,
             publish_headers,
             lifetime,
             rollup,

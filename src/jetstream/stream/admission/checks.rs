@@ -100,10 +100,12 @@ impl PublishChecks<'_> {
                 return Err(errors::MESSAGE_INCR_INVALID);
             }
         }
+
         let expected = publish_headers.get(HeaderName::ExpectedStream);
         if expected.is_some_and(|name| name != self.config.name.as_bytes()) {
             return Err(errors::STREAM_NOT_MATCH);
         }
+
         // An invalid TTL passes here, and is rejected by a later check.
         let lifetime = publish_headers
             .get(HeaderName::Ttl)
@@ -117,25 +119,18 @@ impl PublishChecks<'_> {
     /// Checks the sequences that the client expects, which implements compare-and-set.
     fn check_expected_sequences(&self) -> Result<(), ApiError> {
         let publish_headers = self.publish_headers;
-        let wrong_last_sequence =
-            |last_sequence: Sequence| Err(errors::STREAM_WRONG_LAST_SEQUENCE.with(last_sequence));
         let pattern = publish_headers.get(HeaderName::ExpectedLastSubjectSequenceSubject);
         if let Some(expected) = publish_headers.number(HeaderName::ExpectedLastSubjectSequence) {
             let pattern = pattern.unwrap_or(self.message.subject.as_bytes());
-            let last_sequence = self.last_matching(pattern)?;
-            if last_sequence != expected {
-                return wrong_last_sequence(last_sequence);
-            }
+            check_sequence(expected, self.last_matching(pattern)?)?;
         } else if pattern.is_some() {
             return Err(errors::STREAM_EXPECTED_LAST_SEQ_PER_SUBJECT_INVALID);
         }
-        let Some(expected) = publish_headers.number(HeaderName::ExpectedLastSequence) else {
-            return Ok(());
-        };
-        match self.log.state().last {
-            last_sequence if last_sequence == expected => Ok(()),
-            last_sequence => wrong_last_sequence(last_sequence),
+
+        if let Some(expected) = publish_headers.number(HeaderName::ExpectedLastSequence) {
+            check_sequence(expected, self.log.state().last)?;
         }
+        Ok(())
     }
 
     /// Returns the sequence of the last message that matches `pattern`, or 0 if there is none.
@@ -146,6 +141,7 @@ impl PublishChecks<'_> {
         let Some(pattern) = Pattern::new(pattern).filter(|pattern| !pattern.is_literal()) else {
             return Ok(0);
         };
+
         let filter = Filter::new([pattern]);
         let mut cursor = ListingCursor::default();
         let mut subjects = Vec::new();
@@ -170,14 +166,14 @@ impl PublishChecks<'_> {
         let mut last = self.log.state().last + 1;
         // Search backwards for one matching message.
         let is_found = self.log.seek_back(&mut last, &mut 1, filter);
-        (is_found && self.log.is_indexed(last)).then(|| {
-            let subject = self.log.subject_of(last);
-            if subject.is_some_and(|subject| still_matches(subject, filter, self.log)) {
-                last
-            } else {
-                0
-            }
-        })
+        if !is_found || !self.log.is_indexed(last) {
+            return None;
+        }
+
+        match self.log.subject_of(last) {
+            Some(subject) if still_matches(subject, filter, self.log) => Some(last),
+            _ => Some(0),
+        }
     }
 
     /// Parses and checks the rollup header.
@@ -196,12 +192,12 @@ impl PublishChecks<'_> {
                 return Ok(None);
             }
         }
-        let value = String::from_utf8_lossy(value).to_lowercase();
-        match &*value {
+
+        match &*String::from_utf8_lossy(value).to_lowercase() {
             "sub" => Ok(Some(Rollup::Subject)),
             "all" => Ok(Some(Rollup::All)),
-            _ if is_copy => Ok(None),
-            other => reject(&format!("rollup value invalid: {}", go_quote(other))),
+            other if !is_copy => reject(&format!("rollup value invalid: {}", go_quote(other))),
+            _ => Ok(None),
         }
     }
 
@@ -217,28 +213,34 @@ impl PublishChecks<'_> {
     /// schedule.
     pub(super) fn check_scheduler_headers(&self) -> Result<(), ApiError> {
         let publish_headers = self.publish_headers;
-        let scheduler = publish_headers.get(HeaderName::Scheduler);
-        if let Some(next) = publish_headers.get(HeaderName::ScheduleNext) {
-            let is_other_subject = |subject: &&[u8]| {
-                *subject != self.message.subject.as_bytes() && is_pedantic_publish(subject)
-            };
-            let scheduler = scheduler
-                .filter(is_other_subject)
-                .filter(|_| next == b"purge");
-            let scheduler = scheduler.ok_or(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID)?;
+        if publish_headers.has(HeaderName::ScheduleNext) {
+            let own_subject = self.message.subject.as_bytes();
+            let scheduler = publish_headers
+                .cancelled_schedule()
+                .filter(|subject| *subject != own_subject && is_pedantic_publish(subject))
+                .ok_or(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID)?;
             if !self.config.allow_msg_schedules {
                 return Err(errors::MESSAGE_SCHEDULES_DISABLED);
             }
             if self.schedules.subject_has_schedule(scheduler, self.log) == Some(false) {
                 return Err(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID);
             }
-        } else if scheduler.is_some() {
+        } else if publish_headers.has(HeaderName::Scheduler) {
             return Err(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID);
         }
+
         if publish_headers.has(HeaderName::Source) {
             Err(errors::MESSAGE_SOURCE_HDR_NOT_ALLOWED)
         } else {
             Ok(())
         }
     }
+}
+
+/// Rejects a message that expects another last sequence than `last`.
+pub(super) fn check_sequence(expected: Sequence, last: Sequence) -> Result<(), ApiError> {
+    if expected != last {
+        return Err(errors::STREAM_WRONG_LAST_SEQUENCE.with(last));
+    }
+    Ok(())
 }

@@ -8,9 +8,9 @@ use super::{AdmissionContext, NotAccepted};
 use crate::errors::{self, ApiError};
 use crate::json::{self, UnknownFields};
 use crate::stream::Publication;
-use crate::stream::headers::{HeaderName, PublishHeaders};
+use crate::stream::headers::{HeaderName, PublishHeaders, header_value};
 use crate::stream::scan::NeedsRead;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use trunkline_base::budget::cost;
@@ -35,7 +35,7 @@ pub(in crate::stream) struct Counters {
 pub(super) const SOURCES_HEADER: &str = "Nats-Counter-Sources";
 
 /// The payload of a counter.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(default)]
 struct Counter {
     val: String,
@@ -161,38 +161,39 @@ impl Counters {
         log: &mut Log,
         subject: &[u8],
     ) -> Result<(), NeedsRead> {
-        let last_sequence = log.subject(subject).map(|(_, state)| state.last);
-        let Some(last_sequence) =
-            last_sequence.filter(|last_sequence| !self.values.contains_key(last_sequence))
-        else {
+        let Some((_, state)) = log.subject(subject) else {
             return Ok(());
         };
-        let (value, bytes) = match log.get(last_sequence) {
+        if self.values.contains_key(&state.last) {
+            return Ok(());
+        }
+
+        let mut value = None;
+        let mut bytes = 0;
+        match log.get(state.last) {
             Lookup::Reading => return Err(NeedsRead),
             Lookup::Ready(stored) => {
-                let mut fields = headers::iter(stored.headers());
-                let sources = fields.find(|(name, _)| *name == SOURCES_HEADER.as_bytes());
-                self.sources
-                    .extend(sources.map(|(_, value)| (last_sequence, value.to_vec())));
-                (
-                    parse_value(stored.payload()),
-                    stored.payload().len() + sources.map_or(0, |(_, value)| value.len()),
-                )
+                value = parse_value(stored.payload());
+                bytes = stored.payload().len();
+                if let Some(sources) = header_value(stored.headers(), SOURCES_HEADER) {
+                    bytes += sources.len();
+                    self.sources.insert(state.last, sources.to_vec());
+                }
             }
-            Lookup::Damaged | Lookup::NotFound => (None, 0),
-        };
+            Lookup::Damaged | Lookup::NotFound => {}
+        }
+
         log.meter.count(bytes * cost::JSON_BYTE);
-        self.values.insert(last_sequence, value);
+        self.values.insert(state.last, value);
         self.bytes += bytes;
         Ok(())
     }
 
     /// Returns the [`SOURCES_HEADER`] header of a loaded counter, or an empty slice if it has none.
     pub(super) fn sources(&self, log: &Log, subject: &[u8]) -> &[u8] {
-        let last = log
-            .subject(subject)
-            .and_then(|(_, state)| self.sources.get(&state.last));
-        last.map_or(&[], Vec::as_slice)
+        log.subject(subject)
+            .and_then(|(_, state)| self.sources.get(&state.last))
+            .map_or(&[], Vec::as_slice)
     }
 
     /// Rewrites the headers of a sourced message, so that its increment is the change in the
@@ -209,10 +210,13 @@ impl Counters {
         if !PublishHeaders::parse(header_block).has(HeaderName::Increment) {
             return Err(errors::MESSAGE_INCR_MISSING.into());
         }
+
         self.load(log, message.subject.as_bytes())?;
         let stored_sources = self.sources(log, message.subject.as_bytes());
         let mut by_stream = parse_sources(stored_sources).ok_or(errors::MESSAGE_COUNTER_BROKEN)?;
         let value = parse_value(message.payload).ok_or(errors::MESSAGE_COUNTER_BROKEN)?;
+
+        // Replace the source's recorded value, and compute the difference to it.
         let subject = String::from_utf8_lossy(subject).into_owned();
         let previous = by_stream
             .entry(stream.to_owned())
@@ -222,14 +226,12 @@ impl Counters {
             Some(previous) => value.add(&BigInt::new(!previous.is_negative, previous.digits)),
             None => value,
         };
+
         let sources = json::write(&by_stream);
         log.meter
             .count((sources.len() + message.payload.len()) * cost::JSON_BYTE);
-        *header_block = headers::with(
-            &headers::with(header_block, "Nats-Incr", delta.to_decimal().as_bytes()),
-            SOURCES_HEADER,
-            &sources,
-        );
+        let block = headers::with(header_block, "Nats-Incr", delta.to_decimal().as_bytes());
+        *header_block = headers::with(&block, SOURCES_HEADER, &sources);
         Ok(())
     }
 
@@ -264,10 +266,11 @@ impl Counters {
         if !context.config.allow_msg_counter {
             return Ok(None);
         }
+
         let increment = publish_headers
             .get(HeaderName::Increment)
-            .and_then(BigInt::parse);
-        let increment = increment.ok_or(errors::MESSAGE_INCR_MISSING)?;
+            .and_then(BigInt::parse)
+            .ok_or(errors::MESSAGE_INCR_MISSING)?;
         let value = match (in_batch, context.log.subject(subject)) {
             (Some(value), _) => value,
             (None, None) => return Ok(Some(increment)),

@@ -18,10 +18,11 @@ use crate::errors::{self, ApiError};
 use crate::failures;
 use crate::json;
 use crate::stream::Publication;
+use crate::stream::core::Core;
 use crate::stream::headers::PublishHeaders;
 use crate::stream::replies::Replies;
 use crate::stream::saved::work;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -40,10 +41,18 @@ pub(in crate::stream) struct FastBatches {
     unsaved: Vec<Box<[u8]>>,
 }
 
-/// The progress of one batch.
 #[derive(Debug)]
 pub(in crate::stream) struct FastBatch {
     _permit: BatchPermit,
+    pub(in crate::stream) progress: BatchProgress,
+    /// When the batch times out, unless another message arrives.
+    expires_at: u64,
+    is_saved: bool,
+}
+
+/// The part of a batch that is saved in the log, as a JSON array of these fields in this order.
+#[derive(Debug, Default, Deserialize)]
+pub(in crate::stream) struct BatchProgress {
     /// The number, within the batch, of the last message received.
     pub(in crate::stream) last_received: u64,
     /// The stream sequence of the last message stored.
@@ -54,14 +63,7 @@ pub(in crate::stream) struct FastBatch {
     ack_interval: u64,
     max_ack_interval: u64,
     allows_gaps: bool,
-    /// When the batch times out, unless another message arrives.
-    expires_at: u64,
-    is_saved: bool,
 }
-
-/// A batch as saved in the log: `last_received`, `last_stored`, `last_acked`, `ack_interval`,
-/// `max_ack_interval` and `allows_gaps`.
-type SavedBatch = (u64, Sequence, u64, u64, u64, bool);
 
 /// The parsed reply subject of a fast batch message.
 #[derive(Debug, PartialEq, Eq)]
@@ -112,10 +114,10 @@ pub(in crate::stream) enum BatchStatus {
 
 /// Sends notices to the client of a batch.
 pub(in crate::stream) struct Notifier<'a> {
-    pub(in crate::stream) replies: &'a mut Replies,
-    pub(in crate::stream) log: &'a Log,
+    replies: &'a mut Replies,
+    log: &'a Log,
     /// The reply subject, or empty if the stream sends no acks.
-    pub(in crate::stream) reply: &'a [u8],
+    reply: &'a [u8],
 }
 
 /// Limits on the open batches of a stream, on the length of a batch ID, and on the ack interval, as
@@ -165,6 +167,7 @@ impl FastBatches {
                 .start(server, parsed_reply)
                 .ok_or(errors::BATCH_PUBLISH_TOO_MANY)?,
         };
+
         if std::mem::take(&mut batch.is_saved) {
             self.unsaved.push(parsed_reply.batch.into());
         }
@@ -181,22 +184,21 @@ impl FastBatches {
         if self.open.len() as u64 >= per_stream {
             return None;
         }
-        Some(FastBatch {
-            _permit: server.capacity.fast_batches.try_acquire(total)?,
-            last_received: 0,
-            last_stored: 0,
-            last_acked: 0,
-            // If other batches are open, a new one starts slowly.
-            ack_interval: if self.open.is_empty() {
-                parsed_reply.ack_interval.min(MAX_ACK_INTERVAL)
-            } else {
-                1
-            },
+        let permit = server.capacity.fast_batches.try_acquire(total)?;
+
+        // If other batches are open, a new one starts slowly.
+        let ack_interval = if self.open.is_empty() {
+            parsed_reply.ack_interval.min(MAX_ACK_INTERVAL)
+        } else {
+            1
+        };
+        let progress = BatchProgress {
+            ack_interval,
             max_ack_interval: parsed_reply.ack_interval,
             allows_gaps: parsed_reply.allows_gaps,
-            expires_at: 0,
-            is_saved: true,
-        })
+            ..BatchProgress::default()
+        };
+        Some(FastBatch::new(permit, progress))
     }
 
     /// Writes the changed batches to the log, if it is replicated.
@@ -217,15 +219,17 @@ impl FastBatches {
         let Some(batch) = self.open.get_mut(id) else {
             return work::remove(log, &name);
         };
+
         batch.is_saved = true;
         if log.is_replicated() {
-            let saved: SavedBatch = (
-                batch.last_received,
-                batch.last_stored,
-                batch.last_acked,
-                batch.ack_interval,
-                batch.max_ack_interval,
-                batch.allows_gaps,
+            let progress = &batch.progress;
+            let saved = (
+                progress.last_received,
+                progress.last_stored,
+                progress.last_acked,
+                progress.ack_interval,
+                progress.max_ack_interval,
+                progress.allows_gaps,
             );
             work::put(log, &name, &saved);
         }
@@ -239,35 +243,17 @@ impl FastBatches {
             let Some(id) = name.strip_prefix(work::BATCH_PREFIX) else {
                 break;
             };
-            let saved = work::get::<SavedBatch>(log, name);
-            let saved = saved.filter(|(last_received, _, last_acked, ack_interval, ..)| {
-                last_acked <= last_received && *ack_interval > 0
-            });
-            let Some((saved, permit)) = saved.zip(server.capacity.fast_batches.try_acquire(total))
-            else {
+
+            // A batch that cannot be reopened counts as ended, so its state is removed.
+            if let Some(permit) = server.capacity.fast_batches.try_acquire(total)
+                && let Some(progress) = work::get::<BatchProgress>(log, name)
+                && progress.last_acked <= progress.last_received
+                && progress.ack_interval > 0
+            {
+                self.put_back(id, FastBatch::new(permit, progress), server, now);
+            } else {
                 self.unsaved.push(id.into());
-                continue;
-            };
-            let (
-                last_received,
-                last_stored,
-                last_acked,
-                ack_interval,
-                max_ack_interval,
-                allows_gaps,
-            ) = saved;
-            let batch = FastBatch {
-                _permit: permit,
-                last_received,
-                last_stored,
-                last_acked,
-                ack_interval,
-                max_ack_interval,
-                allows_gaps,
-                expires_at: 0,
-                is_saved: true,
-            };
-            self.put_back(id, batch, server, now);
+            }
         }
     }
 
@@ -285,10 +271,8 @@ impl FastBatches {
         now: u64,
     ) {
         batch.expires_at = server.limits.batch_deadline(now);
-        self.next_timeout = self
-            .next_deadline()
-            .unwrap_or(u64::MAX)
-            .min(batch.expires_at);
+        let earliest = self.next_deadline().unwrap_or(u64::MAX);
+        self.next_timeout = earliest.min(batch.expires_at);
         self.open.insert(id.into(), batch);
     }
 
@@ -308,6 +292,17 @@ impl FastBatches {
     }
 }
 
+impl FastBatch {
+    fn new(permit: BatchPermit, progress: BatchProgress) -> FastBatch {
+        FastBatch {
+            _permit: permit,
+            progress,
+            expires_at: 0,
+            is_saved: true,
+        }
+    }
+}
+
 impl<'a> FastBatchReply<'a> {
     fn parse(reply: &'a [u8]) -> Option<FastBatchReply<'a>> {
         let mut tokens = reply.strip_suffix(SUFFIX)?.rsplit(|byte| *byte == b'.');
@@ -323,6 +318,7 @@ impl<'a> FastBatchReply<'a> {
             Ok(ack_interval @ 1..) => ack_interval.unsigned_abs().min(u16::MAX.into()),
             _ => DEFAULT_ACK_INTERVAL,
         };
+
         // The operation codes are 0 for start, 1 for append, 2 for commit, 3 for end and 4 for
         // ping. Only message 1 can start a batch.
         let operation = match (operation, number) {
@@ -353,14 +349,10 @@ impl AdmissionContext<'_> {
         publish_headers: &PublishHeaders<'_>,
     ) -> Result<FastBatchReply<'a>, NotAccepted> {
         let parsed_reply = FastBatchReply::parse(reply);
-        let is_control = |parsed_reply: &FastBatchReply<'_>| {
-            matches!(parsed_reply.operation, Operation::End | Operation::Ping)
-        };
-        self.check_batched(
-            message,
-            publish_headers,
-            !parsed_reply.as_ref().is_some_and(is_control),
-        )?;
+        let operation = parsed_reply.as_ref().map(|parsed| parsed.operation);
+        let is_control = matches!(operation, Some(Operation::End | Operation::Ping));
+        self.check_batched(message, publish_headers, !is_control)?;
+
         if !self.config.allow_batched {
             return Err(errors::BATCH_PUBLISH_DISABLED.into());
         }
@@ -378,7 +370,7 @@ impl FastBatches {
     /// which the caller must call [`FastBatches::handle_store_result`].
     pub(in crate::stream) fn advance(
         &self,
-        batch: &mut FastBatch,
+        batch: &mut BatchProgress,
         parsed_reply: &FastBatchReply<'_>,
         client: &mut Notifier<'_>,
     ) -> Option<BatchStatus> {
@@ -387,6 +379,7 @@ impl FastBatches {
             last_seq: next,
             seq,
         };
+
         if parsed_reply.operation == Operation::Ping {
             if parsed_reply.number >= next {
                 client.notify(&gap(parsed_reply.number + 1));
@@ -401,16 +394,19 @@ impl FastBatches {
             client.acknowledge(batch);
             return Some(BatchStatus::Open);
         }
+
         if parsed_reply.number != next {
             client.notify(&gap(parsed_reply.number));
             if !(batch.allows_gaps && parsed_reply.number > next) {
                 return Some(BatchStatus::Ended);
             }
         }
+
         if parsed_reply.operation == Operation::End {
             batch.last_received = parsed_reply.number - 1;
             return Some(BatchStatus::Ended);
         }
+
         batch.last_received = parsed_reply.number;
         if parsed_reply.number == 1 && parsed_reply.operation != Operation::Commit {
             client.acknowledge(batch);
@@ -422,7 +418,7 @@ impl FastBatches {
     /// the same ID.
     pub(in crate::stream) fn handle_store_result(
         &self,
-        batch: &mut FastBatch,
+        batch: &mut BatchProgress,
         parsed_reply: &FastBatchReply<'_>,
         result: Result<Sequence, ApiError>,
         original: Option<Sequence>,
@@ -435,7 +431,10 @@ impl FastBatches {
         match result {
             Ok(sequence) => batch.last_stored = sequence,
             Err(error) if error == errors::ATOMIC_PUBLISH_DUPLICATE => {
-                if let Some(original_sequence) = original.filter(|_| is_commit && is_strict_first) {
+                if is_commit
+                    && is_strict_first
+                    && let Some(original_sequence) = original
+                {
                     return Ok(BatchStatus::Duplicate(original_sequence));
                 }
             }
@@ -451,6 +450,7 @@ impl FastBatches {
                 }
             }
         }
+
         if is_commit {
             return Ok(BatchStatus::Ended);
         }
@@ -459,12 +459,14 @@ impl FastBatches {
     }
 
     /// Sends a progress ack if one is due. Returns whether it did.
-    fn ack_progress_if_due(&self, batch: &mut FastBatch, client: &mut Notifier<'_>) -> bool {
+    fn ack_progress_if_due(&self, batch: &mut BatchProgress, client: &mut Notifier<'_>) -> bool {
         let intervals = (batch.last_received - batch.last_acked) / batch.ack_interval;
         if intervals == 0 {
             return false;
         }
+
         batch.last_acked += intervals * batch.ack_interval;
+
         // All open batches share one budget of messages in flight.
         let open_count = self.open.len() as u64 + 1;
         let max = (MAX_ACK_INTERVAL / open_count)
@@ -480,8 +482,16 @@ impl FastBatches {
     }
 }
 
-impl Notifier<'_> {
-    fn acknowledge(&mut self, batch: &FastBatch) {
+impl<'a> Notifier<'a> {
+    pub(in crate::stream) fn new(core: &'a mut Core, reply: &'a [u8]) -> Notifier<'a> {
+        Notifier {
+            replies: &mut core.replies,
+            log: &core.log,
+            reply: if core.config.no_ack { b"" } else { reply },
+        }
+    }
+
+    fn acknowledge(&mut self, batch: &BatchProgress) {
         self.notify(&FastBatchNotice::Ack {
             seq: batch.last_acked,
             msgs: batch.ack_interval,

@@ -86,6 +86,7 @@ impl AdmissionContext<'_> {
             persist_mode: _,
             pedantic: _,
         } = self.config;
+
         let quota = self.quota;
         if sealed
             || allow_msg_counter
@@ -95,6 +96,7 @@ impl AdmissionContext<'_> {
         {
             return None;
         }
+
         let storage = self.storage();
         let mut messages = u64::MAX;
         let mut bytes = quota.account.min(quota.server);
@@ -110,6 +112,7 @@ impl AdmissionContext<'_> {
                 messages = remaining(max_msgs, self.log.state().messages);
             }
         }
+
         let max_size = usize::try_from(max_msg_size).unwrap_or(usize::MAX);
         Some(Headroom {
             messages,
@@ -148,11 +151,13 @@ impl Headroom {
         if !fits || fast_batch_reply(message, &PublishHeaders::NONE).is_some() {
             return None;
         }
+
         let id = match new_message.headers.len() {
             0 => &[],
             1..=HEADERS_BYTES_MAX => headers::id_if_plain(new_message.headers, stream_name)?,
             _ => return None,
         };
+
         self.messages -= 1;
         self.bytes -= bytes;
         Some(PlainMessage {

@@ -177,6 +177,8 @@ impl MessageIds {
         if let Some(previous_key) = previous_key {
             self.latest.remove(self.hash_of(fingerprint), previous_key);
         }
+
+        // Start a new run if the last one cannot hold the message.
         let last = self.runs.back();
         let offsets = last.and_then(|run| run.offsets(sequence, time));
         if offsets.is_none() {
@@ -189,6 +191,7 @@ impl MessageIds {
                 ids,
             });
         }
+
         let index = self.runs.len() - 1;
         let offsets = offsets.unwrap_or(0);
         let ids = &mut self.runs[index].ids;
@@ -198,6 +201,7 @@ impl MessageIds {
             fingerprint,
             offsets,
         });
+
         let key = self.first_run_key().wrapping_add(offset);
         self.latest.insert(self.hash_of(fingerprint), key);
         self.count += 1;
@@ -215,6 +219,7 @@ impl MessageIds {
             if !is_expired(run.time_of(entry), window, now) {
                 return;
             }
+
             let is_last_of_run = (self.first_key % IDS_PER_RUN) as usize + 1 == run.ids.len();
             self.latest
                 .remove(self.hash_of(entry.fingerprint), self.first_key);
@@ -223,6 +228,7 @@ impl MessageIds {
                 self.first_key += 1;
                 continue;
             }
+
             self.first_key = self.first_run_key().wrapping_add(IDS_PER_RUN);
             self.runs.pop_front();
             if self.runs.len() < self.runs.capacity() / 8 {
@@ -243,6 +249,7 @@ impl MessageIds {
             if run.sequence_of(entry) < first {
                 return;
             }
+
             self.latest.remove(self.hash_of(entry.fingerprint), key);
             self.count -= 1;
             self.runs[index].ids.pop();
@@ -250,6 +257,7 @@ impl MessageIds {
                 self.runs.pop_back();
             }
         }
+
         self.runs = VecDeque::new();
         self.first_key = 0;
     }
@@ -268,13 +276,14 @@ impl MessageIds {
 
     /// Returns when the oldest ID expires.
     pub(in crate::stream) fn next_deadline(&self, window: Nanos) -> Option<u64> {
-        let sets = self
+        let time = self
             .inherited
             .iter()
             .chain([self])
-            .filter(|ids| !ids.is_empty());
-        let oldest = sets.map(|ids| ids.entry_at(ids.first_key));
-        let time = oldest.map(|(run, entry)| run.time_of(entry)).min()?;
+            .filter(|ids| !ids.is_empty())
+            .map(|ids| ids.entry_at(ids.first_key))
+            .map(|(run, entry)| run.time_of(entry))
+            .min()?;
         Some(time.saturating_add(window_nanos(window)))
     }
 
@@ -316,6 +325,7 @@ impl MessageIds {
             table_hasher: _,
             first_key: _,
         } = self;
+
         inherited.iter().for_each(MessageIds::check_invariants);
         assert!(*count <= runs.iter().map(|run| run.ids.len()).sum());
         assert!(
@@ -355,6 +365,7 @@ impl MessageIds {
     ) -> Option<Sequence> {
         let index = self.runs.partition_point(|run| run.sequence < from);
         let run = self.runs.get(index).filter(|run| run.sequence < end)?;
+
         let expired_count = if index == 0 {
             self.first_key % IDS_PER_RUN
         } else {
@@ -377,12 +388,9 @@ impl MessageIds {
     ) -> Option<()> {
         let run = take_run_head(&mut saved)?;
         for entry in read_entries(saved)? {
-            if !is_expired(run.time_of(entry), window, now) {
-                self.insert_fingerprint(
-                    entry.fingerprint,
-                    run.sequence_of(entry),
-                    run.time_of(entry),
-                );
+            let time = run.time_of(entry);
+            if !is_expired(time, window, now) {
+                self.insert_fingerprint(entry.fingerprint, run.sequence_of(entry), time);
             }
         }
         Some(())
@@ -485,13 +493,9 @@ impl<'a> RunTail<'a> {
 
     /// Serializes IDs that continue the output of [`RunTail::write`].
     pub(super) fn write_entries(self, out: &mut Vec<u8>) {
-        for &IdEntry {
-            fingerprint,
-            offsets,
-        } in self.entries
-        {
-            out.extend_from_slice(fingerprint.map(u32::to_le_bytes).as_flattened());
-            out.extend_from_slice(&offsets.to_le_bytes());
+        for entry in self.entries {
+            out.extend_from_slice(entry.fingerprint.map(u32::to_le_bytes).as_flattened());
+            out.extend_from_slice(&entry.offsets.to_le_bytes());
         }
     }
 }

@@ -214,9 +214,8 @@ impl Admission {
             time.wall
                 .saturating_add(end.saturating_sub(time.now.nanos()))
         };
-        let id_deadline = self.ids.next_deadline(config.duplicate_window);
         let deadlines = [
-            id_deadline,
+            self.ids.next_deadline(config.duplicate_window),
             self.removed_ids.next_deadline(config.duplicate_window),
             self.atomic.next_deadline().map(to_wall_time),
             self.fast.next_deadline().map(to_wall_time),
@@ -279,19 +278,20 @@ impl Admission {
         if context.config.sealed {
             return Err(errors::STREAM_SEALED.into());
         }
+
         // Headers that the server added for an import do not count towards the size.
-        let stored_headers_len = publish_headers
-            .requester
-            .map(|_| headers::for_storage(message.headers, publish_headers).len());
-        context.check_size(
-            stored_headers_len.unwrap_or(message.headers.len()) + message.payload.len(),
-        )?;
-        let mut has_schedule = false;
-        let mut rollup = None;
+        let headers_len = match publish_headers.requester {
+            Some(_) => headers::for_storage(message.headers, publish_headers).len(),
+            None => message.headers.len(),
+        };
+        context.check_size(headers_len + message.payload.len())?;
+
         // For replicated streams, nats-server checks in a different order. It checks for duplicates
         // first. A publish that is retried after a failover then learns that it was stored, even
         // though its expected sequence is stale.
         let has_replicas = origin.is_client() && context.config.num_replicas > 1;
+        let mut has_schedule = false;
+        let mut rollup = None;
         if !message.headers.is_empty() {
             let checks = context.checks(message, publish_headers);
             let original = self.find_duplicate(context, publish_headers);
@@ -302,8 +302,11 @@ impl Admission {
                 let original_seq = original.ok_or(errors::MESSAGE_INCR_MISSING)?;
                 return Ok(Verdict::Duplicate(original_seq));
             }
+
             has_schedule = origin.is_client() && checks.check()?;
-            if let Some(original_seq) = original.filter(|_| origin != MessageOrigin::Mirror) {
+            if origin != MessageOrigin::Mirror
+                && let Some(original_seq) = original
+            {
                 return Ok(Verdict::Duplicate(original_seq));
             }
             if !has_replicas {
@@ -311,6 +314,8 @@ impl Admission {
             }
             rollup = checks.check_rollup(origin)?;
         }
+
+        // Build the message as it will be stored, and check its size again.
         let subject = message.subject.as_bytes();
         let value = self
             .counters
@@ -323,6 +328,7 @@ impl Admission {
                 checked.keep_counter_sources(self.counters.sources(context.log, subject));
             }
         }
+
         let new_message = checked.message();
         // For replicated streams, the header added to a scheduled message does not count.
         if !has_replicas || context.config.allow_msg_counter {
@@ -331,6 +337,8 @@ impl Admission {
         if new_message.headers.len() > HEADERS_BYTES_MAX {
             return Err(errors::STREAM_HEADER_EXCEEDS_MAXIMUM.into());
         }
+
+        // Check that the server, the account and the stream have capacity for it.
         let arrival = checked.arrival(context.storage());
         context.admit(arrival.as_slice())?;
         if let Some(arrival) = arrival {
@@ -344,6 +352,7 @@ impl Admission {
                 return Err(errors::STREAM_STORE_FAILED.with(text).into());
             }
         }
+
         if has_replicas {
             self.check_last_id(context, publish_headers)?;
         }
@@ -375,21 +384,17 @@ impl Admission {
         let mut checked_messages = Vec::new();
         for (message, publish_headers) in batch.messages().zip(publish_headers) {
             if publish_headers.has(HeaderName::ExpectedLastId) {
-                let header = "Nats-Expected-Last-Msg-Id";
-                return Err(errors::ATOMIC_PUBLISH_UNSUPPORTED_HEADER
-                    .with(header)
-                    .into());
+                let error = errors::ATOMIC_PUBLISH_UNSUPPORTED_HEADER;
+                return Err(error.with("Nats-Expected-Last-Msg-Id").into());
             }
-            checked_messages.push(self.check_in_batch(
-                context,
-                &message,
-                publish_headers,
-                &mut view,
-            )?);
+
+            let checked = self.check_in_batch(context, &message, publish_headers, &mut view)?;
+            checked_messages.push(checked);
             if view.bytes > (batch.bytes() + counters::MAX_BATCH_COUNTER_BYTES) as u64 {
                 return Err(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM.into());
             }
         }
+
         let arrivals = checked_messages
             .iter()
             .filter_map(|checked| checked.arrival(context.storage()));
@@ -409,6 +414,7 @@ impl Admission {
         checks.search_limit = *view.search_limit.get_or_insert(checks.search_limit);
         let is_duplicate = self.find_duplicate(context, publish_headers).is_some();
         let (rollup, has_schedule) = view.check(&checks, is_duplicate)?;
+
         let subject = message.subject.as_bytes();
         let batch_value = view.counter_value(subject);
         let value = self
@@ -421,6 +427,7 @@ impl Admission {
             checked.keep_counter_sources(self.counters.sources(context.log, subject));
             context.check_stored_size(&checked.message())?;
         }
+
         view.add(&checked.message(), context.storage(), has_schedule, value);
         view.check_limits(&checks, rollup.is_some())?;
         Ok(checked)
@@ -431,20 +438,21 @@ impl Admission {
         context: &AdmissionContext<'_>,
         publish_headers: &PublishHeaders<'_>,
     ) -> Result<(), ApiError> {
-        let expected = publish_headers.get(HeaderName::ExpectedLastId);
+        let Some(expected) = publish_headers.get(HeaderName::ExpectedLastId) else {
+            return Ok(());
+        };
+        if expected == self.last_id {
+            return Ok(());
+        }
+
         // After a rollback, only the duplicate window knows the ID of a last message that was
         // removed.
-        let is_last_in_window = |id: &[u8]| {
-            let found = self
-                .ids
-                .find(id, context.config.duplicate_window, context.now);
-            context.log.is_replicated() && found == Some(context.log.state().last)
-        };
-        if expected.is_some_and(|last| last != self.last_id && !is_last_in_window(last)) {
-            let last = String::from_utf8_lossy(&self.last_id);
-            return Err(errors::STREAM_WRONG_LAST_MSG_ID.with(last));
+        let window = context.config.duplicate_window;
+        let found = self.ids.find(expected, window, context.now);
+        if context.log.is_replicated() && found == Some(context.log.state().last) {
+            return Ok(());
         }
-        Ok(())
+        Err(errors::STREAM_WRONG_LAST_MSG_ID.with(String::from_utf8_lossy(&self.last_id)))
     }
 
     pub(super) fn check_invariants(&self, config: &StreamConfig) {
@@ -464,8 +472,11 @@ impl Admission {
             busy_rejections: _,
             marker_cause: _,
         } = self;
+
         ids.check_invariants();
-        snapshot_ids.iter().for_each(|it| it.check_invariants());
+        if let Some(snapshot_ids) = snapshot_ids {
+            snapshot_ids.check_invariants();
+        }
         let has_rewrites = config.subject_transform.is_some() || config.republish.is_some();
         assert!(
             has_rewrites || rewrites.is_empty(),
@@ -488,8 +499,8 @@ impl<'a> AdmissionContext<'a> {
     /// such as a mirror, cancelling amounts to a rollup, so it only applies if rollups are allowed.
     #[inline]
     fn schedule_removed_by<'b>(&self, publish_headers: &PublishHeaders<'b>) -> Option<&'b [u8]> {
-        let cancelled = publish_headers.cancelled_schedule();
-        cancelled.filter(|_| self.config.allow_msg_schedules || self.config.rollup_is_allowed())
+        let subject = publish_headers.cancelled_schedule()?;
+        (self.config.allow_msg_schedules || self.config.rollup_is_allowed()).then_some(subject)
     }
 
     /// Runs the checks that precede the batch-specific ones. `is_stored` is `false` for a message
@@ -506,13 +517,13 @@ impl<'a> AdmissionContext<'a> {
         if message.headers.len() > HEADERS_BYTES_MAX {
             return Err(errors::STREAM_HEADER_EXCEEDS_MAXIMUM.into());
         }
+
         // The later checks reject an invalid rollup.
         let rollup = match publish_headers.get(HeaderName::Rollup) {
             Some(value) if value.eq_ignore_ascii_case(b"all") => Some(Rollup::All),
             Some(_) => Some(Rollup::Subject),
-            None => publish_headers
-                .has(HeaderName::Schedule)
-                .then_some(Rollup::Subject),
+            None if publish_headers.has(HeaderName::Schedule) => Some(Rollup::Subject),
+            None => None,
         };
         let arrival = is_stored.then(|| Arrival {
             subject: message.subject.as_bytes(),
@@ -520,6 +531,7 @@ impl<'a> AdmissionContext<'a> {
             rollup,
             cancels_schedule: self.schedule_removed_by(publish_headers),
         });
+
         self.admit(arrival.as_slice())?;
         Ok(self.check_size(message.headers.len() + message.payload.len())?)
     }

@@ -106,22 +106,24 @@ impl AdmissionContext<'_> {
     /// Rejects messages that the disk or the index cannot take, regardless of what they displace.
     #[inline]
     fn check_server(&self, bytes: u64) -> Result<(), ApiError> {
-        let has_disk = || {
-            self.log.storage() == Storage::Memory
-                || bytes <= self.log.available_space(&self.server.capacity.disk)
-        };
         match self.log.write_error() {
             Some(FileError::Failed | FileError::Closed) => {
-                Err(errors::STREAM_STORE_FAILED.with("the files cannot be written"))
+                return Err(errors::STREAM_STORE_FAILED.with("the files cannot be written"));
             }
-            Some(FileError::Full) => Err(errors::INSUFFICIENT_RESOURCES),
-            None if !has_disk() || bytes > self.quota.disks => Err(errors::INSUFFICIENT_RESOURCES),
-            None if !self.quota.has_index => {
-                self.shortages.record(Shortage::Server);
-                Err(errors::INSUFFICIENT_RESOURCES)
-            }
-            None => Ok(()),
+            Some(FileError::Full) => return Err(errors::INSUFFICIENT_RESOURCES),
+            None => {}
         }
+
+        let has_disk = self.log.storage() == Storage::Memory
+            || bytes <= self.log.available_space(&self.server.capacity.disk);
+        if !has_disk || bytes > self.quota.disks {
+            return Err(errors::INSUFFICIENT_RESOURCES);
+        }
+        if !self.quota.has_index {
+            self.shortages.record(Shortage::Server);
+            return Err(errors::INSUFFICIENT_RESOURCES);
+        }
+        Ok(())
     }
 
     #[cold]
@@ -155,6 +157,8 @@ impl AdmissionContext<'_> {
         };
         let messages_max = limit(self.config.max_msgs);
         let bytes_max = limit(self.config.max_bytes);
+
+        // Two bounds need no search: the stream's `max_bytes`, and a rollup of all messages.
         let max_growth = bytes_max.saturating_sub(state.bytes);
         if max_growth <= allowed {
             return Ok(max_growth);
@@ -165,6 +169,8 @@ impl AdmissionContext<'_> {
         {
             return Ok(bytes.saturating_sub(state.bytes).min(max_growth));
         }
+
+        // Search for what the per-subject limit and rollups displace, and then the stream's limits.
         let mut search = DisplacementSearch {
             log: self.log,
             messages: 0,
@@ -183,6 +189,7 @@ impl AdmissionContext<'_> {
             (state.messages + arrivals.len() as u64).saturating_sub(messages_max),
             (state.bytes + bytes).saturating_sub(bytes_max),
         );
+
         let steps = arrivals.len() * cost::LOOKUP + search.visits / VISITS_PER_STEP;
         self.log.meter.count(steps);
         if search.needs_read && !search.is_done() {
@@ -202,7 +209,9 @@ impl AdmissionContext<'_> {
                 Some(_) => 0,
                 None => keep_count.saturating_sub(1),
             };
-            counts.extend(arrival.cancels_schedule.map(|scheduler| (scheduler, 0)));
+            if let Some(scheduler) = arrival.cancels_schedule {
+                counts.insert(scheduler, 0);
+            }
         }
         counts
     }
@@ -223,13 +232,12 @@ impl DisplacementSearch<'_> {
             if self.is_done() {
                 return;
             }
+
             // Jump to the last message, which may be far from the previous one.
-            let sizes = self.log.sizes(if remaining == 0 {
-                state.last
-            } else {
-                search_from
-            });
-            let mut candidates = sizes.take(VISITS_MAX - self.visits);
+            if remaining == 0 {
+                search_from = state.last;
+            }
+            let mut candidates = self.log.sizes(search_from).take(VISITS_MAX - self.visits);
             let Some((sequence, _, bytes)) = candidates.find(|(_, candidate_subject, _)| {
                 self.visits += 1;
                 *candidate_subject == subject
@@ -237,6 +245,7 @@ impl DisplacementSearch<'_> {
                 self.needs_read |= self.log.awaits_index();
                 return;
             };
+
             self.visits += VISITS_PER_STEP * cost::NODE;
             self.messages += 1;
             self.bytes += bytes;
@@ -254,11 +263,8 @@ impl DisplacementSearch<'_> {
                 return;
             };
             self.visits += 1;
-            if self
-                .last_displaced
-                .get(&subject)
-                .is_none_or(|last| sequence > *last)
-            {
+            let last_displaced = self.last_displaced.get(&subject);
+            if last_displaced.is_none_or(|last| sequence > *last) {
                 self.messages += 1;
                 self.bytes += size;
             }

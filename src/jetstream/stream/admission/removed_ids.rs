@@ -206,17 +206,18 @@ impl RemovedIds {
 
         let is_complete = saved_last >= Some(tail.last().min(end));
         let mut sequences = tail.sequences().take_while(|sequence| *sequence <= end);
-        if is_complete || sequences.all(|it| Some(it) <= saved_last || log.contains(it)) {
+        if is_complete
+            || sequences.all(|sequence| Some(sequence) <= saved_last || log.contains(sequence))
+        {
             return false;
         }
 
         let writer = *self.writer.get_or_insert_with(|| core.random.next_u64());
         let key = StateKey { run_start, writer };
         let name = key.name();
-        let has_few_changes = log
-            .states()
-            .get(&name[..])
-            .is_some_and(|it| it.changes.len() < CHANGES_MAX);
+        let state = log.states().get(&name[..]);
+        let has_few_changes = state.is_some_and(|state| state.changes.len() < CHANGES_MAX);
+
         let mut bytes = Vec::new();
         if has_few_changes && let Some(last) = saved_last {
             let unsaved = ids.run_tail(last + 1).expect("the run has an unsaved ID");
@@ -224,9 +225,8 @@ impl RemovedIds {
             log.change_state(&name, &bytes);
         } else {
             bytes.extend_from_slice(ids.saved_keys().map(u64::to_le_bytes).as_flattened());
-            ids.run_tail(run_start)
-                .expect("the run exists")
-                .write(&mut bytes);
+            let run = ids.run_tail(run_start).expect("the run exists");
+            run.write(&mut bytes);
             log.put_state(&name, &bytes);
         }
         log.meter.count(bytes.len() / cost::COPIED_BYTES_PER_STEP);
@@ -247,10 +247,8 @@ impl RemovedIds {
             if deadline.is_none_or(|at| at > core.time.wall) {
                 return SliceStatus::Idle;
             }
-            let (key, _) = self
-                .saved
-                .pop_first()
-                .expect("a deadline belongs to a state");
+            let oldest = self.saved.pop_first();
+            let (key, _) = oldest.expect("a deadline belongs to a state");
             core.log.remove_state(&key.name());
         }
         SliceStatus::More

@@ -3,8 +3,8 @@
 use crate::config::StreamConfig;
 use crate::json::Time;
 use crate::responses::Response;
+use crate::stream::core::Core;
 use crate::stream::headers;
-use crate::stream::replies::Replies;
 use trunkline_base::budget::Meter;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::{Subject, Transform, is_publishable};
@@ -31,8 +31,10 @@ impl Rewrites {
     /// Compiles the transforms of a validated configuration.
     pub(super) fn new(config: &StreamConfig) -> Rewrites {
         let compile = |source: &str, destination: &str| {
-            let has_destination = !destination.is_empty();
-            has_destination.then(|| Transform::compile(source, destination).ok())?
+            if destination.is_empty() {
+                return None;
+            }
+            Transform::compile(source, destination).ok()
         };
         let transform = config.subject_transform.as_ref();
         let republish = config.republish.as_ref();
@@ -98,9 +100,7 @@ impl RepublishTarget {
     /// so a message lists all the streams that it has passed through.
     pub(in crate::stream) fn send(
         &self,
-        replies: &mut Replies,
-        log: &Log,
-        stream_name: &str,
+        core: &mut Core,
         message: &NewMessage<'_>,
         sequence: Sequence,
     ) {
@@ -109,25 +109,27 @@ impl RepublishTarget {
         let previous = self.previous_sequence.to_string();
         let size = message.payload.len().to_string();
         let extra_headers = [
-            ("Nats-Stream", stream_name.as_bytes()),
+            ("Nats-Stream", core.config.name.as_bytes()),
             ("Nats-Subject", message.subject.as_bytes()),
             ("Nats-Sequence", sequence.as_bytes()),
             ("Nats-Time-Stamp", time.as_bytes()),
             ("Nats-Last-Sequence", previous.as_bytes()),
             ("Nats-Msg-Size", size.as_bytes()),
         ];
+
         // The last header, `Nats-Msg-Size`, is only sent in place of the payload.
         let (extra_headers, payload) = if self.headers_only {
             (&extra_headers[..], &b""[..])
         } else {
             (&extra_headers[..extra_headers.len() - 1], message.payload)
         };
+
         let headers = headers::extended(message.headers, extra_headers);
         let response = Response {
             subject: &self.subject,
             headers: &headers,
             payload,
         };
-        replies.push_republished(log, response);
+        core.replies.push_republished(&core.log, response);
     }
 }

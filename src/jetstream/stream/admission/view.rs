@@ -1,7 +1,7 @@
 //! Tracks the earlier messages of a batch, which are not stored yet. Each message of the batch is
 //! checked as if those were already in the stream.
 
-use super::checks::{PublishChecks, Rollup};
+use super::checks::{MessageOrigin, PublishChecks, Rollup, check_sequence};
 use super::counters::BigInt;
 use crate::config::{Discard, StreamConfig};
 use crate::errors::{self, ApiError};
@@ -50,6 +50,7 @@ impl BatchView {
                 errors::MESSAGE_TTL_DISABLED
             });
         }
+
         if let Some(id) = publish_headers.get(HeaderName::Id)
             && (is_duplicate || !self.ids.insert(id.into()))
         {
@@ -58,6 +59,7 @@ impl BatchView {
         if publish_headers.has(HeaderName::Source) {
             return Err(errors::MESSAGE_SOURCE_HDR_NOT_ALLOWED);
         }
+
         self.check_sequences(checks)?;
         let has_schedule = checks.validate_schedule()?;
         self.check_scheduler(checks)?;
@@ -68,14 +70,12 @@ impl BatchView {
     fn check_sequences(&self, checks: &PublishChecks<'_>) -> Result<(), ApiError> {
         let publish_headers = checks.publish_headers;
         if let Some(expected) = publish_headers.number(HeaderName::ExpectedLastSequence) {
-            let last = checks.log.state().last + self.messages;
-            if expected != last {
-                return Err(errors::STREAM_WRONG_LAST_SEQUENCE.with(last));
-            }
+            check_sequence(expected, checks.log.state().last + self.messages)?;
             if self.messages > 0 {
                 return Err(errors::STREAM_WRONG_LAST_SEQUENCE_IN_BATCH);
             }
         }
+
         let pattern = publish_headers.get(HeaderName::ExpectedLastSubjectSequenceSubject);
         let Some(expected) = publish_headers.number(HeaderName::ExpectedLastSubjectSequence) else {
             return match pattern {
@@ -87,20 +87,14 @@ impl BatchView {
         if self.subjects.contains_key(subject) {
             return Err(errors::STREAM_WRONG_LAST_SEQUENCE_IN_BATCH);
         }
-        match checks.last_matching(subject)? {
-            last if last == expected => Ok(()),
-            last => Err(errors::STREAM_WRONG_LAST_SEQUENCE.with(last)),
-        }
+        check_sequence(expected, checks.last_matching(subject)?)
     }
 
     /// Checks a message that cancels a schedule. That schedule may be an earlier message of the
     /// same batch.
     fn check_scheduler(&self, checks: &PublishChecks<'_>) -> Result<(), ApiError> {
-        let scheduler = checks
-            .publish_headers
-            .get(HeaderName::Scheduler)
-            .unwrap_or_default();
-        match self.subjects.get(scheduler) {
+        let scheduler = checks.publish_headers.get(HeaderName::Scheduler);
+        match self.subjects.get(scheduler.unwrap_or_default()) {
             Some(batch_subject) if !batch_subject.has_schedule => {
                 Err(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID)
             }
@@ -115,7 +109,7 @@ impl BatchView {
         checks: &PublishChecks<'_>,
         has_schedule: bool,
     ) -> Result<Option<Rollup>, ApiError> {
-        let rollup = checks.check_rollup(super::checks::MessageOrigin::Client)?;
+        let rollup = checks.check_rollup(MessageOrigin::Client)?;
         let subject = checks.message.subject.as_bytes();
         match rollup.or_else(|| has_schedule.then_some(Rollup::Subject)) {
             Some(Rollup::Subject) if self.subjects.contains_key(subject) => {
@@ -161,6 +155,7 @@ impl BatchView {
         if config.discard != Discard::New {
             return Ok(());
         }
+
         let reject = |text: &str| Err(errors::STREAM_STORE_FAILED.with(text));
         let exceeds =
             |limit: i64, value: u64| StreamConfig::limit(limit).is_some_and(|limit| value > limit);
@@ -171,6 +166,7 @@ impl BatchView {
         if exceeds(config.max_bytes, state.bytes + self.bytes) {
             return reject("maximum bytes exceeded");
         }
+
         let subject = checks.message.subject.as_bytes();
         let stored_count = log.subject(subject).map_or(0, |(_, state)| state.count);
         let batch_subject = self.subjects.get(subject);

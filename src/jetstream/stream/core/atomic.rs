@@ -65,7 +65,7 @@ const JOB_OVERHEAD_BYTES: usize = 1024;
 
 impl AtomicJob {
     fn run(&mut self, core: &mut Core) -> SliceStatus {
-        let state = match self {
+        let result = match self {
             AtomicJob::Rollup(job) => job.run(core),
             AtomicJob::Displace(subject) => {
                 let subject = core.log.subject(subject).map(|(id, _)| id);
@@ -73,7 +73,7 @@ impl AtomicJob {
             }
             AtomicJob::Release(job) => job.run(core),
         };
-        state.unwrap_or(SliceStatus::Reading)
+        result.unwrap_or(SliceStatus::Reading)
     }
 
     fn to_saved(&self) -> Option<SavedJob> {
@@ -86,9 +86,11 @@ impl AtomicJob {
                 &rollup
             }
         };
+
+        let patterns = job.filter.patterns().map(<[u8]>::to_vec);
         Some(SavedJob {
             is_rollup: matches!(self, AtomicJob::Rollup(_)),
-            patterns: (job.filter.patterns().map(|it| Base64Bytes(it.to_vec()))).collect(),
+            patterns: patterns.map(Base64Bytes).collect(),
             is_literal: job.filter.literal().is_some(),
             first: job.next,
             last: job.last,
@@ -101,9 +103,13 @@ impl AtomicJob {
         let filter = if saved.is_literal {
             Filter::exact(&saved.patterns.first()?.0)
         } else {
-            let patterns = saved.patterns.iter().map(|it| Pattern::new(&it.0));
+            let patterns = saved
+                .patterns
+                .iter()
+                .map(|pattern| Pattern::new(&pattern.0));
             Filter::new(patterns.collect::<Option<Vec<_>>>()?)
         };
+
         if saved.is_rollup {
             let rollup = Purge::matching_in_range(saved.first, saved.last, filter, saved.cause);
             return Some(AtomicJob::Rollup(Box::new(rollup)));
@@ -194,6 +200,7 @@ impl Core {
                 return status;
             }
         }
+
         self.atomic.awaits_read = false;
         SliceStatus::Idle
     }
@@ -202,8 +209,8 @@ impl Core {
     /// start a commit batch in the meantime. A change whose reads fail blocks nothing, because
     /// [`Core::save_stuck_removals`] saves its remainder in the same batch.
     pub(in crate::stream) fn has_change_in_progress(&self) -> bool {
-        let is_stuck = || self.atomic.awaits_read && self.log.files().has_unreadable_index();
-        !self.atomic.is_empty() && !is_stuck()
+        !self.atomic.is_empty()
+            && !(self.atomic.awaits_read && self.log.files().has_unreadable_index())
     }
 
     /// Saves the stuck jobs, which the next commit batch will not wait for, and deletes the saved

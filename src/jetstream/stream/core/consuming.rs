@@ -61,16 +61,15 @@ impl Core {
     /// Rejects a new consumer with per-key ordering while any server in the cluster could not run
     /// it.
     pub(in crate::stream) fn check_key_order(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
-        let cluster = self
-            .cluster
-            .as_ref()
-            .filter(|_| KeyRule::from_config(new).is_some());
-        match cluster.and_then(|it| it.earlier_release.as_ref()) {
-            Some(server) => Err(key_order_error(format_args!(
+        if let Some(cluster) = &self.cluster
+            && let Some(server) = &cluster.earlier_release
+            && KeyRule::from_config(new).is_some()
+        {
+            return Err(key_order_error(format_args!(
                 "needs all servers upgraded, and {server:?} runs an earlier release"
-            ))),
-            None => Ok(()),
+            )));
         }
+        Ok(())
     }
 
     /// Returns the replica count that determines a consumer's tier. If the account has no tier for
@@ -90,19 +89,26 @@ impl Core {
     /// Returns how many consumers count towards each tier below the stream's own, starting with R1.
     pub(in crate::stream) fn consumers_in_lower_tiers(&self) -> [u32; 4] {
         let mut counts = [0; 4];
-        if self.account.is_tier && self.config.num_replicas > 1 {
-            let configs = self.consumers.iter().map(|it| it.config());
-            let tiers = configs
-                .filter(|it| !it.direct)
-                .map(|it| self.tier_replicas(it));
-            for tier in tiers.filter(|it| *it < self.config.num_replicas) {
-                let index = usize::try_from(tier - 1).ok();
-                if let Some(count) = index.and_then(|it| counts.get_mut(it)) {
-                    *count += 1;
-                }
+        if !self.account.is_tier || self.config.num_replicas <= 1 {
+            return counts;
+        }
+
+        for config in self.consumers.iter().map(Consumer::config) {
+            let tier = self.tier_replicas(config);
+            if !config.direct
+                && tier < self.config.num_replicas
+                && let Ok(index) = usize::try_from(tier - 1)
+                && let Some(count) = counts.get_mut(index)
+            {
+                *count += 1;
             }
         }
         counts
+    }
+
+    /// Returns a copy of the consumers' names, so that the caller can change each consumer.
+    pub(in crate::stream) fn consumer_names(&self) -> Vec<String> {
+        self.consumers.names_after("").map(str::to_owned).collect()
     }
 
     /// Returns the number of consumers, including those that another replica runs.
@@ -130,14 +136,20 @@ impl Core {
         let created = self.consumers.created(name)?;
         let consumer = self.consumers.get(name)?;
         let mut info = consumer.info(created, time);
-        info.cluster = self.cluster.as_ref().map(|it| it.for_consumer(name));
+        info.cluster = self
+            .cluster
+            .as_ref()
+            .map(|cluster| cluster.for_consumer(name));
         if self.config.max_age.0 > 0 && !self.keeps_last {
             info.backlog_age = consumer.backlog_age(&self.log, time);
         }
+
         // All of the stream's replicas hold the consumer, but clients expect to see the count that
         // they requested.
         let requested_replicas = usize::try_from(consumer.config().num_replicas).unwrap_or(0);
-        if let Some(cluster) = info.cluster.as_mut().filter(|_| requested_replicas > 0) {
+        if requested_replicas > 0
+            && let Some(cluster) = &mut info.cluster
+        {
             cluster.replicas.truncate(requested_replicas - 1);
         }
         Some(info)

@@ -41,17 +41,19 @@ impl Core {
     pub(in crate::stream) fn is_disk_behind(&self, is_paced: bool) -> bool {
         let queued = self.log.pending_bytes();
         let disk = &self.server.capacity.disk;
-        let is_server_behind = || disk.pending_bytes() > self.server_max_queued(is_paced);
-        queued > MIN_QUEUED_BYTES && (queued > stream_max_queued(is_paced) || is_server_behind())
+        queued > MIN_QUEUED_BYTES
+            && (queued > stream_max_queued(is_paced)
+                || disk.pending_bytes() > self.server_max_queued(is_paced))
     }
 
     /// Returns how many more bytes may be queued before [`Core::is_disk_behind`] becomes true.
     #[inline]
     pub(in crate::stream) fn write_queue_capacity(&self, is_paced: bool) -> u64 {
         let queued = self.log.pending_bytes();
-        let disk = &self.server.capacity.disk;
-        let server_capacity =
-            (self.server_max_queued(is_paced)).saturating_sub(disk.pending_bytes());
+        let server_queued = self.server.capacity.disk.pending_bytes();
+        let server_capacity = self
+            .server_max_queued(is_paced)
+            .saturating_sub(server_queued);
         let stream_capacity = stream_max_queued(is_paced).saturating_sub(queued);
         stream_capacity
             .min(server_capacity)

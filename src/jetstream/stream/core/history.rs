@@ -22,11 +22,24 @@ const UNCOMMITTED_MAX: usize = 1024;
 pub(in crate::stream) struct PendingEvents {
     /// The client whose request is being handled.
     pub(in crate::stream) requester: Option<Box<Actor>>,
-    /// Set while a configuration update is applied. Holds whether the update changed the retention
-    /// policy, and the value of `removed_by_config` before the update.
-    trim: Option<(bool, u64)>,
+    trim: Option<Trim>,
     uncounted: VecDeque<RemovalEvent>,
-    uncommitted: VecDeque<(Position, Event)>,
+    uncommitted: VecDeque<UncommittedEvent>,
+}
+
+/// The removals of a configuration update that is being applied.
+#[derive(Debug)]
+struct Trim {
+    has_new_retention: bool,
+    /// The value of [`Core::removed_by_config`] before the update.
+    removed_before: u64,
+}
+
+#[derive(Debug)]
+struct UncommittedEvent {
+    /// The end of the log after the event's change.
+    waits_for: Position,
+    event: Event,
 }
 
 /// An event that removes messages, with the ledger counts from before it started.
@@ -67,9 +80,10 @@ impl Core {
     /// A new event of a consumer. `None` unless the consumer is durable: libraries create and drop
     /// the others all the time.
     pub(in crate::stream) fn consumer_event(&self, action: Action, name: &str) -> Option<Event> {
-        let consumer = self.consumers.get(name)?;
-        let is_recorded = consumer.config().is_durable() && !self.is_filling;
-        is_recorded.then(|| Event {
+        if !self.consumers.get(name)?.config().is_durable() || self.is_filling {
+            return None;
+        }
+        Some(Event {
             consumer: name.to_owned(),
             ..self.new_event(action)
         })
@@ -85,25 +99,27 @@ impl Core {
         } else {
             Action::ConsumerDeleted
         };
-        let event = self.consumer_event(action, name).or_else(|| {
-            let has_claims = self.config.retention == Retention::Interest && !self.is_filling;
-            has_claims.then(|| Event {
+
+        let mut event = match self.consumer_event(action, name) {
+            Some(event) => event,
+            None if self.config.retention == Retention::Interest && !self.is_filling => Event {
                 by: None,
                 cause: Some(Cause::Abandoned),
                 ..self.new_event(Action::Discarded)
-            })
-        })?;
-        Some(Event {
-            unfinished: backlog(consumer),
-            ..event
-        })
+            },
+            None => return None,
+        };
+        event.unfinished = backlog(consumer);
+        Some(event)
     }
 
     /// Starts counting the messages that a new configuration removes.
     pub(in crate::stream) fn start_trim(&mut self, has_new_retention: bool) {
         if self.history.trim.is_none() {
-            let removed = self.removed_by_config(has_new_retention);
-            self.history.trim = Some((has_new_retention, removed));
+            self.history.trim = Some(Trim {
+                has_new_retention,
+                removed_before: self.removed_by_config(has_new_retention),
+            });
         }
     }
 
@@ -111,22 +127,23 @@ impl Core {
     /// it may free enough space.
     #[inline]
     pub(in crate::stream) fn is_releasing_for_update(&self) -> bool {
-        matches!(self.history.trim, Some((true, _))) && self.atomic.has_release()
+        matches!(&self.history.trim, Some(trim) if trim.has_new_retention)
+            && self.atomic.has_release()
     }
 
     /// Records the messages counted since `start_trim`. Call this when the stream has no work left.
     #[inline]
     pub(in crate::stream) fn finish_trim(&mut self) {
-        if let Some((has_new_retention, removed_before)) = self.history.trim.take() {
-            self.record_trim(has_new_retention, removed_before);
+        if let Some(trim) = self.history.trim.take() {
+            self.record_trim(&trim);
         }
     }
 
     #[cold]
-    fn record_trim(&mut self, has_new_retention: bool, removed_before: u64) {
-        let removed = self.removed_by_config(has_new_retention);
+    fn record_trim(&mut self, trim: &Trim) {
+        let removed = self.removed_by_config(trim.has_new_retention);
         self.record(Event {
-            messages: removed.saturating_sub(removed_before),
+            messages: removed.saturating_sub(trim.removed_before),
             ..self.new_event(Action::Trimmed)
         });
     }
@@ -135,7 +152,7 @@ impl Core {
         use Cause::{MaxAge, MaxBytes, MaxMsgs, MaxMsgsPerSubject, Released};
         let limits = [MaxMsgs, MaxBytes, MaxAge, MaxMsgsPerSubject];
         let causes = limits.into_iter().chain(with_retention.then_some(Released));
-        causes.map(|it| self.ledger.removed_for(it)).sum()
+        causes.map(|cause| self.ledger.removed_for(cause)).sum()
     }
 
     /// Queues an event for a change that is already in the log.
@@ -143,46 +160,54 @@ impl Core {
         if event.is_noop() {
             return;
         }
+
+        let waits_for = self.log.end();
         let queue = &mut self.history.uncommitted;
-        if let Some((position, last)) = queue.back_mut()
-            && last.is_repeated_by(&event)
-            && *position == self.log.end()
+        if let Some(last) = queue.back_mut()
+            && last.event.is_repeated_by(&event)
+            && last.waits_for == waits_for
         {
-            last.add_repetition(&event);
+            last.event.add_repetition(&event);
         } else if queue.len() < UNCOMMITTED_MAX {
-            queue.push_back((self.log.end(), event));
+            queue.push_back(UncommittedEvent { waits_for, event });
         }
+    }
+
+    fn durable_consumers(&self) -> impl Iterator<Item = &Consumer> {
+        self.consumers
+            .iter()
+            .filter(|consumer| consumer.config().is_durable())
     }
 
     /// Call this before `event` removes messages for `cause`, and [`Core::record_removal`] after.
     pub(in crate::stream) fn start_removal(&self, event: Event, cause: Cause) -> Box<RemovalEvent> {
-        let durables = || self.consumers.iter().filter(|it| it.config().is_durable());
+        let has_limits_retention = self.config.retention == Retention::Limits;
+        let has_durables = || self.durable_consumers().next().is_some();
         let counts_by_consumer = match event.action {
             // Purging its subject is the way to cancel a schedule, which no consumer waits for.
-            Action::Purged if self.config.allow_msg_schedules && durables().next().is_some() => {
-                true
+            Action::Purged => {
+                has_limits_retention || self.config.allow_msg_schedules && has_durables()
             }
-            Action::Purged => self.config.retention == Retention::Limits,
             // A work queue keeps the messages that a consumer has given up on. Deleting such a
             // message loses nothing.
-            Action::MessageDeleted => {
-                self.config.retention == Retention::Limits || durables().next().is_some()
-            }
+            Action::MessageDeleted => has_limits_retention || has_durables(),
             _ => false,
         };
+
         // Removing keys is the normal use of a bucket, even if it has durable consumers.
-        let is_bucket = self.config.name.starts_with("KV_");
-        let consumers_before = counts_by_consumer.then(|| {
-            durables()
-                .filter(|_| !is_bucket)
-                .map(|it| (it.name().to_owned(), it.ledger().removed.get(cause)))
-                .collect()
-        });
+        let mut consumers_before = Vec::new();
+        if counts_by_consumer && !self.config.name.starts_with("KV_") {
+            for consumer in self.durable_consumers() {
+                let removed = consumer.ledger().removed.get(cause);
+                consumers_before.push((consumer.name().to_owned(), removed));
+            }
+        }
+
         Box::new(RemovalEvent {
             event,
             cause,
             removed_before: self.ledger.removed_for(cause),
-            consumers_before,
+            consumers_before: counts_by_consumer.then_some(consumers_before),
         })
     }
 
@@ -218,6 +243,7 @@ impl Core {
                     status => return status,
                 }
             }
+
             let removal = self
                 .history
                 .uncounted
@@ -240,11 +266,8 @@ impl Core {
         if is_consumer_event {
             // The difference may include removals for other consumers that were deleted meanwhile,
             // so it is capped at this consumer's backlog.
-            let removed = self
-                .ledger
-                .removed_for(cause)
-                .saturating_sub(removed_before);
-            event.messages = removed.min(event.unfinished);
+            let removed = self.ledger.removed_for(cause);
+            event.messages = removed.saturating_sub(removed_before).min(event.unfinished);
             event.discarded = event.messages;
             return event;
         }
@@ -279,8 +302,8 @@ impl Core {
     /// The event for the deletion of the stream, without a requester.
     pub(in crate::stream) fn deletion_event(&self) -> Event {
         let mut event = self.new_event(Action::StreamDeleted);
-        let durables = self.consumers.iter().filter(|it| it.config().is_durable());
-        event.count_deletion(&self.config, self.state().messages, durables.map(backlog));
+        let backlogs = self.durable_consumers().map(backlog);
+        event.count_deletion(&self.config, self.state().messages, backlogs);
         event
     }
 
@@ -303,7 +326,7 @@ impl Core {
         if self.config.retention != Retention::WorkQueue || cause == Cause::MaxDeliver {
             // The losses of all ephemeral consumers share one entry.
             let consumer = self.consumers.get(name);
-            let is_durable = consumer.is_some_and(|it| it.config().is_durable());
+            let is_durable = consumer.is_some_and(|consumer| consumer.config().is_durable());
             self.record_discard(if is_durable { name } else { "" }, cause, count);
         }
     }
@@ -312,11 +335,13 @@ impl Core {
     /// the leader.
     pub(super) fn abandon_events(&mut self) {
         let committed = self.take_events(self.log.durable());
-        let committed = committed.into_iter().map(|it| (Position::default(), it));
-        self.history = PendingEvents {
-            uncommitted: committed.collect(),
-            ..PendingEvents::default()
-        };
+        self.history = PendingEvents::default();
+
+        let waits_for = Position::default();
+        for event in committed {
+            let queue = &mut self.history.uncommitted;
+            queue.push_back(UncommittedEvent { waits_for, event });
+        }
     }
 
     /// Passes the committed events to `outlet`.
@@ -326,9 +351,9 @@ impl Core {
             || !self.consumers.losses.is_empty()
             || !self.history.uncommitted.is_empty()
         {
-            self.take_events(self.log.durable())
-                .into_iter()
-                .for_each(|event| outlet.record_event(event));
+            for event in self.take_events(self.log.durable()) {
+                outlet.record_event(event);
+            }
         }
     }
 
@@ -341,9 +366,10 @@ impl Core {
         for (name, cause, count) in std::mem::take(&mut self.consumers.losses) {
             self.record_consumer_loss(&name, cause, count);
         }
+
         let queue = &mut self.history.uncommitted;
-        let ready = queue.partition_point(|(event_position, _)| *event_position <= position);
-        let events = queue.drain(..ready).map(|(_, event)| event).collect();
+        let ready = queue.partition_point(|queued| queued.waits_for <= position);
+        let events = queue.drain(..ready).map(|queued| queued.event).collect();
         if queue.is_empty() {
             *queue = VecDeque::new();
         }

@@ -116,16 +116,17 @@ impl Ledger {
     /// Takes over the recent losses of a deleted consumer. A work queue has already counted its
     /// removed jobs, and keeps the abandoned ones for the next consumer.
     pub(in crate::stream) fn inherit(&mut self, consumer_losses: &LostWork, wall_ns: u64) {
+        if self.is_work_queue {
+            return;
+        }
         for lost in consumer_losses.entries() {
-            if !self.is_work_queue && lost.age(wall_ns) < RECENT_LOSS_WINDOW {
-                let existing = self
+            if lost.age(wall_ns) < RECENT_LOSS_WINDOW {
+                let own = self
                     .lost
                     .entries()
                     .iter()
-                    .find(|existing| existing.cause == lost.cause);
-                let last_at = existing
-                    .map_or(0, |existing| existing.last_at)
-                    .max(lost.last_at);
+                    .find(|own| own.cause == lost.cause);
+                let last_at = own.map_or(0, |own| own.last_at).max(lost.last_at);
                 self.add_lost(lost.cause, lost.unfinished(), last_at);
             }
         }
@@ -142,11 +143,8 @@ impl Ledger {
 
     #[cold]
     fn add_unrecorded(&mut self, cause: Cause, count: u64) {
-        match self
-            .unrecorded
-            .iter_mut()
-            .find(|(entry_cause, _)| *entry_cause == cause)
-        {
+        let mut sums = self.unrecorded.iter_mut();
+        match sums.find(|(known, _)| *known == cause) {
             Some((_, sum)) => *sum = sum.saturating_add(count),
             None => self.unrecorded.push((cause, count)),
         }
@@ -201,6 +199,7 @@ impl Ledger {
             is_work_queue: _,
             unrecorded: _,
         } = self;
+
         assert_eq!(
             held_at_start + self.accepted(log),
             log.state().messages + removed.total(),
@@ -243,22 +242,25 @@ impl Core {
     }
 
     pub(in crate::stream) fn ledger_snapshot(&self) -> Option<Box<StreamLedger>> {
+        if !self.keeps_ledger() {
+            return None;
+        }
+
         let ledger = &self.ledger;
-        self.keeps_ledger().then(|| {
-            let mut attempts = ledger.attempts;
-            attempts.record_success(Attempt::Publish, ledger.accepted(&self.log));
-            Box::new(StreamLedger {
-                since: Time::since_epoch(ledger.since),
-                held_at_start: ledger.held_at_start,
-                accepted: ledger.accepted(&self.log),
-                held: self.state().messages,
-                removed: ledger.removed.clone(),
-                duplicates: ledger.duplicates,
-                skipped: ledger.skipped,
-                lost: ledger.lost.clone(),
-                attempts,
-            })
-        })
+        let accepted = ledger.accepted(&self.log);
+        let mut attempts = ledger.attempts;
+        attempts.record_success(Attempt::Publish, accepted);
+        Some(Box::new(StreamLedger {
+            since: Time::since_epoch(ledger.since),
+            held_at_start: ledger.held_at_start,
+            accepted,
+            held: self.state().messages,
+            removed: ledger.removed.clone(),
+            duplicates: ledger.duplicates,
+            skipped: ledger.skipped,
+            lost: ledger.lost.clone(),
+            attempts,
+        }))
     }
 
     /// Saves the lost work if it has changed.

@@ -11,6 +11,7 @@ use crate::config::{Discard, StreamConfig};
 use crate::stream::saved::Damage;
 use crate::stream::scan::{NeedsRead, require_index_entry};
 use std::fmt::Debug;
+use trunkline_api::ledger::Cause;
 use trunkline_log::{Log, Pinned};
 
 /// The limits of a configuration, as currently enforced.
@@ -18,6 +19,30 @@ use trunkline_log::{Log, Pinned};
 pub(in crate::stream) struct Limits<'a> {
     config: &'a StreamConfig,
     may_remove: bool,
+}
+
+/// How many messages and bytes a stream keeps. `u64::MAX` means no limit.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::stream) struct MaxTotals {
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
+}
+
+impl MaxTotals {
+    #[inline]
+    pub(in crate::stream) fn is_exceeded_by(self, messages: u64, bytes: u64) -> bool {
+        messages > self.messages || bytes > self.bytes
+    }
+
+    /// Returns which limit a stream with this many messages exceeds, given that it exceeds one.
+    #[inline]
+    pub(super) fn exceeded_limit(self, messages: u64) -> Cause {
+        if messages > self.messages {
+            Cause::MaxMsgs
+        } else {
+            Cause::MaxBytes
+        }
+    }
 }
 
 /// The longest history of a key in a bucket. A stream with a per-subject limit up to this value has
@@ -43,18 +68,23 @@ impl<'a> Limits<'a> {
     /// Returns how many messages to keep per subject.
     #[inline]
     pub(in crate::stream) fn per_subject(self) -> Option<u64> {
-        StreamConfig::limit(self.config.max_msgs_per_subject).filter(|_| self.may_remove)
+        if !self.may_remove {
+            return None;
+        }
+        StreamConfig::limit(self.config.max_msgs_per_subject)
     }
 
     /// Returns how many messages and bytes to keep, or `None` to keep all. A stream that discards
     /// new messages loses none to these limits, even if an update lowers them or seals the stream.
     #[inline]
-    pub(in crate::stream) fn max_totals(self) -> Option<(u64, u64)> {
+    pub(in crate::stream) fn max_totals(self) -> Option<MaxTotals> {
         let messages = StreamConfig::limit(self.config.max_msgs);
         let bytes = StreamConfig::limit(self.config.max_bytes);
         let removes = self.may_remove && self.config.discard == Discard::Old;
-        (removes && messages.or(bytes).is_some())
-            .then(|| (messages.unwrap_or(u64::MAX), bytes.unwrap_or(u64::MAX)))
+        (removes && messages.or(bytes).is_some()).then(|| MaxTotals {
+            messages: messages.unwrap_or(u64::MAX),
+            bytes: bytes.unwrap_or(u64::MAX),
+        })
     }
 
     /// Returns how long to keep messages, in nanoseconds.
@@ -88,7 +118,7 @@ impl<'a> Limits<'a> {
         if config.discard != Discard::New {
             return Ok(None);
         }
-        let state = log.state();
+
         // At the per-subject limit, the message replaces the subject's oldest one.
         let replaced = StreamConfig::limit(config.max_msgs_per_subject).and_then(|max| {
             let (id, subject) = log.subject(subject)?;
@@ -97,6 +127,8 @@ impl<'a> Limits<'a> {
         if replaced.is_some() && config.discard_new_per_subject && !is_rollup {
             return Ok(Some("maximum messages per subject exceeded"));
         }
+
+        let state = log.state();
         let max_messages = StreamConfig::limit(config.max_msgs);
         if replaced.is_none() && max_messages.is_some_and(|max| state.messages >= max) {
             return Ok(Some("maximum messages exceeded"));
@@ -104,6 +136,7 @@ impl<'a> Limits<'a> {
         if StreamConfig::limit(config.max_bytes).is_none_or(|max| state.bytes + size <= max) {
             return Ok(None);
         }
+
         let mut freed = 0;
         if let Some(subject) = replaced {
             let first = log.first_of(subject).ok_or(NeedsRead)?;

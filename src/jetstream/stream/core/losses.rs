@@ -45,8 +45,10 @@ impl Core {
     /// configuration.
     pub(in crate::stream) fn losses(&self) -> Losses {
         let mut losses = self.log.losses();
-        if let Some(old) = self.damage.loss.as_deref().and_then(|it| it.to_log_loss())
-            && losses.all().iter().all(|it| it.sequences != old.sequences)
+        let mut listed = losses.all().iter();
+        if let Some(saved) = &self.damage.loss
+            && let Some(old) = saved.to_log_loss()
+            && listed.all(|loss| loss.sequences != old.sequences)
         {
             losses.add(old);
         }
@@ -56,7 +58,11 @@ impl Core {
     /// Summarizes `losses` for the stream's state. `wall` is the wall-clock time.
     pub(in crate::stream) fn loss_summary(&self, losses: &Losses, wall: u64) -> Option<Lost> {
         // Corruption in one replica is not a loss as long as another can repair it.
-        let damage = self.log.damage().filter(|_| !self.log.is_replicated());
+        let damage = if self.log.is_replicated() {
+            None
+        } else {
+            self.log.damage()
+        };
         Lost::new(losses, damage, self.state().first, wall)
     }
 
@@ -65,13 +71,14 @@ impl Core {
     pub(in crate::stream) fn update_losses(&mut self, tail_loss: Option<&[u8]>) {
         let saved_losses = self.log.losses();
         let mut losses = self.losses();
+
         // An operator may have put intact files back.
         losses.retain(|loss| {
             let (first, last) = loss.sequences.clone().into_inner();
             let is_restored = self
                 .log
                 .first_in(first, last)
-                .is_some_and(|it| !self.log.is_lost(it));
+                .is_some_and(|sequence| !self.log.is_lost(sequence));
             loss.cause != LossCause::Damage || !is_restored
         });
         if losses != saved_losses {
@@ -80,6 +87,7 @@ impl Core {
         if self.damage.loss.take().is_some() {
             self.save(STREAM);
         }
+
         self.record_damage();
         if let Some(loss) = tail_loss.map(PendingLoss::from_state) {
             self.skip_lost_tail(loss.cause, loss.floor);
@@ -93,6 +101,7 @@ impl Core {
         let end_before = self.log.end();
         let mut ranges = self.log.take_unlisted_losses();
         ranges.sort_cold_by_key(|range| *range.start());
+
         // Merge adjacent and overlapping ranges.
         ranges.dedup_by(|next, range| {
             let is_adjacent = *next.start() <= range.end() + 1;
@@ -101,6 +110,7 @@ impl Core {
             }
             is_adjacent
         });
+
         if let (Some(first), Some(last)) = (ranges.first(), ranges.last())
             && self.log.is_replicated()
         {
@@ -112,13 +122,11 @@ impl Core {
             ));
         }
         self.add_losses(LossCause::Damage, ranges);
+
         for sequence in self.log.unrepairable_messages() {
             // If an index must be read first, that read makes the stream run again.
-            let _ = self.remove(
-                sequence,
-                RemovalMode::Plain,
-                Removal::Single(Cause::Damaged),
-            );
+            let reason = Removal::Single(Cause::Damaged);
+            let _ = self.remove(sequence, RemovalMode::Plain, reason);
         }
         self.log.end() != end_before
     }
@@ -129,6 +137,7 @@ impl Core {
         if self.log.states().contains_key(PENDING_LOSS_STATE) {
             self.log.remove_state(PENDING_LOSS_STATE);
         }
+
         // A mirror uses its origin's sequences, and copies the messages again.
         if self.config.mirror.is_some() {
             let lost = LostCopies {
@@ -141,26 +150,23 @@ impl Core {
             ));
             return work::put(&mut self.log, work::MIRROR, &lost);
         }
+
         let state = self.state();
-        let (count, reason) = match cause {
-            LossCause::PowerCut => (
-                RELEASED_SEQUENCES_MAX,
-                "which were written but not synced before a power failure or a disk error",
-            ),
-            LossCause::Damage => (
-                RELEASED_SEQUENCES_MAX,
-                "because the end of its newest segment is damaged or missing",
-            ),
-            _ if self.config.num_replicas == 1 => (
-                self.sequences_since_last_message(),
-                "because its server was lost, or could not confirm that its log was complete",
-            ),
-            _ => (
-                self.sequences_since_last_message(),
-                "because a majority of its replicas could not confirm that their logs were \
-                 complete",
-            ),
+        let count = match cause {
+            LossCause::PowerCut | LossCause::Damage => RELEASED_SEQUENCES_MAX,
+            _ => self.sequences_since_last_message(),
         };
+        let reason = match (cause, self.config.num_replicas) {
+            (LossCause::PowerCut, _) => {
+                "which were written but not synced before a power failure or a disk error"
+            }
+            (LossCause::Damage, _) => "because the end of its newest segment is damaged or missing",
+            (_, 1) => "because its server was lost, or could not confirm that its log was complete",
+            _ => {
+                "because a majority of its replicas could not confirm that their logs were complete"
+            }
+        };
+
         let first = state.last + 1;
         let next = first.max(floor + 1) + count;
         let last_message_text = match state.last_time {
@@ -185,6 +191,7 @@ impl Core {
         if first > last || self.config.mirror.is_some() {
             return;
         }
+
         self.warnings.push(format!(
             "keeps the messages {first} to {last}, which this replica did not know to be \
              committed. If the lost replicas had elected another leader, these sequences may have \
@@ -197,13 +204,16 @@ impl Core {
     /// its last messages, they may have been in this gap.
     #[cold]
     pub(in crate::stream) fn skip_in_mirror(&mut self, next: Sequence) {
-        let from = self.log.next_sequence();
-        let start = self.config.mirror.as_ref().map_or(0, |it| it.opt_start_seq);
-        let first = from.max(start);
-        let lost = work::get::<LostCopies>(&self.log, work::MIRROR);
+        let mirror = self.config.mirror.as_ref();
+        let start = mirror.map_or(0, |mirror| mirror.opt_start_seq);
+        let first = self.log.next_sequence().max(start);
+
         // With a per-subject limit, as in a key-value bucket, a gap is no loss: the origin has
         // merely overwritten those values.
-        if let Some(lost) = lost.filter(|_| first < next && self.config.max_msgs_per_subject <= 0) {
+        if first < next
+            && self.config.max_msgs_per_subject <= 0
+            && let Some(lost) = work::get::<LostCopies>(&self.log, work::MIRROR)
+        {
             self.record_lost_copies(&lost, first..=next - 1);
         }
         self.log.skip_to(next);
@@ -212,16 +222,19 @@ impl Core {
     /// Records a gap in the origin as a loss. Later gaps in the same catch-up widen that entry.
     fn record_lost_copies(&mut self, lost: &LostCopies, gap: RangeInclusive<Sequence>) {
         let mut losses = self.log.losses();
-        let is_from_catch_up =
-            |it: &Loss| it.cause.is_unconfirmed() && *it.sequences.start() >= lost.first;
-        if let Some(existing) = losses.all().iter().find(|it| is_from_catch_up(it)).cloned() {
-            losses.retain(|it| *it != existing);
+        let from_catch_up = losses
+            .all()
+            .iter()
+            .find(|loss| loss.cause.is_unconfirmed() && *loss.sequences.start() >= lost.first);
+        if let Some(existing) = from_catch_up.cloned() {
+            losses.retain(|loss| *loss != existing);
             losses.add(Loss {
                 sequences: *existing.sequences.start()..=*gap.end(),
                 ..existing
             });
             return self.log.put_state(LOSSES_STATE, &losses.to_state());
         }
+
         self.warnings.push(format!(
             "may have lost messages from sequence {} on: its origin no longer has them all",
             gap.start()
@@ -242,18 +255,11 @@ impl Core {
     /// Stores the witnesses of the possible loss that starts at `first`: the absent replicas that
     /// may have had more messages.
     pub(in crate::stream) fn set_witnesses(&mut self, first: Sequence, witnesses: Witnesses) {
-        if self
-            .log
-            .losses()
-            .all()
-            .iter()
-            .any(|it| is_possible_loss_from(it, first))
-        {
-            work::put(
-                &mut self.log,
-                work::WITNESSES,
-                &PossibleLoss { first, witnesses },
-            );
+        let losses = self.log.losses();
+        let mut listed = losses.all().iter();
+        if listed.any(|loss| is_possible_loss_from(loss, first)) {
+            let loss = PossibleLoss { first, witnesses };
+            work::put(&mut self.log, work::WITNESSES, &loss);
         }
     }
 
@@ -269,13 +275,14 @@ impl Core {
         if !loss.witnesses.members.is_empty() {
             return work::put(&mut self.log, work::WITNESSES, &loss);
         }
+
         work::remove(&mut self.log, work::WITNESSES);
         let mut losses = self.log.losses();
-        losses.retain(|it| {
+        losses.retain(|listed| {
             // No witness had a later term, so there was no other leader either.
             let is_doubt =
-                it.cause == LossCause::Uncommitted && it.sequences.end() + 1 == loss.first;
-            !is_doubt && !is_possible_loss_from(it, loss.first)
+                listed.cause == LossCause::Uncommitted && listed.sequences.end() + 1 == loss.first;
+            !is_doubt && !is_possible_loss_from(listed, loss.first)
         });
         self.log.put_state(LOSSES_STATE, &losses.to_state());
         self.log.require_sync();
@@ -289,18 +296,14 @@ impl Core {
     /// Returns an upper bound on the sequences that other replicas may have used since this log
     /// ended. It also covers the sequences that they skipped under the same rule.
     fn sequences_since_last_message(&self) -> u64 {
-        let losses = self.log.losses();
-        let skips = losses
-            .all()
-            .iter()
-            .filter(|it| it.cause == LossCause::LostMajority);
-        let last_known_time = self
-            .state()
-            .last_time
-            .max(self.created.nanos().try_into().unwrap_or(0));
-        let last_activity_at = skips
-            .map(|loss| loss.found_at)
-            .fold(last_known_time, u64::max);
+        let created_at = self.created.nanos().try_into().unwrap_or(0);
+        let mut last_activity_at = self.state().last_time.max(created_at);
+        for loss in self.log.losses().all() {
+            if loss.cause == LossCause::LostMajority {
+                last_activity_at = last_activity_at.max(loss.found_at);
+            }
+        }
+
         let seconds =
             Duration::from_nanos(self.time.wall.saturating_sub(last_activity_at)).as_secs();
         (seconds + SLACK_SECONDS) * SEQUENCES_PER_SECOND_MAX
@@ -310,10 +313,12 @@ impl Core {
     /// sequence `last` and the timestamp `time`. Returns whether the list already covers that loss.
     pub(in crate::stream) fn record_fork(&mut self, last: Sequence, time: u64) -> bool {
         let losses = self.log.losses();
-        let is_mirror = self.config.mirror.is_some();
-        if last == 0 || is_mirror || losses.all().iter().any(|it| it.sequences.contains(&last)) {
+        let mut listed = losses.all().iter();
+        let is_listed = listed.any(|loss| loss.sequences.contains(&last));
+        if last == 0 || self.config.mirror.is_some() || is_listed {
             return true;
         }
+
         if !self.log.is_indexed(last) {
             return false;
         }
@@ -322,6 +327,7 @@ impl Core {
         if matches_end || self.log.time_of(last) == Some(time) {
             return true;
         }
+
         // The histories diverge no later than this log's first message after `time`.
         let Some(first) = self.log.find_time(time.saturating_add(1)) else {
             return false;
@@ -346,6 +352,7 @@ impl Core {
         if ranges.is_empty() {
             return;
         }
+
         let mut losses = self.log.losses();
         for sequences in ranges {
             let loss = Loss {

@@ -10,6 +10,8 @@
 //! | `removals` | removes messages, and makes space for new ones |
 //! | `ledger` | counts added and removed messages, by cause |
 //! | `history` | produces the events of the stream's history |
+//! | `losses` | maintains the list of lost messages |
+//! | `republished` | records the dead letters that were stored again |
 //! | `limits` | interprets the configured limits |
 //! | `ceiling` | how far a batch may exceed them before the excess is removed |
 //! | `purge` | removes many messages in slices (bounded amounts of work) |
@@ -48,11 +50,10 @@ use super::consumers::Consumers;
 use super::replies::{Replies, confirms_request, outcome_unknown};
 use super::saved::Damage;
 use super::timers::{Lifetime, Timers};
-use crate::api::{self, Cluster, Server};
+use crate::api::{self, Cluster, Server, Success};
 use crate::capacity::{Shortage, Shortages};
-use crate::config::Retention;
 use crate::config::extensions::{KEEP_LAST_KEY, RENEW_TTL_KEY, is_enabled};
-use crate::config::{AccountLimits, StreamConfig, consistent_reads, estimate_memory};
+use crate::config::{AccountLimits, Retention, StreamConfig, consistent_reads, estimate_memory};
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError, INSUFFICIENT_RESOURCES};
 use crate::failures;
@@ -161,6 +162,7 @@ impl Core {
         seed: u64,
     ) -> Core {
         server.capacity.domain.record_stream();
+
         let mut core = Core {
             ack_tokens: server.ack_format.stream_tokens(&config),
             server,
@@ -202,6 +204,7 @@ impl Core {
             },
             shortages: Shortages::default(),
         };
+
         core.open_ledger(None, created.nanos().try_into().unwrap_or(0));
         core.update_settings();
         core.pin_index();
@@ -308,9 +311,7 @@ impl Core {
         response_type: &'static str,
         is_change: bool,
     ) {
-        let error_payload = |error_payload| {
-            api::serialize_response(response_type, Err::<api::Success, _>(error_payload))
-        };
+        let error_payload = |error| api::serialize_response::<Success>(response_type, Err(error));
         if is_change {
             let failure = failures::from_error(Outcome::RejectedRequest, &outcome_unknown());
             self.replies.failures.add(failure.with_message(b"", reply));
@@ -328,8 +329,9 @@ impl Core {
         write: impl FnOnce(ApiError) -> Vec<u8>,
     ) {
         // nats-server does not count this error.
-        self.replies.rejected_requests +=
-            u64::from(error.err_code != errors::SEQUENCE_NOT_FOUND.err_code);
+        if error.err_code != errors::SEQUENCE_NOT_FOUND.err_code {
+            self.replies.rejected_requests += 1;
+        }
         self.respond_informational(reply, b"", &write(error));
     }
 }

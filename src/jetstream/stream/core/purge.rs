@@ -9,15 +9,13 @@ use super::{Core, RemovalEvent};
 use crate::api::{self, PurgeResponse};
 use crate::config::Retention;
 use crate::consumer::{Claim, Claims, Removal};
-use crate::history::Event;
-use crate::stream::SliceStatus;
+use crate::history::{Action, Event};
 use crate::stream::consumers::ReleaseJob;
 use crate::stream::scan::{NeedsRead, require_index_entry};
+use crate::stream::{Request, SliceStatus};
 use std::fmt::Debug;
 use trunkline_api::ledger::Cause;
-use trunkline_log::{
-    CLIENT_SEQUENCE_MAX, Filter, Log, LogState, RemovalMode, SearchResult, Sequence,
-};
+use trunkline_log::{CLIENT_SEQUENCE_MAX, Filter, LogState, RemovalMode, SearchResult, Sequence};
 
 /// Removes the matching messages in a range. Messages stored in the meantime are kept.
 #[derive(Debug)]
@@ -31,52 +29,57 @@ pub(in crate::stream) struct Purge {
     keep: u64,
     purged_count: u64,
     cause: Cause,
-    /// The reply subject of the waiting client, and the response type.
-    requester: Option<(Box<[u8]>, &'static str)>,
+    requester: Option<Requester>,
     /// For a requested purge, its history event: in `event` before the job starts, and in `removal`
     /// afterwards.
     event: Option<Box<Event>>,
     removal: Option<Box<RemovalEvent>>,
 }
 
+/// The client that waits for a purge.
+#[derive(Debug)]
+struct Requester {
+    reply: Box<[u8]>,
+    response_type: &'static str,
+}
+
 impl Purge {
     /// Notifies the client that the stream has lost leadership.
     pub(in crate::stream) fn abort(&self, core: &mut Core) {
-        if let Some((reply, response_type)) = &self.requester {
+        if let Some(requester) = &self.requester {
             // `true`: a purge is a change, so its outcome is reported as unknown.
-            core.abort_request(reply, response_type, true);
+            core.abort_request(&requester.reply, requester.response_type, true);
         }
     }
 
     /// Creates a requested purge. `sequence` and `keep` are zero if not given.
     pub(in crate::stream) fn new(
-        log: &mut Log,
+        core: &mut Core,
+        request: &Request<'_>,
         filter: Filter,
         sequence: Sequence,
         keep: u64,
-        requester: (Box<[u8]>, &'static str),
-        event: Event,
     ) -> Purge {
-        let LogState { first, last, .. } = log.state();
+        let LogState { first, last, .. } = core.state();
         let next = sequence.min(CLIENT_SEQUENCE_MAX);
         if filter.is_all() && next > last + 1 {
             // Skip immediately, so that messages stored in the meantime come after the skip.
-            log.skip_to(next);
+            core.log.skip_to(next);
         }
+
+        let end = match sequence {
+            0 => last + 1,
+            _ => sequence.min(last + 1),
+        };
         Purge {
             next: first,
-            end: if sequence == 0 {
-                last + 1
-            } else {
-                sequence.min(last + 1)
-            },
             keep,
-            purged_count: 0,
-            cause: Cause::Purged,
-            requester: Some(requester),
-            event: Some(Box::new(event)),
-            removal: None,
-            filter,
+            requester: Some(Requester {
+                reply: request.reply.into(),
+                response_type: request.call.response_type,
+            }),
+            event: Some(Box::new(core.new_event(Action::Purged))),
+            ..Purge::up_to(end, filter, Cause::Purged)
         }
     }
 
@@ -130,10 +133,13 @@ impl Purge {
         if let Some(event) = self.event.take() {
             self.removal = Some(core.start_removal(*event, self.cause));
         }
+
         let log = &core.log;
         if self.keep > 0 && !log.seek_back(&mut self.end, &mut self.keep, &self.filter) {
             return Ok(SliceStatus::from_search(log));
         }
+
+        // Drop as much as possible in bulk: the whole log, or else its leading segments.
         let reason = if self.is_rollup() {
             Removal::Rollup(self.cause)
         } else {
@@ -150,6 +156,8 @@ impl Purge {
                 return Ok(SliceStatus::More);
             }
         }
+
+        // Remove the rest one by one.
         let mut slice = core.removal_slice();
         while slice.try_continue(&core.log) {
             if self.next >= self.end {
@@ -178,13 +186,13 @@ impl Purge {
         if let Some(removal) = self.removal.take() {
             core.record_removal_with_count(*removal, self.purged_count);
         }
-        if let Some((reply, response_type)) = self.requester.take() {
+        if let Some(requester) = self.requester.take() {
             let purged = PurgeResponse {
                 success: true,
                 purged: self.purged_count,
             };
-            let payload = api::serialize_response(response_type, Ok(purged));
-            core.respond(&reply, b"", &payload);
+            let payload = api::serialize_response(requester.response_type, Ok(purged));
+            core.respond(&requester.reply, b"", &payload);
         }
         SliceStatus::Idle
     }
@@ -195,6 +203,7 @@ impl ReleaseJob {
         if core.config.retention == Retention::Limits || core.has_unknown_interest() {
             return Ok(SliceStatus::Idle);
         }
+
         if self.filter.is_all() && self.next < self.last {
             let dropped = core.drop_segments(Removal::Purge(self.cause), |core, segment| {
                 let is_within = self.next <= segment.first && segment.last <= self.last;
@@ -204,6 +213,7 @@ impl ReleaseJob {
                 return Ok(SliceStatus::More);
             }
         }
+
         // In a work queue, a worker's ack completes the message.
         let is_work_done = self.is_from_worker && core.config.retention == Retention::WorkQueue;
         let mut slice = core.removal_slice();
@@ -212,6 +222,7 @@ impl ReleaseJob {
             if !slice.try_continue(&core.log) {
                 return Ok(SliceStatus::More);
             }
+
             match core.log.next(self.next, &self.filter) {
                 SearchResult::Message(sequence) if sequence <= self.last => {
                     self.next = sequence;
@@ -223,7 +234,8 @@ impl ReleaseJob {
                     };
                     claims.take_if(|claims| claims.last() < sequence);
                     let claims = claims.get_or_insert_with(|| {
-                        (core.consumers).claims(&core.log, sequence, last, is_work_done)
+                        core.consumers
+                            .claims(&core.log, sequence, last, is_work_done)
                     });
                     self.next = release_run(core, sequence, claims, is_work_done, self.cause)? + 1;
                 }

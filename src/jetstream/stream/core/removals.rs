@@ -3,6 +3,7 @@
 //! Removing a message needs its index entry. If that must be read first, nothing is removed, and
 //! the caller retries.
 
+use super::limits::MaxTotals;
 use super::{AtomicJob, Core, Limits};
 use crate::config::Retention;
 use crate::consumer::Removal;
@@ -19,17 +20,6 @@ const REMOVALS_PER_SLICE: usize = 1024;
 /// A segment is only dropped whole if at most this many of its messages have a timer or a pending
 /// ack. Each of those needs individual work.
 const MAX_TRACKED_PER_SEGMENT: usize = 8 * REMOVALS_PER_SLICE;
-
-/// Returns which limit a stream with this many messages exceeds, given that it exceeds `max_msgs`
-/// or `max_bytes`.
-#[inline]
-pub(super) fn exceeded_limit(messages: u64, max_messages: u64) -> Cause {
-    if messages > max_messages {
-        Cause::MaxMsgs
-    } else {
-        Cause::MaxBytes
-    }
-}
 
 impl Core {
     /// Removes a message, and notifies timers and consumers. Returns whether it existed.
@@ -68,6 +58,7 @@ impl Core {
         let end = self.log.remove_range(first, last);
         let count = count_before - self.state().messages;
         self.ledger.count_removed(cause, count, self.time.wall);
+
         for sequence in first..=end {
             self.timers.remove(sequence);
             self.log.meter.count(cost::OPERATION);
@@ -95,17 +86,11 @@ impl Core {
             let Some(with_timers) = self.check_bulk_drop(&segment, reason) else {
                 break;
             };
-            if !(self.consumers).drop_segment(&mut self.log, &segment, reason, self.time) {
+            let consumers = &mut self.consumers;
+            if !consumers.drop_segment(&mut self.log, &segment, reason, self.time) {
                 break;
             }
-            with_timers
-                .into_iter()
-                .for_each(|sequence| self.timers.remove(sequence));
-            debug_assert!(
-                self.timers.up_to(segment.last).next().is_none(),
-                "a timer outlives its segment"
-            );
-            (self.ledger).count_removed(reason.cause(), segment.messages, self.time.wall);
+            self.record_bulk_drop(&segment, with_timers, reason);
             messages += segment.messages;
         }
         messages
@@ -127,19 +112,30 @@ impl Core {
         let Some(with_timers) = self.check_bulk_drop(&whole_log, reason) else {
             return 0;
         };
-        let dropped = self.log.drop_all();
-        self.dropped.push(dropped);
+
+        self.dropped.push(self.log.drop_all());
         self.consumers
             .handle_all_dropped(&whole_log, reason, self.time);
-        (self.ledger).count_removed(reason.cause(), whole_log.messages, self.time.wall);
-        with_timers
-            .into_iter()
-            .for_each(|sequence| self.timers.remove(sequence));
+        self.record_bulk_drop(&whole_log, with_timers, reason);
+        whole_log.messages
+    }
+
+    /// Updates the ledger and the timers. `with_timers` comes from [`Core::check_bulk_drop`].
+    fn record_bulk_drop(
+        &mut self,
+        dropped: &LeadingSegment,
+        with_timers: Vec<Sequence>,
+        reason: Removal,
+    ) {
+        self.ledger
+            .count_removed(reason.cause(), dropped.messages, self.time.wall);
+        for sequence in with_timers {
+            self.timers.remove(sequence);
+        }
         debug_assert!(
-            self.timers.up_to(whole_log.last).next().is_none(),
+            self.timers.up_to(dropped.last).next().is_none(),
             "a timer outlives its message"
         );
-        whole_log.messages
     }
 
     /// Checks whether the oldest messages may be dropped in bulk. If so, returns the sequences of
@@ -185,12 +181,13 @@ impl Core {
     #[inline]
     pub(in crate::stream) fn enforce_limits(&mut self, sequence: Sequence) {
         let limits = self.limits();
-        if limits.per_subject().is_none() && limits.max_totals().is_none() {
-            return;
-        }
         if limits.per_subject().is_none() {
+            if limits.max_totals().is_none() {
+                return;
+            }
             self.displace_ranges(sequence);
         }
+
         let subject = self
             .log
             .subject_of(sequence)
@@ -207,7 +204,9 @@ impl Core {
     /// Does one slice of [`Core::enforce_limits`]. [`Core::trim_totals`] does the rest.
     #[inline]
     pub(super) fn displace(&mut self, subject: Option<SubjectId>) -> Result<(), NeedsRead> {
-        if let Some((max, subject)) = self.limits().per_subject().zip(subject) {
+        if let Some(max) = self.limits().per_subject()
+            && let Some(subject) = subject
+        {
             for _ in 0..self.removals_per_slice() {
                 let state = self.log.subject_state(subject);
                 if state.is_none_or(|state| state.count <= max) {
@@ -222,24 +221,25 @@ impl Core {
     /// Returns the stream-wide limits. They are suspended while a per-subject displacement is
     /// pending, which may free enough space.
     #[inline]
-    fn active_totals(&self) -> Option<(u64, u64)> {
-        let totals = self.limits().max_totals();
-        totals.filter(|_| !self.atomic.has_displacement())
+    fn active_totals(&self) -> Option<MaxTotals> {
+        let max = self.limits().max_totals()?;
+        (!self.atomic.has_displacement()).then_some(max)
     }
 
     /// Removes the oldest messages beyond `max_msgs` and `max_bytes`, one by one.
     #[inline]
     fn remove_beyond_limits(&mut self) -> Result<SliceStatus, NeedsRead> {
-        let Some((max_messages, max_bytes)) = self.active_totals() else {
+        let Some(max) = self.active_totals() else {
             return Ok(SliceStatus::Idle);
         };
+
         let mut slice = self.removal_slice();
         while slice.try_continue(&self.log) {
             let state = self.state();
-            if state.messages <= max_messages && state.bytes <= max_bytes {
+            if !max.is_exceeded_by(state.messages, state.bytes) {
                 return Ok(SliceStatus::Idle);
             }
-            let reason = Removal::Displaced(exceeded_limit(state.messages, max_messages));
+            let reason = Removal::Displaced(max.exceeded_limit(state.messages));
             self.remove(state.first, RemovalMode::Plain, reason)?;
         }
         Ok(SliceStatus::More)
@@ -247,17 +247,18 @@ impl Core {
 
     /// Does one slice of removing the messages beyond `max_msgs` and `max_bytes`.
     pub(in crate::stream) fn trim_totals(&mut self) -> Result<SliceStatus, NeedsRead> {
-        if let Some((max_messages, max_bytes)) = self.active_totals() {
+        if let Some(max) = self.active_totals() {
             let is_excess = |core: &Core, segment: &LeadingSegment| {
                 let state = core.state();
-                state.messages - segment.messages >= max_messages
-                    || state.bytes - segment.bytes >= max_bytes
+                state.messages - segment.messages >= max.messages
+                    || state.bytes - segment.bytes >= max.bytes
             };
-            let reason = Removal::Displaced(exceeded_limit(self.state().messages, max_messages));
+            let reason = Removal::Displaced(max.exceeded_limit(self.state().messages));
             if self.drop_segments(reason, is_excess) > 0 {
                 return Ok(SliceStatus::More);
             }
         }
+
         self.remove_beyond_limits()
     }
 

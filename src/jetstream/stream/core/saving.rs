@@ -1,8 +1,7 @@
 //! Writes a stream's configuration and its consumers' states to the log. A state is a named value
 //! that the log stores beside the messages. *Control path.*
 
-use super::Core;
-use super::LOST_WORK_STATE;
+use super::{Core, LOST_WORK_STATE};
 use crate::consumer::LOST_WORK_PREFIX;
 use crate::json;
 use crate::stream::saved::{Created, Damage, STREAM};
@@ -76,11 +75,14 @@ impl Core {
         if !name.ends_with(b".") {
             return (!is_in_memory).then(|| entry.encode_full_state());
         }
+
         // In a cluster (`revision > 0`), a long-lived memory consumer keeps its configuration
         // across a restart, and loses only its progress.
         let survives_restart = self.revision > 0 && entry.config().is_long_lived();
+        if is_in_memory && !survives_restart {
+            return None;
+        }
         self.serialize_config(consumer)
-            .filter(|_| !is_in_memory || survives_restart)
     }
 
     /// Serializes the state that holds a consumer's configuration.

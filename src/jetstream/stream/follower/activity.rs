@@ -20,14 +20,17 @@ impl Activity {
         let Some(name) = name.filter(|name| !name.contains('.')) else {
             return;
         };
+
         let states = core.log.states();
-        let previous = states.get(state_name);
-        let previous = previous.map(|it| &it.changes.last().unwrap_or(&it.value)[..]);
+        let previous = states
+            .get(state_name)
+            .map(|saved| &saved.changes.last().unwrap_or(&saved.value)[..]);
         // Progress without a configuration comes from a Raft snapshot. Its age is unknown, so it
         // does not count as activity.
         if previous.is_none() && !states.contains_key(&config_state_name(name)[..]) {
             return;
         }
+
         let has_activity = ConsumerState::activity_in(record, previous);
         let times = has_activity.map(|is_active| is_active.then_some(core.time.wall));
         match self.0.get_mut(name) {
@@ -45,9 +48,11 @@ impl Activity {
 
     /// Saves the consumers' activity before the stream stops running them.
     pub(in crate::stream) fn capture(&mut self, core: &Core) {
-        let entries = core.consumers.iter();
-        let entries = entries.map(|it| (it.name().into(), it.last_active(core.time)));
-        self.0 = entries.collect();
+        self.0 = core
+            .consumers
+            .iter()
+            .map(|consumer| (consumer.name().into(), consumer.last_active(core.time)))
+            .collect();
     }
 
     /// Passes the saved activity to the consumers that a new leader has restored.

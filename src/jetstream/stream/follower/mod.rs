@@ -80,6 +80,7 @@ impl<'a> Follower<'a> {
         if message.headers.is_empty() {
             return;
         }
+
         let headers = PublishHeaders::parse(message.headers);
         if let Some(id) = headers.get(HeaderName::Id) {
             self.admission.last_id.extend_from_slice(id);
@@ -90,10 +91,8 @@ impl<'a> Follower<'a> {
         if self.core.config.allow_msg_ttl
             && let Some(lifetime) = headers.get(HeaderName::Ttl).and_then(Lifetime::parse)
         {
-            self.core
-                .timers
-                .lifetimes
-                .insert(sequence, message.time, lifetime);
+            let lifetimes = &mut self.core.timers.lifetimes;
+            lifetimes.insert(sequence, message.time, lifetime);
         }
     }
 
@@ -101,17 +100,18 @@ impl<'a> Follower<'a> {
         let Ok(saved) = json::read::<Created<StreamConfig>>(value, UnknownFields::Ignore) else {
             return;
         };
-        let old = std::mem::replace(&mut self.core.config, saved.config);
-        self.core.created = saved.created;
-        self.core.damage = saved.damage;
-        self.core.revision = saved.revision;
-        self.core.is_async = saved.is_async;
-        self.core.config_bytes = estimate_memory(&self.core.config);
-        self.admission.update(&old, &self.core.config);
-        self.core
-            .timers
-            .handle_config_update(&old, &self.core.config);
-        self.core.update_settings();
-        self.core.pin_index();
+
+        let core = &mut *self.core;
+        let old = std::mem::replace(&mut core.config, saved.config);
+        core.created = saved.created;
+        core.damage = saved.damage;
+        core.revision = saved.revision;
+        core.is_async = saved.is_async;
+
+        core.config_bytes = estimate_memory(&core.config);
+        self.admission.update(&old, &core.config);
+        core.timers.handle_config_update(&old, &core.config);
+        core.update_settings();
+        core.pin_index();
     }
 }

@@ -44,8 +44,9 @@ pub(in crate::stream) fn write_snapshot_ids(
         part.put_varints(&ids.saved_keys());
         write_part(KEYS, &part, out);
         *cursor = 1;
+        part.clear();
     }
-    part.clear();
+
     // The last run may still grow.
     let bound = end.or_else(|| ids.last_run_start()).unwrap_or_default();
     if let Some(next) = ids.save_run(*cursor, bound, &mut part) {
@@ -54,6 +55,7 @@ pub(in crate::stream) fn write_snapshot_ids(
         *cursor = next;
         return true;
     }
+
     if let Some(end) = end {
         part.put_varint(end);
         write_part(END, &part, out);
@@ -75,11 +77,8 @@ impl Follower<'_> {
                 let mut ids = ids?;
                 self.core.log.meter.count(payload.len() / 16 * cost::LOOKUP);
                 // Merges the run into the IDs received so far.
-                ids.restore_run(
-                    payload,
-                    self.core.config.duplicate_window,
-                    self.core.time.wall,
-                )?;
+                let window = self.core.config.duplicate_window;
+                ids.restore_run(payload, window, self.core.time.wall)?;
                 self.admission.snapshot_ids = Some(ids);
             }
             END if self.core.log.next_sequence() <= payload.take_varint()? => {

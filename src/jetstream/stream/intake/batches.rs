@@ -38,10 +38,12 @@ impl Intake<'_> {
             if result != Err(NotAccepted::NeedsRead) {
                 return result;
             }
+
             // The commit must wait for a read. Undo the close, so that this message can be retried.
             batch.reopen(position.commit);
             result
         };
+
         let batches = &mut self.admission.atomic;
         batches.put_back(id, batch, &self.core.server, self.core.time.now.nanos());
         result
@@ -60,9 +62,11 @@ impl Intake<'_> {
                 .counters
                 .load_all(&mut self.core.log, batch)?;
         }
+
         let context = self.context(quota);
         let headers = batch.headers();
         let mut checked_messages = self.admission.check_atomic(&context, batch, &headers)?;
+
         let mut sequence = 0;
         for checked in &mut checked_messages {
             // All messages were checked before the first was stored, so they got the same
@@ -78,7 +82,7 @@ impl Intake<'_> {
         })
     }
 
-    /// Handles a message of a fast batch. `reply` comes from `admission::reply_of`.
+    /// Handles a message of a fast batch. `reply` comes from `admission::fast_batch_reply`.
     pub(super) fn accept_fast(
         &mut self,
         message: &Publication<'_>,
@@ -92,72 +96,52 @@ impl Intake<'_> {
         if origin == MessageOrigin::Trace {
             return Ok(PublishOutcome::AlreadyResponded);
         }
+
         // Check the message before advancing the batch. If it must wait for a read, it is retried,
         // which is only possible while the batch is unchanged.
         let stored = Publication {
             headers: &without_api_level(message.headers),
             ..*message
         };
-        let checked = match self
-            .admission
-            .check_fast(&context, &stored, publish_headers)
-        {
+        let admission = &*self.admission;
+        let checked = match admission.check_fast(&context, &stored, publish_headers) {
             Err(NotAccepted::NeedsRead) => return Err(NotAccepted::NeedsRead),
             checked => checked.map_err(NotAccepted::into_error),
         };
-        let duplicate_of = self.admission.find_duplicate(&context, publish_headers);
-        let mut batch = self
-            .admission
-            .fast
-            .take_or_start(&self.core.server, message, &tag)?;
-        let notify_subject = if self.core.config.no_ack {
-            b""
-        } else {
-            message.reply
-        };
-        let replies = &mut self.core.replies;
-        let log = &self.core.log;
-        let notifier = &mut Notifier {
-            replies,
-            log,
-            reply: notify_subject,
-        };
-        let status = match self.admission.fast.advance(&mut batch, &tag, notifier) {
+        let duplicate_of = admission.find_duplicate(&context, publish_headers);
+
+        // Advance the batch, and store the message unless it only controls or ends the batch.
+        let batches = &mut self.admission.fast;
+        let mut batch = batches.take_or_start(&self.core.server, message, &tag)?;
+        let progress = &mut batch.progress;
+        let notifier = &mut Notifier::new(self.core, message.reply);
+        let status = match batches.advance(progress, &tag, notifier) {
             Some(status) => status,
             None => {
                 let stored = checked.map(|checked| self.store(&checked));
-                if stored == Err(crate::errors::ATOMIC_PUBLISH_DUPLICATE) {
+                if stored == Err(errors::ATOMIC_PUBLISH_DUPLICATE) {
                     self.count_duplicate(message);
                 }
-                let replies = &mut self.core.replies;
-                let log = &self.core.log;
-                let notifier = &mut Notifier {
-                    replies,
-                    log,
-                    reply: notify_subject,
-                };
+                let notifier = &mut Notifier::new(self.core, message.reply);
                 let batches = &self.admission.fast;
-                batches.handle_store_result(&mut batch, &tag, stored, duplicate_of, notifier)?
+                batches.handle_store_result(progress, &tag, stored, duplicate_of, notifier)?
             }
         };
+
         let (sequence, is_duplicate) = match status {
             BatchStatus::Open => {
+                let now = self.core.time.now.nanos();
                 let batches = &mut self.admission.fast;
-                batches.put_back(
-                    tag.batch,
-                    batch,
-                    &self.core.server,
-                    self.core.time.now.nanos(),
-                );
+                batches.put_back(tag.batch, batch, &self.core.server, now);
                 return Ok(PublishOutcome::AlreadyResponded);
             }
-            BatchStatus::Ended => (batch.last_stored, false),
+            BatchStatus::Ended => (progress.last_stored, false),
             BatchStatus::Duplicate(original_seq) => (original_seq, true),
         };
         Ok(PublishOutcome::Batch {
             sequence,
             id: String::from_utf8_lossy(tag.batch).into_owned(),
-            count: batch.last_received,
+            count: progress.last_received,
             is_duplicate,
         })
     }

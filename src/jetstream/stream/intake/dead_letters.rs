@@ -6,7 +6,7 @@ use crate::errors::{ApiError, STREAM_STORE_FAILED};
 use crate::stream::admission::{MessageOrigin, NotAccepted, Verdict};
 use crate::stream::core::Core;
 use crate::stream::headers::PublishHeaders;
-use crate::stream::scan::{NeedsRead, require_index_entry};
+use crate::stream::scan::require_index_entry;
 use crate::stream::{Publication, Quota};
 use trunkline_log::{NewMessage, Sequence};
 
@@ -29,12 +29,12 @@ impl Intake<'_> {
             .admission
             .check(&context, message, &headers, MessageOrigin::Client);
         let result = verdict.and_then(|verdict| match verdict {
-            Verdict::Duplicate(_) => Err(refusal("the message is a duplicate")),
-            Verdict::Store(checked) if !checked.has_interest => Err(refusal(
+            Verdict::Duplicate(_) => Err(rejection("the message is a duplicate")),
+            Verdict::Store(checked) if !checked.has_interest => Err(rejection(
                 "no consumer wants this subject, so the stream would not keep the message",
             )),
             Verdict::Store(checked) => {
-                check_room(self.core, &checked.message())?;
+                check_capacity(self.core, &checked.message())?;
                 Ok(self.store(&checked))
             }
         });
@@ -46,22 +46,22 @@ impl Intake<'_> {
     }
 }
 
-fn refusal(reason: &str) -> NotAccepted {
+fn rejection(reason: &str) -> NotAccepted {
     NotAccepted::Rejected(STREAM_STORE_FAILED.with(reason))
 }
 
 /// Checks that the stream's limits would remove only messages that its consumers have finished.
-fn check_room(core: &mut Core, message: &NewMessage<'_>) -> Result<(), NotAccepted> {
+fn check_capacity(core: &mut Core, message: &NewMessage<'_>) -> Result<(), NotAccepted> {
     // The subject's message may also be a newer value of a key.
     if let Some(max) = core.limits().per_subject()
         && let Some((_, subject)) = core.log.subject(message.subject.as_bytes())
         && subject.count >= max
     {
-        return Err(refusal(
+        return Err(rejection(
             "the message would replace another one on its subject",
         ));
     }
-    let Some((max_messages, max_bytes)) = core.limits().max_totals() else {
+    let Some(max) = core.limits().max_totals() else {
         return Ok(());
     };
 
@@ -69,15 +69,17 @@ fn check_room(core: &mut Core, message: &NewMessage<'_>) -> Result<(), NotAccept
     let mut messages = state.messages + 1;
     let mut bytes = state.bytes + core.log.storage().message_bytes(message);
     let mut next = state.first;
-    while messages > max_messages || bytes > max_bytes {
+    while max.is_exceeded_by(messages, bytes) {
         let Some(oldest) = core.log.first_in(next, state.last) else {
-            return Err(refusal("the message is larger than the stream's max_bytes"));
+            return Err(rejection(
+                "the message is larger than the stream's max_bytes",
+            ));
         };
-        require_index_entry(&core.log, oldest).map_err(|NeedsRead| NotAccepted::NeedsRead)?;
+        require_index_entry(&core.log, oldest)?;
         let is_unfinished = core.config.retention != Retention::Limits
             || core.consumers.is_needed(&core.log, oldest, false);
         if is_unfinished {
-            return Err(refusal(
+            return Err(rejection(
                 "the stream is full, and would discard an unfinished message",
             ));
         }

@@ -7,7 +7,7 @@
 //! that they must wait for, and the excess is removed. For most batches this happens once. With a
 //! per-subject limit, it happens for every message.
 //!
-//! Without this, `stream-publish-window` uses 36 % more CPU time.
+//! Gain: without this, `stream-publish-window` uses 36 % more CPU time.
 //!
 //! Invariant: clients cannot distinguish a message batch from the same messages going through
 //! [`Intake::publish_checked`] one by one.
@@ -20,6 +20,7 @@ use crate::failures::{self, Failures};
 use crate::stream::admission::{Headroom, PlainMessage, PublishOutcome, Quota};
 use crate::stream::{MessageBatch, Publication};
 use trunkline_base::budget::{Meter, MeterLimit, cost};
+use trunkline_base::failures::Failure;
 use trunkline_base::subject::Subject;
 use trunkline_log::Messages;
 
@@ -50,6 +51,7 @@ impl Intake<'_> {
             self.publish_checked(first, quota);
             return 0;
         };
+
         headroom.cap_bytes(max_bytes);
         let mut rest = AdmittedBatch {
             batch: rest,
@@ -57,6 +59,7 @@ impl Intake<'_> {
             slice_end: self.core.log.slice_end(),
             count: 0,
         };
+
         while self.store_until_ceiling(message, &mut rest)
             && !self.core.atomic.awaits_read()
             && let Some(next) = rest.next(&self.core.config.name, &self.core.log.meter)
@@ -76,8 +79,8 @@ impl Intake<'_> {
         if self.core.limits().per_subject().is_some() {
             // A message with headers often ends the batch.
             let upcoming = rest.peek_ahead().take_while(|next| next.headers.is_empty());
-            let subjects =
-                std::iter::once(message.message.subject).chain(upcoming.map(|it| it.subject));
+            let upcoming = upcoming.map(|next| next.subject);
+            let subjects = std::iter::once(message.message.subject).chain(upcoming);
             self.core
                 .log
                 .prefetch_first_messages(subjects.map(Subject::as_bytes));
@@ -107,6 +110,7 @@ impl Intake<'_> {
         {
             return None;
         }
+
         let mut headroom = self.context(quota).headroom()?;
         // A queued message uses less than twice the size that the limits count.
         headroom.cap_bytes(core.write_queue_capacity(quota.is_paced) / 2);
@@ -127,6 +131,7 @@ impl Intake<'_> {
         let config = &core.config;
         let now = core.time.wall;
         let keeps_all = config.retention != Retention::Interest || core.damage.needs_operator();
+
         let mut added = 0;
         let mut last_added = None;
         let mut last_id = None;
@@ -144,39 +149,33 @@ impl Intake<'_> {
                 new_message.time = log.next_timestamp(now);
                 let sequence = log.next_sequence();
                 let needs_ack = !reply.is_empty() && !config.no_ack;
+
                 let mut duplicate_of = None;
                 if !id.is_empty() {
                     log.meter.count(cost::NODE);
                     let window = config.duplicate_window;
-                    duplicate_of =
-                        admission
-                            .ids
-                            .find_or_insert(id, window, now, sequence, new_message.time);
+                    let ids = &mut admission.ids;
+                    duplicate_of = ids.find_or_insert(id, window, now, sequence, new_message.time);
                 }
+
                 if let Some(duplicate_of) = duplicate_of {
                     core.ledger.record_duplicate();
-                    unstored
-                        .get_or_insert_default()
-                        .duplicates
-                        .add(new_message.subject, reply);
+                    let duplicates = &mut unstored.get_or_insert_default().duplicates;
+                    duplicates.add(new_message.subject, reply);
                     if needs_ack {
-                        acks.write_other(log.end(), reply, |bytes| {
-                            admission
-                                .acks
-                                .write(&PublishOutcome::Duplicate(duplicate_of), bytes);
-                        });
+                        let outcome = PublishOutcome::Duplicate(duplicate_of);
+                        let write = |bytes: &mut Vec<u8>| admission.acks.write(&outcome, bytes);
+                        acks.write_other(log.end(), reply, write);
                     }
                 } else {
-                    if append_notifier.add(new_message.subject.as_bytes(), sequence, &log.meter)
-                        || keeps_all
-                    {
+                    let subject = new_message.subject.as_bytes();
+                    let is_wanted = append_notifier.add(subject, sequence, &log.meter);
+                    if is_wanted || keeps_all {
                         last_added = Some(log.append(&new_message));
                         added += 1;
                     } else {
-                        unstored
-                            .get_or_insert_default()
-                            .unwanted
-                            .add(new_message.subject, reply);
+                        let unwanted = &mut unstored.get_or_insert_default().unwanted;
+                        unwanted.add(new_message.subject, reply);
                         skip_unwanted(log, &mut core.ledger, &new_message, !id.is_empty());
                     }
                     last_id = Some(id);
@@ -184,6 +183,7 @@ impl Intake<'_> {
                         acks.add(reply, sequence, || log.end());
                     }
                 }
+
                 if added > ceiling.added || log.bytes() > ceiling.bytes {
                     break true;
                 }
@@ -192,14 +192,18 @@ impl Intake<'_> {
                     None => break false,
                 }
             };
+
             append_notifier.finish(log.next_sequence(), &log.meter);
             // No commit batch or Raft entry can end between here and the removals below, so the
             // acks also wait for those removals.
             acks.finish(log.end());
             may_continue
         };
+
         if let Some(unstored) = &unstored {
-            unstored.record_failures(&mut core.replies.failures);
+            let counts = &mut core.replies.failures;
+            unstored.duplicates.record_as(failures::duplicate(), counts);
+            unstored.unwanted.record_as(failures::no_interest(), counts);
         }
         if let Some(id) = last_id {
             id.clone_into(&mut admission.last_id);
@@ -220,24 +224,24 @@ struct Unstored<'m> {
 
 /// A message count, with the subject and reply subject of the last message.
 #[derive(Default)]
-struct MessageCount<'m>(u64, &'m [u8], &'m [u8]);
+struct MessageCount<'m> {
+    count: u64,
+    subject: &'m [u8],
+    reply: &'m [u8],
+}
 
 impl<'m> MessageCount<'m> {
     fn add(&mut self, subject: Subject<'m>, reply: &'m [u8]) {
-        *self = MessageCount(self.0 + 1, subject.as_bytes(), reply);
+        self.count += 1;
+        self.subject = subject.as_bytes();
+        self.reply = reply;
     }
-}
 
-impl Unstored<'_> {
     #[cold]
-    fn record_failures(&self, failure_counts: &mut Failures) {
-        for (&MessageCount(count, subject, reply), failure) in [
-            (&self.duplicates, failures::duplicate()),
-            (&self.unwanted, failures::no_interest()),
-        ] {
-            if count > 0 {
-                failure_counts.add(failure.with_count(count).with_message(subject, reply));
-            }
+    fn record_as(&self, failure: Failure, failure_counts: &mut Failures) {
+        if self.count > 0 {
+            let failure = failure.with_count(self.count);
+            failure_counts.add(failure.with_message(self.subject, self.reply));
         }
     }
 }

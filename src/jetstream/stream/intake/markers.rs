@@ -20,16 +20,16 @@ impl Intake<'_> {
     pub(in crate::stream) fn expire_message(
         &mut self,
         sequence: Sequence,
-        cause: Cause,
+        mut cause: Cause,
     ) -> Result<(), NeedsRead> {
         require_index_entry(&self.core.log, sequence)?;
-        let is_schedule = self.core.timers.schedules.contains(sequence);
+
         // A TTL is the intended way to end a repeating schedule.
-        let cause = if is_schedule && cause == Cause::Ttl {
-            Cause::Released
-        } else {
-            cause
-        };
+        let is_schedule = self.core.timers.schedules.contains(sequence);
+        if is_schedule && cause == Cause::Ttl {
+            cause = Cause::Released;
+        }
+
         if let Some(seconds) = self.core.config.marker_ttl_seconds()
             && self.is_last_of_subject(sequence)
         {
@@ -44,6 +44,7 @@ impl Intake<'_> {
                 self.admission.marker_cause = None;
             }
         }
+
         // If the stream accepted a marker, the marker's rollup has already removed the message, and
         // this does nothing.
         self.core
@@ -72,6 +73,7 @@ impl Intake<'_> {
             headers: headers.as_bytes(),
             payload: b"",
         };
+
         // The marker replaces a message, so it needs no quota. If it is rejected, the message is
         // simply removed.
         let _ = self.accept(&marker, &Quota::UNLIMITED, MessageOrigin::Marker);

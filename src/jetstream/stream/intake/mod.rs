@@ -20,13 +20,12 @@ use super::admission::{
     Admission, AdmissionContext, CheckedMessage, MessageOrigin, NotAccepted, PublishOutcome, Quota,
     Rollup, STORED_TOKENS_MAX, Verdict, fast_batch_reply,
 };
-use super::core::{AtomicJob, Core, Purge};
+use super::core::{AtomicJob, Core, Ledger, Purge};
 use super::headers::{HeaderName, PublishHeaders};
 use super::request::TOO_MANY_REQUESTS;
 use super::{Publication, SliceStatus};
 use crate::errors::{self, ApiError};
 use crate::failures;
-use crate::stream::core::Ledger;
 use std::fmt::Debug;
 use trunkline_api::ledger::Cause;
 use trunkline_base::failures::Failure;
@@ -85,10 +84,8 @@ impl Intake<'_> {
 
     #[cold]
     fn count_rejection(&mut self, message: &Publication<'_>, error: &ApiError) {
-        self.count_failure(
-            message,
-            failures::from_publish_error(error, &self.core.config),
-        );
+        let failure = failures::from_publish_error(error, &self.core.config);
+        self.count_failure(message, failure);
     }
 
     #[cold]
@@ -142,15 +139,12 @@ impl Intake<'_> {
             if self.core.awaits_removals() {
                 return SliceStatus::Reading;
             }
-            let queued = self
-                .admission
-                .backlog
-                .pop()
-                .expect("the backlog is not empty");
+
+            let backlog = &mut self.admission.backlog;
+            let queued = backlog.pop().expect("the backlog is not empty");
             let quota = quota.after_growth(bytes_before, self.core.log.bytes());
-            self.admission.backlog.quota = quota;
-            let message = queued.publication();
-            if !self.publish_now(&message, &quota) {
+            backlog.quota = quota;
+            if !self.publish_now(&queued.publication(), &quota) {
                 self.admission.backlog.push_front(queued);
                 return SliceStatus::Reading;
             }
@@ -189,32 +183,26 @@ impl Intake<'_> {
             Ok(PublishOutcome::Duplicate(_)) => self.count_duplicate(message),
             Ok(_) => {}
         }
+
         let reply = message.reply;
         if reply.is_empty() || self.core.config.no_ack {
             return;
         }
+
         let acks = &self.admission.acks;
+        let core = &mut *self.core;
         match result {
             Ok(PublishOutcome::AlreadyResponded) => {}
-            Ok(PublishOutcome::BatchPending) => {
-                self.core.replies.write_unordered(reply, b"", |_| ())
-            }
+            Ok(PublishOutcome::BatchPending) => core.replies.write_unordered(reply, b"", |_| ()),
             Ok(accepted) => {
                 let write = |bytes: &mut Vec<u8>| acks.write(accepted, bytes);
-                self.core
-                    .replies
-                    .write(self.core.log.end(), reply, b"", write);
+                core.replies.write(core.log.end(), reply, b"", write);
             }
             Err(error) => {
                 // Confirm leadership before responding, because a deposed leader would have checked
                 // the message against stale state.
-                self.core.log.confirm_leadership();
-                self.core.replies.respond_informational(
-                    &self.core.log,
-                    reply,
-                    b"",
-                    &acks.error_ack(error),
-                );
+                core.log.confirm_leadership();
+                core.respond_informational(reply, b"", &acks.error_ack(error));
             }
         }
     }
@@ -231,11 +219,8 @@ impl Intake<'_> {
             MessageOrigin::Marker => None,
             _ => self.transformed_subject(message.subject),
         };
-        self.accept_transformed(
-            &message.with_subject(stored_subject.as_deref()),
-            quota,
-            origin,
-        )
+        let stored = message.with_subject(stored_subject.as_deref());
+        self.accept_transformed(&stored, quota, origin)
     }
 
     /// Returns the transformed subject under which to store a message, if a transform applies.
@@ -259,6 +244,7 @@ impl Intake<'_> {
             let text = format_args!("subject has more than {STORED_TOKENS_MAX} tokens");
             return Err(errors::STREAM_STORE_FAILED.with(text).into());
         }
+
         if self.core.config.allow_msg_counter {
             self.admission.counters.load(&mut self.core.log, subject)?;
         }
@@ -266,33 +252,33 @@ impl Intake<'_> {
             && origin.is_client()
             && let Some(headers) = &self.with_renewed_ttl(message)?
         {
-            return self.accept_transformed(
-                &Publication {
-                    headers,
-                    ..*message
-                },
-                quota,
-                origin,
-            );
+            let renewed = Publication {
+                headers,
+                ..*message
+            };
+            return self.accept_transformed(&renewed, quota, origin);
         }
+
         let publish_headers = match message.headers {
             [] => &PublishHeaders::NONE,
             block => &PublishHeaders::parse(block),
         };
+
+        // Only a client's message can belong to a batch.
         if origin.is_client() {
             if let Some(reply) = fast_batch_reply(message, publish_headers) {
                 return self.accept_fast(message, &reply, publish_headers, quota, origin);
             }
             if let Some(id) = publish_headers.get(HeaderName::BatchId) {
-                let position = self
-                    .context(quota)
-                    .position_in_batch(message, publish_headers)?;
+                let context = self.context(quota);
+                let position = context.position_in_batch(message, publish_headers)?;
                 return match origin {
                     MessageOrigin::Trace => Ok(PublishOutcome::AlreadyResponded),
                     _ => self.accept_atomic(message, id, &position, quota),
                 };
             }
         }
+
         let context = self.context(quota);
         let verdict = self
             .admission
@@ -331,6 +317,7 @@ impl Intake<'_> {
         let message = checked.message();
         let subject = message.subject.as_bytes();
         let publish_headers = checked.publish_headers;
+
         let (republish, sequence) = if checked.has_interest {
             if self.core.spared_before > 0 {
                 self.expire_spared(subject);
@@ -346,25 +333,14 @@ impl Intake<'_> {
             let Core { log, ledger, .. } = self.core;
             (None, skip_unwanted(log, ledger, &message, has_id))
         };
+
         let window = self.core.config.duplicate_window;
         self.admission.record_stored(checked, sequence, window);
         if checked.has_interest {
             self.core.enforce_limits(sequence);
         }
-        if let Some(rollup) = checked.rollup {
-            let filter = match rollup {
-                Rollup::Subject => rollup_filter(checked, subject),
-                Rollup::All => Filter::all(),
-            };
-            let cause = self.admission.marker_cause.unwrap_or(Cause::Rollup);
-            let purge = Purge::up_to(sequence, filter, cause);
-            self.core.start_job(AtomicJob::Rollup(Box::new(purge)));
-        }
-        if let Some(scheduler) = checked.cancels_schedule {
-            // The schedule has published its last message, or a client has cancelled it.
-            let purge = Purge::up_to(sequence + 1, Filter::exact(scheduler), Cause::Released);
-            self.core.start_job(AtomicJob::Rollup(Box::new(purge)));
-        }
+        self.start_rollups(checked, sequence);
+
         if checked.has_interest {
             let schedules = &mut self.core.timers.schedules;
             if checked.has_schedule {
@@ -374,16 +350,30 @@ impl Intake<'_> {
             }
         }
         if let Some(republish) = republish {
-            let stream = &self.core.config.name;
-            republish.send(
-                &mut self.core.replies,
-                &self.core.log,
-                stream,
-                &message,
-                sequence,
-            );
+            republish.send(self.core, &message, sequence);
         }
         sequence
+    }
+
+    /// Removes the messages that the new message `sequence` replaces, and the schedule that it
+    /// cancels.
+    #[inline]
+    fn start_rollups(&mut self, checked: &CheckedMessage<'_>, sequence: Sequence) {
+        if let Some(rollup) = checked.rollup {
+            let filter = match rollup {
+                Rollup::Subject => rollup_filter(checked),
+                Rollup::All => Filter::all(),
+            };
+            let cause = self.admission.marker_cause.unwrap_or(Cause::Rollup);
+            let purge = Purge::up_to(sequence, filter, cause);
+            self.core.start_job(AtomicJob::Rollup(Box::new(purge)));
+        }
+
+        if let Some(scheduler) = checked.cancels_schedule {
+            // The schedule has published its last message, or a client has cancelled it.
+            let purge = Purge::up_to(sequence + 1, Filter::exact(scheduler), Cause::Released);
+            self.core.start_job(AtomicJob::Rollup(Box::new(purge)));
+        }
     }
 }
 
@@ -400,6 +390,7 @@ fn skip_unwanted(
     if !must_be_appended {
         return log.skip_at(message.time);
     }
+
     // Followers learn message IDs only from appended messages, so append this one and remove it
     // again.
     let sequence = log.append(message);
@@ -410,8 +401,10 @@ fn skip_unwanted(
 /// Returns the filter for what `Nats-Rollup: sub` removes. As in nats-server, wildcards in the
 /// subject match, which clients use to purge many keys at once. The server itself adds that header
 /// to schedules and delete markers, and those replace only their literal subject.
-fn rollup_filter(checked: &CheckedMessage<'_>, subject: &[u8]) -> Filter {
-    let mut headers = trunkline_protocols::protocol::headers::iter(checked.message().headers);
+fn rollup_filter(checked: &CheckedMessage<'_>) -> Filter {
+    let message = checked.message();
+    let subject = message.subject.as_bytes();
+    let mut headers = trunkline_protocols::protocol::headers::iter(message.headers);
     let is_server_generated = checked.has_schedule
         || headers.any(|(name, _)| matches!(name, b"Nats-Marker-Reason" | b"Nats-Scheduler"));
     match trunkline_base::subject::Pattern::new(subject) {

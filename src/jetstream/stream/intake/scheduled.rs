@@ -3,10 +3,10 @@
 use super::Intake;
 use crate::stream::admission::{MessageOrigin, NotAccepted};
 use crate::stream::scan::NeedsRead;
+use crate::stream::timers::Occurrence;
 use crate::stream::{Publication, Quota, SliceStatus};
 use trunkline_base::budget::cost;
 use trunkline_base::subject::Subject;
-use trunkline_log::Sequence;
 
 impl Intake<'_> {
     /// Publishes the scheduled messages that are due.
@@ -15,6 +15,7 @@ impl Intake<'_> {
         if self.core.timers.schedules.is_reading {
             return SliceStatus::Idle;
         }
+
         let slice = self.core.log.slice_end();
         let bytes_before = self.core.log.bytes();
         let now = self.core.time.wall;
@@ -23,15 +24,9 @@ impl Intake<'_> {
                 return SliceStatus::More;
             }
             self.core.log.meter.count(cost::LOOKUP);
-            let result = if self.core.awaits_removals() {
-                Err(NeedsRead)
-            } else {
-                self.publish_due(
-                    due,
-                    &quota.after_growth(bytes_before, self.core.log.bytes()),
-                )
-            };
-            if result.is_err() {
+
+            let quota = quota.after_growth(bytes_before, self.core.log.bytes());
+            if self.core.awaits_removals() || self.publish_due(due, &quota).is_err() {
                 self.core.timers.schedules.is_reading = true;
                 return SliceStatus::Reading;
             }
@@ -39,16 +34,16 @@ impl Intake<'_> {
         SliceStatus::Idle
     }
 
-    /// Fires one schedule. `due` is its due time and the sequence of the message that defines it.
-    fn publish_due(&mut self, due: (u64, Sequence), quota: &Quota) -> Result<(), NeedsRead> {
-        let fired =
-            self.core
-                .timers
-                .schedules
-                .fire(&mut self.core.log, due, self.core.time.wall)?;
+    /// Fires one schedule.
+    fn publish_due(&mut self, due: Occurrence, quota: &Quota) -> Result<(), NeedsRead> {
+        let schedules = &mut self.core.timers.schedules;
+        let Some(fired) = schedules.fire(&mut self.core.log, due, self.core.time.wall)? else {
+            return Ok(());
+        };
+
         // If the stream is overloaded, this occurrence is skipped, as it is when `fire` returns
         // `None`.
-        if let Some(fired) = fired.filter(|_| !self.is_overloaded(quota))
+        if !self.is_overloaded(quota)
             && let Some(subject) = Subject::new(&fired.target)
         {
             let message = Publication {
@@ -57,10 +52,9 @@ impl Intake<'_> {
                 headers: &fired.headers,
                 payload: &fired.payload,
             };
-            self.core
-                .log
-                .meter
-                .count(3 * fired.payload.len() / cost::COPIED_BYTES_PER_STEP);
+            let steps = 3 * fired.payload.len() / cost::COPIED_BYTES_PER_STEP;
+            self.core.log.meter.count(steps);
+
             match self.accept(&message, quota, MessageOrigin::Schedule) {
                 Err(NotAccepted::NeedsRead) => {
                     self.core.timers.schedules.requeue(due);

@@ -18,18 +18,21 @@ impl Intake<'_> {
     ) -> Result<Option<Vec<u8>>, NeedsRead> {
         // Delete markers and key-value deletes neither inherit nor pass on a TTL.
         let is_value = |block: &[u8]| !is_marker(block) && !headers::has(block, "KV-Operation");
+        let Some(last) = self.last_sequence_of(message.subject.as_bytes()) else {
+            return Ok(None);
+        };
         let lifetimes = &self.core.timers.lifetimes;
-        let last = self
-            .last_sequence_of(message.subject.as_bytes())
-            .filter(|last| {
-                // The predecessor must have a TTL timer.
-                lifetimes.between(*last, *last).next().is_some()
-                    && is_value(message.headers)
-                    && !PublishHeaders::parse(message.headers).has(HeaderName::Ttl)
-            });
-        match last.map(|last| self.core.log.get(last)) {
-            Some(Lookup::Reading) => Err(NeedsRead),
-            Some(Lookup::Ready(stored)) if is_value(stored.headers()) => {
+        let has_ttl_timer = lifetimes.between(last, last).next().is_some();
+        if !has_ttl_timer
+            || !is_value(message.headers)
+            || PublishHeaders::parse(message.headers).has(HeaderName::Ttl)
+        {
+            return Ok(None);
+        }
+
+        match self.core.log.get(last) {
+            Lookup::Reading => Err(NeedsRead),
+            Lookup::Ready(stored) if is_value(stored.headers()) => {
                 let ttl = PublishHeaders::parse(stored.headers()).get(HeaderName::Ttl);
                 Ok(ttl.map(|ttl| headers::with(message.headers, "Nats-TTL", ttl)))
             }
@@ -45,14 +48,13 @@ impl Intake<'_> {
             && last < self.core.spared_before
             && !self.core.timers.lifetimes.never_expires(last)
         {
-            self.core
-                .timers
-                .lifetimes
-                .set_expiry(last, self.core.time.wall);
+            let lifetimes = &mut self.core.timers.lifetimes;
+            lifetimes.set_expiry(last, self.core.time.wall);
         }
     }
 
     fn last_sequence_of(&self, subject: &[u8]) -> Option<Sequence> {
-        Some(self.core.log.subject(subject)?.1.last)
+        let (_, state) = self.core.log.subject(subject)?;
+        Some(state.last)
     }
 }

@@ -29,6 +29,7 @@ impl Intake<'_> {
             step.error = self.trace_text(&errors::STREAM_TOO_MANY_REQUESTS, message);
             return step;
         }
+
         let subject = self.transformed_subject(message.subject);
         let stored = message.with_subject(subject.as_deref());
         let result = if is_trace_only {
@@ -48,6 +49,7 @@ impl Intake<'_> {
             }
             result => result.map_err(NotAccepted::into_error),
         };
+
         match &result {
             Err(error) => step.error = self.trace_text(error, message),
             Ok(PublishOutcome::Duplicate(_)) => "msgid is duplicate".clone_into(&mut step.error),
@@ -68,6 +70,7 @@ impl Intake<'_> {
         let header_text =
             |name| String::from_utf8_lossy(publish_headers.get(name).unwrap_or_default());
         let has_code = |other: ApiError| error.err_code == other.err_code;
+
         if has_code(errors::STREAM_WRONG_LAST_SEQUENCE) {
             // The description ends with the actual sequence. Both sequence checks use this error
             // code, so that number decides which one failed.
@@ -84,6 +87,7 @@ impl Intake<'_> {
                 }
             };
         }
+
         if has_code(errors::STREAM_WRONG_LAST_MSG_ID) {
             let expected = go_quote(&header_text(HeaderName::ExpectedLastId));
             let found = go_quote(&String::from_utf8_lossy(&self.admission.last_id));
@@ -97,6 +101,7 @@ impl Intake<'_> {
         if has_code(errors::MESSAGE_TTL_DISABLED) {
             return "message TTL disabled".to_owned();
         }
+
         let errors_without_code = [
             errors::STREAM_NOT_MATCH,
             errors::STREAM_ROLLUP_FAILED,

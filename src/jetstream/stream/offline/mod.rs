@@ -16,10 +16,19 @@ use trunkline_api::ledger::LostWork;
 use trunkline_log::tap::ERASED_STATE;
 use trunkline_log::{APPLIED_STATE, LOSSES_STATE, PENDING_LOSS_STATE, SavedState};
 
+pub use super::saved::States;
 pub use portable::{read_portable, save_portable};
-pub use repair::{RepairedStates, States};
+pub use repair::RepairedStates;
 pub use rewinding::{is_identity_of, raise_limits, rewind_consumers, rewind_sources};
 pub use unloaded::UnloadedStream;
+
+/// The states about the log itself, which count as readable whatever their value.
+const LOG_STATES: [&[u8]; 4] = [
+    APPLIED_STATE,
+    PENDING_LOSS_STATE,
+    LOSSES_STATE,
+    ERASED_STATE,
+];
 
 /// Whether startup would be able to parse this state.
 pub fn is_readable(name: &[u8], saved: &SavedState, services: Services) -> bool {
@@ -36,16 +45,7 @@ pub fn is_readable(name: &[u8], saved: &SavedState, services: Services) -> bool 
         None if name.starts_with(LOST_WORK_STATE) => LostWork::read(&saved.value).is_some(),
         None => match services.for_state(name) {
             Some(format) => (format.is_readable)(saved),
-            None => {
-                [
-                    APPLIED_STATE,
-                    PENDING_LOSS_STATE,
-                    LOSSES_STATE,
-                    ERASED_STATE,
-                ]
-                .contains(&name)
-                    || parse_progress(saved).is_some()
-            }
+            None => LOG_STATES.contains(&name) || parse_progress(saved).is_some(),
         },
     }
 }

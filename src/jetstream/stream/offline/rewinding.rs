@@ -2,19 +2,18 @@
 //! repeat work rather than skip it. *Used when restoring an archive.*
 
 use super::portable::serialize_with_time;
+use super::repair::full_state;
 use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
 use crate::consumer::config::{ConsumerConfig, DeliverPolicy};
 use crate::json::Time;
 use crate::portable::SourcePositions;
 use crate::stream::saved::{
-    Created, STREAM, config_state_name, consumer_of, parse_progress, parse_state,
+    Created, STREAM, States, consumer_definition, consumer_of, parse_progress, parse_state,
+    stream_definition,
 };
 use crate::stream::sourcing::{POSITIONS, identity_of};
-use std::collections::BTreeMap;
 use trunkline_log::{SavedState, Sequence};
-
-type States = BTreeMap<Box<[u8]>, SavedState>;
 
 /// Resets the consumers in `states` to their progress in `earlier`. `last` is the stream's last
 /// sequence at that earlier point. Consumers that are missing from `earlier`, or were created after
@@ -25,36 +24,27 @@ pub fn rewind_consumers(
     last: Sequence,
     moment: Time,
 ) -> usize {
-    let configs = states.iter().filter(|(name, _)| name.ends_with(b"."));
-    let consumers: Vec<(String, Created<ConsumerConfig>)> = configs
-        .filter_map(|(name, earlier_progress)| {
-            Some((
-                consumer_of(name)?.to_owned(),
-                parse_state(earlier_progress)?,
-            ))
-        })
+    let consumers: Vec<(String, Created<ConsumerConfig>)> = states
+        .iter()
+        .filter(|(name, _)| name.ends_with(b"."))
+        .filter_map(|(name, saved)| Some((consumer_of(name)?.to_owned(), parse_state(saved)?)))
         .collect();
+
     let mut rewound_count = 0;
     for (name, definition) in consumers {
-        let earlier_definition = earlier
-            .get(&config_state_name(&name)[..])
-            .and_then(parse_state::<Created<ConsumerConfig>>);
-        let earlier_definition = earlier_definition.filter(|it| it.created == definition.created);
+        // A consumer with another creation time was recreated, and only shares the name.
+        let earlier_definition = consumer_definition(earlier, &name)
+            .filter(|old| old.created == definition.created && definition.created <= moment);
         let earlier_progress = earlier.get(name.as_bytes());
         let rewound = match earlier_definition {
-            _ if definition.created > moment => {
-                initial_progress(&definition.config, last, states.get(name.as_bytes()))
-            }
-            Some(earlier_definition) if earlier_definition.config == definition.config => {
-                earlier_progress.cloned()
-            }
-            Some(earlier_definition) => earlier_progress.and_then(parse_progress).map(|state| {
-                let portable =
-                    PortableProgress::from_state(&state, &earlier_definition.config).without_keys();
+            Some(old) if old.config == definition.config => earlier_progress.cloned(),
+            Some(old) => earlier_progress.and_then(parse_progress).map(|state| {
+                let portable = PortableProgress::from_state(&state, &old.config).without_keys();
                 encode_progress(&portable, &definition.config)
             }),
             None => initial_progress(&definition.config, last, states.get(name.as_bytes())),
         };
+
         rewound_count += usize::from(states.get(name.as_bytes()) != rewound.as_ref());
         match rewound {
             Some(state) => states.insert(name.as_bytes().into(), state),
@@ -76,20 +66,18 @@ fn initial_progress(
         DeliverPolicy::Last => last.saturating_sub(1),
         _ => return None,
     };
+
     let floor = saved
         .and_then(parse_progress)
-        .map(|it| it.positions.floor.stream_sequence);
+        .map(|state| state.positions.floor.stream_sequence);
     let mut start = PortableProgress::default();
-    start.floor.stream_sequence = floor.map_or(start_floor, |it| it.min(start_floor));
+    start.floor.stream_sequence = floor.map_or(start_floor, |floor| floor.min(start_floor));
     start.delivered = start.floor;
     Some(encode_progress(&start, config))
 }
 
 fn encode_progress(progress: &PortableProgress, config: &ConsumerConfig) -> SavedState {
-    SavedState {
-        value: progress.to_state(config, u64::MAX),
-        changes: Vec::new(),
-    }
+    full_state(progress.to_state(config, u64::MAX))
 }
 
 /// Raises the stream's limits in `states`, so that restored messages displace no others.
@@ -101,10 +89,7 @@ pub fn raise_limits(
     bytes: u64,
     max_per_subject: u64,
 ) -> Vec<(&'static str, i64)> {
-    let Some(mut definition) = states
-        .get(STREAM)
-        .and_then(parse_state::<Created<StreamConfig>>)
-    else {
+    let Some(mut definition) = stream_definition(states) else {
         return Vec::new();
     };
     let config = &mut definition.config;
@@ -117,26 +102,26 @@ pub fn raise_limits(
             max_per_subject,
         ),
     ];
+
     let mut raised = Vec::new();
     for (key, limit, amount) in limits {
-        if StreamConfig::limit(*limit).is_some_and(|it| it < amount) {
+        if StreamConfig::limit(*limit).is_some_and(|max| max < amount) {
             *limit = limit.saturating_add_unsigned(amount);
             raised.push((key, *limit));
         }
     }
+
     if !raised.is_empty() {
         let value = serialize_with_time(&definition.config, definition.created);
-        let changes = Vec::new();
-        states.insert(STREAM.into(), SavedState { value, changes });
+        states.insert(STREAM.into(), full_state(value));
     }
     raised
 }
 
 /// Makes the given sources resume after the given positions.
 pub fn rewind_sources(states: &mut States, positions: &SourcePositions) {
-    if let Some(saved) = states
-        .get_mut(POSITIONS)
-        .filter(|_| !positions.0.is_empty())
+    if !positions.0.is_empty()
+        && let Some(saved) = states.get_mut(POSITIONS)
     {
         saved.changes.push(positions.encode());
     }

@@ -5,11 +5,10 @@ use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::Time;
 use crate::stream::saved::{
-    Created, STREAM, config_state_name, has_unresolved_damage, listed_consumers, parse_progress,
-    parse_state,
+    Created, States, consumer_definition, listed_consumers, parse_progress, parse_state,
+    stream_definition,
 };
 use crate::stream::service::Services;
-use std::collections::BTreeMap;
 use trunkline_log::{Checkpoint, CheckpointMatch, LogState, SavedState};
 
 /// A stream of which only the checkpoint has been read.
@@ -39,7 +38,11 @@ impl UnloadedStream {
             CheckpointMatch::ModifiedExternally => is_large,
             CheckpointMatch::Behind => is_large && checkpoint.is_large,
         };
-        let states = has_subjects.then(|| checkpoint.states())?;
+        if !has_subjects {
+            return None;
+        }
+
+        let states = checkpoint.states();
         if !is_large
             && let Some(unloaded) = UnloadedStream::if_idle(&checkpoint.state, &states, services)
         {
@@ -60,21 +63,21 @@ impl UnloadedStream {
     /// messages.
     pub fn if_idle(
         state: &LogState,
-        states: &BTreeMap<Box<[u8]>, SavedState>,
+        states: &States,
         services: Services,
     ) -> Option<UnloadedStream> {
-        let (config, created) = UnloadedStream::config_in(states)?;
-        let is_empty = state.messages == 0;
+        let definition = stream_definition(states)?;
+        let config = definition.config;
         let has_timers = config.max_age.0 > 0 || config.allow_msg_ttl || config.allow_msg_schedules;
-        let is_restoring = parse_state::<Created<StreamConfig>>(states.get(STREAM)?)?.is_restoring;
-        if !is_empty && has_timers
-            || is_restoring
+        if state.messages > 0 && has_timers
+            || definition.is_restoring
             || config.has_origins()
             || services.for_stream(&config.name).is_some()
-            || has_unresolved_damage(states)
+            || definition.damage.needs_operator()
         {
             return None;
         }
+
         let mut consumers = 0;
         for (name, saved) in states {
             let is_idle = match name.strip_suffix(b".") {
@@ -96,28 +99,24 @@ impl UnloadedStream {
                 return None;
             }
         }
+
         Some(UnloadedStream {
             config,
-            created,
+            created: definition.created,
             consumers,
             loads_at_startup: None,
         })
     }
 
     /// Extracts any stream's configuration and creation time from the states of its log.
-    pub fn config_in(states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<(StreamConfig, Time)> {
-        let definition = parse_state::<Created<StreamConfig>>(states.get(STREAM)?)?;
+    pub fn config_in(states: &States) -> Option<(StreamConfig, Time)> {
+        let definition = stream_definition(states)?;
         Some((definition.config, definition.created))
     }
 
     /// Returns how many messages a consumer of an unloaded stream has left.
-    pub fn remaining_for(
-        consumer: &str,
-        state: &LogState,
-        states: &BTreeMap<Box<[u8]>, SavedState>,
-    ) -> Option<u64> {
-        let definition =
-            parse_state::<Created<ConsumerConfig>>(states.get(&config_state_name(consumer)[..])?)?;
+    pub fn remaining_for(consumer: &str, state: &LogState, states: &States) -> Option<u64> {
+        let definition = consumer_definition(states, consumer)?;
         remaining(state, &definition.config, states.get(consumer.as_bytes()))
     }
 }

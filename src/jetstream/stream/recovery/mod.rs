@@ -12,7 +12,7 @@ use super::SliceStatus;
 use super::admission::Admission;
 use super::core::Core;
 use super::headers::{HeaderName, PublishHeaders};
-use super::scan::next_with_headers_from;
+use super::scan::{MessageHeaders, next_with_headers_from};
 use super::timers::{Lifetime, Timers};
 use owner_state::MemoReader;
 use std::fmt::Debug;
@@ -27,12 +27,19 @@ pub(super) struct Recovery {
     first_uncovered: Sequence,
     /// The start time of the duplicate window.
     window_start: u64,
-    /// The next sequence to examine, and the first sequence in the duplicate window. `None` until
-    /// the latter is found.
-    position: Option<(Sequence, Sequence)>,
+    /// `None` until the first sequence in the duplicate window is found.
+    position: Option<ScanPosition>,
     /// The consumers that have not counted their messages yet.
     consumers: Vec<Box<str>>,
     counting_slices: u32,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ScanPosition {
+    /// The next sequence to examine.
+    next: Sequence,
+    /// The first sequence in the duplicate window.
+    ids_from: Sequence,
 }
 
 /// Maximum number of slices (bounded steps of work) that the stream waits for counts, about 20 ms.
@@ -61,12 +68,16 @@ impl Recovery {
     pub(super) fn for_takeover(core: &mut Core, admission: &mut Admission) -> Recovery {
         let mut next = Sequence::MAX;
         if core.config.allow_msg_schedules {
-            (core.timers, next) = (Timers::default(), core.state().first);
+            core.timers = Timers::default();
+            next = core.state().first;
         }
         Recovery {
             // `Sequence::MAX` means that nothing is read: no IDs, and no messages at all unless the
             // stream allows schedules.
-            position: Some((next, Sequence::MAX)),
+            position: Some(ScanPosition {
+                next,
+                ids_from: Sequence::MAX,
+            }),
             ..Recovery::new(core, admission)
         }
     }
@@ -89,7 +100,7 @@ impl Recovery {
     }
 
     /// Computes the initial `position`. Returns `None` while an index is being read.
-    fn initial_position(&self, core: &Core) -> Option<(Sequence, Sequence)> {
+    fn initial_position(&self, core: &Core) -> Option<ScanPosition> {
         let state = core.state();
         let config = &core.config;
         let ids_from = if self.first_uncovered > state.last {
@@ -97,31 +108,36 @@ impl Recovery {
         } else {
             core.log.find_time(self.window_start)?
         };
-        let next = if config.allow_msg_ttl || config.allow_msg_schedules {
+        let start = if config.allow_msg_ttl || config.allow_msg_schedules {
             state.first
         } else {
             ids_from
         };
+
         // The last message's ID is needed, however old it is.
-        Some((next.max(self.first_uncovered).min(state.last), ids_from))
+        let next = start.max(self.first_uncovered).min(state.last);
+        Some(ScanPosition { next, ids_from })
     }
 
     fn read_headers(&mut self, core: &mut Core, admission: &mut Admission) -> SliceStatus {
         self.position = self.position.or_else(|| self.initial_position(core));
-        let Some((next, ids_from)) = &mut self.position else {
+        let Some(ScanPosition { next, ids_from }) = &mut self.position else {
             return SliceStatus::Reading;
         };
+
         let slice_end = core.log.slice_end();
         while !core.log.meter.has_reached(slice_end) {
-            let (sequence, header_block, time) = match next_with_headers_from(&mut core.log, next) {
-                Ok(Some(message)) => (message.sequence, message.headers, message.time),
+            let message = match next_with_headers_from(&mut core.log, next) {
+                Ok(Some(message)) => message,
                 Ok(None) => {
                     *next = Sequence::MAX;
                     return SliceStatus::Idle;
                 }
                 Err(status) => return status,
             };
-            let headers = PublishHeaders::parse(&header_block);
+            let MessageHeaders { sequence, time, .. } = message;
+
+            let headers = PublishHeaders::parse(&message.headers);
             let id = headers.get(HeaderName::Id).unwrap_or_default();
             if !id.is_empty() && core.log.next(*next, &Filter::all()) == SearchResult::End {
                 admission.last_id = id.to_vec();
@@ -132,6 +148,7 @@ impl Recovery {
             if !id.is_empty() && sequence >= *ids_from {
                 admission.ids.insert(id, sequence, time);
             }
+
             // A mirrored or sourced message keeps its headers even if the stream lacks the feature.
             if core.config.allow_msg_ttl
                 && let Some(lifetime) = headers.get(HeaderName::Ttl).and_then(Lifetime::parse)
@@ -139,18 +156,21 @@ impl Recovery {
                 core.timers.lifetimes.insert(sequence, time, lifetime);
             }
             if core.config.allow_msg_schedules {
-                (core.timers.schedules).recover(&core.log, sequence, &header_block, &headers, time);
+                core.timers.schedules.recover(&core.log, &message, &headers);
             }
         }
         SliceStatus::More
     }
 
     fn count_backlogs(&mut self, core: &mut Core) -> SliceStatus {
-        let can_wait = self.counting_slices < COUNTING_SLICES_MAX;
-        let Some(name) = self.consumers.last().filter(|_| can_wait) else {
+        if self.counting_slices >= COUNTING_SLICES_MAX {
+            self.consumers.clear();
+        }
+        let Some(name) = self.consumers.last() else {
             core.is_recovering = false;
             return SliceStatus::Idle;
         };
+
         let status = core.consumers.prepare(name, &core.log);
         if status != SliceStatus::Idle {
             self.counting_slices += 1;

@@ -18,11 +18,12 @@
 use crate::stream::SliceStatus;
 use crate::stream::admission::{Admission, MessageIds};
 use crate::stream::core::Core;
-use crate::stream::timers::{Lifetime, StoredSchedule, Timers};
+use crate::stream::scan::MessageHeaders;
+use crate::stream::timers::{Lifetime, MissingTimers, StoredSchedule, Timers};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use trunkline_base::budget::cost;
-use trunkline_log::{CountCursor, Filter, Lookup, OwnerState, OwnerStateCursor, Sequence};
+use trunkline_log::{CountCursor, Filter, OwnerState, OwnerStateCursor, Sequence};
 
 const KEYS: u8 = 0;
 const IDS: u8 = 1;
@@ -32,11 +33,11 @@ const SCHEDULES: u8 = 4;
 
 const PAIRS_PER_PART: usize = 1024;
 
-/// Appends the next part, if there is one. `missing_flags` comes from [`Timers::needs_scan`].
+/// Appends the next part, if there is one.
 pub(in crate::stream) fn write(
     ids: &MessageIds,
     timers: &Timers,
-    missing_flags: [bool; 2],
+    missing: MissingTimers,
     cursor: &mut OwnerStateCursor,
     out: &mut Vec<u8>,
 ) {
@@ -47,8 +48,9 @@ pub(in crate::stream) fn write(
         let end = cursor.next;
         let next = match cursor.section {
             KEYS => (from == 0).then(|| {
-                write_pair(ids.saved_keys().into(), out);
-                write_pair(missing_flags.map(u64::from).into(), out);
+                let [seed, probe] = ids.saved_keys();
+                write_pair(seed, probe, out);
+                write_pair(missing.lifetimes.into(), missing.schedules.into(), out);
                 1
             }),
             IDS => ids.save_run(from, end, out),
@@ -63,6 +65,8 @@ pub(in crate::stream) fn write(
             cursor.from = next;
             return;
         }
+
+        // The section has no further part.
         out.truncate(start);
         cursor.section += 1;
         cursor.from = 0;
@@ -77,15 +81,18 @@ fn write_pairs(
     out: &mut Vec<u8>,
 ) -> Option<Sequence> {
     let mut next = None;
-    for pair in pairs.take_while(|pair| pair.0 < end).take(PAIRS_PER_PART) {
-        write_pair(pair, out);
-        next = Some(pair.0 + 1);
+    for (sequence, time) in pairs.take(PAIRS_PER_PART) {
+        if sequence >= end {
+            break;
+        }
+        write_pair(sequence, time, out);
+        next = Some(sequence + 1);
     }
     next
 }
 
-fn write_pair(pair: (u64, u64), out: &mut Vec<u8>) {
-    out.extend_from_slice([pair.0, pair.1].map(u64::to_le_bytes).as_flattened());
+fn write_pair(first: u64, second: u64, out: &mut Vec<u8>) {
+    out.extend_from_slice([first, second].map(u64::to_le_bytes).as_flattened());
 }
 
 fn pairs(mut bytes: &[u8]) -> impl Iterator<Item = (u64, u64)> {
@@ -112,9 +119,15 @@ impl MemoReader {
         let part = memo.parts.pop_front()?;
         let mut pairs = pairs(part.strip_prefix(&[KEYS])?);
         admission.ids = MessageIds::with_saved_keys(pairs.next()?.into())?;
+
         // A memo from an earlier release lacks these flags.
-        let missing_flags: [u64; 2] = pairs.next().unwrap_or_default().into();
-        (core.timers).request_scan(missing_flags.map(|it| it != 0), &core.config);
+        let (lacks_lifetimes, lacks_schedules) = pairs.next().unwrap_or_default();
+        let missing = MissingTimers {
+            lifetimes: lacks_lifetimes != 0,
+            schedules: lacks_schedules != 0,
+        };
+        core.timers.request_scan(missing, &core.config);
+
         Some(MemoReader {
             memo,
             schedules: VecDeque::new(),
@@ -179,36 +192,28 @@ impl MemoReader {
     fn resume_schedule(&mut self, core: &mut Core, sequence: Sequence, due: u64) -> SliceStatus {
         let log = &mut core.log;
         log.meter.count(cost::LOOKUP);
-        let (subject_name, headers, time) = match log.get(sequence) {
-            Lookup::Ready(stored) => (
-                stored.subject.to_vec(),
-                stored.headers().to_vec(),
-                stored.time,
-            ),
-            Lookup::Reading => return SliceStatus::Reading,
-            Lookup::Damaged | Lookup::NotFound => (Vec::new(), Vec::new(), 0),
+        let Ok(message) = MessageHeaders::read(log, sequence) else {
+            return SliceStatus::Reading;
         };
+
+        // Count the subject's messages that are newer than the memo. That may take several slices.
         let cursor = self
             .later_count
             .get_or_insert_with(|| CountCursor::new(self.memo.next));
-        if let Some((subject, state)) = log.subject(&subject_name) {
+        if let Some((subject, state)) = log.subject(&message.subject) {
             let later = if state.last < self.memo.next {
                 Some(0)
             } else {
-                log.count(cursor, &Filter::exact(&subject_name))
+                log.count(cursor, &Filter::exact(&message.subject))
             };
             let Some(later) = later else {
                 return SliceStatus::from_search(log);
             };
-            let schedules = &mut core.timers.schedules;
-            let stored = StoredSchedule {
-                sequence,
-                subject,
-                headers: &headers,
-                stored_at: time,
-            };
-            schedules.restore(log, stored, due, later);
+
+            let stored = StoredSchedule::new(&message, subject);
+            core.timers.schedules.restore(log, stored, due, later);
         }
+
         self.later_count = None;
         SliceStatus::Idle
     }

@@ -203,12 +203,9 @@ impl DryRun {
         if !core.is_ready() {
             return Ok(SliceStatus::More);
         }
-        if self.skipped > 0
-            && !core
-                .log
-                .seek_back(&mut self.end, &mut self.skipped, &self.filter)
-        {
-            return Ok(SliceStatus::from_search(&core.log));
+        let log = &core.log;
+        if self.skipped > 0 && !log.seek_back(&mut self.end, &mut self.skipped, &self.filter) {
+            return Ok(SliceStatus::from_search(log));
         }
 
         let accounted_bytes = self.bytes();
@@ -321,7 +318,7 @@ impl Update {
         let state = core.state();
         let exceeds_totals = limits
             .max_totals()
-            .is_some_and(|(messages, bytes)| state.messages > messages || state.bytes > bytes);
+            .is_some_and(|max| max.is_exceeded_by(state.messages, state.bytes));
         let has_old = limits
             .max_age()
             .is_some_and(|max_age| is_expired(state.first_time, max_age, self.now));
@@ -346,8 +343,8 @@ impl Update {
         self.messages += 1;
         self.bytes += size;
         let limits = self.limits();
-        if let Some((max_messages, max_bytes)) = limits.max_totals()
-            && (self.messages > max_messages || self.bytes > max_bytes)
+        if let Some(max) = limits.max_totals()
+            && max.is_exceeded_by(self.messages, self.bytes)
         {
             return false;
         }

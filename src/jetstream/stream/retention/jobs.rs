@@ -45,16 +45,7 @@ pub(in crate::stream) fn new_purge_job(
 ) -> Result<Purge, ApiError> {
     let options = request.optional_body(&core.server)?;
     let (filter, sequence) = check_purge(core, &options)?;
-    let requester = (request.reply.into(), request.call.response_type);
-    let event = core.new_event(Action::Purged);
-    Ok(Purge::new(
-        &mut core.log,
-        filter,
-        sequence,
-        options.keep,
-        requester,
-        event,
-    ))
+    Ok(Purge::new(core, request, filter, sequence, options.keep))
 }
 
 /// Removes one message by request.
@@ -86,6 +77,7 @@ impl DeleteJob {
         if core.config.deny_delete {
             return Err(errors::STREAM_MSG_DELETE_FAILED.with("message delete not permitted"));
         }
+
         let mode = if options.no_erase {
             RemovalMode::Plain
         } else {
@@ -119,6 +111,7 @@ impl DeleteJob {
             }
             Err(NeedsRead) => return Err(NeedsRead),
         };
+
         core.reject(&self.reply, error, |error| {
             api::serialize_response(self.response_type, Err::<Success, _>(error))
         });

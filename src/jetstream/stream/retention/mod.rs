@@ -26,9 +26,16 @@ pub(super) struct AgeExpiry {
     scan_from: Sequence,
     /// The first message at or after `scan_from` and its timestamp, as last seen. With this cache,
     /// its index entry need not stay in memory.
-    cached_first: Option<(Sequence, u64)>,
+    cached_first: Option<Candidate>,
     /// Whether the next message to expire is being read from disk.
     is_reading: bool,
+}
+
+/// A message that `max_age` may apply to.
+#[derive(Clone, Copy, Debug)]
+struct Candidate {
+    sequence: Sequence,
+    time: u64,
 }
 
 impl AgeExpiry {
@@ -53,8 +60,10 @@ impl AgeExpiry {
             // Expiry resumes when the read completes.
             return None;
         }
-        let first_expiry = |age| Some(self.first_time(&core.log)?.saturating_add(age));
-        let age_expiry = core.limits().max_age().and_then(first_expiry);
+
+        let max_age = core.limits().max_age();
+        let age_expiry =
+            max_age.and_then(|age| Some(self.first_time(&core.log)?.saturating_add(age)));
         let ttl_expiry = core.timers.lifetimes.next_expiry();
         age_expiry.into_iter().chain(ttl_expiry).min()
     }
@@ -71,12 +80,8 @@ impl AgeExpiry {
 
     fn expire_by_ttl(intake: &mut Intake<'_>) -> Result<SliceStatus, NeedsRead> {
         let mut budget = intake.core.removal_slice();
-        while let Some(sequence) = intake
-            .core
-            .timers
-            .lifetimes
-            .next_expired(intake.core.time.wall)
-        {
+        let now = intake.core.time.wall;
+        while let Some(sequence) = intake.core.timers.lifetimes.next_expired(now) {
             if !budget.try_continue(&intake.core.log) {
                 return Ok(SliceStatus::More);
             }
@@ -91,55 +96,58 @@ impl AgeExpiry {
             return Ok(SliceStatus::Idle);
         };
         let now = intake.core.time.wall;
-        let is_old = |time: u64| is_expired(time, max_age, now);
+
+        // Drop whole segments, unless some of their messages may need individual treatment.
         let is_segment_expired = |core: &Core, segment: &LeadingSegment| {
-            is_old(segment.last_time)
+            is_expired(segment.last_time, max_age, now)
                 && !core.keeps_last
                 && core.config.marker_ttl_seconds().is_none()
                 && !core.timers.lifetimes.has_never_expiring_up_to(segment.last)
         };
-        if intake
-            .core
-            .drop_segments(Removal::Single(Cause::MaxAge), is_segment_expired)
-            > 0
-        {
+        let reason = Removal::Single(Cause::MaxAge);
+        if intake.core.drop_segments(reason, is_segment_expired) > 0 {
             return Ok(SliceStatus::More);
         }
+
         let mut budget = intake.core.removal_slice();
         while budget.try_continue(&intake.core.log) {
-            match self.first_candidate(&intake.core.log)? {
-                Some((sequence, _)) if intake.core.timers.lifetimes.never_expires(sequence) => {
-                    self.scan_from = sequence + 1;
-                }
-                Some((sequence, time)) if is_old(time) && is_spared(intake.core, sequence)? => {
-                    self.scan_from = sequence + 1;
-                    intake.core.spared_before = sequence + 1;
-                }
-                Some((sequence, time)) if is_old(time) => {
-                    intake.expire_message(sequence, Cause::MaxAge)?
-                }
-                _ => return Ok(SliceStatus::Idle),
+            let Some(Candidate { sequence, time }) = self.first_candidate(&intake.core.log)? else {
+                return Ok(SliceStatus::Idle);
+            };
+
+            if intake.core.timers.lifetimes.never_expires(sequence) {
+                self.scan_from = sequence + 1;
+            } else if !is_expired(time, max_age, now) {
+                return Ok(SliceStatus::Idle);
+            } else if is_spared(intake.core, sequence)? {
+                self.scan_from = sequence + 1;
+                intake.core.spared_before = sequence + 1;
+            } else {
+                intake.expire_message(sequence, Cause::MaxAge)?;
             }
         }
         Ok(SliceStatus::More)
     }
 
-    /// Returns the first message that `max_age` applies to, and its timestamp.
-    fn first_candidate(&mut self, log: &Log) -> Result<Option<(Sequence, u64)>, NeedsRead> {
+    /// Returns the first message that `max_age` applies to.
+    fn first_candidate(&mut self, log: &Log) -> Result<Option<Candidate>, NeedsRead> {
         let state = log.state();
         if self.scan_from <= state.first {
-            return Ok((state.messages > 0).then_some((state.first, state.first_time)));
+            return Ok((state.messages > 0).then_some(Candidate {
+                sequence: state.first,
+                time: state.first_time,
+            }));
         }
+
         let SearchResult::Message(sequence) = log.next(self.scan_from, &Filter::all()) else {
             self.cached_first = None;
             return Ok(None);
         };
-        if self
-            .cached_first
-            .is_none_or(|(cached, _)| cached != sequence)
-        {
+        if self.cached_first.map(|cached| cached.sequence) != Some(sequence) {
             require_index_entry(log, sequence)?;
-            self.cached_first = log.time_of(sequence).map(|time| (sequence, time));
+            self.cached_first = log
+                .time_of(sequence)
+                .map(|time| Candidate { sequence, time });
         }
         Ok(self.cached_first)
     }
@@ -150,7 +158,7 @@ impl AgeExpiry {
         if self.scan_from <= state.first {
             (state.messages > 0).then_some(state.first_time)
         } else {
-            self.cached_first.map(|(_, time)| time)
+            self.cached_first.map(|cached| cached.time)
         }
     }
 }

@@ -32,6 +32,9 @@ use trunkline_log::{APPLIED_STATE, CONFIG_STATE, Log, SavedState};
 
 pub(super) use damage::{Damage, safe_progress};
 
+/// The states of a log, by name.
+pub type States = BTreeMap<Box<[u8]>, SavedState>;
+
 /// A configuration, with the creation time of its stream or consumer.
 ///
 /// The value of the states `.` and `c.`.
@@ -58,14 +61,12 @@ pub(super) struct Created<T> {
 pub(super) const STREAM: &[u8] = CONFIG_STATE;
 
 /// Counts the consumers in `states` that appear in lists, which omit those of mirrors and sources.
-pub(super) fn listed_consumers(states: &BTreeMap<Box<[u8]>, SavedState>) -> usize {
+pub(super) fn listed_consumers(states: &States) -> usize {
     listed_consumer_names(states).count()
 }
 
 /// Returns the names of the consumers that [`listed_consumers`] counts.
-pub(crate) fn listed_consumer_names(
-    states: &BTreeMap<Box<[u8]>, SavedState>,
-) -> impl Iterator<Item = &str> {
+pub(crate) fn listed_consumer_names(states: &States) -> impl Iterator<Item = &str> {
     // Parsing all configurations would take too long. The substring search cannot match inside a
     // string value, because quotes inside strings are escaped.
     let direct_finder = memchr::memmem::Finder::new(br#""direct":true"#);
@@ -77,23 +78,27 @@ pub(crate) fn listed_consumer_names(
 }
 
 /// Returns the names of the first `max` consumers in `states` that sort after `after`.
-pub(super) fn consumers_after<'a>(
-    states: &'a BTreeMap<Box<[u8]>, SavedState>,
-    after: &str,
-    max: usize,
-) -> Vec<&'a str> {
-    let following = states.range::<[u8], _>((Bound::Excluded(after.as_bytes()), Bound::Unbounded));
-    let configs = following.filter(|(state, _)| state.ends_with(b"."));
-    let names = configs.filter_map(|(state, _)| consumer_of(state));
-    let mut names: Vec<&str> = names.filter(|it| *it > after).take(max).collect();
+pub(super) fn consumers_after<'a>(states: &'a States, after: &str, max: usize) -> Vec<&'a str> {
+    let following = (Bound::Excluded(after.as_bytes()), Bound::Unbounded);
+    let mut names: Vec<&str> = states
+        .range::<[u8], _>(following)
+        .filter(|(state, _)| state.ends_with(b"."))
+        .filter_map(|(state, _)| consumer_of(state))
+        .filter(|name| *name > after)
+        .take(max)
+        .collect();
+
     // States and names sort differently: the state `a.` sorts after `a-b.`, but the name `a` sorts
     // before `a-b`. So the scan may have missed consumers whose names are prefixes of the last name
     // found.
     let last = names.last().copied().unwrap_or_default();
-    let prefixes = last.char_indices().map(|(end, _)| &last[..end]);
-    names.extend(
-        prefixes.filter(|it| *it > after && states.contains_key(&config_state_name(it)[..])),
-    );
+    for (end, _) in last.char_indices() {
+        let prefix = &last[..end];
+        if prefix > after && states.contains_key(&config_state_name(prefix)[..]) {
+            names.push(prefix);
+        }
+    }
+
     names.sort_cold();
     names.dedup();
     names.truncate(max);
@@ -112,25 +117,30 @@ pub(super) fn consumer_of(state: &[u8]) -> Option<&str> {
         .filter(|name| !name.is_empty() && !name.starts_with('.'))
 }
 
+/// Parses the stream's saved configuration.
+pub(super) fn stream_definition(states: &States) -> Option<Created<StreamConfig>> {
+    parse_state(states.get(STREAM)?)
+}
+
+/// Parses a consumer's saved configuration.
+pub(super) fn consumer_definition(states: &States, name: &str) -> Option<Created<ConsumerConfig>> {
+    parse_state(states.get(&config_state_name(name)[..])?)
+}
+
 /// Whether the stream with these states has ever been in a cluster's catalog.
-pub fn has_been_in_cluster(states: &BTreeMap<Box<[u8]>, SavedState>) -> bool {
-    let definition = states
-        .get(STREAM)
-        .and_then(parse_state::<Created<StreamConfig>>);
+pub fn has_been_in_cluster(states: &States) -> bool {
     states.contains_key(APPLIED_STATE)
-        || definition.is_some_and(|definition| definition.revision > 0)
+        || stream_definition(states).is_some_and(|definition| definition.revision > 0)
 }
 
 /// Sets the stream in a log, and its consumers, to one replica. In-memory consumers are removed, as
 /// in the restart of a standalone server. Returns `false` if the log has no stream.
 pub(crate) fn save_as_standalone(log: &mut Log) -> bool {
     let states = log.states().clone();
-    let Some(mut definition) = states
-        .get(STREAM)
-        .and_then(parse_state::<Created<StreamConfig>>)
-    else {
+    let Some(mut definition) = stream_definition(&states) else {
         return false;
     };
+
     for (state, saved) in states.iter().filter(|(name, _)| name.ends_with(b".")) {
         let consumer = consumer_of(state).zip(parse_state::<Created<ConsumerConfig>>(saved));
         match consumer {
@@ -145,6 +155,7 @@ pub(crate) fn save_as_standalone(log: &mut Log) -> bool {
             _ => {}
         }
     }
+
     if definition.revision > 0 || definition.config.num_replicas > 1 {
         definition.revision = 0;
         definition.config.num_replicas = 1;
@@ -156,27 +167,17 @@ pub(crate) fn save_as_standalone(log: &mut Log) -> bool {
 
 /// Marks the stream in a log as never having been in a cluster. The stream keeps its replica count.
 pub fn save_for_adoption(log: &mut Log) {
-    let definition = log
-        .states()
-        .get(STREAM)
-        .and_then(parse_state::<Created<StreamConfig>>);
-    if let Some(definition) = definition.filter(|definition| definition.revision > 0) {
-        log.put_state(
-            STREAM,
-            &json::write(&Created {
-                revision: 0,
-                ..definition
-            }),
-        );
+    if let Some(mut definition) = stream_definition(log.states())
+        && definition.revision > 0
+    {
+        definition.revision = 0;
+        log.put_state(STREAM, &json::write(&definition));
     }
 }
 
 /// Whether the stream's saved configuration records corruption that a user must resolve.
-pub fn has_unresolved_damage(states: &BTreeMap<Box<[u8]>, SavedState>) -> bool {
-    let definition = states
-        .get(STREAM)
-        .and_then(parse_state::<Created<StreamConfig>>);
-    definition.is_some_and(|definition| definition.damage.needs_operator())
+pub fn has_unresolved_damage(states: &States) -> bool {
+    stream_definition(states).is_some_and(|definition| definition.damage.needs_operator())
 }
 
 pub(super) fn parse_state<T: DeserializeOwned>(saved: &SavedState) -> Option<T> {

@@ -41,7 +41,8 @@ pub(in crate::stream) fn get<T: DeserializeOwned>(log: &Log, name: &[u8]) -> Opt
 /// Writes a state, unless it already has this value.
 pub(in crate::stream) fn put(log: &mut Log, name: &[u8], value: &impl Serialize) {
     let value = serde_json::to_vec(value).expect("all map keys are strings");
-    if log.states().get(name).is_none_or(|it| it.value != value) {
+    let saved = log.states().get(name);
+    if saved.is_none_or(|saved| saved.value != value) {
         log.put_state(name, &value);
     }
 }

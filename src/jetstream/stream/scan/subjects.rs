@@ -60,6 +60,7 @@ impl SubjectWalk {
             self.found_at = log.local_end();
             return WalkStep::Searching;
         };
+
         let needs_no_recheck = self.filter.is_all() || log.local_end() == self.found_at;
         match log.subject_state(id) {
             Some(state) if needs_no_recheck || still_matches(id, &self.filter, log) => {

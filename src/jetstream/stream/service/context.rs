@@ -5,8 +5,7 @@ use crate::api::Server;
 use crate::config::StreamConfig;
 use crate::consumer::{Interest, Moment, Removal};
 use crate::json::Time;
-use crate::stream::core::Ledger;
-use crate::stream::core::ObservedLog;
+use crate::stream::core::{Ledger, ObservedLog};
 use crate::stream::timers::Timers;
 use crate::stream::{Consumers, Quota};
 use std::fmt;
@@ -43,17 +42,16 @@ impl ServiceContext<'_> {
     pub fn available_bytes(&self) -> u64 {
         let log = &self.log;
         let quota = self.quota;
-        let disk_space = log.available_space(&self.server.capacity.disk);
-        let has_capacity = quota.has_index && log.write_error().is_none() && !self.is_disk_full;
-        match log.storage() {
-            _ if !has_capacity || self.is_sealed => 0,
-            Storage::File => quota
-                .account
-                .min(quota.server)
-                .min(disk_space)
-                .min(quota.disks),
-            Storage::Memory => quota.account.min(quota.server),
+        if !quota.has_index || log.write_error().is_some() || self.is_disk_full || self.is_sealed {
+            return 0;
         }
+
+        let available = quota.account.min(quota.server);
+        if log.storage() == Storage::Memory {
+            return available;
+        }
+        let disk_space = log.available_space(&self.server.capacity.disk);
+        available.min(disk_space).min(quota.disks)
     }
 }
 
@@ -71,8 +69,16 @@ impl fmt::Debug for ServiceContext<'_> {
 #[derive(Debug)]
 pub struct ServiceLog<'a> {
     pub(super) log: &'a mut Log,
-    /// The components to notify of changes. `None` only for a log without a stream.
-    pub(super) observers: Option<(&'a mut Consumers, &'a mut Timers, &'a mut Ledger)>,
+    /// `None` only for a log without a stream.
+    pub(super) observers: Option<Observers<'a>>,
+}
+
+/// The components to notify of a log's changes.
+#[derive(Debug)]
+pub(super) struct Observers<'a> {
+    pub(super) consumers: &'a mut Consumers,
+    pub(super) timers: &'a mut Timers,
+    pub(super) ledger: &'a mut Ledger,
 }
 
 impl<'a> ServiceLog<'a> {
@@ -105,22 +111,19 @@ impl<'a> ServiceLog<'a> {
             observed.consumers.is_empty() || !observed.consumers.outputs.has_deliveries(),
             "deliveries leave first"
         );
-        observed.remove(
-            sequence,
-            RemovalMode::Plain,
-            Removal::Single(Cause::Released),
-            time,
-        );
+
+        let reason = Removal::Single(Cause::Released);
+        observed.remove(sequence, RemovalMode::Plain, reason, time);
     }
 
     #[inline(always)]
     fn observed(&mut self) -> Option<ObservedLog<'_>> {
-        let (consumers, timers, ledger) = self.observers.as_mut()?;
+        let observers = self.observers.as_mut()?;
         Some(ObservedLog {
-            ledger,
             log: self.log,
-            consumers,
-            timers,
+            consumers: observers.consumers,
+            timers: observers.timers,
+            ledger: observers.ledger,
         })
     }
 

@@ -91,7 +91,11 @@ impl Services {
     }
 
     pub(crate) fn for_stream(self, name: &str) -> Option<&'static dyn ServiceFactory> {
-        let mut claiming = self.0.iter().copied().filter(|it| it.claims(name));
+        let mut claiming = self
+            .0
+            .iter()
+            .copied()
+            .filter(|factory| factory.claims(name));
         let factory = claiming.next();
         assert!(claiming.next().is_none(), "two services claim a stream");
         factory
@@ -99,7 +103,7 @@ impl Services {
 
     /// Returns the format of the named state, if a service owns it.
     pub(crate) fn for_state(self, name: &[u8]) -> Option<StateFormat> {
-        let mut formats = self.0.iter().filter_map(|it| it.state_format());
+        let mut formats = self.0.iter().filter_map(|factory| factory.state_format());
         formats.find(|format| (format.owns_name)(name))
     }
 
@@ -112,7 +116,7 @@ impl Services {
         let mut founders = self
             .0
             .iter()
-            .filter_map(|it| it.founder(account, server, rng));
+            .filter_map(|factory| factory.founder(account, server, rng));
         let founder = founders.next();
         assert!(founders.next().is_none(), "two services have a founder");
         founder

@@ -1,6 +1,7 @@
 //! A stream's calls into its service (a state machine, such as the MQTT session store, that keeps
 //! its data in the stream's log). *Hot path* of services.
 
+use super::context::Observers;
 use super::{Service, ServiceContext, ServiceLog, ServiceSubscription};
 use crate::consumer::{Interest, Moment};
 use crate::stream::core::Core;
@@ -42,10 +43,12 @@ impl<'a> ServiceRunner<'a> {
             // Deliveries must be sent first, because the service may remove their messages.
             return SliceStatus::More;
         }
+
         let status = self.with_service(quota, time, clients, |service, context| {
             service.run(account, context)
         });
-        if let Some(failures) = self.service.as_mut().and_then(|it| it.failures())
+        if let Some(service) = self.service
+            && let Some(failures) = service.failures()
             && !failures.is_empty()
         {
             for failure in failures.take() {
@@ -86,19 +89,18 @@ impl<'a> ServiceRunner<'a> {
     ) -> Option<T> {
         self.core.time = time;
         let is_disk_full = self.core.is_disk_full();
+
         let replies = &mut self.core.replies;
         let context = ServiceContext {
             log: ServiceLog {
                 log: &mut self.core.log,
-                observers: Some((
-                    &mut self.core.consumers,
-                    &mut self.core.timers,
-                    &mut self.core.ledger,
-                )),
+                observers: Some(Observers {
+                    consumers: &mut self.core.consumers,
+                    timers: &mut self.core.timers,
+                    ledger: &mut self.core.ledger,
+                }),
             },
-            publish: &mut |log: &Log, message: [&[u8]; 4]| {
-                replies.push_service_message(log, message)
-            },
+            publish: &mut |log: &Log, message| replies.push_service_message(log, message),
             clients,
             server: &self.core.server,
             config: &self.core.config,

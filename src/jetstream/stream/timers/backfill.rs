@@ -24,6 +24,13 @@ pub(in crate::stream) struct ScanCursors {
     schedules: Option<Sequence>,
 }
 
+/// For each kind of timer, whether stored messages may have one that the stream does not know.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::stream) struct MissingTimers {
+    pub(in crate::stream) lifetimes: bool,
+    pub(in crate::stream) schedules: bool,
+}
+
 fn schedules_enabled(config: &StreamConfig) -> bool {
     config.allow_msg_schedules && !config.is_filling()
 }
@@ -35,25 +42,30 @@ impl Timers {
         old: &StreamConfig,
         new: &StreamConfig,
     ) {
-        self.request_scan([!old.allow_msg_ttl, !schedules_enabled(old)], new);
+        let missing = MissingTimers {
+            lifetimes: !old.allow_msg_ttl,
+            schedules: !schedules_enabled(old),
+        };
+        self.request_scan(missing, new);
     }
 
-    /// Returns two flags: whether the TTLs of stored messages may be missing, and whether their
-    /// schedules may be.
-    pub(in crate::stream) fn needs_scan(&self, config: &StreamConfig) -> [bool; 2] {
-        [
-            !config.allow_msg_ttl || self.scan_cursors.lifetimes.is_some(),
-            !schedules_enabled(config) || self.scan_cursors.schedules.is_some(),
-        ]
+    pub(in crate::stream) fn missing(&self, config: &StreamConfig) -> MissingTimers {
+        MissingTimers {
+            lifetimes: !config.allow_msg_ttl || self.scan_cursors.lifetimes.is_some(),
+            schedules: !schedules_enabled(config) || self.scan_cursors.schedules.is_some(),
+        }
     }
 
-    /// Requests a scan for the kinds of timer that [`Timers::needs_scan`] reported under an earlier
-    /// configuration.
-    pub(in crate::stream) fn request_scan(&mut self, needs_scan: [bool; 2], config: &StreamConfig) {
-        if needs_scan[0] && config.allow_msg_ttl {
+    /// Requests a scan for the kinds of timer that were missing under an earlier configuration.
+    pub(in crate::stream) fn request_scan(
+        &mut self,
+        missing: MissingTimers,
+        config: &StreamConfig,
+    ) {
+        if missing.lifetimes && config.allow_msg_ttl {
             self.scan_cursors.lifetimes = Some(0);
         }
-        if needs_scan[1] && config.allow_msg_schedules {
+        if missing.schedules && config.allow_msg_schedules {
             self.scan_cursors.schedules = Some(0);
         }
     }
@@ -90,6 +102,7 @@ impl Timers {
                 }
                 Err(status) => break status,
             };
+
             let headers = PublishHeaders::parse(&message.headers);
             if self.scan_cursors.lifetimes.is_some()
                 && let Some(lifetime) = headers.get(HeaderName::Ttl).and_then(Lifetime::parse)
@@ -101,12 +114,10 @@ impl Timers {
                 self.schedules.adopt(log, &message, &headers, now);
             }
         };
-        for cursor in [
-            &mut self.scan_cursors.lifetimes,
-            &mut self.scan_cursors.schedules,
-        ] {
-            *cursor = cursor.map(|_| from);
-        }
+
+        let cursors = &mut self.scan_cursors;
+        cursors.lifetimes = cursors.lifetimes.map(|_| from);
+        cursors.schedules = cursors.schedules.map(|_| from);
         status
     }
 }

@@ -57,10 +57,8 @@ impl EndedSchedules {
         let mut runs = BTreeMap::new();
         let mut next = 0;
         while let Some(first) = first_run_from(log, next) {
-            runs.insert(
-                first,
-                work::get(log, &state_name(first)).unwrap_or_default(),
-            );
+            let bitmap = work::get(log, &state_name(first)).unwrap_or_default();
+            runs.insert(first, bitmap);
             next = first + RUN_LENGTH;
         }
         EndedSchedules { runs }

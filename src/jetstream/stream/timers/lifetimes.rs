@@ -79,7 +79,7 @@ impl Lifetimes {
 
     /// Returns the next expired message. It stays listed until [`Lifetimes::remove`].
     pub(in crate::stream) fn next_expired(&self, now: u64) -> Option<Sequence> {
-        self.expiries.due(now).map(|(_, sequence)| sequence)
+        self.expiries.due(now).map(|expiry| expiry.sequence)
     }
 
     /// Returns when the next message expires.
@@ -105,8 +105,7 @@ impl Lifetimes {
 
     /// Iterates over the messages up to `last` that have a TTL, including `never`.
     pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
-        let never_expiring = self.never_expiring.range(..=last).copied();
-        self.expiries.up_to(last).chain(never_expiring)
+        self.between(0, last)
     }
 
     /// Iterates over the messages in `first..=last` that have a TTL, including `never`.

@@ -9,8 +9,10 @@ mod timetable;
 use backfill::ScanCursors;
 use trunkline_log::Sequence;
 
+pub(super) use backfill::MissingTimers;
 pub(super) use lifetimes::{Lifetime, Lifetimes};
 pub(super) use schedules::{Schedules, StoredSchedule, check_schedule};
+pub(super) use timetable::Occurrence;
 
 #[derive(Debug, Default)]
 pub(super) struct Timers {

@@ -28,13 +28,13 @@
 
 use super::ended;
 use super::lifetimes::Lifetime;
-use super::timetable::Timetable;
+use super::timetable::{Occurrence, Timetable};
 use crate::config::{StreamConfig, overlap};
 use crate::errors::{self, ApiError};
 use crate::json::{Time, read_time};
 use crate::schedule::Schedule;
 use crate::stream::Publication;
-use crate::stream::headers::{HeaderName, PublishHeaders};
+use crate::stream::headers::{HeaderName, PublishHeaders, header_value};
 use crate::stream::saved::work;
 use crate::stream::scan::{MessageHeaders, NeedsRead};
 use jiff::tz::TimeZone;
@@ -42,8 +42,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use trunkline_base::budget::cost;
 use trunkline_base::subject::is_publishable;
-use trunkline_log::{Log, Lookup, NewMessage, Sequence, Stored, SubjectId};
-use trunkline_protocols::protocol::headers;
+use trunkline_log::{Log, Lookup, NewMessage, Sequence, SubjectId};
 
 /// The parsed schedule headers of a message.
 #[derive(Debug)]
@@ -62,8 +61,8 @@ pub(in crate::stream) struct Schedules {
     times: Timetable,
     by_subject: BTreeMap<SubjectId, Sequence>,
     entries: BTreeMap<Sequence, ScheduleEntry>,
-    /// The time and sequence up to which all schedules have fired.
-    fired_up_to: (u64, Sequence),
+    /// The occurrence up to which all schedules have fired.
+    fired_up_to: Occurrence,
     sweep: ended::Sweep,
     /// The sequence from which [`Schedules::record_inferred_ends`] continues.
     in_doubt_from: Option<Sequence>,
@@ -85,10 +84,24 @@ struct ScheduleEntry {
 /// A stored message whose headers define a schedule.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::stream) struct StoredSchedule<'a> {
-    pub(in crate::stream) sequence: Sequence,
-    pub(in crate::stream) subject: SubjectId,
-    pub(in crate::stream) headers: &'a [u8],
-    pub(in crate::stream) stored_at: u64,
+    sequence: Sequence,
+    subject: SubjectId,
+    headers: &'a [u8],
+    stored_at: u64,
+}
+
+impl StoredSchedule<'_> {
+    pub(in crate::stream) fn new(
+        message: &MessageHeaders,
+        subject: SubjectId,
+    ) -> StoredSchedule<'_> {
+        StoredSchedule {
+            sequence: message.sequence,
+            subject,
+            headers: &message.headers,
+            stored_at: message.time,
+        }
+    }
 }
 
 /// The message that a schedule publishes when it fires.
@@ -195,7 +208,10 @@ impl Schedules {
 
     /// Returns when the next schedule is due.
     pub(in crate::stream) fn next_time(&self) -> Option<u64> {
-        self.times.next_time().filter(|_| !self.is_reading)
+        if self.is_reading {
+            return None;
+        }
+        self.times.next_time()
     }
 
     pub(super) fn check_invariants(&self) {
@@ -208,12 +224,11 @@ impl Schedules {
             in_doubt_from: _,
             is_reading: _,
         } = self;
+
         times.check_invariants();
-        assert!(
-            times
-                .iter_from(0)
-                .all(|(sequence, _)| entries.contains_key(&sequence))
-        );
+        for (sequence, _) in times.iter_from(0) {
+            assert!(entries.contains_key(&sequence));
+        }
         for (subject, sequence) in by_subject {
             assert_eq!(
                 entries.get(sequence).map(|entry| entry.subject),
@@ -225,12 +240,9 @@ impl Schedules {
 
 impl<'a> ScheduleHeaders<'a> {
     fn parse(block: &'a [u8]) -> Result<ScheduleHeaders<'a>, ApiError> {
-        let header = |name: &str| {
-            let mut entries = headers::iter(block);
-            let found = entries.find(|(key, _)| *key == name.as_bytes());
-            found.map(|(_, value)| value)
-        };
+        let header = |name| header_value(block, name);
         let text = |value| std::str::from_utf8(value).unwrap_or_default();
+
         let zone = match header("Nats-Schedule-Time-Zone").map(text) {
             Some(name) => {
                 Some(TimeZone::get(name).map_err(|_| errors::MESSAGE_SCHEDULES_TIME_ZONE_INVALID)?)
@@ -259,6 +271,7 @@ impl<'a> ScheduleHeaders<'a> {
         if !self.ttl.is_empty() && !config.allow_msg_ttl {
             return Err(errors::MESSAGE_TTL_DISABLED);
         }
+
         let is_stream_subject = |other: &[u8]| {
             let other = std::str::from_utf8(other).unwrap_or_default();
             config
@@ -293,12 +306,14 @@ impl<'a> ScheduleHeaders<'a> {
             b"Nats-TTL:",
             b"Nats-Rollup:",
         ];
+
         let mut block = b"NATS/1.0\r\n".to_vec();
         for line in content.split_inclusive(|byte| *byte == b'\n').skip(1) {
             if line != b"\r\n" && !STRIPPED_HEADERS.iter().any(|start| line.starts_with(start)) {
                 block.extend_from_slice(line);
             }
         }
+
         let next = match next {
             Some(next) => Time::since_epoch(next).to_string(),
             None => "purge".to_owned(),
@@ -313,6 +328,7 @@ impl<'a> ScheduleHeaders<'a> {
                 block.extend_from_slice(&[name, b": ", value, b"\r\n"].concat());
             }
         }
+
         block.extend_from_slice(b"\r\n");
         block
     }
@@ -330,6 +346,7 @@ pub(in crate::stream) fn check_schedule(
     if !config.allow_msg_schedules {
         return Err(errors::MESSAGE_SCHEDULES_DISABLED);
     }
+
     let parsed = ScheduleHeaders::parse(message.headers)?;
     parsed.check(message.subject.as_bytes(), config)?;
     match publish_headers.get(HeaderName::Rollup) {
@@ -348,8 +365,9 @@ impl Schedules {
         new: &NewMessage<'_>,
         now: u64,
     ) {
-        let subject = log.subject(new.subject.as_bytes());
-        if let Some((subject, _)) = subject.filter(|(_, state)| state.last == sequence) {
+        if let Some((subject, state)) = log.subject(new.subject.as_bytes())
+            && state.last == sequence
+        {
             let stored = StoredSchedule {
                 sequence,
                 subject,
@@ -378,13 +396,7 @@ impl Schedules {
             && let Some((subject, state)) = log.subject(&message.subject)
             && state.last == sequence
         {
-            let stored = StoredSchedule {
-                sequence,
-                subject,
-                headers: &message.headers,
-                stored_at: message.time,
-            };
-            self.add(log, stored, now, 0);
+            self.add(log, StoredSchedule::new(message, subject), now, 0);
         }
     }
 
@@ -424,26 +436,21 @@ impl Schedules {
     /// Adds the schedule of a stored message. Its first occurrence is at or after `from`.
     fn add(&mut self, log: &Log, stored: StoredSchedule<'_>, from: u64, unchecked_messages: u64) {
         log.meter.count(cost::SCHEDULE);
-        let StoredSchedule {
-            sequence,
-            subject,
-            headers,
-            stored_at,
-        } = stored;
-        if ended::contains(log, sequence) {
+        if ended::contains(log, stored.sequence) {
             // Like any schedule, it has replaced the earlier one of its subject.
-            self.end(subject);
+            self.end(stored.subject);
             return;
         }
 
-        let parsed = ScheduleHeaders::parse(headers).ok();
-        if let Some(first_due) = parsed.and_then(|parsed| parsed.schedule.first(stored_at, from)) {
+        if let Ok(parsed) = ScheduleHeaders::parse(stored.headers)
+            && let Some(first_due) = parsed.schedule.first(stored.stored_at, from)
+        {
             let entry = ScheduleEntry {
-                subject,
+                subject: stored.subject,
                 first_due,
                 unchecked_messages,
             };
-            self.insert(sequence, entry);
+            self.insert(stored.sequence, entry);
         }
     }
 
@@ -474,12 +481,17 @@ impl Schedules {
     /// During recovery, returns the earliest time at which this message's schedule may have an
     /// occurrence that has not fired.
     fn missed_from(&mut self, log: &Log, sequence: Sequence) -> u64 {
-        let last_message = (log.state().last_time, Sequence::MAX);
-        self.fired_up_to =
-            work::get(log, work::SCHEDULES).map_or(last_message, |saved| last_message.min(saved));
-        let (time, last_fired) = self.fired_up_to;
-        // At `time` itself, the schedules up to that sequence have already fired.
-        time.saturating_add((sequence <= last_fired).into())
+        self.fired_up_to = Occurrence {
+            time: log.state().last_time,
+            sequence: Sequence::MAX,
+        };
+        if let Some((time, sequence)) = work::get(log, work::SCHEDULES) {
+            self.fired_up_to = self.fired_up_to.min(Occurrence { time, sequence });
+        }
+
+        // At that time itself, the schedules up to that sequence have already fired.
+        let has_fired = sequence <= self.fired_up_to.sequence;
+        self.fired_up_to.time.saturating_add(has_fired.into())
     }
 
     /// Brings the saved states up to date. `fired_up_to` is saved only while schedules are overdue.
@@ -492,7 +504,8 @@ impl Schedules {
         }
 
         if self.times.due(log.state().last_time).is_some() {
-            work::put(log, work::SCHEDULES, &self.fired_up_to);
+            let Occurrence { time, sequence } = self.fired_up_to;
+            work::put(log, work::SCHEDULES, &(time, sequence));
         } else {
             work::remove(log, work::SCHEDULES);
         }
@@ -527,11 +540,10 @@ impl Schedules {
     pub(in crate::stream) fn recover(
         &mut self,
         log: &Log,
-        sequence: Sequence,
-        block: &[u8],
+        message: &MessageHeaders,
         publish_headers: &PublishHeaders<'_>,
-        time: u64,
     ) {
+        let sequence = message.sequence;
         if !publish_headers.has(HeaderName::Schedule) && !publish_headers.has(HeaderName::Scheduler)
         {
             return;
@@ -541,6 +553,7 @@ impl Schedules {
         let (Some(subject), Some(state)) = (subject, state) else {
             return;
         };
+
         if publish_headers.has(HeaderName::Schedule) {
             let missed_from = self.missed_from(log, sequence);
             let later_messages = if log.first_of(subject) == Some(sequence) {
@@ -550,27 +563,19 @@ impl Schedules {
                 // earlier messages. It is only known whether a later one exists.
                 u64::from(state.last != sequence)
             };
-            let stored = StoredSchedule {
-                sequence,
-                subject,
-                headers: block,
-                stored_at: time,
-            };
+            let stored = StoredSchedule::new(message, subject);
             return self.add(log, stored, missed_from, later_messages);
         }
+
         self.mark_message_checked(subject);
         self.end_fired(log, sequence, publish_headers);
-        let next = publish_headers
-            .get(HeaderName::ScheduleNext)
-            .and_then(|next| {
-                let next = read_time(std::str::from_utf8(next).ok()?)?;
-                u64::try_from(next.as_nanosecond()).ok()
-            });
-        let scheduler = publish_headers
-            .get(HeaderName::Scheduler)
-            .unwrap_or_default();
-        if let Some(next) = next
-            && let Some((scheduler, _)) = log.subject(scheduler)
+
+        // The schedule that published this message continues at the time that the message names.
+        let scheduler = publish_headers.get(HeaderName::Scheduler);
+        if let Some(next) = publish_headers.get(HeaderName::ScheduleNext)
+            && let Some(next) = str::from_utf8(next).ok().and_then(read_time)
+            && let Ok(next) = u64::try_from(next.as_nanosecond())
+            && let Some((scheduler, _)) = log.subject(scheduler.unwrap_or_default())
             && let Some(schedule) = self.by_subject.get(&scheduler).copied()
             && next >= self.missed_from(log, schedule)
         {
@@ -578,17 +583,16 @@ impl Schedules {
         }
     }
 
-    /// Returns the time and sequence of the first schedule that is due.
-    pub(in crate::stream) fn due(&self, now: u64) -> Option<(u64, Sequence)> {
+    /// Returns the first occurrence that is due.
+    pub(in crate::stream) fn due(&self, now: u64) -> Option<Occurrence> {
         self.times.due(now)
     }
 
     /// Makes a schedule due again, because its message could not be published yet.
-    pub(in crate::stream) fn requeue(&mut self, occurrence: (u64, Sequence)) {
-        let (due, sequence) = occurrence;
-        self.times.set(sequence, due);
-        if self.fired_up_to == (due, sequence) {
-            self.fired_up_to.1 -= 1;
+    pub(in crate::stream) fn requeue(&mut self, due: Occurrence) {
+        self.times.set(due.sequence, due.time);
+        if self.fired_up_to == due {
+            self.fired_up_to.sequence -= 1;
         }
     }
 
@@ -598,42 +602,51 @@ impl Schedules {
     pub(in crate::stream) fn fire(
         &mut self,
         log: &mut Log,
-        occurrence: (u64, Sequence),
+        due: Occurrence,
         now: u64,
     ) -> Result<Option<ScheduledMessage>, NeedsRead> {
-        let (due, sequence) = occurrence;
-        let content = |stored: &Stored<'_>| (stored.headers().to_vec(), stored.payload().to_vec());
-        let (schedule_message, subject) = match log.get(sequence) {
+        let (subject, block, payload) = match log.get(due.sequence) {
             Lookup::Reading => return Err(NeedsRead),
-            Lookup::Ready(stored) => (content(&stored), stored.subject.to_vec()),
+            Lookup::Ready(stored) => (
+                stored.subject.to_vec(),
+                stored.headers().to_vec(),
+                stored.payload().to_vec(),
+            ),
             Lookup::NotFound | Lookup::Damaged => {
-                self.remove(sequence);
+                self.remove(due.sequence);
                 return Ok(None);
             }
         };
-        let parsed = ScheduleHeaders::parse(&schedule_message.0).ok();
+        let parsed = ScheduleHeaders::parse(&block).ok();
         let Some(parsed) = parsed.filter(|parsed| is_publishable(parsed.target)) else {
-            self.remove(sequence);
+            self.remove(due.sequence);
             return Ok(None);
         };
+
+        // The content is that of the source subject's last message, or else the schedule's own.
         let source = log.subject(parsed.source);
         let content = match source.map(|(_, state)| log.get(state.last)) {
             Some(Lookup::Reading) => return Err(NeedsRead),
-            Some(Lookup::Ready(stored)) => Some(content(&stored)),
-            None => Some(schedule_message.clone()),
+            Some(Lookup::Ready(stored)) => {
+                Some((stored.headers().to_vec(), stored.payload().to_vec()))
+            }
+            None => Some((block.clone(), payload)),
             // The source subject has an unreadable message, so the schedule's own content would be
             // wrong.
             Some(_) => None,
         };
+
+        // Set the next time before publishing, because the message may end its own schedule.
         let next = if parsed.schedule.repeats() {
-            parsed.schedule.next(due, now)
+            parsed.schedule.next(due.time, now)
         } else {
             None
         };
-        self.fired_up_to = self.fired_up_to.max((due, sequence));
-        // Set the next time before publishing, because the message may end its own schedule.
-        self.times.set(sequence, next.unwrap_or(now + RETRY_NANOS));
+        self.fired_up_to = self.fired_up_to.max(due);
+        self.times
+            .set(due.sequence, next.unwrap_or(now + RETRY_NANOS));
         log.meter.count(cost::SCHEDULE);
+
         Ok(content.map(|(block, payload)| ScheduledMessage {
             target: parsed.target.to_vec(),
             headers: parsed.publish_headers_for(&block, &subject, next),

@@ -7,7 +7,14 @@ use trunkline_log::Sequence;
 #[derive(Debug, Default)]
 pub(super) struct Timetable {
     by_sequence: BTreeMap<Sequence, u64>,
-    by_time: BTreeSet<(u64, Sequence)>,
+    by_time: BTreeSet<Occurrence>,
+}
+
+/// A message's timer. Timers fire in this type's order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::stream) struct Occurrence {
+    pub(super) time: u64,
+    pub(super) sequence: Sequence,
 }
 
 /// The total memory that one message uses in the two trees, whose nodes are about half full.
@@ -18,7 +25,7 @@ impl Timetable {
     pub(super) fn set(&mut self, sequence: Sequence, time: u64) {
         self.remove(sequence);
         self.by_sequence.insert(sequence, time);
-        self.by_time.insert((time, sequence));
+        self.by_time.insert(Occurrence { time, sequence });
     }
 
     #[inline]
@@ -26,7 +33,7 @@ impl Timetable {
         if !self.by_sequence.is_empty()
             && let Some(time) = self.by_sequence.remove(&sequence)
         {
-            self.by_time.remove(&(time, sequence));
+            self.by_time.remove(&Occurrence { time, sequence });
         }
     }
 
@@ -39,13 +46,7 @@ impl Timetable {
         self.by_sequence.contains_key(&sequence)
     }
 
-    /// Iterates over the messages up to `last`, in ascending order.
-    pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
-        self.by_sequence
-            .range(..=last)
-            .map(|(sequence, _)| *sequence)
-    }
-
+    /// Iterates over the messages in `first..=last`, in ascending order.
     pub(super) fn between(
         &self,
         first: Sequence,
@@ -64,13 +65,15 @@ impl Timetable {
 
     /// Returns the earliest time.
     pub(super) fn next_time(&self) -> Option<u64> {
-        self.by_time.first().map(|(time, _)| *time)
+        self.by_time.first().map(|first| first.time)
     }
 
     /// Returns the earliest time and its message, if that time has been reached.
-    pub(super) fn due(&self, now: u64) -> Option<(u64, Sequence)> {
-        let first = self.by_time.first().copied();
-        first.filter(|(time, _)| *time <= now)
+    pub(super) fn due(&self, now: u64) -> Option<Occurrence> {
+        self.by_time
+            .first()
+            .copied()
+            .filter(|first| first.time <= now)
     }
 
     pub(super) fn check_invariants(&self) {
@@ -79,10 +82,11 @@ impl Timetable {
             by_time,
         } = self;
         assert_eq!(by_sequence.len(), by_time.len());
-        assert!(
-            by_time
-                .iter()
-                .all(|(time, sequence)| by_sequence.get(sequence) == Some(time))
-        );
+        for occurrence in by_time {
+            assert_eq!(
+                by_sequence.get(&occurrence.sequence),
+                Some(&occurrence.time)
+            );
+        }
     }
 }
