@@ -8,7 +8,6 @@
 //! so the wait outlasts restarts and elections. An offline restore writes `null` for all consumers.
 
 use crate::config::Retention;
-use crate::consumer::Consumer;
 use crate::stream::States;
 use crate::stream::core::Core;
 use crate::stream::saved::work;
@@ -42,14 +41,16 @@ impl Core {
     /// of all consumers if there is no such list.
     pub(in crate::stream) fn await_clients(&mut self, earlier: Option<&Deliveries>) {
         let time = self.time;
-        let can_lose_messages = |consumer: &&Consumer| {
-            let config = consumer.config();
-            self.config.retention == Retention::Interest
-                && config.is_durable()
-                && config.inactive_threshold.0 > 0
-        };
         let mut awaited = Deliveries::new();
-        for consumer in self.consumers.iter().filter(can_lose_messages) {
+        for consumer in self.consumers.iter() {
+            let config = consumer.config();
+            let can_lose_messages = self.config.retention == Retention::Interest
+                && config.is_durable()
+                && config.inactive_threshold.0 > 0;
+            if !can_lose_messages {
+                continue;
+            }
+
             let deliveries = consumer.counts(time).delivered.consumer_sequence;
             if earlier.is_none_or(|earlier| earlier.get(consumer.name()) == Some(&deliveries)) {
                 awaited.insert(consumer.name().to_owned(), deliveries);

@@ -8,13 +8,13 @@
 //!
 //! Invariant: file names in the backup are only compared, and never used as paths.
 
-use super::BackupConsumer;
-use super::restore::{RestoredContent, consumer_error, restore_error};
+use super::checks::{consumer_error, invalid_subject, restore_error};
+use super::content::RestoredContent;
 use crate::api::BackupState;
-use crate::backup::Entry;
 use crate::backup::nats_files::block::{self, Records};
 use crate::backup::nats_files::index::Index;
 use crate::backup::nats_files::{meta, progress};
+use crate::backup::{BackupConsumer, Entry};
 use crate::consumer::BackupProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::ApiError;
@@ -31,18 +31,36 @@ pub(super) struct LegacyRestore {
     /// The stream's original name, on which the checksums depend.
     stream_name: Option<String>,
     index: Option<Index>,
-    /// The position of the sweep: the next sequence to look up in the index, and the first block
-    /// that may contain it.
-    sweep: Option<(Sequence, u32)>,
+    sweep: Option<Sweep>,
     /// The current block. `block_number` is its number, and `read_offset` the offset of its next
     /// record.
     block: Vec<u8>,
     block_number: u32,
     read_offset: usize,
-    /// The last assigned sequence, and its timestamp.
-    last_assigned: (Sequence, u64),
+    last_assigned: AssignedSequence,
     /// The consumer whose configuration was read last. Its progress file may follow.
-    consumer: Option<(String, ConsumerConfig)>,
+    consumer: Option<PendingConsumer>,
+}
+
+/// The position of the sweep.
+#[derive(Clone, Copy, Debug)]
+struct Sweep {
+    /// The next sequence to look up in the index.
+    next: Sequence,
+    /// The first block that may contain that sequence.
+    block: u32,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct AssignedSequence {
+    sequence: Sequence,
+    time: u64,
+}
+
+#[derive(Debug)]
+struct PendingConsumer {
+    name: String,
+    config: ConsumerConfig,
 }
 
 /// Maximum size of a `meta.inf`.
@@ -56,14 +74,14 @@ impl LegacyRestore {
         name: &str,
         bytes: Vec<u8>,
     ) -> Result<(), ApiError> {
-        stream
-            .log
-            .meter
-            .count(cost::STREAM_REQUEST + bytes.len() / cost::COPIED_BYTES_PER_STEP);
-        let parts: Vec<&str> = name.splitn(4, '/').collect();
+        let steps = cost::STREAM_REQUEST + bytes.len() / cost::COPIED_BYTES_PER_STEP;
+        stream.log.meter.count(steps);
         if name.ends_with("meta.inf") && bytes.len() > META_BYTES_MAX {
             return Err(restore_error("a configuration is too long"));
         }
+
+        let parts: Vec<&str> = name.splitn(4, '/').collect();
+        let pending_name = self.consumer.as_ref().map(|consumer| &*consumer.name);
         match (&parts[..], &self.stream_name) {
             (["meta.inf"], None) => {
                 let config: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -80,19 +98,18 @@ impl LegacyRestore {
             }
             (["msgs", "index.db"], Some(name)) => {
                 self.index = Index::read(&bytes, name, None);
-                self.sweep = Some((1, 0));
+                self.sweep = Some(Sweep { next: 1, block: 0 });
             }
-            (["msgs", file], _) if file.strip_suffix(".idx").is_some() => {
+            (["msgs", file], _) if file.ends_with(".idx") => {
                 return Err(restore_error(
                     "archives of nats-server 2.9 and older are not supported by this server",
                 ));
             }
             (["msgs", file], _) => {
-                if let Some(number) = file.strip_suffix(".blk").and_then(|it| it.parse().ok()) {
-                    let decompressed = block::decompress(bytes).map_err(|reason| {
+                if let Some(Ok(number)) = file.strip_suffix(".blk").map(str::parse) {
+                    self.block = block::decompress(bytes).map_err(|reason| {
                         restore_error(format_args!("block {number}: {reason}"))
                     })?;
-                    self.block = decompressed;
                     self.block_number = number;
                     self.read_offset = 0;
                 }
@@ -102,11 +119,10 @@ impl LegacyRestore {
                 self.add_consumer(content, stream, &[])?;
                 let (config, _) =
                     meta::read(&bytes).map_err(|reason| consumer_error(name, &reason))?;
-                self.consumer = Some(((*name).to_owned(), config));
+                let name = (*name).to_owned();
+                self.consumer = Some(PendingConsumer { name, config });
             }
-            (["obs", name, "o.dat"], _)
-                if self.consumer.as_ref().is_some_and(|it| it.0 == *name) =>
-            {
+            (["obs", name, "o.dat"], _) if pending_name == Some(name) => {
                 self.add_consumer(content, stream, &bytes)?;
             }
             _ => {}
@@ -120,9 +136,10 @@ impl LegacyRestore {
         stream: &Core,
         state: &[u8],
     ) -> Result<(), ApiError> {
-        let Some((name, config)) = self.consumer.take() else {
+        let Some(PendingConsumer { name, config }) = self.consumer.take() else {
             return Ok(());
         };
+
         let progress =
             progress::read(state).ok_or_else(|| consumer_error(&name, &"its state is damaged"))?;
         let consumer = BackupConsumer {
@@ -137,42 +154,34 @@ impl LegacyRestore {
     }
 
     /// Returns the sweep's position, once the blocks have reached the index's last sequence.
-    fn due_sweep(&self) -> Option<(Sequence, u32)> {
-        let index = self.index.as_ref()?;
+    fn due_sweep(&self) -> Option<Sweep> {
+        if self.index.as_ref()?.last_sequence > self.last_assigned.sequence {
+            return None;
+        }
         self.sweep
-            .filter(|_| index.last_sequence <= self.last_assigned.0)
     }
 
     /// Removes the next message if the index does not list it as live.
-    fn sweep_step(
-        &mut self,
-        follower: &mut Follower<'_>,
-        from: Sequence,
-        block_number: u32,
-    ) -> SliceStatus {
+    fn sweep_step(&mut self, follower: &mut Follower<'_>, sweep: Sweep) -> SliceStatus {
         follower.core.log.meter.count(cost::TLS_RECORD);
-        let index = self
-            .index
-            .as_ref()
-            .filter(|index| from <= index.last_sequence);
-        let next =
-            index.and_then(|it| Some((it, follower.core.log.first_in(from, it.last_sequence)?)));
-        let Some((index, sequence)) = next else {
-            self.sweep = None;
-            return SliceStatus::More;
-        };
-        let mut blocks = index.blocks.range(block_number..);
-        let block = blocks.find(|(_, it)| it.last >= sequence);
-        if !block.is_some_and(|(_, it)| it.is_live(sequence)) {
-            match follower.apply(&Change::Remove(sequence, sequence)) {
-                RemovalProgress::Done => {}
-                RemovalProgress::More | RemovalProgress::Waiting => return SliceStatus::Reading,
+        if let Some(index) = &self.index
+            && sweep.next <= index.last_sequence
+            && let Some(sequence) = follower.core.log.first_in(sweep.next, index.last_sequence)
+        {
+            let mut blocks = index.blocks.range(sweep.block..);
+            let found = blocks.find(|(_, block)| block.last >= sequence);
+            let is_live = found.is_some_and(|(_, block)| block.is_live(sequence));
+            if !is_live && !try_remove(follower, sequence) {
+                return SliceStatus::Reading;
             }
+
+            self.sweep = Some(Sweep {
+                next: sequence + 1,
+                block: found.map_or(u32::MAX, |(number, _)| *number),
+            });
+        } else {
+            self.sweep = None;
         }
-        self.sweep = Some((
-            sequence + 1,
-            block.map_or(u32::MAX, |(block_number, _)| *block_number),
-        ));
         SliceStatus::More
     }
 
@@ -182,15 +191,14 @@ impl LegacyRestore {
         content: &mut RestoredContent,
         follower: &mut Follower<'_>,
     ) -> Result<SliceStatus, ApiError> {
-        if let Some((from, block_number)) = self.due_sweep() {
-            return Ok(self.sweep_step(follower, from, block_number));
+        if let Some(sweep) = self.due_sweep() {
+            return Ok(self.sweep_step(follower, sweep));
         }
+
         let block_number = self.block_number;
         let slice_end = follower.core.log.slice_end();
-        let checksum = block::checksum(
-            self.stream_name.as_deref().unwrap_or_default(),
-            block_number,
-        );
+        let stream_name = self.stream_name.as_deref().unwrap_or_default();
+        let checksum = block::checksum(stream_name, block_number);
         let mut records = Records::new(&self.block[self.read_offset..], checksum);
         while records.bytes_left() > 0 && !follower.core.log.meter.has_reached(slice_end) {
             let record = records
@@ -199,40 +207,30 @@ impl LegacyRestore {
             let sequence = record.sequence;
             let time = record.time;
             follower.core.log.meter.count(cost::TLS_RECORD);
+
             match record.content {
                 block::Content::Message(message)
                     if sequence >= follower.core.log.next_sequence() =>
                 {
-                    let name = message.subject.as_bytes();
-                    let headers = message.headers;
-                    let payload = message.payload;
-                    content.handle_message(
-                        follower,
-                        &Entry {
-                            name,
-                            time: time.cast_signed(),
-                            sequence,
-                            headers,
-                            payload,
-                        },
-                    )?;
+                    let entry = Entry {
+                        name: message.subject.as_bytes(),
+                        time: time.cast_signed(),
+                        sequence,
+                        headers: message.headers,
+                        payload: message.payload,
+                    };
+                    content.handle_message(follower, &entry)?;
                 }
-                block::Content::Tombstone if follower.core.log.contains(sequence) => {
-                    match follower.apply(&Change::Remove(sequence, sequence)) {
-                        RemovalProgress::Done => {}
-                        RemovalProgress::More | RemovalProgress::Waiting => {
-                            return Ok(SliceStatus::Reading);
-                        }
+                block::Content::Tombstone => {
+                    if follower.core.log.contains(sequence) && !try_remove(follower, sequence) {
+                        return Ok(SliceStatus::Reading);
                     }
                 }
-                block::Content::InvalidSubject => {
-                    return Err(restore_error(format_args!(
-                        "message sequence {sequence} has no valid subject"
-                    )));
-                }
+                block::Content::InvalidSubject => return Err(invalid_subject(sequence)),
                 _ => {}
             }
-            self.last_assigned = self.last_assigned.max((sequence, time));
+
+            self.last_assigned = self.last_assigned.max(AssignedSequence { sequence, time });
             self.read_offset = self.block.len() - records.bytes_left();
         }
         Ok(SliceStatus::More)
@@ -245,15 +243,23 @@ impl LegacyRestore {
         stream: &Core,
     ) -> Result<(), ApiError> {
         self.add_consumer(content, stream, &[])?;
-        let indexed = self
-            .index
-            .map(|index| (index.last_sequence, index.last_time));
-        let (last_seq, time) = self.last_assigned.max(indexed.unwrap_or_default());
+
+        if let Some(index) = self.index {
+            self.last_assigned = self.last_assigned.max(AssignedSequence {
+                sequence: index.last_sequence,
+                time: index.last_time,
+            });
+        }
         content.state = Some(BackupState {
-            last_seq,
-            last_ts: Time::since_epoch(time),
+            last_seq: self.last_assigned.sequence,
+            last_ts: Time::since_epoch(self.last_assigned.time),
             ..BackupState::default()
         });
         Ok(())
     }
+}
+
+/// Removes a message. Returns `false` if the removal must be repeated later.
+fn try_remove(follower: &mut Follower<'_>, sequence: Sequence) -> bool {
+    follower.apply(&Change::Remove(sequence, sequence)) == RemovalProgress::Done
 }

@@ -6,9 +6,12 @@
 //!
 //! | file | purpose |
 //! |---|---|
+//! | `awaited_clients` | keeps restored consumers until their clients return |
 //! | `sending` | sends a stream's backup in chunks |
 //! | `restore` | fills a new stream from the chunks of a backup |
+//! | `content` | interprets the entries that a restore reads |
 //! | `fill` | applies the records of a live migration |
+//! | `checks` | the checks and errors that a restore and a fill session share |
 //! | `legacy` | restores backups from nats-server 2.10 to 2.14 |
 //! | `timeout` | computes how long a transfer waits for its client |
 //!
@@ -20,6 +23,8 @@
 //!   stream.
 
 mod awaited_clients;
+mod checks;
+mod content;
 mod fill;
 mod legacy;
 mod restore;
@@ -29,10 +34,8 @@ mod timeout;
 use super::core::Core;
 use super::{Publication, StreamEffect, StreamSubscription};
 use crate::advisory::Transfer;
-use crate::backup::{BackupConsumer, CONSUMER_ENTRY, STATE_ENTRY};
 use crate::consumer::Moment;
-use crate::errors::{ApiError, CLUSTER_NOT_AVAILABLE};
-pub use awaited_clients::mark_restored;
+use crate::errors::CLUSTER_NOT_AVAILABLE;
 use fill::FillSession;
 use restore::Restore;
 use sending::OutgoingBackup;
@@ -40,6 +43,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use trunkline_base::clock::MonoTime;
 
+pub use awaited_clients::mark_restored;
 pub(super) use fill::FillTarget;
 pub(super) use restore::RestoreProgress;
 
@@ -64,34 +68,27 @@ impl TransferState {
         self.buffered_bytes
     }
 
-    /// Charges the input that a transfer cannot process until its client sends more, against
-    /// `max_asset_memory`. A client could leave such input behind in any number of streams, so it
-    /// must be limited.
-    fn charge_buffered(
-        buffered_bytes: &mut u64,
-        bytes: usize,
-        stream: &mut Core,
-    ) -> Result<(), ApiError> {
-        let growth = (bytes as u64).saturating_sub(*buffered_bytes);
-        if growth > stream.memory_allowance {
-            return Err(out_of_memory_error());
-        }
-        stream.memory_allowance -= growth;
-        *buffered_bytes = bytes as u64;
-        Ok(())
+    fn subscribe(&mut self, subscription: StreamSubscription, subject: Option<String>) {
+        self.effects
+            .push_back(StreamEffect::Subscribe(subscription, subject));
+    }
+
+    /// Subscribes to a new subject for the chunks of a restore or a fill session, and returns it.
+    fn subscribe_to_chunks(&mut self, stream: &mut Core) -> String {
+        let token = stream.random.next_name();
+        let subject = format!("$JS.SNAPSHOT.RESTORE.{}.{token}", stream.config.name);
+        self.subscribe(StreamSubscription::Restore, Some(subject.clone()));
+        subject
     }
 
     /// Returns when a transfer next has work to do, unless an event arrives first.
     pub(super) fn next_deadline(&self) -> MonoTime {
-        let restore = self.restore.as_ref().map(|it| it.next_deadline());
-        let deadlines = self.outgoing.values().map(|it| it.wake_at).chain(restore);
-        let deadlines = deadlines.chain(self.fill.as_ref().map(|it| it.next_deadline()));
-        deadlines.min().unwrap_or(MonoTime::NEVER)
+        let backups = self.outgoing.values().map(|backup| backup.wake_at);
+        let restore = self.restore.as_deref().map(Restore::next_deadline);
+        let fill = self.fill.as_deref().map(FillSession::next_deadline);
+        let earliest = backups.chain(restore).chain(fill).min();
+        earliest.unwrap_or(MonoTime::NEVER)
     }
-}
-
-fn out_of_memory_error() -> ApiError {
-    restore::restore_error("an unfinished record does not fit into max_asset_memory")
 }
 
 /// A handle for starting and ending a stream's transfers, and for passing messages to them.
@@ -118,10 +115,12 @@ impl<'a> Transfers<'a> {
         let Some(state) = self.state else {
             return;
         };
-        match subscription {
-            StreamSubscription::Backup(number) => state.handle_ack(number, time.now),
-            _ if state.restore.is_none() => state.handle_fill_chunk(self.core, message),
-            _ => state.handle_chunk(self.core, message),
+        if let StreamSubscription::Backup(number) = subscription {
+            state.handle_ack(number, time.now);
+        } else if state.restore.is_some() {
+            state.handle_restore_chunk(self.core, message);
+        } else {
+            state.handle_fill_chunk(self.core, message);
         }
     }
 

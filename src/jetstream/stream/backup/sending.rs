@@ -6,12 +6,10 @@
 //! the same files are not overwritten until then.
 
 use super::timeout::TransferTimeout;
-use super::{
-    BackupConsumer, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, TransferState, Transfers,
-};
+use super::{CHUNK_BYTES_DEFAULT, TransferState, Transfers};
 use crate::advisory::Transfer;
 use crate::api::{self, BackupDescription, BackupRequest, StreamState};
-use crate::backup::{Entry, Writer};
+use crate::backup::{BackupConsumer, CONSUMER_ENTRY, Entry, STATE_ENTRY, Writer};
 use crate::consumer::config::{ConsumerConfig, is_reserved_destination};
 use crate::consumer::{BackupProgress, Interest};
 use crate::errors::{self, ApiError};
@@ -53,8 +51,8 @@ pub(super) struct OutgoingBackup {
     /// started.
     subscriber_deadline: Option<MonoTime>,
     writer: Writer,
-    /// The consumers not yet written, each with its progress record.
-    consumers: Vec<(ConsumerConfig, Vec<u8>)>,
+    /// The consumers not yet written, in reverse order.
+    consumers: Vec<CapturedConsumer>,
     /// The IDs of removed messages not yet written. `None` once all are written.
     removed_ids: Option<IdExport>,
     /// The view of the messages not yet written. `None` once all are written.
@@ -62,14 +60,22 @@ pub(super) struct OutgoingBackup {
     /// The last message that had to be read from disk.
     last_read: Option<Sequence>,
     chunk_bytes: usize,
-    /// The flow control window, in chunks: how many may be sent now without a further ack, and the
-    /// maximum.
-    window: (usize, usize),
+    /// The flow control window: how many chunks may be in flight.
+    window: usize,
+    /// How many more chunks may be sent without a further ack.
+    credit: usize,
     sent_chunks: u64,
     /// The time of the latest progress.
     last_progress_at: MonoTime,
     timeout: TransferTimeout,
     pub(super) wake_at: MonoTime,
+}
+
+/// A consumer as of the backup's request.
+#[derive(Debug)]
+struct CapturedConsumer {
+    config: ConsumerConfig,
+    progress: Vec<u8>,
 }
 
 const MAX_BACKUPS: u8 = 8;
@@ -126,34 +132,24 @@ impl Transfers<'_> {
             return Err(errors::STREAM_SNAPSHOT
                 .with("a consumer is damaged: delete it, or leave out consumers"));
         }
-        let is_taken = |number: &u8| {
-            self.state
-                .as_ref()
-                .is_some_and(|transfers| transfers.outgoing.contains_key(number))
+
+        let transfers = self.state.get_or_insert_default();
+        let Some(number) = (0..MAX_BACKUPS).find(|number| !transfers.outgoing.contains_key(number))
+        else {
+            let reason = "too many snapshots of this stream are under way";
+            return Err(errors::STREAM_SNAPSHOT.with(reason));
         };
-        let number = (0..MAX_BACKUPS).find(|number| !is_taken(number));
-        let number = number.ok_or_else(|| {
-            errors::STREAM_SNAPSHOT.with("too many snapshots of this stream are under way")
-        })?;
+
+        // Capture the stream's state and its consumers. The view below captures its messages.
         let consumers = if options.no_consumers {
             Vec::new()
         } else {
-            self.capture_consumers()
+            capture_consumers(self.core)
         };
         let state = self.core.state();
         let start = Time::since_epoch(self.core.time.wall);
-        let mut writer = Writer::default();
-        let payload = &json::write(&StateEntry {
-            state: StreamState::new(&state, consumers.len()),
-            ended_schedules: EndedSchedules::from_log(&self.core.log),
-            positions: SavedPositions::from_log(&self.core.log),
-        });
-        writer.add(&Entry {
-            name: STATE_ENTRY,
-            time: start.nanos(),
-            payload,
-            ..Entry::default()
-        });
+        let writer = start_writer(self.core, consumers.len(), start);
+
         let stream_state = StreamState::new(&state, self.core.consumer_count());
         let mut config = self.core.config.clone();
         crate::config::remove_private_keys(&mut config.metadata);
@@ -161,29 +157,21 @@ impl Transfers<'_> {
             config: Some(config),
             state: Some(stream_state.clone()),
         };
-        self.core.respond(
-            request.reply,
-            b"",
-            &api::serialize_response(request.call.response_type, Ok(description)),
-        );
+        let payload = api::serialize_response(request.call.response_type, Ok(description));
+        self.core.respond(request.reply, b"", &payload);
 
         let chunk_bytes =
             clamp_size(options.chunk_size, CHUNK_BYTES).min(self.core.server.max_payload.max(1));
         let window = (clamp_size(options.window_size, WINDOW_BYTES) / chunk_bytes).max(1);
-        let ack_prefix = format!(
-            "$JS.SNAPSHOT.ACK.{}.{}",
-            self.core.config.name,
-            self.core.random.next_name()
-        );
-        let now = self.core.time.now;
-        let transfers = self.state.get_or_insert_default();
-        transfers.effects.push_back(StreamEffect::Subscribe(
-            StreamSubscription::Backup(number),
-            Some(format!("{ack_prefix}.>")),
-        ));
+        let token = self.core.random.next_name();
+        let ack_prefix = format!("$JS.SNAPSHOT.ACK.{}.{token}", self.core.config.name);
+        let ack_subject = format!("{ack_prefix}.>");
+        transfers.subscribe(StreamSubscription::Backup(number), Some(ack_subject));
         transfers.events.push_back(Transfer::BackupBegins {
             state: Box::new(stream_state),
         });
+
+        let now = self.core.time.now;
         let backup = OutgoingBackup {
             deliver_subject,
             ack_prefix,
@@ -196,7 +184,8 @@ impl Transfers<'_> {
             view: Some(self.core.log.views().open()),
             last_read: None,
             chunk_bytes,
-            window: (window, window),
+            window,
+            credit: window,
             sent_chunks: 0,
             last_progress_at: now,
             timeout: TransferTimeout::for_chunk_size(chunk_bytes),
@@ -205,50 +194,65 @@ impl Transfers<'_> {
         transfers.outgoing.insert(number, backup);
         Ok(())
     }
+}
 
-    fn capture_consumers(&mut self) -> Vec<(ConsumerConfig, Vec<u8>)> {
-        let listed = self.core.consumers.iter().filter(|it| !it.config().direct);
-        let configs: Vec<_> = listed
-            .map(|it| ConsumerConfig {
-                name: it.name().to_owned(),
-                ..it.config().clone()
-            })
-            .collect();
-        let with_progress = |config: ConsumerConfig| {
-            let progress = self
-                .core
-                .consumers
-                .get_mut(&config.name)?
-                .encode_full_state();
-            self.core
-                .log
-                .meter
-                .count(cost::LOOKUP + progress.len() / cost::COPIED_BYTES_PER_STEP);
-            // Encoding has reset the consumer's unsaved changes, so this state must be saved too.
-            // Later deltas are based on it.
-            if !config.mem_storage || self.core.log.is_replicated() {
-                self.core.log.put_state(config.name.as_bytes(), &progress);
-            }
-            Some((config, progress))
+/// Starts a backup's output with its first entry.
+fn start_writer(stream: &Core, consumer_count: usize, start: Time) -> Writer {
+    let payload = &json::write(&StateEntry {
+        state: StreamState::new(&stream.state(), consumer_count),
+        ended_schedules: EndedSchedules::from_log(&stream.log),
+        positions: SavedPositions::from_log(&stream.log),
+    });
+
+    let mut writer = Writer::default();
+    writer.add(&Entry {
+        name: STATE_ENTRY,
+        time: start.nanos(),
+        payload,
+        ..Entry::default()
+    });
+    writer
+}
+
+/// Returns the consumers that lists show, in reverse order.
+fn capture_consumers(stream: &mut Core) -> Vec<CapturedConsumer> {
+    let configs: Vec<_> = stream
+        .consumers
+        .iter()
+        .filter(|consumer| !consumer.config().direct)
+        .map(|consumer| ConsumerConfig {
+            name: consumer.name().to_owned(),
+            ..consumer.config().clone()
+        })
+        .collect();
+
+    let mut captured = Vec::new();
+    for config in configs.into_iter().rev() {
+        let Some(consumer) = stream.consumers.get_mut(&config.name) else {
+            continue;
         };
-        configs
-            .into_iter()
-            .rev()
-            .filter_map(with_progress)
-            .collect()
+        let progress = consumer.encode_full_state();
+        let steps = cost::LOOKUP + progress.len() / cost::COPIED_BYTES_PER_STEP;
+        stream.log.meter.count(steps);
+
+        // Encoding has reset the consumer's unsaved changes, so this state must be saved too. Later
+        // deltas are based on it.
+        if !config.mem_storage || stream.log.is_replicated() {
+            stream.log.put_state(config.name.as_bytes(), &progress);
+        }
+        captured.push(CapturedConsumer { config, progress });
     }
+    captured
 }
 
 impl TransferState {
     pub(super) fn handle_ack(&mut self, number: u8, now: MonoTime) {
         if let Some(backup) = self.outgoing.get_mut(&number) {
-            let (available, max) = backup.window;
-            if available == 0 {
-                backup
-                    .timeout
-                    .record_pause(now.since(backup.last_progress_at));
+            if backup.credit == 0 {
+                let pause = now.since(backup.last_progress_at);
+                backup.timeout.record_pause(pause);
             }
-            backup.window.0 = max.min(available + 1);
+            backup.credit = backup.window.min(backup.credit + 1);
             backup.last_progress_at = now;
         }
     }
@@ -259,28 +263,30 @@ impl TransferState {
         quota: &Quota,
         clients: &mut dyn Interest,
     ) -> SliceStatus {
-        let mut state = SliceStatus::Idle;
+        let mut status = SliceStatus::Idle;
         let mut ended = Vec::new();
         for (number, backup) in &mut self.outgoing {
-            let uses_much_memory =
-                |view: ViewId| stream.log.views().retained_bytes(view) > MIN_RETAINED_BYTES;
-            if !quota.has_index && backup.view.is_some_and(uses_much_memory) {
+            if !quota.has_index
+                && let Some(view) = backup.view
+                && stream.log.views().retained_bytes(view) > MIN_RETAINED_BYTES
+            {
                 // Otherwise the backup's memory would cause publishes to be rejected.
                 ended.push((*number, Some(TOO_MANY_REMOVED.to_owned())));
                 continue;
             }
-            match backup.run(stream, clients, &mut |chunk| {
-                self.effects.push_back(StreamEffect::Send(chunk))
-            }) {
-                Ok(Some(backup_status)) => state = state.or(backup_status),
+
+            let send = &mut |chunk| self.effects.push_back(StreamEffect::Send(chunk));
+            match backup.run(stream, clients, send) {
+                Ok(Some(backup_status)) => status = status.or(backup_status),
                 Ok(None) => ended.push((*number, None)),
-                Err(status) => ended.push((*number, Some(status))),
+                Err(failure) => ended.push((*number, Some(failure))),
             }
         }
+
         for (number, failure) in ended {
             self.end_backup(stream, number, failure.as_deref());
         }
-        state
+        status
     }
 
     pub(super) fn stop_backups(&mut self, stream: &mut Core) {
@@ -298,31 +304,30 @@ impl TransferState {
         if let Some(view) = backup.view {
             stream.log.views().close(view);
         }
-        let status = failure.or_else(|| (backup.sent_chunks > 0).then_some("204"));
-        let headers = status
-            .map(|it| format!("NATS/1.0 {it}\r\n\r\n"))
-            .unwrap_or_default();
-        let error = failure
-            .and_then(|it| it.split_once(' '))
-            .map(|(_, reason)| reason.to_lowercase());
-        let end = OutboundMessage {
+
+        // An empty message ends the chunks.
+        let headers = match failure {
+            Some(status) => format!("NATS/1.0 {status}\r\n\r\n"),
+            None if backup.sent_chunks > 0 => "NATS/1.0 204\r\n\r\n".to_owned(),
+            None => String::new(),
+        };
+        self.effects.push_back(StreamEffect::Send(OutboundMessage {
             to: backup.deliver_subject,
             headers,
             ..OutboundMessage::default()
-        };
-        self.effects.extend([
-            StreamEffect::Send(end),
-            StreamEffect::Subscribe(StreamSubscription::Backup(number), None),
-        ]);
-        self.effects.extend(
-            error
-                .iter()
-                .map(|reason| StreamEffect::Warn(format!("failed to send its backup: {reason}"))),
-        );
+        }));
+        self.subscribe(StreamSubscription::Backup(number), None);
+
+        let mut error = String::new();
+        if let Some((_, reason)) = failure.and_then(|status| status.split_once(' ')) {
+            error = reason.to_lowercase();
+            let text = format!("failed to send its backup: {error}");
+            self.effects.push_back(StreamEffect::Warn(text));
+        }
         self.events.push_back(Transfer::BackupEnds {
             start: backup.start,
             end: Time::since_epoch(stream.time.wall),
-            error: error.unwrap_or_default(),
+            error,
         });
     }
 }
@@ -342,44 +347,44 @@ impl OutgoingBackup {
             if stream.log.durable() < self.waits_for {
                 return self.await_disk(now, POLL_INTERVAL);
             }
+
             // Wait at least until `wake_at`, so that the response to the request is sent first.
             // Then wait for a subscriber, up to the deadline.
-            if self.wake_at > now
-                || deadline > now && !clients.has_receiver(&self.deliver_subject, b"")
-            {
-                self.wake_at = if self.wake_at > now {
-                    self.wake_at
-                } else {
-                    now.after(POLL_INTERVAL)
-                };
+            if self.wake_at > now {
+                return Ok(Some(SliceStatus::Idle));
+            }
+            if deadline > now && !clients.has_receiver(&self.deliver_subject, b"") {
+                self.wake_at = now.after(POLL_INTERVAL);
                 return Ok(Some(SliceStatus::Idle));
             }
             self.subscriber_deadline = None;
             self.last_progress_at = now;
         }
+
         let mut sent_bytes = 0;
         let result = loop {
-            let unsent = &self.writer.compressed[sent_bytes..];
-            if self.window.0 == 0 {
+            if self.credit == 0 {
                 self.wake_at = self.last_progress_at.after(self.timeout.current());
-                break if self.wake_at > now {
-                    Ok(Some(SliceStatus::Idle))
-                } else {
-                    Err("408 No Flow Response".to_owned())
-                };
-            } else if stream.log.meter.has_reached(slice_end) {
+                if self.wake_at <= now {
+                    return Err("408 No Flow Response".to_owned());
+                }
+                break Ok(Some(SliceStatus::Idle));
+            }
+            if stream.log.meter.has_reached(slice_end) {
                 break Ok(Some(SliceStatus::More));
-            } else if let Some(chunk) = unsent.get(..self.chunk_bytes) {
-                (self.sent_chunks, self.window.0, self.last_progress_at) =
-                    (self.sent_chunks + 1, self.window.0 - 1, now);
-                let reply = format!("{}.{}.{}", self.ack_prefix, chunk.len(), self.sent_chunks);
-                stream
-                    .log
-                    .meter
-                    .count(cost::OPERATION + chunk.len() / cost::COPIED_BYTES_PER_STEP);
+            }
+
+            // Send a full chunk, or the final partial one. Otherwise produce more output.
+            let unsent = &self.writer.compressed[sent_bytes..];
+            if let Some(chunk) = unsent.get(..self.chunk_bytes) {
+                self.sent_chunks += 1;
+                self.credit -= 1;
+                self.last_progress_at = now;
+                let steps = cost::OPERATION + chunk.len() / cost::COPIED_BYTES_PER_STEP;
+                stream.log.meter.count(steps);
                 send(OutboundMessage {
                     to: self.deliver_subject.clone(),
-                    reply,
+                    reply: format!("{}.{}.{}", self.ack_prefix, chunk.len(), self.sent_chunks),
                     payload: chunk.to_vec(),
                     ..OutboundMessage::default()
                 });
@@ -399,6 +404,7 @@ impl OutgoingBackup {
                 break self.await_disk(now, Duration::from_secs(1));
             }
         };
+
         self.writer.compressed.drain(..sent_bytes);
         result
     }
@@ -419,7 +425,7 @@ impl OutgoingBackup {
     /// Writes one entry. Returns `false` if it must be read from disk first.
     #[inline]
     fn write_next(&mut self, stream: &mut Core) -> Result<bool, String> {
-        if let Some((config, progress)) = self.consumers.pop() {
+        if let Some(CapturedConsumer { config, progress }) = self.consumers.pop() {
             let state = BackupProgress::from_record(&progress, &config)
                 .map_err(|error| format!("500 {error}"))?;
             let name = format!("{CONSUMER_ENTRY}{}", config.name);
@@ -446,6 +452,13 @@ impl OutgoingBackup {
             return Ok(true);
         }
 
+        self.write_message(stream)
+    }
+
+    /// Writes the view's next message, or ends the output. Returns `false` if the message must be
+    /// read from disk first.
+    #[inline]
+    fn write_message(&mut self, stream: &mut Core) -> Result<bool, String> {
         let view = self
             .view
             .expect("the view is open until all messages are written");
@@ -459,12 +472,11 @@ impl OutgoingBackup {
                 return Ok(true);
             }
         };
+
         let bytes = match stream.log.views().get(view, sequence) {
             Lookup::Reading => {
-                if let Some(previous) = self
-                    .last_read
-                    .replace(sequence)
-                    .filter(|it| *it != sequence)
+                if let Some(previous) = self.last_read.replace(sequence)
+                    && previous != sequence
                 {
                     stream.log.cache().evict_consumed(previous);
                 }
@@ -486,10 +498,9 @@ impl OutgoingBackup {
                 headers.len() + payload.len()
             }
         };
-        stream
-            .log
-            .meter
-            .count(cost::LOOKUP + bytes / cost::TLS_RECORD_BYTES);
+
+        let steps = cost::LOOKUP + bytes / cost::TLS_RECORD_BYTES;
+        stream.log.meter.count(steps);
         stream.log.views().advance_past(view, sequence);
         Ok(true)
     }

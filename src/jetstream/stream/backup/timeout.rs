@@ -34,9 +34,8 @@ impl TransferTimeout {
     }
 
     pub(super) fn current(&self) -> Duration {
-        let adaptive = self.longest_pause.map(|it| it.saturating_mul(PAUSE_FACTOR));
-        adaptive
-            .unwrap_or(self.initial)
+        self.longest_pause
+            .map_or(self.initial, |pause| pause.saturating_mul(PAUSE_FACTOR))
             .clamp(MIN_TIMEOUT, MAX_TIMEOUT)
     }
 }
