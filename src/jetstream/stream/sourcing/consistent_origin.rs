@@ -21,10 +21,10 @@ use crate::errors::{ApiError, CONSUMER_CREATE};
 use crate::stream::SliceStatus;
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
+use crate::stream::headers::header_value;
 use std::time::Duration;
 use trunkline_base::budget::cost;
 use trunkline_base::clock::MonoTime;
-use trunkline_protocols::protocol::headers;
 
 /// An origin's progress in sending notices.
 #[derive(Debug)]
@@ -52,9 +52,7 @@ const CONSUMERS_PER_SLICE: usize = 256;
 /// Returns the origin's rejection of a consumer request, if it has the [`SERVES_GETS_HEADER`]
 /// header.
 pub(in crate::stream) fn reject_serving_mirror(header_block: &[u8]) -> Option<ApiError> {
-    let serves_gets =
-        headers::iter(header_block).any(|(name, _)| name == SERVES_GETS_HEADER.as_bytes());
-    serves_gets.then(|| CONSUMER_CREATE.with(REJECTION_TEXT))
+    header_value(header_block, SERVES_GETS_HEADER).map(|_| CONSUMER_CREATE.with(REJECTION_TEXT))
 }
 
 pub(super) fn announcement_subject(origin: &str) -> String {
@@ -74,6 +72,7 @@ impl NoticeSender {
     ) -> SliceStatus {
         let is_consistent = origin.has_consistent_reads;
         let now = origin.time.now;
+
         // Start over if the setting has changed.
         sender_slot.take_if(|sender| sender.is_consistent != is_consistent);
         let sender = sender_slot.get_or_insert_with(|| {
@@ -92,6 +91,7 @@ impl NoticeSender {
         if sender.due_at > now {
             return SliceStatus::Idle;
         }
+
         let notice = if is_consistent {
             ENABLED_NOTICE
         } else {
@@ -100,9 +100,10 @@ impl NoticeSender {
         let resume_after = std::mem::take(&mut sender.last_visited);
         for (count, name) in (1..).zip(origin.consumers.names_after(&resume_after)) {
             origin.log.meter.count(cost::LOOKUP);
-            let config = origin.consumers.get(name).map(|it| it.config());
-            if let Some(config) = config.filter(|it| may_feed_a_mirror(it)) {
-                let subject = config.deliver_subject.as_bytes();
+            if let Some(consumer) = origin.consumers.get(name)
+                && may_feed_a_mirror(consumer.config())
+            {
+                let subject = consumer.config().deliver_subject.as_bytes();
                 origin.replies.write_unordered(subject, notice, |_| ());
             }
             if count == CONSUMERS_PER_SLICE {
@@ -110,9 +111,12 @@ impl NoticeSender {
                 return SliceStatus::More;
             }
         }
+
         sender.due_at = now.after(NOTICE_INTERVAL);
         // The notice that the setting is off is sent only once.
-        sender_slot.take_if(|_| !is_consistent);
+        if !is_consistent {
+            *sender_slot = None;
+        }
         SliceStatus::Idle
     }
 }

@@ -10,7 +10,7 @@
 
 use super::Sourcing;
 use super::consistent_origin::{SERVES_GETS_HEADER, is_mirror_rejection};
-use super::feed::{Feed, FeedPhase, PendingRequest, ReadState};
+use super::feed::{Attempt, Feed, FeedPhase, PendingRequest, ReadState};
 use super::history::CopyMark;
 use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::errors::{self, ApiError};
@@ -19,6 +19,7 @@ use crate::owners::OWNER_KEY;
 use crate::stream::admission::Backlog;
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
+use crate::stream::headers::header_value;
 use crate::stream::{OutboundMessage, Publication, StreamEffect, StreamSubscription};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -28,7 +29,6 @@ use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::{Pattern, has_white_space, is_pedantic_publish};
 use trunkline_log::{CLIENT_SEQUENCE_MAX, Sequence};
 use trunkline_protocols::events::server_hash;
-use trunkline_protocols::protocol::headers;
 
 /// The header from which a source learns that its origin was deleted and recreated.
 pub(in crate::stream) const IDENTITY_HEADER: &str = "Nats-Stream-Identity";
@@ -96,17 +96,19 @@ impl Feed {
         match (self.is_mirror, self.shares_origin_name) {
             (true, _) => format!("JS_MIRROR_{hash}"),
             (false, false) => format!("{SOURCE_PREFIX}{}", server_hash(&hash)),
-            (false, true) => format!(
-                "{SOURCE_PREFIX}{}",
-                server_hash(&format!("{hash} {}", self.key()))
-            ),
+            (false, true) => {
+                let hash = server_hash(&format!("{hash} {}", self.key()));
+                format!("{SOURCE_PREFIX}{hash}")
+            }
         }
     }
 
     /// Returns the prefix of the feed's deliver subjects.
     fn deliver_prefix(&self) -> String {
-        let external = self.source.external.as_ref().map(|it| &*it.deliver);
-        let prefix = external.filter(|it| !it.is_empty()).unwrap_or("$JS");
+        let prefix = match &self.source.external {
+            Some(external) if !external.deliver.is_empty() => &*external.deliver,
+            _ => "$JS",
+        };
         format!("{prefix}.{}.", if self.is_mirror { 'M' } else { 'S' })
     }
 
@@ -177,18 +179,18 @@ impl Feed {
         if !config.sourcing {
             config.name += &format!("_{}", random_token(&mut stream.random));
         }
+
         let kind = if self.is_mirror { "mirror" } else { "src" };
-        let origin_labels = [
+        for (label, value) in [
             ("stream", &*stream.config.name),
             ("acc", account),
             ("domain", &*stream.server.domain),
-        ];
-        let non_empty_labels = origin_labels
-            .into_iter()
-            .filter(|(_, value)| !value.is_empty());
-        config.metadata.extend(
-            non_empty_labels.map(|(key, value)| (format!("_nats.{kind}.{key}"), value.to_owned())),
-        );
+        ] {
+            if !value.is_empty() {
+                let key = format!("_nats.{kind}.{label}");
+                config.metadata.insert(key, value.to_owned());
+            }
+        }
         // Pass on the stream's owner, so that the origin checks that user's permissions.
         if let Some(owner) = stream.config.metadata.get(OWNER_KEY) {
             config.metadata.insert(OWNER_KEY.to_owned(), owner.clone());
@@ -203,14 +205,56 @@ impl Feed {
             config.deliver_policy = DeliverPolicy::ByStartTime;
             config.opt_start_time = Some(start);
         }
+
         match &source.subject_transforms[..] {
             [] => config.filter_subject.clone_from(&source.filter_subject),
             [transform] => config.filter_subject.clone_from(&transform.source),
-            transforms => config
-                .filter_subjects
-                .extend(transforms.iter().map(|it| it.source.clone())),
+            rules => {
+                config.filter_subjects = rules.iter().map(|rule| rule.source.clone()).collect()
+            }
         }
         config
+    }
+
+    /// Returns the headers of a request for a consumer that requires the API `level`.
+    fn request_headers(&self, stream: &Core, level: u32) -> String {
+        if level < SOURCING_API_LEVEL {
+            return String::new();
+        }
+
+        let mut block = format!("NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n");
+        if level == IDENTITY_API_LEVEL {
+            block += &format!("{IDENTITY_HEADER}: {}\r\n", self.identity);
+        }
+        block.extend(self.last_copied_in(stream).map(CopyMark::header_line));
+        if self.is_mirror && stream.config.mirror_direct && !self.gets_were_rejected {
+            block += &format!("{SERVES_GETS_HEADER}: true\r\n");
+        }
+        block + "\r\n"
+    }
+
+    /// Builds a request to the origin's API, without headers or a body.
+    pub(super) fn api_request(&self, path: &str, reply: String) -> OutboundMessage {
+        OutboundMessage {
+            to: self.source.api_subject(path).into_bytes(),
+            reply,
+            is_for_origin: true,
+            ..OutboundMessage::default()
+        }
+    }
+}
+
+/// Returns the API path for creating a consumer. It ends with the consumer's name and filter,
+/// because an export may allow only this form of the subject. An invalid filter is left out, and
+/// the origin rejects it in the body.
+fn create_path(origin: &str, config: &ConsumerConfig) -> String {
+    let filter = &config.filter_subject;
+    let is_pattern =
+        Pattern::new(filter.as_bytes()).is_some() && !has_white_space(filter.as_bytes());
+    if is_pattern && filter.len() <= FILTER_BYTES_MAX {
+        format!("CONSUMER.CREATE.{origin}.{}.{filter}", config.name)
+    } else {
+        format!("CONSUMER.CREATE.{origin}")
     }
 }
 
@@ -218,91 +262,66 @@ impl Sourcing {
     /// Sends or repeats the request for a consumer. Without `level`, a new request uses the highest
     /// API level for its kind of feed.
     pub(super) fn request_consumer(&mut self, stream: &mut Core, id: FeedId, level: Option<u32>) {
-        let feed = &self.feeds[&id];
-        let account = self.account.as_deref().unwrap_or_default();
-        let pending = feed.request.as_deref();
-        let now = stream.time.now;
-        let level = level.or_else(|| pending.map(|it| it.level));
-        let level = level.unwrap_or(if feed.is_mirror {
-            SOURCING_API_LEVEL
-        } else {
-            IDENTITY_API_LEVEL
-        });
+        let feed = self.feeds.get_mut(&id).expect("the feed exists");
+        let level = match (level, &feed.request) {
+            (Some(level), _) => level,
+            (None, Some(pending)) => pending.level,
+            (None, None) if feed.is_mirror => SOURCING_API_LEVEL,
+            (None, None) => IDENTITY_API_LEVEL,
+        };
+
+        // A consumer that the configuration names already exists, and is only reset.
         let origin = &feed.source.name;
         let mut deliver_subject = String::new();
-        let (api_path, payload) = match &feed.source.consumer {
-            Some(consumer) => (
-                format!("CONSUMER.RESET.{origin}.{}", consumer.name),
-                Vec::new(),
-            ),
-            None => {
-                let config = &feed.consumer_config(stream, account, level);
-                deliver_subject.clone_from(&config.deliver_subject);
-                let mut api_path = format!("CONSUMER.CREATE.{origin}");
-                let filter = &config.filter_subject;
-                // Append the consumer name and the filter, because an export may allow only this
-                // form of the subject. An invalid filter is left out, and the origin rejects it in
-                // the body.
-                let is_pattern = Pattern::new(filter.as_bytes()).is_some()
-                    && !has_white_space(filter.as_bytes());
-                if is_pattern && filter.len() <= FILTER_BYTES_MAX {
-                    api_path += &format!(".{}.{filter}", config.name);
-                }
-                (
-                    api_path,
-                    json::write(&CreateRequest {
-                        stream_name: origin,
-                        config,
-                    }),
-                )
-            }
+        let mut payload = Vec::new();
+        let path = if let Some(consumer) = &feed.source.consumer {
+            format!("CONSUMER.RESET.{origin}.{}", consumer.name)
+        } else {
+            let account = self.account.as_deref().unwrap_or_default();
+            let config = &feed.consumer_config(stream, account, level);
+            deliver_subject.clone_from(&config.deliver_subject);
+            payload = json::write(&CreateRequest {
+                stream_name: origin,
+                config,
+            });
+            create_path(origin, config)
         };
-        let mark_header = feed.last_copied_in(stream).map(CopyMark::header_line);
-        let mut extra_headers = mark_header.unwrap_or_default();
-        if feed.is_mirror && stream.config.mirror_direct && !feed.gets_were_rejected {
-            extra_headers += &format!("{SERVES_GETS_HEADER}: true\r\n");
+
+        // Record the attempt. All attempts of a request share its reply subject.
+        let now = stream.time.now;
+        let pending = feed.request.get_or_insert_with(|| {
+            Box::new(PendingRequest {
+                level,
+                reply: new_inbox(stream),
+                attempts: Vec::new(),
+            })
+        });
+        pending.level = level;
+        if pending.attempts.len() == MAX_TRACKED_ATTEMPTS {
+            pending.attempts.remove(0);
         }
-        let headers = match level {
-            IDENTITY_API_LEVEL => format!(
-                "NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n{IDENTITY_HEADER}: {}\r\n{extra_headers}\r\n",
-                feed.identity
-            ),
-            SOURCING_API_LEVEL => {
-                format!("NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n{extra_headers}\r\n")
-            }
-            _ => String::new(),
-        };
-        let (reply, mut attempts) = match pending {
-            Some(pending) => (pending.reply.clone(), pending.attempts.clone()),
-            None => (
-                format!("$JSC.R.{}", random_token(&mut stream.random)),
-                Vec::new(),
-            ),
-        };
-        if attempts.len() == MAX_TRACKED_ATTEMPTS {
-            attempts.remove(0);
-        }
-        attempts.push((deliver_subject, now));
-        let outbound = OutboundMessage {
-            to: feed.source.api_subject(&api_path).into_bytes(),
-            reply: reply.clone(),
-            headers,
+        pending.attempts.push(Attempt {
+            deliver_subject,
+            sent_at: now,
+        });
+        let reply = pending.reply.clone();
+
+        let request = OutboundMessage {
+            headers: feed.request_headers(stream, level),
             payload,
-            is_for_origin: true,
+            ..feed.api_request(&path, reply)
         };
         let timeout = (MIN_REQUEST_TIMEOUT * (1 << feed.failures.min(4))).min(MAX_REQUEST_TIMEOUT);
-        self.effects.extend([
-            StreamEffect::Subscribe(StreamSubscription::FeedResponses(id), Some(reply.clone())),
-            StreamEffect::Send(outbound),
-        ]);
-        let feed = self.feed(id);
         feed.phase = FeedPhase::Requesting;
-        feed.request = Some(Box::new(PendingRequest {
-            level,
-            reply,
-            attempts,
-        }));
+        self.send_request(id, request);
         self.set_timer(id, now.after(timeout));
+    }
+
+    /// Subscribes to a request's reply subject, and sends the request.
+    pub(super) fn send_request(&mut self, id: FeedId, request: OutboundMessage) {
+        let reply = request.reply.clone();
+        self.subscribe(StreamSubscription::FeedResponses(id), Some(reply));
+        self.effects.push_back(StreamEffect::Send(request));
     }
 
     /// Handles a request timeout. The request stays open, and is retried after a delay.
@@ -318,9 +337,7 @@ impl Sourcing {
 
     pub(super) fn end_request(&mut self, id: FeedId) {
         if self.feed(id).request.take().is_some() {
-            let subscription = StreamSubscription::FeedResponses(id);
-            self.effects
-                .push_back(StreamEffect::Subscribe(subscription, None));
+            self.subscribe(StreamSubscription::FeedResponses(id), None);
         }
     }
 
@@ -336,82 +353,74 @@ impl Sourcing {
         let Some(request) = &feed.request else {
             return self.handle_probe_response(stream, id);
         };
-        let payload = Some(message.payload).filter(|it| it.len() <= MAX_RESPONSE_BYTES);
-        stream
-            .log
-            .meter
-            .count(payload.map_or(0, <[u8]>::len) * cost::JSON_BYTE);
-        match payload.and_then(|it| serde_json::from_slice::<CreateResponse>(it).ok()) {
-            Some(CreateResponse {
-                error: Some(error), ..
-            }) => self.handle_rejection(stream, id, error),
-            Some(CreateResponse {
-                name,
-                config: Some(config),
-                delivered,
-                num_pending,
-                ..
-            }) => {
-                let is_durable = config.ack_policy == AckPolicy::FlowControl;
-                let mut attempts = request.attempts.iter();
-                let attempt = attempts.find(|(subject, _)| *subject == config.deliver_subject);
-                feed.response_latency =
-                    attempt.map_or(Duration::ZERO, |it| stream.time.now.since(it.1));
-                if is_durable && !attempts.as_slice().is_empty() {
-                    // A later attempt gives this consumer another deliver subject, and its response
-                    // will follow.
-                    let wait = feed.response_latency + MAX_REQUEST_TIMEOUT;
-                    feed.phase = FeedPhase::Requesting;
-                    return self.set_timer(id, stream.time.now.after(wait));
-                }
-                if self.rewind_to_reuse(stream, id, message.headers) {
-                    return self.retry(stream, id);
-                }
-                let feed = &self.feeds[&id];
-                let mut fields = headers::iter(message.headers);
-                let identity = fields.find(|(name, _)| *name == IDENTITY_HEADER.as_bytes());
-                let identity = identity.map(|(_, value)| value).unwrap_or_default();
-                let is_valid_identity =
-                    identity.len() <= 64 && identity.iter().all(u8::is_ascii_graphic);
-                match feed.subject_for(config) {
-                    Ok(_) if !is_valid_identity || delivered.stream_seq >= CLIENT_SEQUENCE_MAX => {
-                        self.fail(stream, id, feed.setup_error(INVALID_RESPONSE))
-                    }
-                    Ok(subject) => {
-                        self.position_feed(stream, id, delivered.stream_seq, identity);
-                        self.record_reuse(stream, id, message.headers);
-                        if num_pending == 0 {
-                            self.feed(id).mark_end_reached(stream);
-                        }
-                        self.start_reading(stream, id, name, subject, is_durable);
-                    }
-                    Err(error) => self.fail(stream, id, error),
-                }
-            }
-            _ if message.headers.starts_with(b"NATS/1.0 503") => {
-                let error = feed.setup_error("no responders");
-                self.fail(stream, id, error);
-            }
-            _ => {
-                let error = feed.setup_error(INVALID_RESPONSE);
-                self.fail(stream, id, error);
-            }
+
+        // An oversized or malformed response counts as an empty one.
+        let mut response = CreateResponse::default();
+        if message.payload.len() <= MAX_RESPONSE_BYTES {
+            let steps = message.payload.len() * cost::JSON_BYTE;
+            stream.log.meter.count(steps);
+            response = serde_json::from_slice(message.payload).unwrap_or_default();
         }
+        if let Some(error) = response.error {
+            let level = request.level;
+            return self.handle_rejection(stream, id, level, error);
+        }
+        let Some(config) = response.config else {
+            let error = if message.headers.starts_with(b"NATS/1.0 503") {
+                feed.setup_error("no responders")
+            } else {
+                feed.setup_error(INVALID_RESPONSE)
+            };
+            return self.fail(stream, id, error);
+        };
+
+        // Find the attempt that this response answers.
+        let now = stream.time.now;
+        let is_durable = config.ack_policy == AckPolicy::FlowControl;
+        let mut attempts = request.attempts.iter();
+        let attempt = attempts.find(|attempt| attempt.deliver_subject == config.deliver_subject);
+        feed.response_latency =
+            attempt.map_or(Duration::ZERO, |attempt| now.since(attempt.sent_at));
+        if is_durable && !attempts.as_slice().is_empty() {
+            // A later attempt gives this consumer another deliver subject, and its response will
+            // follow.
+            let wait = feed.response_latency + MAX_REQUEST_TIMEOUT;
+            feed.phase = FeedPhase::Requesting;
+            return self.set_timer(id, now.after(wait));
+        }
+        if self.rewind_to_reuse(stream, id, message.headers) {
+            return self.retry(stream, id);
+        }
+
+        // Validate the rest of the response before the feed's position depends on it.
+        let feed = &self.feeds[&id];
+        let subject = match feed.subject_for(config) {
+            Ok(subject) => subject,
+            Err(error) => return self.fail(stream, id, error),
+        };
+        let identity = header_value(message.headers, IDENTITY_HEADER).unwrap_or_default();
+        let is_valid_identity = identity.len() <= 64 && identity.iter().all(u8::is_ascii_graphic);
+        if !is_valid_identity || response.delivered.stream_seq >= CLIENT_SEQUENCE_MAX {
+            return self.fail(stream, id, feed.setup_error(INVALID_RESPONSE));
+        }
+
+        self.position_feed(stream, id, response.delivered.stream_seq, identity);
+        self.record_reuse(stream, id, message.headers);
+        if response.num_pending == 0 {
+            self.feed(id).mark_end_reached(stream);
+        }
+        self.start_reading(stream, id, response.name, subject, is_durable);
     }
 
-    fn handle_rejection(&mut self, stream: &mut Core, id: FeedId, error: ApiError) {
-        let level = self
-            .feed(id)
-            .request
-            .as_ref()
-            .expect("the feed exists and has sent a request")
-            .level;
+    /// Handles the rejection of a request that required the API `level`.
+    fn handle_rejection(&mut self, stream: &mut Core, id: FeedId, level: u32, error: ApiError) {
         // Other attempts of the same request would get the same rejection.
         self.disconnect(id);
         let feed = self.feed(id);
         // Reset the latency, because it lengthens the requested inactive threshold, which the
         // origin may limit.
         feed.response_latency = Duration::ZERO;
+
         let has_code = |other: ApiError| error.err_code == other.err_code;
         let is_identity_mismatch = has_code(errors::STREAM_IDENTITY_MISMATCH);
         if is_mirror_rejection(&error) && !feed.gets_were_rejected {
@@ -428,15 +437,11 @@ impl Sourcing {
         } else if level > 0
             && (has_code(errors::REQUIRED_API_LEVEL) || has_code(errors::INVALID_JSON))
         {
-            self.request_consumer(
-                stream,
-                id,
-                Some(if level == IDENTITY_API_LEVEL {
-                    SOURCING_API_LEVEL
-                } else {
-                    0
-                }),
-            );
+            let lower_level = match level {
+                IDENTITY_API_LEVEL => SOURCING_API_LEVEL,
+                _ => 0,
+            };
+            self.request_consumer(stream, id, Some(lower_level));
         } else {
             self.fail(stream, id, error);
         }
@@ -445,10 +450,7 @@ impl Sourcing {
     /// Restarts a source from the beginning, because its origin is a different stream than before,
     /// or has restarted empty.
     fn restart_source(&mut self, id: FeedId) {
-        let feed = self
-            .feeds
-            .get_mut(&id)
-            .expect("the feed exists and has sent a request");
+        let feed = self.feeds.get_mut(&id).expect("the feed exists");
         feed.position = 0;
         feed.identity = String::new();
         feed.start_time = None;
@@ -456,6 +458,7 @@ impl Sourcing {
         feed.scanned_to = None;
         feed.has_reached_end = true;
         self.positions.mark_changed(id, feed);
+
         let name = &feed.source.name;
         let text =
             format!("is copying {name:?} from the beginning: that stream was recreated or reset");
@@ -479,6 +482,7 @@ impl Sourcing {
             }
             return;
         }
+
         let known_identity = &self.feed(id).identity;
         let is_other =
             !known_identity.is_empty() && !identity.is_empty() && *known_identity != identity;
@@ -487,11 +491,9 @@ impl Sourcing {
         if is_other && self.feed(id).source.consumer.is_some() {
             self.restart_source(id);
         }
+
         self.count_missed(stream, id, skipped_to);
-        let feed = self
-            .feeds
-            .get_mut(&id)
-            .expect("the feed exists and has sent a request");
+        let feed = self.feeds.get_mut(&id).expect("the feed exists");
         if skipped_to > feed.position || feed.identity != identity || feed.start_time.is_some() {
             feed.position = feed.position.max(skipped_to);
             feed.identity = identity.into_owned();
@@ -547,15 +549,13 @@ impl Sourcing {
             delivered: 0,
             queue: Backlog::default(),
             stuck_since: MonoTime::NEVER,
-            stalled: None,
+            stall: None,
         }));
         feed.error = None;
         feed.last_contact_at = Some(stream.time.now);
         feed.has_consistent_origin = std::mem::take(&mut feed.gets_were_rejected);
-        self.effects.push_back(StreamEffect::Subscribe(
-            StreamSubscription::Feed(id),
-            Some(subject),
-        ));
+
+        self.subscribe(StreamSubscription::Feed(id), Some(subject));
         self.set_timer(id, stream.time.now);
         self.update_direct_gets(stream);
     }
@@ -564,24 +564,22 @@ impl Sourcing {
     /// retain the origin's messages.
     pub(super) fn delete_consumer(&mut self, stream: &mut Core, id: FeedId) {
         let feed = &self.feeds[&id];
-        let Some(account) = self
-            .account
-            .as_ref()
-            .filter(|_| feed.source.consumer.is_none())
-        else {
+        let Some(account) = &self.account else {
             return;
         };
+        if feed.source.consumer.is_some() {
+            // The user has created that consumer.
+            return;
+        }
+
         let name = match &feed.reading {
             Some(reading) if is_token(&reading.consumer) => reading.consumer.clone(),
             _ => feed.consumer_name(stream, account),
         };
-        let request = format!("CONSUMER.DELETE.{}.{name}", feed.source.name);
-        self.effects.push_back(StreamEffect::Send(OutboundMessage {
-            to: feed.source.api_subject(&request).into_bytes(),
-            reply: format!("$JSC.R.{}", random_token(&mut stream.random)),
-            is_for_origin: true,
-            ..OutboundMessage::default()
-        }));
+
+        let path = format!("CONSUMER.DELETE.{}.{name}", feed.source.name);
+        let request = feed.api_request(&path, new_inbox(stream));
+        self.effects.push_back(StreamEffect::Send(request));
     }
 }
 
@@ -612,7 +610,12 @@ impl Feed {
     }
 }
 
-pub(super) fn random_token(random: &mut Secrets) -> String {
+/// Returns a new reply subject.
+pub(super) fn new_inbox(stream: &mut Core) -> String {
+    format!("$JSC.R.{}", random_token(&mut stream.random))
+}
+
+fn random_token(random: &mut Secrets) -> String {
     let mut name = random.next_name();
     name.truncate(RANDOM_LENGTH);
     name

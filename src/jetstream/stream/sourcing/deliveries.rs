@@ -4,17 +4,17 @@
 //! Invariant: all three are handled in order. While the stream cannot accept a message, everything
 //! else queues behind it, so the origin gets no flow control response and soon stops sending.
 
-use super::Sourcing;
-use super::feed::{Feed, FeedPhase};
+use super::feed::{Feed, FeedPhase, Stall};
 use super::history::CopyMark;
 use super::silence::STORE_RETRY_INTERVAL;
+use super::{FlowResponse, Sourcing};
 use crate::consumer::{DeliveryMetadata, parse_ack};
 use crate::errors::{self, ApiError};
 use crate::json::Time;
-use crate::stream::admission::{MessageOrigin, NotAccepted, PublishOutcome, random_below};
+use crate::stream::admission::{Backlog, MessageOrigin, NotAccepted, PublishOutcome, random_below};
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
-use crate::stream::headers::copy_from_origin;
+use crate::stream::headers::{copy_from_origin, header_value};
 use crate::stream::intake::Intake;
 use crate::stream::scan::LoopBudget;
 use crate::stream::{OutboundMessage, Publication, Quota, SliceStatus};
@@ -23,8 +23,7 @@ use trunkline_base::budget::cost;
 use trunkline_base::bytes::write_decimal;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::subject::is_publishable;
-use trunkline_log::CLIENT_SEQUENCE_MAX;
-use trunkline_protocols::protocol::headers;
+use trunkline_log::{CLIENT_SEQUENCE_MAX, Sequence};
 
 /// The result of handling a message from the origin.
 enum DeliveryOutcome {
@@ -61,6 +60,7 @@ impl Sourcing {
         if message.reply.is_empty() && self.handle_notice(intake.core, id, message.headers) {
             return;
         }
+
         let mut feed = self.feed(id);
         let now = intake.core.time.now;
         if feed.reading.is_none() {
@@ -71,14 +71,14 @@ impl Sourcing {
             self.keep_reading(intake.core, id);
             feed = self.feed(id);
         }
+
         if feed.reading().queue.is_empty() {
             match self.process_delivery(intake, id, message, quota) {
                 DeliveryOutcome::Done => return,
                 DeliveryOutcome::Broken => return self.retry_after_loss(intake.core, id),
                 DeliveryOutcome::Outdated => return self.abandon_old_history(intake.core, id),
-                DeliveryOutcome::RetryLater(error) => {
-                    error.into_iter().for_each(|it| self.report_error(id, it))
-                }
+                DeliveryOutcome::RetryLater(Some(error)) => self.report_error(id, error),
+                DeliveryOutcome::RetryLater(None) => {}
             }
             self.feed(id).reading().stuck_since = now;
             self.backlogged.push_back(id);
@@ -87,10 +87,12 @@ impl Sourcing {
             // Drop the heartbeat, as more will follow.
             return;
         }
+
         let queue = &mut self.feed(id).reading().queue;
         let bytes_before = queue.bytes();
         queue.push(message);
-        self.queued_bytes += self.feed(id).reading().queue.bytes() - bytes_before;
+        let added_bytes = queue.bytes() - bytes_before;
+        self.queued_bytes += added_bytes;
         if self.queued_bytes > QUEUED_BYTES_MAX {
             self.retry(intake.core, id);
         }
@@ -112,36 +114,40 @@ impl Sourcing {
                 .pop()
                 .expect("a backlogged feed has a queued delivery");
             let message_bytes = bytes_before - queue.bytes();
-            intake
-                .core
-                .log
-                .meter
-                .count(cost::STORE_MESSAGE + message_bytes / cost::COPIED_BYTES_PER_STEP);
+            let steps = cost::STORE_MESSAGE + message_bytes / cost::COPIED_BYTES_PER_STEP;
+            intake.core.log.meter.count(steps);
+
             let quota = quota.after_growth(log_bytes_before, intake.core.log.bytes());
             let outcome = self.process_delivery(intake, id, &queued.publication(), &quota);
             let reading = self.feed(id).reading();
             if let DeliveryOutcome::RetryLater(error) = outcome {
                 reading.queue.push_front(queued);
-                error.into_iter().for_each(|it| self.report_error(id, it));
+                if let Some(error) = error {
+                    self.report_error(id, error);
+                }
                 self.backlogged.push_back(id);
                 stuck_feeds += 1;
                 continue;
             }
+
             reading.stuck_since = intake.core.time.now;
             stuck_feeds = 0;
             has_progressed = true;
             if reading.queue.is_empty() {
-                (reading.queue, reading.stuck_since) = (Default::default(), MonoTime::NEVER);
+                reading.queue = Backlog::default();
+                reading.stuck_since = MonoTime::NEVER;
             } else {
                 self.backlogged.push_back(id)
             }
             self.queued_bytes -= message_bytes;
+
             match outcome {
                 DeliveryOutcome::Broken => self.retry_after_loss(intake.core, id),
                 DeliveryOutcome::Outdated => self.abandon_old_history(intake.core, id),
                 DeliveryOutcome::Done | DeliveryOutcome::RetryLater(_) => {}
             }
         }
+
         if has_progressed && stuck_feeds < self.backlogged.len() {
             SliceStatus::More
         } else {
@@ -184,6 +190,7 @@ impl Sourcing {
         if address.consumer != feed.reading().consumer.as_bytes() {
             return DeliveryOutcome::Done;
         }
+
         let consumer_seq = metadata.consumer_sequence;
         let sequence = metadata.stream_sequence;
         if sequence <= position && feed.is_new_history(intake.core, &metadata) {
@@ -193,6 +200,7 @@ impl Sourcing {
                 DeliveryOutcome::Outdated
             };
         }
+
         let reading = feed.reading();
         // Skip a message that is already stored. It arrives again if the consumer has rewound after
         // a failover, or as a redelivery with a new consumer sequence.
@@ -204,6 +212,7 @@ impl Sourcing {
         if consumer_seq != reading.delivered + 1 || sequence > CLIENT_SEQUENCE_MAX {
             return DeliveryOutcome::Broken;
         }
+
         if intake.is_overloaded(quota) || intake.must_queue() {
             return DeliveryOutcome::RetryLater(None);
         }
@@ -214,29 +223,10 @@ impl Sourcing {
             Err(NotAccepted::NeedsRead) => return DeliveryOutcome::RetryLater(None),
             Err(NotAccepted::Rejected(error)) => return DeliveryOutcome::RetryLater(Some(error)),
         }
-        // With a filter, a gap between deliveries usually consists of unwanted messages.
-        if sequence > position + 1 && !feed.is_filtered() {
-            // A gap is only a loss if it appeared while the feed was following the origin. After a
-            // restart, the only evidence for that is the timestamp of the message after the gap.
-            let is_newer = Time::since_epoch(metadata.time) > intake.core.copying_since();
-            let was_following =
-                feed.has_reached_end || (feed.is_mirror || feed.is_resumed) && is_newer;
-            feed.count_skipped(intake.core, position, sequence - 1, was_following);
-        }
-        feed.has_reached_end |= metadata.pending == 0;
-        feed.position = sequence;
-        feed.mark_scanned(sequence);
-        feed.lag = metadata.pending;
-        let time = metadata
-            .time
-            .max(feed.last_copied.map_or(0, |mark| mark.time));
-        feed.last_copied = Some(CopyMark { sequence, time });
-        feed.failures = 0;
-        feed.error = None;
-        let reading = feed.reading();
-        reading.delivered = consumer_seq;
-        reading.has_progressed = true;
+
+        feed.record_copied(intake.core, position, &metadata);
         self.positions.mark_changed(id, feed);
+
         if metadata.pending < CAUGHT_UP_LAG && !feed.has_caught_up {
             feed.has_caught_up = true;
             self.update_direct_gets(intake.core);
@@ -257,60 +247,67 @@ impl Sourcing {
                 DeliveryOutcome::Done
             };
         }
+
         if !message.reply.is_empty() {
             self.respond_to_flow_control(stream, id, message.reply);
             return DeliveryOutcome::Done;
         }
-        let header = |header_name: &[u8]| {
-            let mut fields = headers::iter(message.headers);
-            fields.find_map(|(name, value)| (name == header_name).then_some(value))
-        };
-        let number = |name: &[u8]| str::from_utf8(header(name)?).ok()?.parse::<u64>().ok();
-        let last_sent = number(b"Nats-Last-Consumer");
+
+        // This is a heartbeat.
+        let header = |name| header_value(message.headers, name);
+        let number = |name| str::from_utf8(header(name)?).ok()?.parse::<u64>().ok();
         let feed = self.feed(id);
-        let delivered = feed.reading().delivered;
-        let is_durable = feed.reading().is_durable;
+        let reading = feed.reading();
+
         // A higher sequence means that deliveries were lost. A lower one means that a durable
         // consumer has rewound. Its origin may then have restarted empty, and the feed must not
         // acknowledge messages that it has not seen.
-        if last_sent.is_some_and(|last_sent: u64| {
-            last_sent > delivered || last_sent < delivered && is_durable
-        }) {
+        if let Some(last_sent) = number("Nats-Last-Consumer")
+            && (last_sent > reading.delivered
+                || last_sent < reading.delivered && reading.is_durable)
+        {
             return DeliveryOutcome::Broken;
         }
-        if let Some(sequence) = number(b"Nats-Last-Stream") {
+        if let Some(sequence) = number("Nats-Last-Stream") {
             feed.mark_scanned(sequence);
         }
-        let Some(request_subject) = header(b"Nats-Consumer-Stalled") else {
-            feed.failures = 0;
-            feed.silence_count = 0;
-            feed.error = None;
-            let reading = feed.reading();
-            reading.stalled = None;
-            reading.has_progressed = true;
-            if feed.lag < CAUGHT_UP_LAG && !std::mem::replace(&mut feed.has_caught_up, true) {
-                self.update_direct_gets(stream);
-            }
-            return DeliveryOutcome::Done;
-        };
-        // The flow control response is still queued until the log is durable, so it has not been
-        // lost.
-        if self
-            .flow_responses
-            .iter()
-            .any(|(_, response)| response.to == request_subject)
-        {
+        if let Some(request_subject) = header("Nats-Consumer-Stalled") {
+            self.handle_stall(stream, id, request_subject);
             return DeliveryOutcome::Done;
         }
-        let stalled = &mut self.feed(id).reading().stalled;
+
+        feed.failures = 0;
+        feed.silence_count = 0;
+        feed.error = None;
+        let reading = feed.reading();
+        reading.stall = None;
+        reading.has_progressed = true;
+        if feed.lag < CAUGHT_UP_LAG && !feed.has_caught_up {
+            feed.has_caught_up = true;
+            self.update_direct_gets(stream);
+        }
+        DeliveryOutcome::Done
+    }
+
+    /// Handles a heartbeat that repeats the flow control request `subject`.
+    fn handle_stall(&mut self, stream: &Core, id: FeedId, subject: &[u8]) {
+        // A response that is still queued until the log is durable has not been lost.
+        let mut queued = self.flow_responses.iter();
+        if queued.any(|response| response.message.to == subject) {
+            return;
+        }
+
         let now = stream.time.now;
-        stalled.take_if(|(stalled_subject, _)| stalled_subject != request_subject);
-        let (_, since) = stalled.get_or_insert_with(|| (request_subject.to_vec(), now));
-        if now.since(*since) >= STALL_TIMEOUT {
+        let stall = &mut self.feed(id).reading().stall;
+        stall.take_if(|stall| stall.subject != subject);
+        let stall = stall.get_or_insert_with(|| Stall {
+            subject: subject.to_vec(),
+            since: now,
+        });
+        if now.since(stall.since) >= STALL_TIMEOUT {
             self.report_error(id, errors::SOURCE_FLOW_CONTROL_STALLED);
         }
-        self.respond_to_flow_control(stream, id, request_subject);
-        DeliveryOutcome::Done
+        self.respond_to_flow_control(stream, id, subject);
     }
 
     fn respond_to_flow_control(&mut self, stream: &Core, id: FeedId, subject: &[u8]) {
@@ -325,10 +322,11 @@ impl Sourcing {
         {
             return;
         }
+
         let feed = self.feed(id);
         let position = feed.position_in(stream);
         let delivered = feed.reading().delivered;
-        let response = OutboundMessage {
+        let message = OutboundMessage {
             to: subject.to_vec(),
             headers: format!(
                 "NATS/1.0\r\nNats-Last-Consumer: {delivered}\r\nNats-Last-Stream: {position}\r\n\r\n"
@@ -336,11 +334,47 @@ impl Sourcing {
             is_for_origin: true,
             ..OutboundMessage::default()
         };
-        self.flow_responses.push_back((stream.log.end(), response));
+        let waits_for = stream.log.end();
+        self.flow_responses
+            .push_back(FlowResponse { waits_for, message });
     }
 }
 
 impl Feed {
+    /// Advances the feed from `position` to a delivery that it has stored.
+    #[inline]
+    fn record_copied(
+        &mut self,
+        stream: &mut Core,
+        position: Sequence,
+        metadata: &DeliveryMetadata,
+    ) {
+        // With a filter, a gap between deliveries usually consists of unwanted messages.
+        let sequence = metadata.stream_sequence;
+        if sequence > position + 1 && !self.is_filtered() {
+            // A gap is only a loss if it appeared while the feed was following the origin. After a
+            // restart, the only evidence for that is the timestamp of the message after the gap.
+            let is_newer = Time::since_epoch(metadata.time) > stream.copying_since();
+            let was_following =
+                self.has_reached_end || (self.is_mirror || self.is_resumed) && is_newer;
+            self.count_skipped(stream, position, sequence - 1, was_following);
+        }
+
+        let previous_time = self.last_copied.map_or(0, |mark| mark.time);
+        let time = metadata.time.max(previous_time);
+        self.last_copied = Some(CopyMark { sequence, time });
+        self.position = sequence;
+        self.mark_scanned(sequence);
+        self.has_reached_end |= metadata.pending == 0;
+        self.lag = metadata.pending;
+
+        self.failures = 0;
+        self.error = None;
+        let reading = self.reading();
+        reading.delivered = metadata.consumer_sequence;
+        reading.has_progressed = true;
+    }
+
     /// Stores a delivery. `header_buffer` is a scratch buffer.
     #[inline]
     fn store(
@@ -351,18 +385,17 @@ impl Feed {
         quota: &Quota,
         header_buffer: &mut Vec<u8>,
     ) -> Result<(), NotAccepted> {
+        // The feed's transforms apply first, and then the stream's own.
         let original_subject = delivery.subject.as_bytes();
         let transformed = self.transforms.iter().find_map(|transform| {
-            intake
-                .core
-                .log
-                .meter
-                .count(transform.cost(original_subject.len()));
+            let steps = transform.cost(original_subject.len());
+            intake.core.log.meter.count(steps);
             transform.apply(original_subject, &mut random_below(&mut intake.core.random))
         });
         let message = delivery.with_subject(transformed.as_deref());
         let stored_subject = intake.transformed_subject(message.subject);
         let message = message.with_subject(stored_subject.as_deref());
+
         let write_source_header = |out: &mut Vec<u8>| {
             out.extend_from_slice(self.label.as_bytes());
             out.push(b' ');
@@ -377,11 +410,9 @@ impl Feed {
                 out.extend_from_slice(word);
             }
         };
-        copy_from_origin(
-            delivery.headers,
-            (!self.is_mirror).then_some(write_source_header),
-            header_buffer,
-        );
+        let write_source = (!self.is_mirror).then_some(write_source_header);
+        copy_from_origin(delivery.headers, write_source, header_buffer);
+
         if intake.core.config.allow_msg_counter {
             let counters = &mut intake.admission.counters;
             let log = &mut intake.core.log;
@@ -393,6 +424,7 @@ impl Feed {
                 header_buffer,
             )?;
         }
+
         let message = Publication {
             reply: b"",
             headers: header_buffer,
@@ -405,14 +437,14 @@ impl Feed {
             }
             return Ok(());
         }
+
         if metadata.stream_sequence > intake.core.log.next_sequence() {
             intake.core.skip_in_mirror(metadata.stream_sequence);
         }
+
         // A mirror keeps each message's original timestamp.
-        let wall = std::mem::replace(
-            &mut intake.core.time.wall,
-            metadata.time.min(i64::MAX as u64),
-        );
+        let wall = intake.core.time.wall;
+        intake.core.time.wall = metadata.time.min(i64::MAX as u64);
         let result = intake.accept_transformed(&message, quota, MessageOrigin::Mirror);
         intake.core.time.wall = wall;
         result.map(drop)

@@ -96,8 +96,14 @@ pub(super) struct PendingRequest {
     /// The API level that the request requires.
     pub(super) level: u32,
     pub(super) reply: String,
-    /// The latest attempts, each with its deliver subject and the time at which it was sent.
-    pub(super) attempts: Vec<(String, MonoTime)>,
+    /// The latest attempts, oldest first.
+    pub(super) attempts: Vec<Attempt>,
+}
+
+#[derive(Debug)]
+pub(super) struct Attempt {
+    pub(super) deliver_subject: String,
+    pub(super) sent_at: MonoTime,
 }
 
 /// The state of a feed that has a consumer on the origin.
@@ -117,23 +123,32 @@ pub(super) struct ReadState {
     /// made progress.
     pub(super) queue: Backlog,
     pub(super) stuck_since: MonoTime,
-    /// The outstanding flow control request, and since when heartbeats have been repeating it.
-    pub(super) stalled: Option<(Vec<u8>, MonoTime)>,
+    pub(super) stall: Option<Stall>,
+}
+
+/// An outstanding flow control request that heartbeats have been repeating.
+#[derive(Debug)]
+pub(super) struct Stall {
+    pub(super) subject: Vec<u8>,
+    pub(super) since: MonoTime,
 }
 
 impl Feed {
     pub(super) fn new(source: &StreamSource, is_mirror: bool, shares_origin_name: bool) -> Feed {
-        let transforms = source.subject_transforms.iter();
-        let transforms = transforms.filter(|it| !it.destination.is_empty());
+        let transforms = source
+            .subject_transforms
+            .iter()
+            .filter(|rule| !rule.destination.is_empty())
+            .filter_map(|rule| Transform::compile(&rule.source, &rule.destination).ok())
+            .collect();
+
         Feed {
             source: source.clone(),
             is_mirror,
             shares_origin_name,
             label: source.label(),
             selection: source.filter_key(),
-            transforms: transforms
-                .filter_map(|it| Transform::compile(&it.source, &it.destination).ok())
-                .collect(),
+            transforms,
             position: 0,
             identity: String::new(),
             last_copied: None,

@@ -39,11 +39,12 @@ impl<'a> Feeds<'a> {
             // they refer to.
             return SliceStatus::More;
         }
+
         self.intake.core.time = time;
-        let sourcing = self.sourcing.as_mut();
-        sourcing.map_or(SliceStatus::Idle, |sourcing| {
-            sourcing.run(&mut self.intake, account, quota)
-        })
+        match self.sourcing {
+            Some(sourcing) => sourcing.run(&mut self.intake, account, quota),
+            None => SliceStatus::Idle,
+        }
     }
 
     /// Handles a message received on a feed's subscription.
@@ -74,7 +75,8 @@ impl<'a> Feeds<'a> {
     /// origin, and confirms the setting with a new request.
     pub fn handle_consistent_origin(&mut self, time: Moment) {
         self.intake.core.time = time;
-        if let Some(sourcing) = self.sourcing.as_mut().filter(|it| it.serves_origin_gets)
+        if let Some(sourcing) = self.sourcing
+            && sourcing.serves_origin_gets
             && let Some(id) = sourcing.feeds.keys().next().copied()
         {
             sourcing.feed(id).has_consistent_origin = true;
@@ -94,6 +96,7 @@ impl<'a> Feeds<'a> {
                 sourcing.disconnect(id);
                 sourcing.set_timer(id, MonoTime::NEVER);
             }
+
             sourcing.serve_gets_for(None);
             sourcing.account = None;
             sourcing.flow_responses = VecDeque::new();

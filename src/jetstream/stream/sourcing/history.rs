@@ -29,6 +29,7 @@ use crate::json::Time;
 use crate::stream::StreamEffect;
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
+use crate::stream::headers::header_value;
 use crate::stream::saved::work;
 use crate::stream::scan::{NeedsRead, require_index_entry};
 use serde::{Deserialize, Serialize};
@@ -48,7 +49,7 @@ const TIME_TOLERANCE: u64 = 1_000_000;
 
 /// Parses the value of [`COPIED_HEADER`] or [`REUSED_HEADER`].
 fn parse_number_pair(header_block: &[u8], header: &str) -> Option<(u64, u64)> {
-    let (_, value) = headers::iter(header_block).find(|(name, _)| *name == header.as_bytes())?;
+    let value = header_value(header_block, header)?;
     let (first, second) = str::from_utf8(value).ok()?.split_once(' ')?;
     Some((first.parse().ok()?, second.parse().ok()?))
 }
@@ -189,20 +190,22 @@ impl CopyMark {
 impl Feed {
     /// Returns what is known about the feed's last message.
     pub(super) fn last_copied_in(&self, stream: &Core) -> Option<CopyMark> {
+        if self.last_copied.is_some() {
+            return self.last_copied;
+        }
+
         let sequence = self.position_in(stream);
-        let time = if self.is_mirror {
-            stream
-                .log
-                .contains(sequence)
-                .then(|| stream.log.last_time())
-        } else {
-            (sequence >= self.source.opt_start_seq.max(1)).then_some(u64::MAX)
-        };
-        let from_log = time.map(|time| CopyMark { sequence, time });
-        self.last_copied.or(from_log).or_else(|| {
-            // A mirror's limits may have removed its last message.
-            work::get(&stream.log, work::ORIGIN).filter(|_| self.is_mirror)
-        })
+        if !self.is_mirror {
+            let time = u64::MAX;
+            let has_copied = sequence >= self.source.opt_start_seq.max(1);
+            return has_copied.then_some(CopyMark { sequence, time });
+        }
+        if !stream.log.contains(sequence) {
+            // The mirror's limits may have removed its last message.
+            return work::get(&stream.log, work::ORIGIN);
+        }
+        let time = stream.log.last_time();
+        Some(CopyMark { sequence, time })
     }
 
     /// Whether a delivery belongs to a new history. For a mirror with an ephemeral consumer, this
@@ -223,13 +226,11 @@ impl Feed {
     /// such messages if it came back with its origin's older files.
     #[cold]
     pub(super) fn count_if_reused(&self, stream: &mut Core, metadata: &DeliveryMetadata) {
-        let is_reused = |mark: CopyMark| {
-            mark.excludes(
-                metadata.stream_sequence,
-                metadata.time.saturating_sub(TIME_TOLERANCE),
-            )
-        };
-        if self.is_mirror && self.last_copied_in(stream).is_some_and(is_reused) {
+        let time = metadata.time.saturating_sub(TIME_TOLERANCE);
+        if self.is_mirror
+            && let Some(mark) = self.last_copied_in(stream)
+            && mark.excludes(metadata.stream_sequence, time)
+        {
             stream.ledger.record_skipped(1, true, stream.time.wall);
         }
     }
@@ -292,14 +293,14 @@ impl Sourcing {
         id: FeedId,
         header_block: &[u8],
     ) -> bool {
-        let feed = self
-            .feeds
-            .get_mut(&id)
-            .expect("the feed has sent a request");
+        let feed = self.feeds.get_mut(&id).expect("the feed exists");
+        if feed.is_mirror {
+            return false;
+        }
         let Some((count, _)) = parse_number_pair(header_block, REUSED_HEADER) else {
             return false;
         };
-        let Some(mark) = feed.last_copied_in(stream).filter(|_| !feed.is_mirror) else {
+        let Some(mark) = feed.last_copied_in(stream) else {
             return false;
         };
 
@@ -307,6 +308,7 @@ impl Sourcing {
         feed.last_copied = None;
         feed.scanned_to = None;
         self.positions.mark_changed(id, feed);
+
         let text = format!(
             "is copying {:?} again from sequence {}: that stream is reusing sequences",
             feed.source.name,
@@ -321,24 +323,25 @@ impl Sourcing {
     /// has omitted messages, and must be replaced.
     #[cold]
     pub(super) fn rewind(&mut self, id: FeedId, metadata: &DeliveryMetadata) -> bool {
-        let feed = self
-            .feeds
-            .get_mut(&id)
-            .expect("a feed that receives a delivery exists");
+        let feed = self.feeds.get_mut(&id).expect("the feed exists");
         let reading = feed.reading();
         let is_durable = reading.is_durable;
         let has_gap = metadata.consumer_sequence != reading.delivered + 1;
         if feed.is_mirror || is_durable && has_gap {
             return false;
         }
+
         feed.scanned_to = None;
-        let since = feed.last_copied.take().map(|it| it.time.saturating_add(1));
-        (feed.position, feed.start_time) = if is_durable {
-            (metadata.stream_sequence.saturating_sub(1), None)
+        let mark = feed.last_copied.take();
+        if is_durable {
+            feed.position = metadata.stream_sequence.saturating_sub(1);
+            feed.start_time = None;
         } else {
-            (0, since.map(Time::since_epoch))
-        };
+            feed.position = 0;
+            feed.start_time = mark.map(|mark| Time::since_epoch(mark.time.saturating_add(1)));
+        }
         self.positions.mark_changed(id, feed);
+
         let name = &feed.source.name;
         let text = format!("is rewinding in {name:?}: that stream is reusing sequences");
         self.effects.push_back(StreamEffect::Warn(text));

@@ -50,8 +50,9 @@ use super::effects::FeedId;
 use super::intake::Intake;
 use super::{OutboundMessage, Quota, Role, SliceStatus, StreamEffect, StreamSubscription};
 use crate::api::SourceInfo;
-use crate::config::StreamSource;
+use crate::config::{StreamConfig, StreamSource};
 use crate::errors::ApiError;
+use consistent_origin::announcement_subject;
 use feed::{Feed, FeedPhase};
 use positions::Positions;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -82,13 +83,19 @@ pub(super) struct Sourcing {
     backlogged: VecDeque<FeedId>,
     queued_bytes: usize,
     effects: VecDeque<StreamEffect>,
-    /// Flow control responses, each with the log position that must be durable first.
-    flow_responses: VecDeque<(Position, OutboundMessage)>,
+    flow_responses: VecDeque<FlowResponse>,
     serves_origin_gets: bool,
     /// Whether the stream itself had consistent reads when `serves_origin_gets` was decided.
     had_consistent_reads: bool,
     /// Scratch buffer for a message's headers.
     header_buffer: Vec<u8>,
+}
+
+/// A flow control response that waits until the messages before it are durable.
+#[derive(Debug)]
+struct FlowResponse {
+    waits_for: Position,
+    message: OutboundMessage,
 }
 
 /// The retry delay after the first failure. It doubles with each further one, up to the maximum.
@@ -106,12 +113,10 @@ impl Sourcing {
         if let Some(effect) = self.effects.pop_front() {
             return Some(effect);
         }
-        self.flow_responses
-            .front()
-            .filter(|(position, _)| *position <= log.durable())?;
-        self.flow_responses
-            .pop_front()
-            .map(|(_, response)| StreamEffect::Send(response))
+        let response = self
+            .flow_responses
+            .pop_front_if(|response| response.waits_for <= log.durable())?;
+        Some(StreamEffect::Send(response.message))
     }
 
     /// Returns when a feed next has work to do, unless an event arrives first.
@@ -136,34 +141,25 @@ impl Sourcing {
             .expect("the id belongs to an existing feed")
     }
 
+    fn subscribe(&mut self, subscription: StreamSubscription, subject: Option<String>) {
+        self.effects
+            .push_back(StreamEffect::Subscribe(subscription, subject));
+    }
+
     fn sync_with_config(&mut self, stream: &mut Core) {
-        let config = &stream.config;
-        let accepts_messages = !config.sealed && !config.is_filling();
-        let origins = || config.origins().filter(|_| accepts_messages);
-        let mut origin_name_counts = BTreeMap::<&str, usize>::new();
-        origins().for_each(|it| *origin_name_counts.entry(&it.name).or_default() += 1);
-        let new = |it: &StreamSource| {
-            Feed::new(
-                it,
-                config.mirror.is_some(),
-                origin_name_counts[&*it.name] > 1,
-            )
-        };
-        let mut desired: BTreeMap<String, Feed> = origins().map(|it| (it.key(), new(it))).collect();
+        let mut desired = desired_feeds(&stream.config);
         stream.log.meter.count(desired.len() * cost::STREAM_REQUEST);
+
+        // Keep the unchanged feeds, and retire the others.
         for (key, id) in self.by_key.clone() {
-            if desired
-                .get(&key)
-                .is_some_and(|new| new.is_equivalent(&self.feeds[&id]))
-            {
+            let old = &self.feeds[&id];
+            if desired.get(&key).is_some_and(|new| new.is_equivalent(old)) {
                 desired.remove(&key);
                 continue;
             }
+
             // A source whose filter changes keeps the same durable consumer.
-            if !desired
-                .values()
-                .any(|new| new.shares_consumer(&self.feeds[&id]))
-            {
+            if !desired.values().any(|new| new.shares_consumer(old)) {
                 self.delete_consumer(stream, id);
             }
             self.disconnect(id);
@@ -172,10 +168,12 @@ impl Sourcing {
             let old = self.feeds.remove(&id).expect("each key has its feed");
             self.positions.retire(&old);
         }
+
+        // Start the new feeds.
         let used_ids: BTreeSet<FeedId> = self.feeds.keys().copied().collect();
         let free_ids = (0..=u16::MAX)
             .map(FeedId)
-            .filter(|it| !used_ids.contains(it));
+            .filter(|id| !used_ids.contains(id));
         for ((key, mut feed), id) in desired.into_iter().zip(free_ids) {
             self.positions.init_feed(id, &mut feed, &stream.state());
             self.feeds.insert(id, feed);
@@ -184,6 +182,7 @@ impl Sourcing {
                 self.set_timer(id, MonoTime::ZERO);
             }
         }
+
         self.update_direct_gets(stream);
     }
 
@@ -197,12 +196,14 @@ impl Sourcing {
         if self.had_consistent_reads != intake.core.has_consistent_reads {
             self.update_direct_gets(intake.core);
         }
+
         let status = self.run_queues(intake, quota);
         let now = intake.core.time.now;
         for _ in 0..TIMERS_PER_SLICE {
             let Some((_, id)) = self.timers.first().copied().filter(|(at, _)| *at <= now) else {
                 return status;
             };
+
             intake.core.log.meter.count(cost::STREAM_REQUEST);
             let feed = self.feed(id);
             match (feed.phase, feed.search_from) {
@@ -221,8 +222,9 @@ impl Sourcing {
     fn set_timer(&mut self, id: FeedId, at: MonoTime) {
         let previous = std::mem::replace(&mut self.feed(id).wake_at, at);
         self.timers.remove(&(previous, id));
-        self.timers
-            .extend((at < MonoTime::NEVER).then_some((at, id)));
+        if at < MonoTime::NEVER {
+            self.timers.insert((at, id));
+        }
     }
 
     /// Ends a feed's subscriptions, and drops its queued deliveries.
@@ -233,13 +235,9 @@ impl Sourcing {
         if let Some(reading) = feed.reading.take() {
             self.queued_bytes -= reading.queue.bytes();
             self.backlogged.retain(|other| *other != id);
-            self.effects
-                .push_back(StreamEffect::Subscribe(StreamSubscription::Feed(id), None));
+            self.subscribe(StreamSubscription::Feed(id), None);
             if reading.probe.is_some() {
-                self.effects.push_back(StreamEffect::Subscribe(
-                    StreamSubscription::FeedResponses(id),
-                    None,
-                ));
+                self.subscribe(StreamSubscription::FeedResponses(id), None);
             }
         }
     }
@@ -260,6 +258,7 @@ impl Sourcing {
         };
         let wait = (MIN_RETRY_DELAY * (1 << feed.failures.min(8))).min(max_delay);
         feed.failures = feed.failures.saturating_add(1);
+
         // Add up to 25 % of jitter, so that the feeds of a hub do not all reconnect at once.
         let jitter = u32::try_from(stream.random.next_u64() % 64).unwrap_or(0);
         self.set_timer(id, stream.time.now.after(wait + wait / 256 * jitter));
@@ -290,26 +289,27 @@ impl Sourcing {
         self.had_consistent_reads = stream.has_consistent_reads;
         let is_wanted =
             stream.config.mirror_direct && !stream.has_consistent_reads && self.account.is_some();
-        let mirror = self
-            .feeds
-            .values()
-            .next()
-            .filter(|it| it.is_mirror && is_wanted && !it.has_consistent_origin);
-        let should_serve = |it: &&Feed| {
-            let is_remote = stream.revision > 0 || it.source.external.is_some();
-            it.has_caught_up && is_remote || it.is_origin_gone()
-        };
-        self.serve_gets_for(mirror.filter(should_serve).map(|it| it.source.name.clone()));
+
+        let mut origin = None;
+        if is_wanted
+            && let Some(feed) = self.feeds.values().next()
+            && feed.is_mirror
+            && !feed.has_consistent_origin
+        {
+            let is_remote = stream.revision > 0 || feed.source.external.is_some();
+            if feed.has_caught_up && is_remote || feed.is_origin_gone() {
+                origin = Some(feed.source.name.clone());
+            }
+        }
+        self.serve_gets_for(origin);
     }
 
     fn serve_gets_for(&mut self, origin: Option<String>) {
-        if std::mem::replace(&mut self.serves_origin_gets, origin.is_some()) != origin.is_some() {
-            let subject = origin
-                .as_deref()
-                .map(consistent_origin::announcement_subject);
-            let subscribe = StreamEffect::Subscribe(StreamSubscription::ConsistentOrigin, subject);
-            self.effects
-                .extend([subscribe, StreamEffect::ServeGetsFor(origin)]);
+        if self.serves_origin_gets != origin.is_some() {
+            self.serves_origin_gets = origin.is_some();
+            let subject = origin.as_deref().map(announcement_subject);
+            self.subscribe(StreamSubscription::ConsistentOrigin, subject);
+            self.effects.push_back(StreamEffect::ServeGetsFor(origin));
         }
     }
 
@@ -330,18 +330,35 @@ impl Sourcing {
             had_consistent_reads: _,
             header_buffer: _,
         } = self;
+
         assert!(by_key.values().all(|id| feeds.contains_key(id)));
-        assert!(
-            timers
-                .iter()
-                .all(|(at, id)| feeds.get(id).is_some_and(|feed| feed.wake_at == *at))
-        );
+        for (at, id) in timers {
+            assert_eq!(feeds.get(id).map(|feed| feed.wake_at), Some(*at));
+        }
         let readings = feeds.values().filter_map(|feed| feed.reading.as_deref());
-        assert_eq!(
-            readings.map(|it| it.queue.bytes()).sum::<usize>(),
-            *queued_bytes
-        );
+        let bytes: usize = readings.map(|reading| reading.queue.bytes()).sum();
+        assert_eq!(bytes, *queued_bytes);
     }
+}
+
+/// Creates a feed for each origin that the stream should copy, by key.
+fn desired_feeds(config: &StreamConfig) -> BTreeMap<String, Feed> {
+    if config.sealed || config.is_filling() {
+        return BTreeMap::new();
+    }
+
+    let mut name_counts = BTreeMap::<&str, usize>::new();
+    for origin in config.origins() {
+        *name_counts.entry(&origin.name).or_default() += 1;
+    }
+
+    let mut feeds = BTreeMap::new();
+    for origin in config.origins() {
+        let shares_name = name_counts[&*origin.name] > 1;
+        let feed = Feed::new(origin, config.mirror.is_some(), shares_name);
+        feeds.insert(origin.key(), feed);
+    }
+    feeds
 }
 
 /// Returns the info of the stream's mirror and sources, for responses.
@@ -352,18 +369,18 @@ pub(super) fn origins_info(
 ) -> (Option<Box<SourceInfo>>, Vec<SourceInfo>) {
     // Monitoring calls this while the stream is not running, so `stream.time` may be stale. Advance
     // it by the elapsed wall-clock time.
-    let now = stream
-        .time
-        .now
-        .after(Duration::from_nanos(wall.saturating_sub(stream.time.wall)));
-    let active = sourcing.filter(|_| stream.role == Role::Leading);
+    let elapsed = Duration::from_nanos(wall.saturating_sub(stream.time.wall));
+    let now = stream.time.now.after(elapsed);
+
     let info = |source: &StreamSource| {
-        let feed = active.and_then(|active| active.feeds.get(active.by_key.get(&source.key())?));
-        feed.map_or_else(|| SourceInfo::new(source), |it| it.info(now))
+        if stream.role == Role::Leading
+            && let Some(sourcing) = sourcing
+            && let Some(id) = sourcing.by_key.get(&source.key())
+        {
+            return sourcing.feeds[id].info(now);
+        }
+        SourceInfo::new(source)
     };
-    let sources = stream.config.sources.iter().map(info).collect();
-    (
-        stream.config.mirror.as_deref().map(info).map(Box::new),
-        sources,
-    )
+    let mirror = stream.config.mirror.as_deref().map(info).map(Box::new);
+    (mirror, stream.config.sources.iter().map(info).collect())
 }

@@ -24,7 +24,7 @@ use crate::stream::headers::{HeaderName, PublishHeaders};
 use crate::stream::saved::work;
 use crate::stream::scan::next_with_headers_from;
 use crate::stream::{Role, SliceStatus};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::time::Duration;
@@ -46,7 +46,33 @@ pub(super) struct Positions {
     unsaved_mirror_mark: Option<CopyMark>,
 }
 
-type PositionMap = BTreeMap<String, (Sequence, String, Option<CopyMark>)>;
+/// The positions of sources, by key.
+type PositionMap = BTreeMap<String, SourcePosition>;
+
+/// How far a source has copied. A snapshot has it as a JSON array of these fields in this order.
+#[derive(Debug, Deserialize)]
+struct SourcePosition {
+    sequence: Sequence,
+    /// The origin's identity, or empty if unknown.
+    identity: String,
+    mark: Option<CopyMark>,
+}
+
+impl SourcePosition {
+    fn without_mark(sequence: Sequence, identity: String) -> SourcePosition {
+        SourcePosition {
+            sequence,
+            identity,
+            mark: None,
+        }
+    }
+}
+
+impl Serialize for SourcePosition {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.sequence, &self.identity, self.mark).serialize(serializer)
+    }
+}
 
 /// The positions derived from the headers of copied messages.
 #[derive(Debug, Default)]
@@ -58,10 +84,11 @@ const LEARNED_MAX: usize = 1 << 14;
 impl LearnedPositions {
     /// Updates the positions from the headers of the next message.
     pub(in crate::stream) fn learn(&mut self, header_block: &[u8]) {
-        if let Some((key, sequence, identity)) = parse_source_header(header_block)
-            && (self.0.len() < LEARNED_MAX || self.0.contains_key(&key))
+        if let Some(source) = parse_source_header(header_block)
+            && (self.0.len() < LEARNED_MAX || self.0.contains_key(&source.key))
         {
-            self.0.insert(key, (sequence, identity.to_owned(), None));
+            let position = SourcePosition::without_mark(source.sequence, source.identity.into());
+            self.0.insert(source.key, position);
         }
     }
 }
@@ -99,8 +126,10 @@ impl SavedPositions {
     /// Drops what a stream with this configuration cannot use.
     pub(in crate::stream) fn retain_for(&mut self, config: &StreamConfig) {
         let keys: BTreeSet<String> = config.sources.iter().map(StreamSource::key).collect();
-        self.sources.retain(|key, (position, identity, _)| {
-            keys.contains(key) && *position < Sequence::MAX && identity.len() <= IDENTITY_BYTES_MAX
+        self.sources.retain(|key, position| {
+            keys.contains(key)
+                && position.sequence < Sequence::MAX
+                && position.identity.len() <= IDENTITY_BYTES_MAX
         });
         if config.mirror.is_none() {
             self.mirror = None;
@@ -116,19 +145,27 @@ impl SavedPositions {
     }
 }
 
-/// Parses a sourced message's headers into the source's key, the origin sequence and the origin's
-/// identity.
-fn parse_source_header(header_block: &[u8]) -> Option<(String, Sequence, &str)> {
-    let value =
-        std::str::from_utf8(PublishHeaders::parse(header_block).get(HeaderName::Source)?).ok()?;
+/// The `Nats-Stream-Source` header of a sourced message.
+struct SourceHeader<'a> {
+    key: String,
+    /// The message's sequence in the origin.
+    sequence: Sequence,
+    identity: &'a str,
+}
+
+fn parse_source_header(header_block: &[u8]) -> Option<SourceHeader<'_>> {
+    let value = PublishHeaders::parse(header_block).get(HeaderName::Source)?;
+
     // The fields are: label, sequence, filters, destinations, original subject, identity.
-    let words: Vec<&str> = value.splitn(7, ' ').collect();
+    let words: Vec<&str> = str::from_utf8(value).ok()?.splitn(7, ' ').collect();
     let [label, sequence, filters, destinations, rest @ ..] = &words[..] else {
         return None;
     };
-    let key = format!("{label} {filters} {destinations}");
-    let identity = rest.get(1).copied().unwrap_or_default();
-    Some((key, sequence.parse().ok()?, identity))
+    Some(SourceHeader {
+        key: format!("{label} {filters} {destinations}"),
+        sequence: sequence.parse().ok()?,
+        identity: rest.get(1).copied().unwrap_or_default(),
+    })
 }
 
 /// How often a search polls for the reads that it needs.
@@ -151,15 +188,18 @@ fn read_positions(saved: &SavedState, positions: &mut PositionMap) -> Option<()>
             let key = text(&mut rest)?;
             let number = rest.take_varint()?;
             let text_field = text(&mut rest)?;
+
             if key != MARK_KEY {
-                positions.insert(key.clone(), (number, text_field, None));
+                let position = SourcePosition::without_mark(number, text_field);
+                positions.insert(key.clone(), position);
                 previous_key = Some(key);
-            } else if let Some((_, _, mark)) =
-                previous_key.take().and_then(|key| positions.get_mut(&key))
+            } else if let Some(key) = previous_key.take()
+                && let Some(position) = positions.get_mut(&key)
             {
-                let sequence = text_field.parse().ok()?;
-                let time = number;
-                *mark = Some(CopyMark { sequence, time });
+                position.mark = Some(CopyMark {
+                    sequence: text_field.parse().ok()?,
+                    time: number,
+                });
             }
         }
     }
@@ -211,32 +251,48 @@ impl Positions {
         if feed.is_mirror {
             return;
         }
-        if let Some(saved_position) = self.retired.remove(&feed.key()) {
-            (feed.position, feed.identity, feed.last_copied) = saved_position;
+        if let Some(saved) = self.retired.remove(&feed.key()) {
+            feed.position = saved.sequence;
+            feed.identity = saved.identity;
+            feed.last_copied = saved.mark;
             feed.is_resumed = true;
             // The source contacted its origin before the origin had lost any message.
             feed.has_reached_end = feed.position == 0 && !feed.identity.is_empty();
             return;
         }
+
         // As in nats-server, assume that the stream may already have had this origin's older
         // messages.
-        let last = (state.last_time > 0).then(|| Time::since_epoch(state.last_time));
-        feed.start_time = match feed.source.opt_start_time {
-            _ if feed.source.opt_start_seq > 0 => None,
-            Some(start) => last.filter(|last| start.time < *last),
-            None => last.filter(|_| state.first > 1),
+        let last = Time::since_epoch(state.last_time);
+        let may_have_copied = match feed.source.opt_start_time {
+            Some(start) => start.time < last,
+            None => state.first > 1,
         };
+        if may_have_copied && state.last_time > 0 && feed.source.opt_start_seq == 0 {
+            feed.start_time = Some(last);
+        }
         self.mark_changed(id, feed);
     }
 
-    pub(super) fn retire(&mut self, feed: &Feed) {
-        // The feed's last change may not be saved yet, so force a write of the full value. Any id
-        // in `unsaved` triggers that write.
+    /// Makes the next save write the full value.
+    fn require_full_value(&mut self) {
         self.has_full_value = false;
-        self.unsaved.push(FeedId(0));
+        if self.unsaved.is_empty() {
+            // Any id will do: a non-empty `unsaved` triggers the write.
+            self.unsaved.push(FeedId(0));
+        }
+    }
+
+    pub(super) fn retire(&mut self, feed: &Feed) {
+        // The feed's last change may not be saved yet.
+        self.require_full_value();
         if feed.has_position() && self.retired.len() < RETIRED_MAX {
-            let saved_position = (feed.position, feed.identity.clone(), feed.last_copied);
-            self.retired.insert(feed.key(), saved_position);
+            let position = SourcePosition {
+                sequence: feed.position,
+                identity: feed.identity.clone(),
+                mark: feed.last_copied,
+            };
+            self.retired.insert(feed.key(), position);
         }
     }
 
@@ -245,7 +301,8 @@ impl Positions {
     pub(super) fn mark_changed(&mut self, id: FeedId, feed: &mut Feed) {
         if feed.is_mirror {
             self.unsaved_mirror_mark = feed.last_copied;
-        } else if !std::mem::replace(&mut feed.is_unsaved, true) {
+        } else if !feed.is_unsaved {
+            feed.is_unsaved = true;
             self.unsaved.push(id);
         }
     }
@@ -255,8 +312,8 @@ impl Sourcing {
     /// Serializes the full state.
     pub(in crate::stream) fn serialize(&self) -> Vec<u8> {
         let mut value = Vec::new();
-        for (key, (position, identity, mark)) in &self.positions.retired {
-            write(key, *position, identity, *mark, &mut value);
+        for (key, saved) in &self.positions.retired {
+            write(key, saved.sequence, &saved.identity, saved.mark, &mut value);
         }
         self.feeds.values().for_each(|feed| feed.write(&mut value));
         value
@@ -264,24 +321,17 @@ impl Sourcing {
 
     /// Sets a source's position from the headers of a migrated message.
     pub(in crate::stream) fn learn_position(&mut self, header_block: &[u8]) {
-        if let Some((key, sequence, _)) = parse_source_header(header_block) {
-            self.set_position(key, sequence);
+        if let Some(source) = parse_source_header(header_block) {
+            self.set_position(source.key, source.sequence);
         }
     }
 
     /// Sets where a source starts when its stream opens.
-    pub(in crate::stream) fn set_position(&mut self, key: String, position: Sequence) {
-        let positions = &mut self.positions;
-        if positions.retired.len() < LEARNED_MAX || positions.retired.contains_key(&key) {
-            positions
-                .retired
-                .insert(key, (position, String::new(), None));
-            if std::mem::replace(&mut positions.has_full_value, false)
-                || positions.unsaved.is_empty()
-            {
-                // Any id will do: a non-empty `unsaved` triggers the write of the full value.
-                positions.unsaved.push(FeedId(0));
-            }
+    pub(in crate::stream) fn set_position(&mut self, key: String, sequence: Sequence) {
+        let retired = &mut self.positions.retired;
+        if retired.len() < LEARNED_MAX || retired.contains_key(&key) {
+            retired.insert(key, SourcePosition::without_mark(sequence, String::new()));
+            self.positions.require_full_value();
         }
     }
 
@@ -296,18 +346,20 @@ impl Sourcing {
         let key = feed.key();
         let slice_end = stream.log.slice_end();
         let mut wake_at = stream.time.now;
+
         feed.search_from = loop {
             if stream.log.meter.has_reached(slice_end) {
                 break Some(from);
             }
             match next_with_headers_from(&mut stream.log, &mut from) {
-                Ok(Some(message))
-                    if parse_source_header(&message.headers).is_some_and(|it| it.0 == key) =>
-                {
-                    break None;
+                Ok(Some(message)) => {
+                    let source = parse_source_header(&message.headers);
+                    if source.is_some_and(|source| source.key == key) {
+                        break None;
+                    }
                 }
-                Ok(Some(_)) => {}
                 Ok(None) => {
+                    // The stream has none of the source's messages, so the source starts over.
                     feed.position = 0;
                     feed.identity = String::new();
                     feed.last_copied = None;
@@ -383,7 +435,9 @@ impl Sourcing {
                 feed.write(&mut change);
             }
         }
-        if !std::mem::replace(&mut self.positions.has_full_value, true) {
+
+        if !self.positions.has_full_value {
+            self.positions.has_full_value = true;
             stream.put_state(POSITIONS, &self.serialize());
         } else if !change.is_empty() {
             stream.log.change_state(POSITIONS, &change);

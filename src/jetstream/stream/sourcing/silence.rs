@@ -22,11 +22,10 @@
 //! The timeout is 5 to 40 s for an ephemeral consumer, and 10 to 640 s for a durable one.
 
 use super::Sourcing;
-use super::consumer_request::{is_token, random_token};
+use super::consumer_request::{is_token, new_inbox};
 use super::feed::{Feed, FeedPhase};
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
-use crate::stream::{OutboundMessage, StreamEffect, StreamSubscription};
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 
@@ -71,6 +70,7 @@ impl Sourcing {
         let probe_timeout =
             (feed.silence_timeout() * PROBE_TIMEOUT_FACTOR).min(MAX_DURABLE_TIMEOUT);
         let reading = feed.reading();
+
         if !reading.queue.is_empty() {
             let stuck_deadline = reading.stuck_since.after(STUCK_TIMEOUT);
             return if stuck_deadline <= now {
@@ -79,9 +79,11 @@ impl Sourcing {
                 self.set_timer(id, stuck_deadline.min(now.after(STORE_RETRY_INTERVAL)))
             };
         }
+
         if silence_deadline > now {
             return self.set_timer(id, silence_deadline);
         }
+
         let probed_for = now.since(silence_deadline);
         if reading.is_durable && probed_for < probe_timeout && is_token(&reading.consumer) {
             if probed_for >= PROBE_ERROR_DELAY {
@@ -96,19 +98,12 @@ impl Sourcing {
     fn probe(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         let consumer = feed.reading().consumer.clone();
-        let request = format!("CONSUMER.INFO.{}.{consumer}", feed.source.name);
-        let new_inbox = || format!("$JSC.R.{}", random_token(&mut stream.random));
-        let reply = feed.reading().probe.get_or_insert_with(new_inbox).clone();
-        let outbound = OutboundMessage {
-            to: feed.source.api_subject(&request).into_bytes(),
-            reply: reply.clone(),
-            is_for_origin: true,
-            ..OutboundMessage::default()
-        };
-        self.effects.extend([
-            StreamEffect::Subscribe(StreamSubscription::FeedResponses(id), Some(reply)),
-            StreamEffect::Send(outbound),
-        ]);
+        let path = format!("CONSUMER.INFO.{}.{consumer}", feed.source.name);
+        let inbox = &mut feed.reading().probe;
+        let reply = inbox.get_or_insert_with(|| new_inbox(stream)).clone();
+
+        let request = feed.api_request(&path, reply);
+        self.send_request(id, request);
         self.set_timer(id, stream.time.now.after(PROBE_INTERVAL));
     }
 
@@ -117,19 +112,20 @@ impl Sourcing {
     pub(super) fn handle_probe_response(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         let now = stream.time.now;
-        let has_probed = feed.reading.as_ref().is_some_and(|it| it.probe.is_some());
-        if has_probed && feed.silence_deadline(now) <= now {
+        if let Some(reading) = &feed.reading
+            && reading.probe.is_some()
+            && feed.silence_deadline(now) <= now
+        {
             self.replace_consumer(stream, id);
         }
     }
 
     fn replace_consumer(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
-        let reading = feed.reading();
-        let is_durable = reading.is_durable;
-        let made_no_progress = !reading.has_progressed;
-        feed.silence_count = feed.silence_count.saturating_add(made_no_progress.into());
-        if is_durable {
+        if !feed.reading().has_progressed {
+            feed.silence_count = feed.silence_count.saturating_add(1);
+        }
+        if feed.reading().is_durable {
             self.retry(stream, id)
         } else {
             self.request_consumer(stream, id, None)
@@ -141,8 +137,8 @@ impl Sourcing {
     pub(super) fn keep_reading(&mut self, stream: &Core, id: FeedId) {
         self.end_request(id);
         let feed = self.feed(id);
-        (feed.phase, feed.silence_count) =
-            (FeedPhase::Reading, feed.silence_count.saturating_add(1));
+        feed.phase = FeedPhase::Reading;
+        feed.silence_count = feed.silence_count.saturating_add(1);
         self.set_timer(id, stream.time.now);
     }
 }
