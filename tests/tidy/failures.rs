@@ -17,6 +17,7 @@ const SILENT_ENDS: &[(&str, &[&str])] = &[
             "dropped_no_interest +=",
         ],
     ),
+    ("src/shards/shard/storage/", &["dropped_no_interest +="]),
     (
         "src/mqtt/",
         &["return Reason::QUOTA_EXCEEDED", "return Reason::INVALID_"],

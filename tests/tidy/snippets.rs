@@ -251,7 +251,10 @@ fn unneeded_exceptions_are_found() {
 fn a_room_that_is_gone_is_found() {
     let mut faults = idle_rooms(&[source("src/shards/session/mod.rs", "")]);
     faults.retain(|fault| fault.contains("`shards`"));
-    assert_found(&faults, &["`grants`", "`account_loader`", "`shard`"]);
+    assert_found(
+        &faults,
+        &["`grants`", "`message`", "`account_loader`", "`shard`"],
+    );
 }
 
 #[test]

@@ -179,6 +179,20 @@ impl Lanes {
         self.shard
     }
 
+    /// Number of shards, including this one.
+    pub fn shard_count(&self) -> usize {
+        self.peers.shard_count()
+    }
+
+    /// All shards, including this one.
+    pub fn all_shards(&self) -> ShardSet {
+        let mut shards = ShardSet::single(self.shard);
+        for peer in self.peers() {
+            shards.insert(peer);
+        }
+        shards
+    }
+
     /// The other shards.
     pub fn peers(&self) -> impl Iterator<Item = ShardId> + use<> {
         let local_shard = self.shard;

@@ -4,7 +4,7 @@
 use super::failures;
 use super::role::Context;
 use std::fmt::Write as _;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::budget::cost;
@@ -52,6 +52,13 @@ impl Endpoint {
             round_trip: Duration::ZERO,
             identity: None,
         }
+    }
+
+    /// The endpoint of a session whose peer is the server itself. No external connection has its
+    /// number.
+    pub(super) fn internal(id: ConnectionId, started_at: MonoTime) -> Endpoint {
+        let address = PeerAddress::Network(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
+        Endpoint::new(id, ClientNumber(0), address, started_at)
     }
 
     /// nats-server's name for the connection's protocol.

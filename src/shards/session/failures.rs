@@ -30,7 +30,7 @@ pub(super) fn filtered_by_link(outcome: Outcome, subject: &[u8]) -> Failure {
 }
 
 /// The failure for a message whose subject is invalid, or reserved for another sender.
-pub(super) fn misaddressed(subject: &[u8]) -> Failure {
+pub(crate) fn misaddressed(subject: &[u8]) -> Failure {
     dropped(
         "invalid_subject",
         "their subjects are reserved, or not valid",

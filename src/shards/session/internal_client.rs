@@ -13,12 +13,10 @@ use super::role::{CloseInfo, Context, Handled, Role};
 use super::settings::Settings;
 use super::subscriptions::Subscribe;
 use bytes::Bytes;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use trunkline_base::budget::cost;
-use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::log::Level;
-use trunkline_base::peer_address::PeerAddress;
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::message::Message;
@@ -28,9 +26,6 @@ use trunkline_protocols::protocol::reply;
 use trunkline_routing::interest::{CacheHint, SubscriptionId};
 use trunkline_routing::services;
 
-/// No external connection has this number.
-const INTERNAL_CLIENT_NUMBER: ClientNumber = ClientNumber(0);
-const UNSPECIFIED_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 /// A response may be larger than any client's message, since it may list all clients.
 const LIMITS: Limits = Limits {
     control_line: 1 << 20,
@@ -56,9 +51,8 @@ impl InternalClient {
             .router
             .outboxes
             .set_dialect(id.slot, Dialect::Internal);
-        let address = PeerAddress::Network(UNSPECIFIED_ADDRESS);
         InternalClient {
-            endpoint: Endpoint::new(id, INTERNAL_CLIENT_NUMBER, address, context.now),
+            endpoint: Endpoint::internal(id, context.now),
             member: Member::new(SessionLimits::new(account, context.settings)),
             carry: Carry::default(),
         }

@@ -9,8 +9,6 @@
 //! | `client` | a NATS or MQTT client, and in `mqtt` the agent of MQTT clients |
 //! | `client::leaf` | the login of an inbound leaf node, until it becomes a link |
 //! | `internal_client` | the server as a client of its own system account |
-//! | `jetstream` | the streams of an account |
-//! | `coordinator` | the server as a member of a JetStream cluster |
 //! | `route` | a link to another server: a route, a leaf node or a gateway |
 //! | `replica_link` | a link to a shard of another server, for the Raft frames of streams |
 //!
@@ -22,7 +20,7 @@
 //! | `endpoint` | the peer's address, its name in the log, and short responses to it |
 //! | `member` | the account that a session acts in, with its limits |
 //! | `subscriptions` | subscriptions, by the peer's identifiers |
-//! | `port` | the streams' replacement for a socket |
+//! | `reserved_subjects` | the subjects that not every publisher may reach |
 //! | `carry` | input that cannot be handled yet |
 //! | `intake` | whether input is handled or buffered |
 //! | `liveness` | pings |
@@ -35,7 +33,6 @@
 //! | `role` | the calls that a shard makes to a session of any role |
 //! | `settings` | the options, and everything compiled from them |
 //! | `status` | server state that is not configuration, such as lame duck mode |
-//! | `placement` | the shards of the coordinator and of each account's frontend |
 //! | `close` | why a connection is closed |
 //!
 //! | for monitoring, the log and events | |
@@ -53,21 +50,18 @@ pub(crate) mod client;
 mod client_event;
 pub mod close;
 mod connected_user;
-mod coordinator;
 pub mod description;
 pub mod endpoint;
-mod failures;
+pub(crate) mod failures;
 pub mod intake;
 mod internal_client;
-pub(crate) mod jetstream;
 mod liveness;
 mod member;
 mod permissions;
-pub(crate) mod placement;
-mod port;
 mod profile;
 pub mod record;
 pub mod replica_link;
+pub(crate) mod reserved_subjects;
 mod revocation;
 pub mod role;
 pub mod route;
@@ -75,15 +69,13 @@ pub mod session_move;
 pub mod settings;
 pub mod slow_consumer;
 pub mod status;
-mod subscriptions;
+pub(crate) mod subscriptions;
 pub mod throttle;
 
 use client::Client;
 use client::mqtt::agent::Agent;
 use close::CloseReason;
-use coordinator::ClusterCoordinator;
 use internal_client::InternalClient;
-use jetstream::JetStreamSession;
 use replica_link::ReplicaLink;
 use role::{Context, Role};
 use route::Route;
@@ -91,8 +83,6 @@ use std::ops::{Deref, DerefMut};
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
-use trunkline_coordinator::Coordinator;
-use trunkline_jetstream::host::JetStreamAccount;
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::links::{LinkInfo, ReplicaLinkInfo};
 
@@ -101,15 +91,12 @@ use trunkline_routing::links::{LinkInfo, ReplicaLinkInfo};
 pub enum Session {
     Client(Box<Client>),
     Internal(Box<InternalClient>),
-    JetStream(Box<JetStreamSession>),
-    Coordinator(Box<ClusterCoordinator>),
     Route(Box<Route>),
     Agent(Box<Agent>),
     ReplicaLink(Box<ReplicaLink>),
 }
 
-/// A session that can migrate to another shard. JetStream sessions cannot, because their streams
-/// use non-atomic reference counts.
+/// A session that can migrate to another shard.
 #[derive(Debug)]
 pub enum MovableSession {
     Client(Box<Client>),
@@ -147,33 +134,6 @@ impl Session {
         Session::Internal(Box::new(InternalClient::new(id, account, context)))
     }
 
-    /// The streams of `account`.
-    pub fn jetstream(
-        id: ConnectionId,
-        account: AccountId,
-        jetstream: JetStreamAccount,
-        context: &mut Context<'_>,
-    ) -> Session {
-        Session::JetStream(Box::new(JetStreamSession::new(
-            id, account, jetstream, context,
-        )))
-    }
-
-    /// The coordinator of a server in a JetStream cluster, in the system account.
-    pub fn coordinator(
-        id: ConnectionId,
-        system: AccountId,
-        coordinator: Coordinator,
-        context: &mut Context<'_>,
-    ) -> Session {
-        Session::Coordinator(Box::new(ClusterCoordinator::new(
-            id,
-            system,
-            coordinator,
-            context,
-        )))
-    }
-
     /// The agent of the MQTT clients of `account`.
     pub fn agent(id: ConnectionId, account: AccountId, context: &mut Context<'_>) -> Session {
         Session::Agent(Box::new(Agent::new(id, account, context)))
@@ -209,37 +169,14 @@ impl Session {
     pub fn as_route(&self) -> Option<&Route> {
         match self {
             Session::Route(route) => Some(route),
-            Session::Client(_)
-            | Session::Internal(_)
-            | Session::Coordinator(_)
-            | Session::Agent(_)
-            | Session::ReplicaLink(_)
-            | Session::JetStream(_) => None,
+            _ => None,
         }
     }
 
     pub fn as_route_mut(&mut self) -> Option<&mut Route> {
         match self {
             Session::Route(route) => Some(route),
-            Session::Client(_)
-            | Session::Internal(_)
-            | Session::Coordinator(_)
-            | Session::Agent(_)
-            | Session::ReplicaLink(_)
-            | Session::JetStream(_) => None,
-        }
-    }
-
-    /// The streams of the account, if this is a JetStream session.
-    pub fn streams(&self) -> Option<&JetStreamAccount> {
-        match self {
-            Session::JetStream(jetstream) => Some(jetstream.streams()),
-            Session::Client(_)
-            | Session::Internal(_)
-            | Session::Coordinator(_)
-            | Session::Agent(_)
-            | Session::ReplicaLink(_)
-            | Session::Route(_) => None,
+            _ => None,
         }
     }
 
@@ -248,11 +185,7 @@ impl Session {
         match self {
             Session::Client(client) => Some(MovableSession::Client(client)),
             Session::Route(route) => Some(MovableSession::Route(route)),
-            Session::Internal(_)
-            | Session::Coordinator(_)
-            | Session::Agent(_)
-            | Session::ReplicaLink(_)
-            | Session::JetStream(_) => None,
+            Session::Internal(_) | Session::Agent(_) | Session::ReplicaLink(_) => None,
         }
     }
 
@@ -270,8 +203,6 @@ impl Session {
         match self {
             Session::Client(client) => client.receive(bytes, context),
             Session::Internal(client) => client.receive(bytes, context),
-            Session::JetStream(jetstream) => jetstream.receive(bytes, context),
-            Session::Coordinator(session) => session.receive(bytes, context),
             Session::Route(route) => route.receive(bytes, context),
             Session::Agent(agent) => agent.receive(bytes, context),
             Session::ReplicaLink(link) => link.receive(bytes, context),
@@ -286,8 +217,6 @@ impl Deref for Session {
         match self {
             Session::Client(client) => &**client,
             Session::Internal(client) => &**client,
-            Session::JetStream(jetstream) => &**jetstream,
-            Session::Coordinator(session) => &**session,
             Session::Route(route) => &**route,
             Session::Agent(agent) => &**agent,
             Session::ReplicaLink(link) => &**link,
@@ -300,8 +229,6 @@ impl DerefMut for Session {
         match self {
             Session::Client(client) => &mut **client,
             Session::Internal(client) => &mut **client,
-            Session::JetStream(jetstream) => &mut **jetstream,
-            Session::Coordinator(session) => &mut **session,
             Session::Route(route) => &mut **route,
             Session::Agent(agent) => &mut **agent,
             Session::ReplicaLink(link) => &mut **link,

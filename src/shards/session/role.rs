@@ -1,7 +1,7 @@
 //! The interface between a shard and a session of any role.
 //!
 //! Each role has its own file or folder in `session`, where it implements [`Role`]. Most methods do
-//! nothing by default. A *host* is a session that runs an account's streams.
+//! nothing by default.
 
 use super::client::mqtt::uplink::Uplinks;
 use super::close::CloseReason;
@@ -16,17 +16,12 @@ use super::status::ServerStatus;
 use crate::grants::AssetInfoCache;
 use crate::message::ShardMessage;
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::failures::FailureTable;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_base::log::Log;
-use trunkline_configuration::model::JetstreamLimits;
-use trunkline_jetstream::api::Server;
-use trunkline_jetstream::file_work::WalEvent;
-pub use trunkline_jetstream::file_work::{FileCompletion, FileRequest, WalRequest};
-use trunkline_jetstream::ids::StreamId;
+use trunkline_jetstream::file_work::WalRequest;
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::handshake::{Greeting, HandshakeInfo};
 use trunkline_routing::account::ConnectionChange;
@@ -76,40 +71,15 @@ pub trait Role {
     /// input.
     fn receive(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<usize, CloseReason>;
 
-    /// Called when messages have arrived in the session's sink (its in-memory input queue). Only
-    /// socketless sessions have one.
+    /// Called when messages have arrived in the session's sink (its in-memory input queue). Only an
+    /// MQTT agent has one.
     fn handle_sink_ready(&mut self, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
-    /// Sets the JetStream limits and server settings for the session's account, or disables
-    /// JetStream with `None`. Only called for hosts.
-    fn configure_jetstream(
-        &mut self,
-        _config: Option<(JetstreamLimits, Arc<Server>)>,
-        _context: &mut Context<'_>,
-    ) {
-    }
-
-    /// Called when clients of the session's account, on any shard, have subscribed to or
-    /// unsubscribed from the patterns with these hashes. Only called for hosts.
-    fn handle_interest_change(&mut self, _patterns: &[u64]) {}
-
     /// Called when the system clock has stepped, so that wall-clock deadlines map to a different
     /// [`MonoTime`].
     fn handle_clock_step(&mut self, _context: &Context<'_>) {}
-
-    /// Called when the server stops. Only called for hosts, which must write out what clients have
-    /// sent.
-    fn stop(&mut self, _context: &mut Context<'_>) {}
-
-    /// Called when a file operation that the session submitted to [`Requests::wal`] has completed.
-    fn handle_file_done(&mut self, _done: FileCompletion, _context: &mut Context<'_>) -> Handled {
-        Ok(())
-    }
-
-    /// Handles an event from the shard's write-ahead log about one of the session's streams.
-    fn handle_wal_event(&mut self, _stream: StreamId, _event: WalEvent) {}
 
     /// When [`Role::tick`] must next be called.
     fn deadline(&self) -> MonoTime {
@@ -207,7 +177,7 @@ pub trait Role {
     }
 }
 
-/// The shard's resources that a session may use while it runs.
+/// The shard's resources that a session, a host or the coordinator may use while it runs.
 #[derive(Debug)]
 pub struct Context<'a> {
     pub router: &'a mut Router,
@@ -232,7 +202,7 @@ impl Context<'_> {
     }
 }
 
-/// Requests from sessions to their shard, which processes them after the session returns.
+/// Requests to the shard, which processes them after the requester has returned.
 #[derive(Debug, Default)]
 pub struct Requests {
     /// Checks for logins and grants, which other threads must perform.
@@ -269,7 +239,8 @@ pub struct Requests {
     pub uplinks: Uplinks,
     /// Other sessions to close.
     pub to_close: Vec<(ConnectionId, CloseReason)>,
-    /// Sessions that have a new deadline, a new account, or more work than the work budget allowed.
+    /// The slots whose owners have a new deadline, a new account, or more work than the budget
+    /// allowed.
     pub changed: Vec<ConnectionId>,
 }
 

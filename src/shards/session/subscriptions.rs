@@ -20,7 +20,7 @@ use trunkline_routing::router::Router;
 const FEW_SUBSCRIPTIONS: usize = 100;
 
 #[derive(Debug)]
-pub(super) struct Subscriptions {
+pub(crate) struct Subscriptions {
     by_sid: KeyTable,
     /// The number of tokens beyond `SHALLOW_TOKENS`, summed over all wildcard subscriptions.
     deep_tokens: usize,
@@ -28,15 +28,15 @@ pub(super) struct Subscriptions {
 
 /// The arguments of a `SUB`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Subscribe<'a> {
-    pub(super) subject: &'a [u8],
+pub(crate) struct Subscribe<'a> {
+    pub(crate) subject: &'a [u8],
     /// Empty for a plain subscription.
-    pub(super) queue: &'a [u8],
-    pub(super) sid: &'a [u8],
+    pub(crate) queue: &'a [u8],
+    pub(crate) sid: &'a [u8],
 }
 
 impl Subscriptions {
-    pub(super) fn new() -> Subscriptions {
+    pub(crate) fn new() -> Subscriptions {
         Subscriptions {
             by_sid: KeyTable::new(),
             deep_tokens: 0,
@@ -52,11 +52,11 @@ impl Subscriptions {
     }
 
     /// The subscription IDs, in arbitrary order.
-    pub(super) fn ids(&self) -> impl Iterator<Item = SubscriptionId> {
+    pub(crate) fn ids(&self) -> impl Iterator<Item = SubscriptionId> {
         self.by_sid.keys()
     }
 
-    pub(super) fn find(&self, sid: &[u8], router: &Router) -> Option<SubscriptionId> {
+    pub(crate) fn find(&self, sid: &[u8], router: &Router) -> Option<SubscriptionId> {
         let interest = &router.interest;
         let has_sid = |id: u32| interest.subscription(id).sid.as_slice() == sid;
         self.by_sid.find(interest.hash(sid), has_sid)
@@ -87,7 +87,7 @@ impl Subscriptions {
     }
 
     /// Adds a subscription, unless its sid is in use.
-    pub(super) fn add(
+    pub(crate) fn add(
         &mut self,
         account: AccountId,
         slot: Slot,
@@ -123,7 +123,7 @@ impl Subscriptions {
     /// Ends a subscription after `max` deliveries in total, or immediately if `max` is `None` or
     /// already reached. If `trace_peer` is given, an immediate end is logged as a trace line of
     /// that connection.
-    pub(super) fn end_after(
+    pub(crate) fn end_after(
         &mut self,
         sid: &[u8],
         max: Option<u64>,
@@ -200,7 +200,7 @@ impl Subscriptions {
     }
 
     /// Ends as many subscriptions as the turn's work budget allows. Returns whether all have ended.
-    pub(super) fn end_some(
+    pub(crate) fn end_some(
         &mut self,
         trace_peer: Option<&Endpoint>,
         context: &mut Context<'_>,

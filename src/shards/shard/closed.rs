@@ -6,7 +6,9 @@
 //! - Their subscriptions take at most [`CLOSED_SUBSCRIPTIONS_TOTAL_BYTES_MAX`] in total. The
 //!   oldest connections lose theirs first.
 
-use super::sessions::Sessions;
+use super::common::Common;
+use super::history::History;
+use super::session_table::SessionTable;
 use crate::session::close::CloseReason;
 use crate::session::description::ClientView;
 use crate::session::record::{ClosedConnection, SubscriptionRecord};
@@ -18,7 +20,7 @@ use trunkline_base::limits::{
     CLOSED_CONNECTION_BYTES, CLOSED_SUBSCRIPTIONS_BYTES_MAX, CLOSED_SUBSCRIPTIONS_MAX,
     CLOSED_SUBSCRIPTIONS_TOTAL_BYTES_MAX,
 };
-use trunkline_routing::interest::SubscriptionId;
+use trunkline_routing::interest::{Interest, SubscriptionId};
 use trunkline_routing::router::Traffic;
 
 /// Closed connections of one shard, oldest first.
@@ -61,6 +63,7 @@ impl ClosedConnections {
         self.bytes += connection.record.memory_bytes();
         self.subscription_bytes += total_bytes(&connection.subscriptions);
         self.connections.push_back(Arc::new(connection));
+
         // Always keep the latest entry, however large it is.
         while self.connections.len() > 1 && self.is_over_limit() {
             self.evict_oldest();
@@ -106,6 +109,7 @@ impl ClosedConnections {
             .take(count)
             .cloned()
             .collect();
+
         let end = skipped.saturating_add(entries.len());
         let next = (end < self.connections.len()).then_some(self.first_seq + end as u64);
         (entries, next)
@@ -119,6 +123,7 @@ impl ClosedConnections {
             let Some(connection) = self.connections.get_mut(index) else {
                 break;
             };
+
             self.stripped_until += 1;
             self.subscription_bytes -= total_bytes(&connection.subscriptions);
             if !connection.subscriptions.is_empty() {
@@ -132,80 +137,91 @@ impl ClosedConnections {
     }
 }
 
-impl Sessions {
+impl History {
     /// Records a connection that is about to end.
-    pub(super) fn record_closed(&mut self, id: ConnectionId, reason: CloseReason) {
-        let sent = self.router.outboxes.traffic(id.slot);
-        let history = &mut self.history;
-        let Some(client) = self.slots.client(id) else {
-            // Messages for links do not count as deliveries.
-            if self.router.links.get(id.slot).is_none() {
-                history.delivered_to_others.add(sent);
-            }
-            return self.record_closed_link(id, reason);
-        };
-        history.counters.ended += 1;
-        history.counters.stale += u64::from(reason == CloseReason::StaleConnection);
+    pub(super) fn record_closed(
+        &mut self,
+        common: &mut Common,
+        sessions: &SessionTable,
+        id: ConnectionId,
+        reason: CloseReason,
+    ) {
+        let router = &common.router;
+        let sent = router.outboxes.traffic(id.slot);
         let is_slow = reason.is_slow_consumer();
-        history
-            .closed_traffic
-            .add(client.account(), client.received(), sent, is_slow);
-        if !history.closed.is_enabled() {
-            return;
+        let is_stale = reason == CloseReason::StaleConnection;
+
+        if let Some(client) = sessions.client(id) {
+            self.counters.ended += 1;
+            self.counters.stale += u64::from(is_stale);
+            self.closed_traffic
+                .add(client.account(), client.received(), sent, is_slow);
+            self.remember(common, sessions, client, reason);
+        } else if let Some(link) = router.links.get(id.slot) {
+            let family = link.kind.family() as usize;
+            self.counters.slow_links[family] += u64::from(is_slow);
+            self.counters.stale_links[family] += u64::from(is_stale);
+            if let Some(leaf) = sessions.client_or_leaf_in(id.slot) {
+                self.record_closed_leaf(common, leaf, reason);
+            }
+        } else {
+            self.delivered_to_others.add(sent);
         }
-        let subscriptions = self.subscriptions_to_record(client);
-        let steps = subscriptions.len() * cost::OPERATION;
-        let connection = ClosedConnection {
-            record: client.snapshot(&self.router.outboxes),
-            stopped_at: self.now,
-            reason,
-            subscriptions: self.subscription_records(subscriptions),
-        };
-        self.history.closed.add(connection);
-        self.router.charge(steps);
     }
 
-    /// Records a closed link. Its messages were counted per account as they passed, so none are
-    /// added here.
-    fn record_closed_link(&mut self, id: ConnectionId, reason: CloseReason) {
-        let Some(link) = self.router.links.get(id.slot) else {
+    /// Adds a client to the closed connections, with some of its subscriptions.
+    fn remember(
+        &mut self,
+        common: &mut Common,
+        sessions: &SessionTable,
+        client: ClientView<'_>,
+        reason: CloseReason,
+    ) {
+        if !self.closed.is_enabled() {
             return;
-        };
-        let history = &mut self.history;
-        let family = link.kind.family() as usize;
-        let is_slow = reason.is_slow_consumer();
-        history.counters.slow_links[family] += u64::from(is_slow);
-        history.counters.stale_links[family] += u64::from(reason == CloseReason::StaleConnection);
-        let Some(leaf) = self.slots.client_or_leaf_in(id.slot) else {
-            return;
-        };
+        }
+
+        let router = &mut common.router;
+        let subscriptions = subscriptions_to_record(client, &router.interest);
+        router.charge(subscriptions.len() * cost::OPERATION);
+        self.closed.add(ClosedConnection {
+            record: client.snapshot(&router.outboxes),
+            stopped_at: common.now,
+            reason,
+            subscriptions: sessions.subscription_records(router, subscriptions),
+        });
+    }
+
+    /// Records a leaf node. Its messages were counted per account as they passed, so none are added
+    /// here.
+    fn record_closed_leaf(&mut self, common: &Common, leaf: ClientView<'_>, reason: CloseReason) {
         let zero = Traffic::default();
-        history
-            .closed_traffic
-            .add(leaf.account(), zero, zero, is_slow);
-        if history.closed.is_enabled() {
-            history.closed.add(ClosedConnection {
-                record: leaf.snapshot(&self.router.outboxes),
-                stopped_at: self.now,
+        self.closed_traffic
+            .add(leaf.account(), zero, zero, reason.is_slow_consumer());
+
+        if self.closed.is_enabled() {
+            self.closed.add(ClosedConnection {
+                record: leaf.snapshot(&common.router.outboxes),
+                stopped_at: common.now,
                 reason,
                 subscriptions: Vec::new(),
             });
         }
     }
+}
 
-    /// The subscriptions to remember with a closed client: as many as fit in the limits.
-    fn subscriptions_to_record(&self, client: ClientView<'_>) -> Vec<SubscriptionId> {
-        let interest = &self.router.interest;
-        let mut free_bytes = CLOSED_SUBSCRIPTIONS_BYTES_MAX;
-        let fits = |id: &SubscriptionId| {
-            let remaining = free_bytes
-                .checked_sub(SubscriptionRecord::size_with_text(interest.text_bytes(*id)));
-            free_bytes = remaining.unwrap_or(free_bytes);
-            remaining.is_some()
-        };
-        let candidates = client.subscriptions().take(CLOSED_SUBSCRIPTIONS_MAX);
-        candidates.filter(fits).collect()
+/// The subscriptions to remember with a closed client: as many as fit in the limits.
+fn subscriptions_to_record(client: ClientView<'_>, interest: &Interest) -> Vec<SubscriptionId> {
+    let mut free_bytes = CLOSED_SUBSCRIPTIONS_BYTES_MAX;
+    let mut recorded = Vec::new();
+    for id in client.subscriptions().take(CLOSED_SUBSCRIPTIONS_MAX) {
+        let bytes = SubscriptionRecord::size_with_text(interest.text_bytes(id));
+        if bytes <= free_bytes {
+            free_bytes -= bytes;
+            recorded.push(id);
+        }
     }
+    recorded
 }
 
 fn total_bytes(subscriptions: &[SubscriptionRecord]) -> usize {

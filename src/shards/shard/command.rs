@@ -1,8 +1,7 @@
 //! Commands and queries from the system services to a shard, excluding monitoring queries. *Control
 //! path, between the steps of a turn.*
 
-use super::sessions::Sessions;
-use super::slots::Slots;
+use super::Shard;
 use crate::session::close::CloseReason;
 use crate::session::description::ClientView;
 use crate::session::route::RemoteSubscription;
@@ -66,48 +65,54 @@ pub enum CommandResponse {
     RouteSubscriptions(Vec<RemoteSubscription>, Option<u32>),
 }
 
-impl Sessions {
-    pub(super) fn run_command(&mut self, command: &Command) -> CommandResponse {
+impl Shard {
+    /// Executes a command or query from the system services.
+    pub fn run_command(&mut self, command: &Command) -> CommandResponse {
+        let response = self.execute(command);
+        self.settle();
+        response.unwrap_or(CommandResponse::NoSuchClient)
+    }
+
+    /// Returns `None` if the command's client is not on this shard.
+    fn execute(&mut self, command: &Command) -> Option<CommandResponse> {
         let response = match command {
             Command::Kick(number) => {
-                match self.find_client_or_leaf(*number).map(|client| client.id()) {
-                    Some(id) => {
-                        self.close(id, CloseReason::Kicked);
-                        CommandResponse::Done
-                    }
-                    None => CommandResponse::NoSuchClient,
-                }
+                let id = self.find_client_or_leaf(*number)?.id();
+                self.connections
+                    .close(&mut self.common, id, CloseReason::Kicked);
+                CommandResponse::Done
             }
             Command::LameDuck(number) => {
-                match self.find_client(*number).map(|client| client.id()) {
-                    Some(id) => self.send_lame_duck_info(id),
-                    None => CommandResponse::NoSuchClient,
-                }
+                let id = self.connections.sessions.find_client(*number)?.id();
+                self.send_lame_duck_info(id)
             }
-            Command::Permissions(number) => match self.find_client_or_leaf(*number) {
-                Some(client) => CommandResponse::Permissions {
+            Command::Permissions(number) => {
+                let client = self.find_client_or_leaf(*number)?;
+                CommandResponse::Permissions {
                     allowed: client.permissions().cloned(),
                     expires_at: client.identity().expires_at(),
-                },
-                None => CommandResponse::NoSuchClient,
-            },
-            Command::Explain(number, operation) => self
-                .find_client(*number)
-                .and_then(|client| explain_operation(client, &self.settings, operation))
-                .unwrap_or(CommandResponse::NoSuchClient),
+                }
+            }
+            Command::Explain(number, operation) => {
+                let client = self.connections.sessions.find_client(*number)?;
+                let explanation = explain(client, &self.common.settings, operation)?;
+                CommandResponse::Explained(Box::new(explanation))
+            }
             Command::Newest(account, count) => {
-                CommandResponse::Clients(newest_clients(&self.slots, *account, *count))
+                let clients = (self.connections.sessions.clients())
+                    .filter(|client| client.account() == *account)
+                    .map(|client| (client.number(), client.id()));
+                newest(clients.collect(), *count)
             }
             Command::EnforceLimits(id) => {
                 self.close_if_surplus(*id);
                 CommandResponse::Done
             }
-            Command::NewestLeafs(account, max) => {
-                CommandResponse::Clients(self.newest_leafs(*account, *max))
-            }
+            Command::NewestLeafs(account, count) => newest(self.leafs_of(*account), *count),
             Command::EnforceLeafLimits(id) => {
-                self.step(*id, |session, context| {
-                    session.enforce_limits(context).map(|_| ())
+                let common = &mut self.common;
+                self.connections.step(common, *id, |session, context| {
+                    session.enforce_limits(context)
                 });
                 CommandResponse::Done
             }
@@ -117,95 +122,75 @@ impl Sessions {
                 CommandResponse::RouteSubscriptions(page, next)
             }
             Command::HasSubscribers(subjects) => {
-                let system = self.settings.system;
-                let has_subscriber = |subject: &[u8]| {
-                    system.is_some_and(|system| self.router.has_interest(system, subject))
-                };
-                CommandResponse::HasSubscribers(
-                    subjects
-                        .iter()
-                        .map(AsRef::as_ref)
-                        .map(has_subscriber)
-                        .collect(),
-                )
+                let system = self.common.settings.system;
+                let router = &mut self.common.router;
+                let flags = subjects.iter().map(|subject| {
+                    system.is_some_and(|system| router.has_interest(system, subject))
+                });
+                CommandResponse::HasSubscribers(flags.collect())
             }
         };
-        self.settle();
-        response
+        Some(response)
     }
 
     fn close_if_surplus(&mut self, id: ConnectionId) {
-        let Some(client) = self.slots.client(id) else {
-            return;
-        };
-        let account = self.settings.accounts.get(client.account());
-        if let Some(account) = account.filter(|account| account.excess_clients() > 0) {
+        let common = &mut self.common;
+        if let Some(client) = self.connections.sessions.client(id)
+            && let Some(account) = common.settings.accounts.get(client.account())
+            && account.excess_clients() > 0
+        {
             let text = "maximum account active connections exceeded";
             let key = format!("{text} - Account:{}", account.name);
-            let line = client.log_line(text);
-            let context = self.context();
-            context
-                .log
-                .add_rate_limited(context.now, Level::Error, &key, line);
-            self.close(id, CloseReason::MaximumAccountConnectionsExceeded);
+            let log = &mut common.log;
+            log.add_rate_limited(common.now, Level::Error, &key, client.log_line(text));
+
+            let reason = CloseReason::MaximumAccountConnectionsExceeded;
+            self.connections.close(common, id, reason);
         }
     }
 
     fn send_lame_duck_info(&mut self, id: ConnectionId) -> CommandResponse {
-        let mut info = self.settings.info.clone();
+        let common = &mut self.common;
+        let mut info = common.settings.info.clone();
         info.ldm = true;
-        let mut was_sent = false;
-        self.step(id, |session, context| {
-            was_sent = session.send_info(&info, context);
-            Ok(())
+
+        let was_sent = self.connections.step(common, id, |session, context| {
+            Ok(session.send_info(&info, context))
         });
-        if !was_sent {
+        if was_sent != Some(true) {
             return CommandResponse::NotReady;
         }
-        if let Some(client) = self.slots.client(id) {
+
+        if let Some(client) = self.connections.sessions.client(id) {
             let text = "Sending Lame Duck Mode info to client";
-            self.log.debug(|| client.log_line(text));
+            common.log.debug(|| client.log_line(text));
         }
         CommandResponse::Done
     }
 
     fn find_client_or_leaf(&self, number: ClientNumber) -> Option<ClientView<'_>> {
-        self.find_client(number).or_else(|| self.find_leaf(number))
-    }
-
-    pub(super) fn find_client(&self, number: ClientNumber) -> Option<ClientView<'_>> {
-        self.slots
-            .clients()
-            .find(|client| client.number() == number)
+        let client = self.connections.sessions.find_client(number);
+        client.or_else(|| self.find_edge(number)?.describe_leaf())
     }
 }
 
-fn newest_clients(
-    slots: &Slots,
-    account: AccountId,
-    count: usize,
-) -> Vec<(ClientNumber, ConnectionId)> {
-    let clients = slots.clients().filter(|client| client.account() == account);
-    let mut entries: Vec<_> = clients
-        .map(|client| (client.number(), client.id()))
-        .collect();
-    entries.sort_cold_by_key(|(number, _)| std::cmp::Reverse(*number));
-    entries.truncate(count);
-    entries
+/// Lists the `count` newest of some clients or leaf nodes.
+fn newest(mut clients: Vec<(ClientNumber, ConnectionId)>, count: usize) -> CommandResponse {
+    clients.sort_cold_by_key(|(number, _)| std::cmp::Reverse(*number));
+    clients.truncate(count);
+    CommandResponse::Clients(clients)
 }
 
-fn explain_operation(
+fn explain(
     client: ClientView<'_>,
     settings: &Settings,
     operation: &Operation,
-) -> Option<CommandResponse> {
-    let account = settings.accounts.get(client.account())?;
-    let explanation = crate::grants::explain(
+) -> Option<Explanation> {
+    Some(crate::grants::explain(
         client.identity(),
-        account,
+        settings.accounts.get(client.account())?,
         &settings.accounts,
         &settings.options,
         operation,
-    );
-    Some(CommandResponse::Explained(Box::new(explanation)))
+    ))
 }

@@ -40,11 +40,13 @@
 //!
 //! A link moves in the same steps. `router::link_move` has its specifics.
 
+use super::common::Common;
+use super::connections::Connections;
 use super::former_senders::FormerSenders;
-use super::sessions::Sessions;
+use super::slots::Owner;
 use super::{Effect, Shard};
 use crate::session::record::SubscriptionRecord;
-use crate::session::route::DepartedLink;
+use crate::session::route::{DepartedLink, Route};
 use crate::session::session_move::{MoveError, MoveTarget};
 use crate::session::settings::Settings;
 use crate::session::{MovableSession, Session};
@@ -52,14 +54,14 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use trunkline_base::cold::SortCold;
-use trunkline_base::ids::{ConnectionId, ShardId, ShardSet, Slot};
+use trunkline_base::ids::{ConnectionId, ShardId, Slot};
 use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_base::subject::Pattern;
 use trunkline_routing::interest::{NewSubscription, SubscriptionId};
 use trunkline_routing::lanes::{Migration, Sender};
-use trunkline_routing::router::standby;
 use trunkline_routing::router::{
-    DeliveredRequest, Delivery, LinkMoveRemainder, MovedLink, MovedOutbox, link_preparation,
+    DeliveredRequest, Delivery, LinkMoveRemainder, MovedLink, MovedOutbox, Router,
+    link_preparation, standby,
 };
 
 /// Connections that are in transit between this shard and another.
@@ -104,8 +106,9 @@ pub(super) struct PendingNotifications {
 /// A session on its way to another shard.
 #[derive(Debug)]
 pub struct MovedSession {
-    /// The old shard, and the connection's ID there.
-    from: (ShardId, ConnectionId),
+    from: ShardId,
+    /// The connection's ID on the old shard.
+    old_id: ConnectionId,
     session: MovableSession,
     subscriptions: Vec<SubscriptionRecord>,
     /// Empty unless the client has turned echo off.
@@ -140,17 +143,19 @@ impl Shard {
         target: impl Into<MoveTarget>,
         to: ShardId,
     ) -> Result<ConnectionId, MoveError> {
-        let sessions = &self.sessions;
+        let connections = &self.connections;
         let found = match target.into() {
-            MoveTarget::Connection(number) => {
-                let edge = || Some(sessions.find_edge(number)?.id());
-                let client = sessions.find_client(number).map(|client| client.id());
-                client.or_else(edge)
-            }
-            MoveTarget::Route(number) => sessions.find_link(number),
+            MoveTarget::Connection(number) => match connections.sessions.find_client(number) {
+                Some(client) => Some(client.id()),
+                None => self.find_edge(number).map(Route::id),
+            },
+            MoveTarget::Route(number) => connections
+                .find_link(&self.common.router, number)
+                .map(Route::id),
         };
         let id = found.ok_or(MoveError::NoSuchClient)?;
-        match self.sessions.check_move(id, to) {
+
+        match connections.check_move(&self.common, id, to) {
             Ok(_) | Err(MoveError::Busy) => Ok(id),
             Err(error) => Err(error),
         }
@@ -162,9 +167,9 @@ impl Shard {
     /// # Errors
     /// If it cannot move.
     pub fn move_cost(&self, id: ConnectionId, to: ShardId) -> Result<usize, MoveError> {
-        let session = self.sessions.session_to_move(id, to)?;
+        let session = self.connections.session_to_move(&self.common, id, to)?;
         if let Some(route) = session.as_route() {
-            return route.move_cost(to, &self.sessions.router);
+            return route.move_cost(to, &self.common.router);
         }
 
         match session.check_movable() {
@@ -176,10 +181,10 @@ impl Shard {
     /// The local client that was the only recipient of a client's last message. This is only a
     /// hint, and may be stale.
     pub fn last_recipient(&self, id: ConnectionId) -> Option<ConnectionId> {
-        let slots = &self.sessions.slots;
-        let cache_hint = slots.client(id)?.cache_hint();
-        let slot = self.sessions.router.interest.sole_recipient(cache_hint)?;
-        slots.client_in(slot).map(|_| slots.id_of(slot))
+        let sessions = &self.connections.sessions;
+        let cache_hint = sessions.client(id)?.cache_hint();
+        let slot = self.common.router.interest.sole_recipient(cache_hint)?;
+        Some(sessions.client_in(slot)?.id())
     }
 
     /// Detaches a connection's session from this shard. Call this after [`Shard::push_parcels`].
@@ -193,7 +198,7 @@ impl Shard {
         id: ConnectionId,
         to: ShardId,
     ) -> Result<Box<MovedSession>, MoveError> {
-        self.sessions.depart(id, to)
+        self.connections.depart(&mut self.common, id, to)
     }
 
     /// Adopts a session from another shard. The driver must not read for it before
@@ -203,204 +208,188 @@ impl Shard {
     /// Returns the session if it has newer settings than this shard. The driver retries after the
     /// next reload.
     pub fn arrive(&mut self, moved: Box<MovedSession>) -> Result<ConnectionId, Box<MovedSession>> {
-        let arrived = self.sessions.arrive(moved);
-        self.sessions.settle();
+        let arrived = self.connections.arrive(&mut self.common, moved);
+        self.settle();
         arrived
     }
 
     /// Handles the rest of a moved session's outbox ([`Effect::SendRemainder`]).
     pub fn complete_move(&mut self, remainder: Box<MoveRemainder>) {
         let id = remainder.to;
-        if let Some(arrived) = self.sessions.waiting.transit.arrived_mut(id) {
+        if let Some(arrived) = self.connections.transit.arrived_mut(id) {
             arrived.remainder = Some(remainder);
         }
-        self.sessions.serve_arrived(id);
-        self.sessions.settle();
+        self.connections.serve_arrived(&mut self.common, id);
+        self.settle();
     }
 }
 
 /// The old shard's part.
-impl Sessions {
+impl Connections {
     /// Returns a connection's session, if this shard can move sessions to shard `to`.
-    fn session_to_move(&self, id: ConnectionId, to: ShardId) -> Result<&Session, MoveError> {
-        let session = self.slots.get(id).ok_or(MoveError::NoSuchClient)?;
-        if to == self.router.lanes.shard() {
+    fn session_to_move(
+        &self,
+        common: &Common,
+        id: ConnectionId,
+        to: ShardId,
+    ) -> Result<&Session, MoveError> {
+        let session = self.sessions.get(id).ok_or(MoveError::NoSuchClient)?;
+        if to == common.router.lanes.shard() {
             return Err(MoveError::AlreadyThere);
         }
-        if !self.router.lanes.peers().any(|peer| peer == to) {
+        if to.index() >= common.router.lanes.shard_count() {
             return Err(MoveError::NoSuchShard);
         }
-        if self.status.is_lame_duck {
+        if common.status.is_lame_duck {
             return Err(MoveError::Stopping);
         }
         Ok(session)
     }
 
     /// Checks that a connection can move to shard `to` now, and returns its subscriptions.
-    fn check_move(&self, id: ConnectionId, to: ShardId) -> Result<Vec<SubscriptionId>, MoveError> {
-        let session = self.session_to_move(id, to)?;
+    fn check_move(
+        &self,
+        common: &Common,
+        id: ConnectionId,
+        to: ShardId,
+    ) -> Result<Vec<SubscriptionId>, MoveError> {
+        let router = &common.router;
+        let session = self.session_to_move(common, id, to)?;
         let subscriptions = match session.as_route() {
-            Some(route) => route.move_cost(to, &self.router).map(|_| Vec::new())?,
+            Some(route) => route.move_cost(to, router).map(|_| Vec::new())?,
             None => movable_subscriptions(session)?,
         };
+
         // Two shards cannot count towards one delivery limit.
-        let interest = &self.router.interest;
+        let interest = &router.interest;
         let has_delivery_limit = subscriptions.iter().any(|id| interest.is_limited(*id));
-        let is_moving =
-            self.router.outboxes.has_gate(id.slot) || self.waiting.transit.has_arrived(id);
+        let is_moving = router.outboxes.has_gate(id.slot) || self.transit.has_arrived(id);
         // The connection may be a slow consumer that has not been closed yet.
-        let may_be_slow = self.router.outboxes.has_overflowed();
+        let may_be_slow = router.outboxes.has_overflowed();
         // The driver has yet to switch the connection's compression.
-        let switches_compression = self.requests.compressions.iter().any(|(it, _)| *it == id);
-        if has_delivery_limit
-            || is_moving
-            || may_be_slow
-            || switches_compression
-            || self.old_settings.is_some()
-        {
-            Err(MoveError::Busy)
-        } else {
-            Ok(subscriptions)
+        let compressions = &common.requests.compressions;
+        let switches_compression = compressions.iter().any(|(link, _)| *link == id);
+        let is_reloading = self.old_settings.is_some();
+        if has_delivery_limit || is_moving || may_be_slow || switches_compression || is_reloading {
+            return Err(MoveError::Busy);
         }
+        Ok(subscriptions)
     }
 
-    fn depart(&mut self, id: ConnectionId, to: ShardId) -> Result<Box<MovedSession>, MoveError> {
-        let subscriptions = self.check_move(id, to)?;
-        if self.route(id).is_some() && !self.router.links.is_prepared(to) {
-            link_preparation::request_prepare(&mut self.router, to);
+    fn depart(
+        &mut self,
+        common: &mut Common,
+        id: ConnectionId,
+        to: ShardId,
+    ) -> Result<Box<MovedSession>, MoveError> {
+        let subscriptions = self.check_move(common, id, to)?;
+        let router = &mut common.router;
+        if self.sessions.route(id).is_some() && !router.links.is_prepared(to) {
+            link_preparation::request_prepare(router, to);
             return Err(MoveError::Busy);
         }
-        let lanes = &self.router.lanes;
-        if lanes.is_congested() || lanes.has_open_parcels() {
+        if router.lanes.is_congested() || router.lanes.has_open_parcels() {
             return Err(MoveError::Busy);
         }
-        let from = (lanes.shard(), id);
-        let records = self.subscription_records(subscriptions.clone());
-        let session = self.slots.start_closing(id);
-        let session = session.and_then(Session::into_movable);
-        let mut session = session.ok_or(MoveError::NoSuchClient)?;
-        // The slot stays occupied until the subscriptions end.
-        self.slots.socket_closed(id);
-        self.members.leave(id.slot);
+
+        // Take the session. Its slot stays occupied until the subscriptions end.
+        let from = router.lanes.shard();
+        let sessions = &mut self.sessions;
+        let records = sessions.subscription_records(router, subscriptions.clone());
+        let mut session = sessions
+            .start_closing(id)
+            .and_then(Session::into_movable)
+            .ok_or(MoveError::NoSuchClient)?;
+        sessions.socket_closed(id, &mut common.slots);
+        common.members.leave(id.slot);
+
         let mut former_senders = Vec::new();
         let (link, departed_link) = match &mut session {
             MovableSession::Client(client) => {
                 if !client.has_echo() {
-                    let known = &self.waiting.transit.former_senders;
-                    former_senders = known.after_departure(Sender::new(from.0, id));
+                    let known = &self.transit.former_senders;
+                    former_senders = known.after_departure(Sender::new(from, id));
                 }
                 self.history.counters.moved_out += 1;
                 (None, None)
             }
             MovableSession::Route(route) => {
-                let (link, departed, record) = route.depart(&mut self.router);
-                self.waiting.links.record_departed(record, self.now);
+                let (link, departed, record) = route.depart(router);
+                self.links.record_departed(record, common.now);
                 (Some(link), Some(departed))
             }
         };
+
         let departed = Departed {
             id,
             subscriptions,
             link: departed_link,
             notifications: PendingNotifications::default(),
         };
-        self.waiting.transit.departed.insert(id.slot, departed);
+        self.transit.departed.insert(id.slot, departed);
 
-        let shards = self.all_shards();
+        let shards = router.lanes.all_shards();
         Ok(Box::new(MovedSession {
             from,
+            old_id: id,
             session,
             subscriptions: records,
             former_senders,
             link,
-            outbox: self.router.outboxes.start_move_out(id, to, shards),
-            settings: Arc::clone(&self.settings),
+            outbox: router.outboxes.start_move_out(id, to, shards),
+            settings: Arc::clone(&common.settings),
             settings_version: self.settings_version,
         }))
     }
 
-    fn all_shards(&self) -> ShardSet {
-        let lanes = &self.router.lanes;
-        let mut shards = ShardSet::EMPTY;
-        lanes
-            .peers()
-            .chain([lanes.shard()])
-            .for_each(|shard| shards.insert(shard));
-        shards
-    }
-
-    /// The pending notifications for the session in this slot, if it has departed.
-    pub(super) fn pending_notifications_for(
-        &mut self,
-        slot: Slot,
-    ) -> Option<&mut PendingNotifications> {
-        let departed = self.waiting.transit.departed.get_mut(&slot)?;
-        Some(&mut departed.notifications)
-    }
-
     /// Finishes the old shard's part, once all messages that it must deliver have arrived.
-    fn finish_move(&mut self, migration: Migration) {
+    fn finish_move(&mut self, common: &mut Common, migration: Migration) {
         // Pending delivery reports belong to this connection, and its slot may soon be reused.
-        self.report_deliveries();
-        let id = migration.old_id;
-        let transit = &mut self.waiting.transit;
-        let Entry::Occupied(entry) = transit.departed.entry(id.slot) else {
-            return;
-        };
-        if entry.get().id != id {
-            return;
-        }
-        let Departed {
-            subscriptions,
-            link,
-            notifications,
-            ..
-        } = entry.remove();
-        transit.former_senders.remove(id);
+        self.report_deliveries(common);
 
-        let interest = &self.router.interest;
-        let deliveries = subscriptions.iter().map(|id| interest.delivered(*id));
-        let deliveries = deliveries.collect();
-        for subscription in subscriptions {
-            self.services
-                .unsubscribe_moved(&mut self.router, subscription);
+        let id = migration.old_id;
+        let departed = match self.transit.departed.entry(id.slot) {
+            Entry::Occupied(entry) if entry.get().id == id => entry.remove(),
+            _ => return,
+        };
+        self.transit.former_senders.remove(id);
+
+        // Remove the connection from the router.
+        let router = &mut common.router;
+        let deliveries = (departed.subscriptions.iter())
+            .map(|id| router.interest.delivered(*id))
+            .collect();
+        for subscription in departed.subscriptions {
+            common.services.unsubscribe_moved(router, subscription);
         }
-        self.router.interest.set_denied_subjects(id.slot, None);
-        self.router.interest.set_delivery_permissions(id.slot, None);
-        self.router.watch_replies(id.slot, false);
-        let link = link.map(|link| link.finish(migration, &mut self.router));
-        let remainder = MoveRemainder {
+        router.interest.set_denied_subjects(id.slot, None);
+        router.interest.set_delivery_permissions(id.slot, None);
+        router.watch_replies(id.slot, false);
+        let link = departed.link.map(|link| link.finish(migration, router));
+
+        let remainder = Box::new(MoveRemainder {
             to: migration.new_id,
-            outbox: self.router.outboxes.take_moved_outbox(id.slot),
+            outbox: router.outboxes.take_moved_outbox(id.slot),
             deliveries,
             link,
-            notifications,
-        };
-        self.slots.subscriptions_ended(id);
-        self.waiting
-            .transit
-            .remainders
-            .push((migration.to, Box::new(remainder)));
-    }
-
-    /// Sends the outbox remainders. All outgoing messages must already be on the lanes.
-    pub(super) fn send_remainders(&mut self) {
-        for (to, remainder) in self.waiting.transit.remainders.drain(..) {
-            self.effects.push(Effect::SendRemainder(to, remainder));
-        }
+            notifications: departed.notifications,
+        });
+        self.sessions.subscriptions_ended(id, &mut common.slots);
+        self.transit.remainders.push((migration.to, remainder));
     }
 }
 
 /// The part of every shard.
-impl Sessions {
+impl Connections {
     /// Handles a `Migration` from `peer`, whose subsequent messages are for the connection's new
     /// shard.
     #[cold]
-    pub(super) fn handle_move(&mut self, peer: ShardId, migration: Migration) {
-        let this_shard = self.router.lanes.shard();
-        let shards = self.all_shards();
-        let outboxes = &mut self.router.outboxes;
-        let lanes = &mut self.router.lanes;
+    pub(super) fn handle_move(&mut self, common: &mut Common, peer: ShardId, migration: Migration) {
+        let lanes = &mut common.router.lanes;
+        let this_shard = lanes.shard();
+        let shards = lanes.all_shards();
+
+        // The new shard's `Migration` makes this shard switch too (step 3).
         let is_from_new_shard = migration.to == peer;
         if is_from_new_shard {
             for shard in [migration.from, migration.to] {
@@ -409,164 +398,163 @@ impl Sessions {
                 }
             }
         }
+
+        let outboxes = &mut common.router.outboxes;
         if migration.to == this_shard {
             outboxes.admit_shard(migration.new_id, peer, shards);
-            self.serve_arrived(migration.new_id);
-        }
-        if migration.from == this_shard {
-            let outboxes = &mut self.router.outboxes;
+            self.serve_arrived(common, migration.new_id);
+        } else if migration.from == this_shard {
             let mut is_complete = outboxes.block_shard(migration.old_id, peer);
             if is_from_new_shard {
                 is_complete = outboxes.block_shard(migration.old_id, this_shard);
             }
             if is_complete {
-                self.finish_move(migration);
+                self.finish_move(common, migration);
             }
         }
     }
 }
 
 /// The new shard's part.
-impl Sessions {
-    fn arrive(&mut self, moved: Box<MovedSession>) -> Result<ConnectionId, Box<MovedSession>> {
-        let version_lead = moved.settings_version.wrapping_sub(self.settings_version);
+impl Connections {
+    fn arrive(
+        &mut self,
+        common: &mut Common,
+        moved: Box<MovedSession>,
+    ) -> Result<ConnectionId, Box<MovedSession>> {
         // The version wraps around, so a small positive difference means that the session's is
         // newer.
+        let version_lead = moved.settings_version.wrapping_sub(self.settings_version);
         if version_lead != 0 && version_lead < u32::MAX / 2 {
             return Err(moved);
         }
-        let MovedSession {
-            from,
-            session,
-            subscriptions,
-            former_senders,
-            link,
-            outbox,
-            settings,
-            ..
-        } = *moved;
-        let mut session = Session::from(session);
-        let this_shard = self.router.lanes.shard();
-        standby::leave(&mut self.router);
-        let id = self.slots.next_id();
-        self.router.outboxes.start_move_in(id, outbox, this_shard);
-        let subscriptions: Vec<_> = subscriptions
-            .iter()
-            .map(|record| {
-                self.router.subscribe_moved(&NewSubscription {
-                    account: record.account,
-                    slot: id.slot,
-                    pattern: Pattern::new(&record.subject)
-                        .expect("the old shard has validated the pattern"),
-                    queue: &record.queue,
-                    sid: &record.sid,
-                })
-            })
+        let moved = *moved;
+
+        // Give the session a slot, an outbox and its subscriptions.
+        let router = &mut common.router;
+        let this_shard = router.lanes.shard();
+        standby::leave(router);
+        let id = common.slots.allocate(Owner::Connection);
+        router.outboxes.start_move_in(id, moved.outbox, this_shard);
+        let subscriptions: Vec<_> = (moved.subscriptions.iter())
+            .map(|record| resubscribe(router, id.slot, record))
             .collect();
-        let moved = Migration {
-            from: from.0,
-            old_id: from.1,
+
+        // Notify the other shards. A link does that itself.
+        let migration = Migration {
+            from: moved.from,
+            old_id: moved.old_id,
             to: this_shard,
             new_id: id,
         };
-        if let Some((route, link)) = session.as_route_mut().zip(link) {
-            route.attach((moved, link), &mut self.context());
+        let mut session = Session::from(moved.session);
+        if let Some((route, link)) = session.as_route_mut().zip(moved.link) {
+            route.attach((migration, link), &mut common.context());
         } else {
-            session.finish_migration(id, &subscriptions, &mut self.context());
+            session.finish_migration(id, &subscriptions, &mut common.context());
             self.history.counters.moved_in += 1;
-            let lanes = &mut self.router.lanes;
-            for peer in lanes.peers() {
-                lanes.send_migration(peer, moved);
+            for peer in common.router.lanes.peers() {
+                common.router.lanes.send_migration(peer, migration);
             }
         }
-        self.members.join(id.slot, session.account());
-        self.slots.insert(session, self.settings_version);
+
+        common.members.join(id.slot, session.account());
+        self.sessions.insert(session, self.settings_version);
         let arrived = Arrived {
             subscriptions,
             remainder: None,
             closed_session: None,
         };
-        let transit = &mut self.waiting.transit;
+        let transit = &mut self.transit;
         transit.arrived.insert((id.slot, id.generation), arrived);
-        transit.former_senders.insert(id, former_senders);
+        transit.former_senders.insert(id, moved.former_senders);
 
         if version_lead != 0 {
             // The session has older settings than this shard, whose reload has already passed this
             // slot.
-            self.step(id, |session, context| {
+            self.step(common, id, |session, context| {
                 if let Some(route) = session.as_route_mut() {
-                    route.catch_up_on_accounts(&settings, context);
+                    route.catch_up_on_accounts(&moved.settings, context);
                 }
-                session.reload(&settings, context)?;
-                session.enforce_limits(context).map(|_| ())
+                session.reload(&moved.settings, context)?;
+                session.enforce_limits(context)
             });
         }
-        self.set_timer(id);
+        self.set_timer(common, id);
         Ok(id)
     }
 
     /// Resumes serving an arrived connection, if its move is complete.
-    fn serve_arrived(&mut self, id: ConnectionId) {
-        if self.router.outboxes.has_gate(id.slot) {
+    fn serve_arrived(&mut self, common: &mut Common, id: ConnectionId) {
+        if common.router.outboxes.has_gate(id.slot) {
             // The messages that caused its unread input may still be on a lane.
             return;
         }
         if self.old_settings.is_some() {
             // Apply the reload first: a link that it closes must still be found among the arrived
             // connections.
-            self.apply_settings(id);
+            self.apply_settings(common, id);
         }
-        let key = (id.slot, id.generation);
-        let arrived = &mut self.waiting.transit.arrived;
-        let complete = arrived
-            .extract_if(key..=key, |_, arrived| arrived.remainder.is_some())
-            .next()
-            .map(|(_, arrived)| arrived);
-        let Some(Arrived {
-            subscriptions,
-            remainder: Some(remainder),
-            closed_session,
-            ..
-        }) = complete
+
+        let Entry::Occupied(mut entry) = self.transit.arrived.entry((id.slot, id.generation))
         else {
             return;
         };
-        if let Some(mut session) = closed_session {
+        let Some(remainder) = entry.get_mut().remainder.take() else {
+            return;
+        };
+        let remainder = *remainder;
+        let arrived = entry.remove();
+
+        // The connection may have been closed during its move.
+        if let Some(mut session) = arrived.closed_session {
             if let Some(route) = session.as_route_mut() {
                 route.end_arrival();
             }
-            self.waiting.end_later(session);
+            self.end_later(session);
         }
-        if !self.slots.has_socket(id) {
+        if !self.sessions.has_socket(id) {
             return;
         }
-        for (subscription, deliveries) in subscriptions.into_iter().zip(remainder.deliveries) {
-            self.router
-                .add_migrated_deliveries(subscription, id.slot, deliveries);
+
+        // Add everything that the old shard received after the session had left.
+        let router = &mut common.router;
+        for (subscription, count) in arrived.subscriptions.into_iter().zip(remainder.deliveries) {
+            router.add_migrated_deliveries(subscription, id.slot, count);
         }
-        self.router.prepend_moved_outbox(id.slot, remainder.outbox);
-        let notifications = remainder.notifications;
-        let link = remainder.link;
-        self.step(id, |session, context| {
-            for request in &notifications.requests {
+        router.prepend_moved_outbox(id.slot, remainder.outbox);
+        self.step(common, id, |session, context| {
+            for request in &remainder.notifications.requests {
                 session.record_delivered_request(request, context);
             }
-            for delivery in &notifications.traced {
+            for delivery in &remainder.notifications.traced {
                 session.trace_delivery(delivery, context);
             }
-            let link = session.as_route_mut().zip(link);
-            link.map_or(Ok(()), |(route, remainder)| {
-                route.finish_move(remainder, context)
-            })
+            match session.as_route_mut().zip(remainder.link) {
+                Some((route, link)) => route.finish_move(link, context),
+                None => Ok(()),
+            }
         });
-        self.effects.push(Effect::Arrived(id));
+        common.effects.push(Effect::Arrived(id));
     }
+}
+
+/// Restores a subscription of a connection that has arrived in `slot`.
+fn resubscribe(router: &mut Router, slot: Slot, record: &SubscriptionRecord) -> SubscriptionId {
+    router.subscribe_moved(&NewSubscription {
+        account: record.account,
+        slot,
+        pattern: Pattern::new(&record.subject).expect("the old shard has validated the pattern"),
+        queue: &record.queue,
+        sid: &record.sid,
+    })
 }
 
 /// The subscriptions of a client, if both they and its session can move.
 fn movable_subscriptions(session: &Session) -> Result<Vec<SubscriptionId>, MoveError> {
     session.check_movable()?;
     movable_subscription_count(session)?;
+
     let client = session.describe().ok_or(MoveError::NoSuchClient)?;
     let mut subscriptions: Vec<_> = client.subscriptions().collect();
     subscriptions.sort_cold();
@@ -585,14 +573,29 @@ impl Transit {
     pub(super) fn has_remainders(&self) -> bool {
         !self.remainders.is_empty()
     }
+
+    /// Sends the outbox remainders. All outgoing messages must already be on the lanes.
+    pub(super) fn send_remainders(&mut self, effects: &mut Vec<Effect>) {
+        for (to, remainder) in self.remainders.drain(..) {
+            effects.push(Effect::SendRemainder(to, remainder));
+        }
+    }
+
+    /// The pending notifications for the session in this slot, if it has departed.
+    pub(super) fn notifications_for(&mut self, slot: Slot) -> Option<&mut PendingNotifications> {
+        Some(&mut self.departed.get_mut(&slot)?.notifications)
+    }
+
     /// Keeps the session of a link that was closed before its move completed. Returns any other
     /// session.
     pub(super) fn keep_closed_link(&mut self, session: Session) -> Option<Session> {
-        match self.arrived_mut(session.id()) {
-            Some(arrived) if session.as_route().is_some() => arrived.closed_session = Some(session),
-            _ => return Some(session),
+        if session.as_route().is_some()
+            && let Some(arrived) = self.arrived_mut(session.id())
+        {
+            arrived.closed_session = Some(session);
+            return None;
         }
-        None
+        Some(session)
     }
 
     fn arrived_mut(&mut self, id: ConnectionId) -> Option<&mut Arrived> {

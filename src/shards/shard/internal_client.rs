@@ -2,19 +2,26 @@
 //!
 //! Their subscriptions and messages are excluded from all statistics.
 
-use super::sessions::Sessions;
+use super::Shard;
 use crate::session::Session;
+use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_routing::router::{Counters, Traffic};
 
-impl Sessions {
-    /// Adds an internal connection.
-    pub(super) fn add_internal(&mut self, account: AccountId) -> ConnectionId {
-        let id = self.add(|id, context| Session::internal(id, account, context));
-        let account_clients = self.internal_clients.entry(account).or_default();
-        // Forget the connections that have ended.
-        account_clients.retain(|id| self.slots.get(*id).is_some());
+/// The internal connections by account. Some may have ended.
+pub(super) type InternalClients = BTreeMap<AccountId, Vec<ConnectionId>>;
+
+impl Shard {
+    /// Adds an internal connection, as a client of `account`.
+    pub fn add_internal_client(&mut self, account: AccountId) -> ConnectionId {
+        let connections = &mut self.connections;
+        let id = connections.add(&mut self.common, |id, context| {
+            Session::internal(id, account, context)
+        });
+
+        let account_clients = connections.internal_clients.entry(account).or_default();
+        account_clients.retain(|id| connections.sessions.get(*id).is_some());
         account_clients.push(id);
         id
     }
@@ -23,16 +30,16 @@ impl Sessions {
         &self,
         accounts: impl RangeBounds<AccountId>,
     ) -> impl Iterator<Item = &Session> {
-        let ids = self
+        self.connections
             .internal_clients
             .range(accounts)
-            .flat_map(|(_, ids)| ids);
-        ids.filter_map(|id| self.slots.get(*id))
+            .flat_map(|(_, ids)| ids)
+            .filter_map(|id| self.connections.sessions.get(*id))
     }
 
     /// Number of subscriptions of clients and other servers in an account.
     pub(super) fn subscription_count_of(&self, account: AccountId) -> usize {
-        let interest = &self.router.interest;
+        let interest = &self.common.router.interest;
         interest.subscription_count_of(account) + interest.remote_subscription_count_of(account)
             - self.internal_subscription_count(account..=account)
     }
@@ -49,11 +56,13 @@ impl Sessions {
 
     /// The shard's routing counters, excluding deliveries to the server itself.
     pub(super) fn client_counters(&self) -> Counters {
-        let mut counters = self.router.counters;
-        let mut internal_traffic = self.history.delivered_to_others;
+        let router = &self.common.router;
+        let mut internal_traffic = self.connections.history.delivered_to_others;
         for session in self.internal_sessions(..) {
-            internal_traffic.add(self.router.outboxes.traffic(session.id().slot));
+            internal_traffic.add(router.outboxes.traffic(session.id().slot));
         }
+
+        let mut counters = router.counters;
         let Traffic { messages, bytes } = &mut counters.delivered;
         *messages = messages.saturating_sub(internal_traffic.messages);
         *bytes = bytes.saturating_sub(internal_traffic.bytes);

@@ -5,7 +5,8 @@
 //! background job, and closed in the same order.
 
 use super::background_jobs::send_info_to_some;
-use super::sessions::Sessions;
+use super::common::Common;
+use super::connections::Connections;
 use crate::session::close::CloseReason;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
@@ -32,11 +33,10 @@ pub(super) struct LameDuck {
 
 impl LameDuck {
     /// Notifies some more clients that the server is about to stop.
-    pub(super) fn notify_some(&mut self, sessions: &mut Sessions) {
-        let Some(from) = self.notify_cursor else {
-            return;
-        };
-        self.notify_cursor = send_info_to_some(sessions, from);
+    pub(super) fn notify_some(&mut self, common: &mut Common, connections: &mut Connections) {
+        if let Some(from) = self.notify_cursor {
+            self.notify_cursor = send_info_to_some(common, connections, from);
+        }
     }
 
     /// Whether any clients have yet to be notified.
@@ -45,29 +45,31 @@ impl LameDuck {
     }
 
     /// Closes the clients that are due. Returns `true` if some were due and no client is left.
-    pub(super) fn close_due(&mut self, sessions: &mut Sessions, rng: &mut Rng) -> bool {
-        let count = self.take_due_count(sessions.now, rng);
-        if count == 0 {
-            return false;
-        }
+    pub(super) fn close_due(
+        &mut self,
+        common: &mut Common,
+        connections: &mut Connections,
+        rng: &mut Rng,
+    ) -> bool {
+        let count = self.take_due_count(common.now, rng);
         for _ in 0..count {
-            let Some(id) = self.next_to_close(sessions) else {
+            let Some(id) = self.next_to_close(connections, common.slots.bound()) else {
                 break;
             };
-            sessions.close(id, CloseReason::ServerShutdown);
+            connections.close(common, id, CloseReason::ServerShutdown);
         }
-        sessions.client_count() == 0
+        count > 0 && connections.client_count() == 0
     }
 
-    fn next_to_close(&mut self, sessions: &Sessions) -> Option<ConnectionId> {
-        if sessions.client_count() == 0 {
+    fn next_to_close(&mut self, connections: &Connections, bound: u32) -> Option<ConnectionId> {
+        if connections.client_count() == 0 {
             return None;
         }
-        let bound = sessions.slots.bound();
-        let from = self.close_cursor.min(bound);
+
         // Wrap around, since new clients may occupy slots that were already passed.
+        let from = self.close_cursor.min(bound);
         let mut slots = (from..bound).chain(0..from);
-        let next = slots.find_map(|slot| sessions.slots.client_in(Slot(slot)))?;
+        let next = slots.find_map(|slot| connections.sessions.client_in(Slot(slot)))?;
         self.close_cursor = next.id().slot.0 + 1;
         Some(next.id())
     }
@@ -84,12 +86,14 @@ impl LameDuck {
             Duration::ZERO => MIN_CLOSING_TIME,
             closing_time => closing_time,
         };
+
         // Timers are at least a millisecond apart, so a higher rate needs batches.
         let ticks = u32::try_from(closing_time.as_millis())
             .unwrap_or(u32::MAX)
             .max(1);
         let batch_size = clients.div_ceil(ticks).max(1);
         let interval = (closing_time / clients.div_ceil(batch_size).max(1)).min(MAX_CLOSE_INTERVAL);
+
         LameDuck {
             next_at: now.after(grace),
             interval,
@@ -108,6 +112,7 @@ impl LameDuck {
         if now < self.next_at {
             return 0;
         }
+
         // Wait for a random time between half the interval and all of it.
         let jitter = self.interval / 2 / 1000 * rng.below(1001);
         self.next_at = now.after(self.interval / 2 + jitter);

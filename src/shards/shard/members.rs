@@ -1,55 +1,51 @@
-//! An index of sessions by account. *Per login, not per message.*
+//! An index of sessions and storage parts by account. *Per login, not per message.*
 //!
-//! It lets a reload that changes some accounts visit only their sessions.
+//! It lets a reload that changes some accounts visit only their members.
 
-use crate::shard::jetstream::JetStreamAccounts;
 use std::collections::BTreeSet;
 use trunkline_base::ids::{AccountId, Slot};
 
-/// A session, identified by its account and slot. A reload visits sessions in this order.
-pub(super) type Member = (AccountId, Slot);
+/// The owner of a slot, with its account. A reload visits members in this order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Member {
+    pub(super) account: AccountId,
+    pub(super) slot: Slot,
+}
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Members {
-    sessions: BTreeSet<Member>,
-    /// The account of each slot's current or most recent session.
+    members: BTreeSet<Member>,
+    /// The account of each slot's current or most recent owner.
     account_by_slot: Vec<AccountId>,
-    pub(super) jetstream_accounts: JetStreamAccounts,
 }
 
 impl Members {
-    pub(super) fn new(jetstream_accounts: JetStreamAccounts) -> Members {
-        Members {
-            sessions: BTreeSet::new(),
-            account_by_slot: Vec::new(),
-            jetstream_accounts,
-        }
-    }
-
-    /// Records that the session in `slot` now belongs to `account`, and to no other.
+    /// Records that the owner of `slot` belongs to `account`, and to no other.
     pub(super) fn join(&mut self, slot: Slot, account: AccountId) {
         if self.account_by_slot.len() <= slot.index() {
             self.account_by_slot.resize(slot.index() + 1, account);
         }
-        let previous = std::mem::replace(&mut self.account_by_slot[slot.index()], account);
-        if previous != account {
-            self.sessions.remove(&(previous, slot));
+
+        if self.account(slot) != account {
+            self.leave(slot);
+            self.account_by_slot[slot.index()] = account;
         }
-        self.sessions.insert((account, slot));
+        self.members.insert(Member { account, slot });
     }
 
-    /// Removes the session in `slot`, which has ended.
+    /// Removes the owner of `slot` from its account.
     pub(super) fn leave(&mut self, slot: Slot) {
-        self.sessions.remove(&(self.account(slot), slot));
+        let account = self.account(slot);
+        self.members.remove(&Member { account, slot });
     }
 
-    /// The account of the session in `slot`, which must be occupied.
+    /// The account of the owner of `slot`, which must be occupied.
     pub(super) fn account(&self, slot: Slot) -> AccountId {
         self.account_by_slot[slot.index()]
     }
 
-    /// The first session at or after `from`.
+    /// The first member at or after `from`.
     pub(super) fn first_from(&self, from: Member) -> Option<Member> {
-        self.sessions.range(from..).next().copied()
+        self.members.range(from..).next().copied()
     }
 }

@@ -24,36 +24,41 @@
 //!   These timestamps determine the order in which messages from different shards are delivered
 //!   (`lanes`).
 //! - Nothing here awaits, reads a clock, or touches a socket.
-//! - A shard does not know the roles of its sessions, and drives them all through
-//!   `session::role::Role`.
+//! - A shard drives all sessions through `session::role::Role`, whatever their roles.
+//! - `Connections` and `Storage` do not refer to each other. Both work on `Common`, and only the
+//!   shard itself calls both.
 //!
 //! | file | contents |
 //! |---|---|
-//! | `sessions` | runs sessions, and processes their requests |
-//! | `slots`, `members` | maps connections to slots and to accounts |
-//! | `timers`, `waiting` | sessions that have deferred work |
+//! | `common` | the router, and all else that both connections and storage use |
+//! | `connections`, `session_table` | runs the sessions of connections |
+//! | `storage` | the hosts of streams, the coordinator, and the write-ahead log |
+//! | `slots`, `members` | the owners of the router's slots, and their accounts |
+//! | `scheduling`, `timers` | timers, pauses, and work that exceeded the budget |
+//! | `settling` | the consequences of a step or a delivery |
 //! | `lanes`, `delivery_batch`, `publish_batch` | parcels from other shards |
 //! | `sends` | outgoing bytes for the kernel |
-//! | `connection_move` | moves connections to other shards |
-//! | `jetstream` | the accounts whose streams live here, and the write-ahead log |
+//! | `connection_move`, `former_senders` | moves connections to other shards |
 //! | `agents` | connects MQTT clients with their session stores |
-//! | `routes` | links to other servers |
+//! | `routes`, `link_mail` | links to other servers |
 //! | `background_jobs` | long-running work in slices: `reload`, `lame_duck`, `surplus` |
 //! | `history`, `closed`, `ended`, `slow` | records of past connections |
 //! | `stats`, `command` | monitoring queries, and commands from the system services |
 //! | `internal_client` | the server's internal connections to this shard |
+//! | `subscription_memory` | this shard's part of the memory for subscriptions |
 
 mod agents;
 mod background_jobs;
 mod closed;
 pub mod command;
+mod common;
 pub mod connection_move;
+mod connections;
 mod delivery_batch;
 pub mod ended;
 mod former_senders;
 mod history;
 mod internal_client;
-mod jetstream;
 mod lame_duck;
 mod lanes;
 mod link_mail;
@@ -61,44 +66,46 @@ mod members;
 mod publish_batch;
 mod reload;
 mod routes;
+mod scheduling;
 mod sends;
-mod sessions;
+mod session_table;
+mod settling;
 mod slots;
 mod slow;
 pub mod stats;
+mod storage;
 mod subscription_memory;
 mod surplus;
 mod timers;
-mod waiting;
 
 use crate::session::Session;
 use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
 use crate::session::replica_link::ReplicaLinkCounts;
-use crate::session::role::FileRequest;
 use crate::session::route::respond_to_lost_requests;
 use crate::session::settings::Settings;
 use crate::session::slow_consumer::SlowConsumer;
 use background_jobs::Jobs;
-use command::{Command, CommandResponse};
+use common::Common;
 use connection_move::MoveRemainder;
+use connections::Connections;
+use history::History;
 pub use history::ShardCounters;
-use jetstream::JetStreamAccounts;
-pub use jetstream::{
-    HostedStream, TapCursor, TapPage, distribute_streams, frontend_shard, stream_shards,
-};
 use lame_duck::LameDuck;
 use lanes::Unpacking;
 use reload::ReloadJob;
-use sessions::Sessions;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use storage::Storage;
+pub use storage::{
+    HostedStream, TapCursor, TapPage, distribute_streams, frontend_shard, stream_shards,
+};
 use surplus::Surplus;
-use trunkline_base::budget::{Budget, cost};
+use trunkline_base::budget::Budget;
 use trunkline_base::clock::{MonoTime, WallClock};
 use trunkline_base::failures::Failure;
 use trunkline_base::histogram::Histogram;
-use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
+use trunkline_base::ids::{ClientNumber, ConnectionId, ShardId};
 use trunkline_base::limits::JOB_STEPS;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::peer_address::PeerAddress;
@@ -106,13 +113,13 @@ use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::sequence::Sequence;
 use trunkline_configuration::model::ConnectionType;
+use trunkline_jetstream::file_work::FileRequest;
 use trunkline_protocols::wire::handshake::{Greeting, HandshakeInfo};
 use trunkline_routing::account::ConnectionChange;
 use trunkline_routing::auth::{Check, CheckResult, LoginFailure, LookupPurpose};
 use trunkline_routing::interest::{CacheHint, InterestStats};
 use trunkline_routing::lanes::Lanes;
-use trunkline_routing::links::FIRST_LINK_SHARD;
-use trunkline_routing::links::LinkEvent;
+use trunkline_routing::links::{FIRST_LINK_SHARD, LinkEvent};
 use trunkline_routing::router::relay::reply_routes;
 use trunkline_routing::router::standby::{self, SharedInterest};
 use trunkline_routing::router::{Counters, Outboxes, Router, link_preparation};
@@ -167,7 +174,9 @@ pub enum Effect {
 /// One core's part of the broker.
 #[derive(Debug)]
 pub struct Shard {
-    sessions: Sessions,
+    common: Common,
+    connections: Connections,
+    storage: Storage,
     /// The transit times of received parcels.
     lane_times: Histogram,
     /// The cached routing result for each peer shard's last message.
@@ -209,7 +218,9 @@ impl Shard {
     /// make.
     pub fn new(settings: impl Into<Arc<Settings>>, lanes: Lanes, mut secrets: Secrets) -> Shard {
         let settings = settings.into();
-        let shards = lanes.peers().count() + 1;
+        let id = lanes.shard();
+        let shards = lanes.shard_count();
+
         let mut router = Router::new(
             lanes,
             Arc::clone(&settings.accounts),
@@ -217,19 +228,23 @@ impl Shard {
             settings.options.trace,
             secrets.child(),
         );
-        router
-            .interest
-            .set_cache_limit(settings.options.lookup_cache_bytes_max(shards));
-        if router.lanes.shard() != FIRST_LINK_SHARD {
+        let cache_bytes_max = settings.options.lookup_cache_bytes_max(shards);
+        router.interest.set_cache_limit(cache_bytes_max);
+        if id != FIRST_LINK_SHARD {
             link_preparation::use_hashed_patterns(&mut router);
         }
+
         let services = Services::new(secrets.child());
         let rng = Rng::from_seed(secrets.next_u64());
-        let jetstream_accounts = JetStreamAccounts::new(router.lanes.shard(), secrets);
-        let mut sessions = Sessions::new(settings, router, services, jetstream_accounts);
-        sessions.update_jetstream(None);
+        let connections = Connections::new(History::new(&settings, shards));
+        let mut common = Common::new(settings, router, services);
+        let mut storage = Storage::new(id, secrets);
+        storage.apply_settings(&mut common, None);
+
         Shard {
-            sessions,
+            common,
+            connections,
+            storage,
             lane_times: Histogram::default(),
             lane_cache_hints: vec![CacheHint::default(); shards],
             unpacking: None,
@@ -244,62 +259,59 @@ impl Shard {
     /// until it has work.
     #[must_use]
     pub fn in_standby(mut self, shared: SharedInterest) -> Shard {
-        standby::start(&mut self.sessions.router, shared);
+        standby::start(&mut self.common.router, shared);
         if !self.is_unused() {
-            standby::leave(&mut self.sessions.router);
+            standby::leave(&mut self.common.router);
         }
         self
     }
 
     pub fn id(&self) -> ShardId {
-        self.sessions.router.lanes.shard()
+        self.common.router.lanes.shard()
     }
 
-    /// The approximate size of the shard's tables. A session counts as eight subscriptions.
+    /// The approximate size of the shard's tables. A slot counts as eight subscriptions.
     pub fn table_entries(&self) -> usize {
-        let interest = &self.sessions.router.interest;
-        8 * self.sessions.slots.len() + interest.subscription_count() + interest.pattern_count()
+        let interest = &self.common.router.interest;
+        8 * self.common.slots.len() + interest.subscription_count() + interest.pattern_count()
     }
 
     /// Whether the backlog for disks and replicas is so large that streams pause their publishers.
     #[inline]
     pub fn is_replication_under_pressure(&self) -> bool {
-        self.sessions
-            .settings
-            .capacity
-            .replication
-            .is_under_pressure()
+        let budget = &self.common.settings.capacity.replication;
+        budget.is_under_pressure()
     }
 
     /// Whether the backlog for disks and replicas exceeds the server's budget for it.
     pub fn is_over_budget(&self) -> bool {
-        let budget = &self.sessions.settings.capacity.replication;
+        let budget = &self.common.settings.capacity.replication;
         budget.used() > budget.limit()
     }
 
     #[inline]
     pub fn wall_clock(&self) -> WallClock {
-        self.sessions.status.wall
+        self.common.status.wall
     }
 
     /// Sets the wall clock, at startup and whenever the system clock steps.
     pub fn set_wall_clock(&mut self, wall: WallClock) {
-        self.sessions.services.set_wall_clock(wall);
-        self.sessions.traces.set_wall_clock(wall);
-        self.sessions.status.wall = wall;
-        self.jobs.clock_step_cursor = (!self.sessions.slots.is_empty()).then_some(0);
+        self.common.services.set_wall_clock(wall);
+        self.common.traces.set_wall_clock(wall);
+        self.common.status.wall = wall;
+        self.jobs.clock_step_cursor = (!self.is_unused()).then_some(0);
     }
 
     /// Sets the event sequence, which this shard shares with other threads.
     pub fn set_event_sequence(&mut self, events: Sequence) {
-        self.sessions.traces.set_event_sequence(events.clone());
-        self.sessions.status.events = events;
+        self.common.traces.set_event_sequence(events.clone());
+        self.common.status.events = events;
     }
 
     /// Sets the current time for subsequent calls.
     pub fn set_now(&mut self, now: MonoTime) {
-        self.sessions.now = now;
-        self.sessions.router.set_now(now);
+        self.common.now = now;
+        self.common.router.set_now(now);
     }
 
     /// Adds a new client, and sends its `INFO`.
@@ -309,8 +321,9 @@ impl Shard {
         address: impl Into<PeerAddress>,
     ) -> ConnectionId {
         let address = address.into();
-        self.sessions
-            .add(|id, context| Session::plain_client(id, number, address, context))
+        self.connections.add(&mut self.common, |id, context| {
+            Session::plain_client(id, number, address, context)
+        })
     }
 
     /// Adds a new client whose bytes pass through stages, such as TLS or WebSocket, before its
@@ -322,66 +335,60 @@ impl Shard {
         kind: ConnectionType,
     ) -> ConnectionId {
         let address = address.into();
-        self.sessions
-            .add(|id, context| Session::client(id, number, address, kind, context))
+        self.connections.add(&mut self.common, |id, context| {
+            Session::client(id, number, address, kind, context)
+        })
     }
 
     /// Sends the first `INFO` to a client added by `admit`.
     pub fn greet(&mut self, id: ConnectionId, greeting: Greeting) {
-        self.sessions.step(id, |session, context| {
+        let common = &mut self.common;
+        self.connections.notify(common, id, |session, context| {
             session.greet(greeting, context);
-            Ok(())
         });
     }
 
     /// Sets a client's real address, as reported by a proxy.
     pub fn set_proxied_address(&mut self, id: ConnectionId, address: SocketAddr) {
-        if let Some(session) = self.sessions.slots.get_mut(id) {
+        if let Some(session) = self.connections.sessions.get_mut(id) {
             session.endpoint_mut().set_proxied_address(address);
         }
     }
 
     /// Starts the session of a client added by `admit`.
     pub fn open(&mut self, id: ConnectionId, info: HandshakeInfo) {
-        self.sessions
-            .step(id, |session, context| session.open(info, context));
-        self.sessions.set_timer(id);
+        let common = &mut self.common;
+        self.connections
+            .step(common, id, |session, context| session.open(info, context));
+        self.connections.set_timer(common, id);
     }
 
     /// The remote end of a connection.
     pub fn endpoint(&self, id: ConnectionId) -> Option<&Endpoint> {
-        Some(self.sessions.slots.get(id)?.endpoint())
+        Some(self.connections.sessions.get(id)?.endpoint())
     }
 
     /// Logs a message about a connection.
     pub fn log(&mut self, id: ConnectionId, level: Level, text: &str) {
-        if level == Level::Debug && !self.sessions.log.debug {
+        if level == Level::Debug && !self.common.log.debug {
             return;
         }
-        if let Some(session) = self.sessions.slots.get(id) {
-            let line = session.endpoint().log_line(text);
-            self.sessions.log.add(level, line);
+        if let Some(endpoint) = self.endpoint(id) {
+            let line = endpoint.log_line(text);
+            self.common.log.add(level, line);
         }
     }
 
     /// Counts a failure in a layer below the connection's session, such as TLS.
     pub fn count_failure(&mut self, id: ConnectionId, failure: Failure) {
-        let sessions = &mut self.sessions;
-        if let Some(session) = sessions.slots.get(id) {
-            let failure = session.endpoint().attribute_failure(failure);
-            sessions.requests.failures.add(failure, sessions.now);
+        if let Some(endpoint) = self.endpoint(id) {
+            self.count_server_failure(endpoint.attribute_failure(failure));
         }
     }
 
     /// Counts a failure that is not tied to a known connection.
     pub fn count_server_failure(&mut self, failure: Failure) {
-        let sessions = &mut self.sessions;
-        sessions.requests.failures.add(failure, sessions.now);
-    }
-
-    /// Adds an internal connection, as a client of `account`.
-    pub fn add_internal_client(&mut self, account: AccountId) -> ConnectionId {
-        self.sessions.add_internal(account)
+        self.common.requests.failures.add(failure, self.common.now);
     }
 
     /// Adds a client only to reject it because there are too many connections.
@@ -393,49 +400,49 @@ impl Shard {
         greeting: Option<Greeting>,
     ) -> ConnectionId {
         let id = self.admit(number, address, kind);
-        if let Some(how) = greeting {
-            self.greet(id, how);
+        if let Some(greeting) = greeting {
+            self.greet(id, greeting);
         }
-        self.sessions.close_over_connection_limit(id);
+        self.connections.close_over_limit(&mut self.common, id);
         id
     }
 
     /// Sets the budget for the work that may start until the next call. By default there is no
     /// limit.
     pub fn set_budget(&mut self, steps: u32) {
-        self.sessions.router.set_budget(Budget::with_steps(steps));
+        self.common.router.set_budget(Budget::with_steps(steps));
     }
 
     /// The remaining budget.
     pub fn budget(&self) -> Budget {
-        self.sessions.router.budget()
+        self.common.router.budget()
     }
 
     /// Charges the budget for work that the driver did for a connection.
     pub fn charge(&mut self, steps: usize) {
-        self.sessions.router.charge(steps);
+        self.common.router.charge(steps);
     }
 
     /// Handles a connection's input, and returns the number of bytes consumed. That is all of them
     /// unless the budget is exhausted. The driver resubmits the rest before any later bytes of the
     /// connection.
     pub fn receive(&mut self, id: ConnectionId, bytes: &[u8]) -> usize {
-        let mut consumed = bytes.len();
-        self.sessions.step(id, |session, context| {
-            consumed = session.receive(bytes, context)?;
-            Ok(())
+        let common = &mut self.common;
+        let consumed = self.connections.step(common, id, |session, context| {
+            session.receive(bytes, context)
         });
-        self.sessions.settle();
-        if self.sessions.router.is_spent() && self.sessions.is_behind(id) {
-            self.sessions.wait_for_turn(id);
+
+        self.settle();
+        if self.common.router.is_spent() {
+            self.connections.pause_if_behind(&mut self.common, id);
         }
-        consumed
+        consumed.unwrap_or(bytes.len())
     }
 
     /// Whether a rate limit may hold back the connection's input, even after the peer has closed
     /// it.
     pub fn is_rate_limited(&mut self, id: ConnectionId) -> bool {
-        let session = self.sessions.slots.get_mut(id);
+        let session = self.connections.sessions.get_mut(id);
         matches!(session, Some(Session::Client(client)) if client.is_rate_limited())
     }
 
@@ -446,39 +453,43 @@ impl Shard {
         {
             // The peer may close right after its last message. If the session is paused, that
             // message must still be handled.
-            self.sessions.resume(id);
-            let intake = self.sessions.intake(id);
-            if intake.is_some_and(|intake| intake.hang_up(reason)) {
+            self.end_pause(id);
+            if let Some(intake) = self.connections.intake(id)
+                && intake.hang_up(reason)
+            {
                 return;
             }
         }
-        self.sessions.close(id, reason);
-        self.sessions.settle();
+
+        self.connections.close(&mut self.common, id, reason);
+        self.settle();
     }
 
     /// Closes a connection for a cause outside of its session.
     pub fn reject(&mut self, id: ConnectionId, reason: CloseReason, cause: Failure) {
-        self.sessions
-            .close_with_cause(id, reason.into(), Some(cause));
-        self.sessions.settle();
+        self.connections
+            .close_with_cause(&mut self.common, id, reason.into(), Some(cause));
+        self.settle();
     }
 
     /// Handles the result of a connection's check.
     pub fn handle_check_result(&mut self, id: ConnectionId, result: CheckResult) {
+        let common = &mut self.common;
         if let CheckResult::GrantLookup(lookup) = &result {
             let (inquiry, finding) = &**lookup;
-            let now = self.sessions.now;
-            (self.sessions.requests.asset_info).insert(inquiry, finding, now);
+            let cache = &mut common.requests.asset_info;
+            cache.insert(inquiry, finding, common.now);
             // A refresh only updates the cache. No session is waiting for it.
             if inquiry.purpose == LookupPurpose::Refresh {
                 return;
             }
         }
-        self.sessions.step(id, |session, context| {
+
+        self.connections.step(common, id, |session, context| {
             session.handle_check_result(result, context)
         });
-        self.sessions.resume_reading_if_open(id);
-        self.sessions.settle();
+        self.resume_reading_if_open(id);
+        self.settle();
     }
 
     /// Reports that a check was dropped, because the queue is so long that it would finish too
@@ -492,93 +503,51 @@ impl Shard {
 
     /// Runs expired timers.
     pub fn run_timers(&mut self) {
-        let sessions = &mut self.sessions;
-        let now = sessions.now;
-        while !sessions.router.is_spent()
-            && let Some(due) = sessions.timers.next_due(now)
-        {
-            sessions.router.charge(cost::LOOKUP);
-            if due.is_current {
-                sessions.step(due.id, |session, context| session.tick(context));
-                sessions.set_timer(due.id);
-            }
+        self.run_due();
+
+        // Enforce the limits on slow consumers.
+        let common = &mut self.common;
+        if common.router.outboxes.needs_recount() {
+            self.connections.enforce_backlog_limit(common);
         }
-        while !sessions.router.is_spent()
-            && let Some((until, id)) = sessions.waiting.next_expired_pause(now)
-        {
-            sessions.router.charge(cost::LOOKUP);
-            let intake = sessions.intake(id);
-            if intake.is_some_and(|intake| intake.paused_until() == Some(until)) {
-                sessions.resume_session(id);
-            }
+        if self.stuck_check_at.is_some_and(|at| at <= common.now) {
+            self.stuck_check_at = self.connections.close_stuck(common);
         }
-        if sessions.router.outboxes.needs_recount() {
-            sessions.enforce_backlog_limit();
-        }
-        if self.stuck_check_at.is_some_and(|at| at <= now) {
-            self.stuck_check_at = sessions.close_stuck();
-        }
-        sessions.services.expire(&mut sessions.router);
-        reply_routes::expire_reply_routes(&mut sessions.router);
-        sessions.router.report_waiting_orphans();
-        respond_to_lost_requests(&mut sessions.router, &mut sessions.services);
-        sessions.router.reclaim_memory();
-        sessions.log.flush_repeats(now);
+
+        common.services.expire(&mut common.router);
+        reply_routes::expire_reply_routes(&mut common.router);
+        common.router.report_waiting_orphans();
+        respond_to_lost_requests(&mut common.router, &mut common.services);
+        common.router.reclaim_memory();
+        common.log.flush_repeats(common.now);
+
         if let Some(lame_duck) = &mut self.jobs.lame_duck
-            && lame_duck.close_due(sessions, &mut self.rng)
+            && lame_duck.close_due(common, &mut self.connections, &mut self.rng)
         {
-            sessions.effects.push(Effect::LameDuckDone);
+            common.effects.push(Effect::LameDuckDone);
         }
-        sessions.settle();
-    }
-
-    /// Whether [`Shard::run_jobs`] has work to do.
-    pub fn has_jobs(&self) -> bool {
-        self.jobs.has_pending(&self.sessions)
-    }
-
-    /// Continues long-running work, as far as the budget allows. Each job makes at least a small
-    /// step.
-    pub fn run_jobs(&mut self) {
-        while self.has_jobs() && !self.is_congested() {
-            self.jobs.run_slice(&mut self.sessions);
-            if self.sessions.router.is_spent() {
-                break;
-            }
-        }
-        // Keep the flag only if a session is still waiting to run because the budget ran out.
-        // Congestion does not count: a lane to a stopped shard stays full, so shutdown would wait
-        // forever.
-        let has_waiting = self.sessions.waiting.has_work() && !self.is_congested();
-        self.sessions.wal().has_woken_session &= has_waiting;
+        self.settle();
     }
 
     /// When [`Shard::run_timers`] must next be called.
     pub fn deadline(&self) -> Option<MonoTime> {
-        let Sessions {
-            router,
-            services,
-            timers,
-            waiting,
-            log,
-            now,
-            ..
-        } = &self.sessions;
+        let common = &self.common;
+        let router = &common.router;
         let outboxes = &router.outboxes;
         let has_work = self.has_jobs() || outboxes.has_resumes() || outboxes.needs_recount();
         [
-            timers.deadline(),
-            waiting.pause_ends_at(),
-            has_work.then_some(*now),
+            common.scheduler.timers.deadline(),
+            common.scheduler.pause_ends_at(),
+            has_work.then_some(common.now),
             self.stuck_check_at,
             self.jobs.lame_duck.as_ref().map(LameDuck::next_at),
-            services.deadline(),
+            common.services.deadline(),
             router.links.next_reply_route_expiry(),
             router.orphans_due_at(),
             router.links.lost_requests_due_at(),
             router.reclaim_due_at(),
-            log.deadline(),
-            self.sessions.members.jetstream_accounts.wal.deadline(),
+            common.log.deadline(),
+            self.storage.wal.deadline(),
         ]
         .into_iter()
         .flatten()
@@ -588,102 +557,97 @@ impl Shard {
     /// Reports that the driver has closed the socket, and no longer holds anything of the
     /// connection.
     pub fn release(&mut self, id: ConnectionId) {
-        self.sessions.slots.socket_closed(id);
-        self.sessions.router.outboxes.close(id.slot);
-        self.sessions.settle();
+        self.connections.release(&mut self.common, id);
+        self.settle();
     }
 
     /// Takes the pending effects, oldest first.
     pub fn take_effects(&mut self, out: &mut Vec<Effect>) {
-        self.sessions.take_effects(out);
+        if let Some(write) = self.take_wal_write() {
+            self.common.effects.push(Effect::WalWrite(write));
+        }
+        self.common.take_effects(out);
     }
 
     /// Whether [`Shard::take_effects`] has anything to return.
     pub fn has_effects(&self) -> bool {
-        self.sessions.has_effects()
+        self.common.has_effects() || self.storage.wal.has_work(&self.common)
     }
 
     /// Takes the pending log lines.
     pub fn take_log(&mut self) -> Vec<Record> {
-        self.sessions.log.take()
+        self.common.log.take()
     }
 
     pub fn has_log(&self) -> bool {
-        !self.sessions.log.is_empty()
+        !self.common.log.is_empty()
     }
 
     /// Total number of messages received from and sent to connections.
     pub fn messages(&self) -> u64 {
-        let counters = &self.sessions.router.counters;
+        let counters = &self.common.router.counters;
         let link_messages = counters.from_links.messages + counters.to_links.messages;
-        let frames = self.sessions.requests.replica_links.frame_count();
+        let frames = self.common.requests.replica_links.frame_count();
         counters.published.messages + counters.delivered.messages + link_messages + frames
     }
 
     /// Number of messages that its clients have published.
     pub fn published(&self) -> u64 {
-        self.sessions.router.counters.published.messages
+        self.common.router.counters.published.messages
     }
 
     /// Number of publishes, acks and requests that its streams have received, from any shard.
     pub fn received_by_streams(&self) -> u64 {
-        self.sessions.router.outboxes.total_sink_messages()
+        self.common.router.outboxes.total_sink_messages()
     }
 
     pub fn snapshot(&self) -> Snapshot {
-        let Sessions {
-            router,
-            services,
-            traces,
-            ..
-        } = &self.sessions;
-        let interest = &router.interest;
-        let internal_count = self.sessions.internal_subscription_count(..);
+        let common = &self.common;
+        let interest = &common.router.interest;
         Snapshot {
-            connections: self.sessions.client_count(),
-            mqtt_connections: self.sessions.requests.uplinks.connections(),
-            subscriptions: interest.subscription_count() - internal_count,
+            connections: self.connections.client_count(),
+            mqtt_connections: common.requests.uplinks.connections(),
+            subscriptions: interest.subscription_count() - self.internal_subscription_count(..),
             patterns: interest.pattern_count(),
             cached_subjects: interest.cached_count(),
             usage: interest.stats(),
-            responses_awaited: services.pending_response_count(),
-            traces_waiting: traces.pending_count(),
-            traces_incomplete: traces.incomplete_count(),
-            routed: self.sessions.client_counters(),
-            services: services.counters,
-            replica_links: self.sessions.requests.replica_links.counts(),
-            counters: self.sessions.history.counters,
+            responses_awaited: common.services.pending_response_count(),
+            traces_waiting: common.traces.pending_count(),
+            traces_incomplete: common.traces.incomplete_count(),
+            routed: self.client_counters(),
+            services: common.services.counters,
+            replica_links: common.requests.replica_links.counts(),
+            counters: self.connections.history.counters,
         }
-    }
-
-    /// Executes a command or query from the system services.
-    pub fn run_command(&mut self, command: &Command) -> CommandResponse {
-        self.sessions.run_command(command)
     }
 
     /// The recent slow consumers, oldest first.
     pub fn slow_consumers(&self) -> impl Iterator<Item = &SlowConsumer> {
-        self.sessions.history.slow_consumers.iter()
+        self.connections.history.slow_consumers.iter()
     }
 
     /// Switches to new settings. Background jobs apply them to the existing sessions.
     pub fn reload(&mut self, settings: impl Into<Arc<Settings>>) {
+        let common = &mut self.common;
+        let connections = &mut self.connections;
+        let storage = &mut self.storage;
+
         // The supervisor waits for the end of one reload before it begins another, so normally
         // there is none to finish here.
         if let Some(mut unfinished) = self.jobs.reload.take() {
-            while unfinished.run_slice(&mut self.sessions) {}
+            while unfinished.run_slice(common, connections, storage) {}
         }
+
         let settings: Arc<Settings> = settings.into();
-        if !(settings.info.topology).is_same_for_clients(&self.sessions.settings.info.topology) {
+        let topology = &settings.info.topology;
+        if !topology.is_same_for_clients(&common.settings.info.topology) {
             self.jobs.info_cursor = Some(0);
         }
-        self.jobs.reload = Some(ReloadJob::start(settings, &mut self.sessions));
-        if let Some(at) = self.stuck_check_at {
-            let deadline = self.sessions.settings.min_write_deadline();
-            // The write deadline may now be shorter. Stuck sends are checked eight times per
-            // deadline.
-            let next_check = self.sessions.now.after(deadline / 8);
-            self.stuck_check_at = Some(at.min(next_check));
+        self.jobs.reload = Some(ReloadJob::start(settings, common, connections, storage));
+
+        // The write deadline may have become shorter.
+        if let Some(at) = &mut self.stuck_check_at {
+            *at = slow::next_stuck_check(common).min(*at);
         }
     }
 
@@ -694,7 +658,7 @@ impl Shard {
 
     /// Closes clients, the newest first, until there are no more than `max_clients`.
     pub fn limit_clients(&mut self, max_clients: usize) {
-        self.jobs.surplus = Surplus::new(max_clients, &self.sessions);
+        self.jobs.surplus = Surplus::new(max_clients, &self.connections);
     }
 
     /// Notifies every client that the server is about to stop, and starts closing them after the
@@ -703,49 +667,83 @@ impl Shard {
         if self.jobs.lame_duck.is_some() {
             return;
         }
-        let sessions = &mut self.sessions;
-        sessions.status.is_lame_duck = true;
-        sessions.update_coordinator();
-        let clients = u32::try_from(sessions.client_count()).unwrap_or(u32::MAX);
-        let options = &sessions.settings.options;
+
+        let common = &mut self.common;
+        common.status.is_lame_duck = true;
+        self.storage.update_coordinator(common);
+
+        let clients = u32::try_from(self.connections.client_count()).unwrap_or(u32::MAX);
+        let options = &common.settings.options;
         self.jobs.lame_duck = Some(LameDuck::new(
-            sessions.now,
+            common.now,
             options.lame_duck_duration,
             options.lame_duck_grace_period,
             clients,
         ));
         if clients == 0 {
-            sessions.effects.push(Effect::LameDuckDone);
+            common.effects.push(Effect::LameDuckDone);
         }
     }
 
-    /// Ends every session except those of streams, which may still have data to write. The driver
-    /// keeps running while [`Shard::has_file_io_in_flight`].
+    /// Closes every connection, and has storage write out its data. The driver keeps running while
+    /// [`Shard::has_file_io_in_flight`].
     pub fn shut_down(&mut self) {
         // Lift the budget, since there is no other work left to be fair to.
-        self.sessions.router.set_budget(Budget::default());
-        let slots = &self.sessions.slots;
-        let clients = slots.clients().map(|client| client.id());
-        let outboxes = &self.sessions.router.outboxes;
-        let others = (0..slots.bound()).map(Slot);
-        let others = others.filter(|slot| !outboxes.is_sink(*slot));
-        let ids = clients.chain(others.map(|slot| slots.id_of(slot)));
-        for id in ids.collect::<Vec<_>>() {
-            self.sessions.close(id, CloseReason::ServerShutdown);
+        let common = &mut self.common;
+        common.router.set_budget(Budget::default());
+
+        // Close the clients first, and then all other sockets. MQTT agents have none, and stay.
+        let sessions = &self.connections.sessions;
+        let clients = sessions.clients().map(|client| client.id());
+        let sockets = sessions
+            .iter()
+            .map(Session::id)
+            .filter(|id| !common.router.outboxes.is_sink(id.slot));
+        for id in clients.chain(sockets).collect::<Vec<_>>() {
+            self.connections
+                .close(common, id, CloseReason::ServerShutdown);
         }
-        self.stop_jetstream();
+        self.storage.stop_parts(common);
+
         // Restore a limit for the jobs. Without one, a stream would send all that its consumers
         // want.
         self.set_budget(JOB_STEPS);
         self.run_jobs();
-        self.sessions.stop_wal();
-        self.sessions.log.flush_repeats(MonoTime::NEVER);
-        self.sessions.settle();
+
+        self.storage.wal.stop(&mut self.common);
+        self.common.log.flush_repeats(MonoTime::NEVER);
+        self.settle();
+    }
+
+    /// Panics if the state of the shard's storage, links or devices is inconsistent. Visits all of
+    /// that state, so only tests call it.
+    pub fn check_invariants(&self) {
+        let Self {
+            common,
+            connections,
+            storage,
+            // No invariants for these fields.
+            lane_times: _,
+            lane_cache_hints: _,
+            unpacking: _,
+            stuck_check_at: _,
+            counted_subscription_bytes: _,
+            jobs: _,
+            rng: _,
+        } = self;
+
+        storage.check_invariants(&common.slots);
+        common.router.links.check_invariants();
+        for session in connections.sessions.iter() {
+            if let Session::Client(client) = session {
+                client.check_invariants();
+            }
+        }
     }
 
     /// The outboxes, for tests.
     pub fn outboxes(&self) -> &Outboxes {
-        &self.sessions.router.outboxes
+        &self.common.router.outboxes
     }
 }
 

@@ -9,7 +9,7 @@
 //! - Each side of a message follows one configuration. On the publisher's side, it determines
 //!   whether the message may be published, how its subject is mapped, and which services it goes
 //!   to. A session applies the new settings before it does anything else
-//!   ([`Sessions::apply_settings`]).
+//!   ([`Connections::apply_settings`]).
 //! - On the subscriber's side, the configuration determines which subscriptions exist, what they
 //!   receive through stream imports, and which subjects are hidden from them. This changes
 //!   atomically for each client, and then for each subscription.
@@ -23,11 +23,13 @@
 //!
 //! [`Shard::is_reloading`]: super::Shard::is_reloading
 
+use super::common::Common;
+use super::connections::Connections;
 use super::members::Member;
-use super::sessions::Sessions;
+use super::storage::Storage;
 use crate::session::settings::{AffectedSessions, Settings};
 use std::sync::Arc;
-use trunkline_base::ids::{AccountId, ConnectionId};
+use trunkline_base::ids::AccountId;
 use trunkline_routing::interest::SubscriptionId;
 
 /// A reload that has not reached all affected sessions and subscriptions.
@@ -37,18 +39,18 @@ pub(super) struct ReloadJob {
     affected: AffectedSessions,
     /// The accounts whose stream imports changed.
     import_changes: AffectedSessions,
-    /// The remaining subscriptions of the current session in one of those accounts.
+    /// The remaining subscriptions of the current member of one of those accounts.
     subscriptions: Vec<SubscriptionId>,
 }
 
-/// The phase of a reload, with the next session to visit.
+/// The phase of a reload, with the next member to visit.
 #[derive(Clone, Copy, Debug)]
 enum ReloadPhase {
     Settings(Member),
     /// Clients are closed if their accounts have too many. Those closed in the previous phase no
     /// longer count against the rest.
     Limits(Member),
-    /// Updates the stream imports of each session's subscriptions. `None` when no session is left.
+    /// Updates the stream imports of each member's subscriptions. `None` when no member is left.
     StreamImports(Option<Member>),
 }
 
@@ -57,36 +59,38 @@ const SUBSCRIPTIONS_PER_SLICE: usize = 64;
 
 impl ReloadJob {
     /// Replaces the shard's settings, and starts the reload.
-    pub(super) fn start(settings: Arc<Settings>, sessions: &mut Sessions) -> ReloadJob {
-        let old_settings = std::mem::replace(&mut sessions.settings, settings);
-        let settings = &sessions.settings;
+    pub(super) fn start(
+        settings: Arc<Settings>,
+        common: &mut Common,
+        connections: &mut Connections,
+        storage: &mut Storage,
+    ) -> ReloadJob {
+        let old_settings = std::mem::replace(&mut common.settings, settings);
+        let settings = &common.settings;
         old_settings.accounts.prepare_successor(&settings.accounts);
         let affected = if settings.accounts.is_successor_of(&old_settings.accounts) {
             settings.affected.clone()
         } else {
             AffectedSessions::All
         };
-        sessions.affected = affected.clone();
-        let old_accounts = Arc::clone(&old_settings.accounts);
-        // If this holds, only the JetStream sessions of changed accounts are updated. Outside
-        // operator mode it also requires the very same options, because a skipped account would
-        // keep the old ones in memory.
-        let has_same_jetstream = old_settings.options.jetstream == settings.options.jetstream
-            && old_settings.options.streaming == settings.options.streaming
-            && (Arc::ptr_eq(&old_settings.options, &settings.options)
-                || (old_settings.options.trust().is_some()
-                    && old_settings.options.auth == settings.options.auth));
-        sessions.old_settings = Some(old_settings);
-        sessions.settings_version = sessions.settings_version.wrapping_add(1);
-        let changed = settings.accounts.changed_since(&old_accounts);
+        let changed = settings.accounts.changed_since(&old_settings.accounts);
+        let is_storage_same = has_same_storage_options(&old_settings, settings);
+
+        // From here on, a session applies the new settings before its next step.
+        connections.affected = affected.clone();
+        connections.old_settings = Some(old_settings);
+        connections.settings_version = connections.settings_version.wrapping_add(1);
+
         let options = &settings.options;
-        sessions.log.debug = options.debug;
-        sessions.log.trace = options.trace;
-        let router = &mut sessions.router;
+        common.log.debug = options.debug;
+        common.log.trace = options.trace;
+        let router = &mut common.router;
         let import_changes = router.reload(&settings.accounts, settings.outbox, options.trace);
         super::routes::relay_if_needed(settings, router);
-        sessions.update_jetstream(has_same_jetstream.then_some(&changed));
-        sessions.notify_links_of_accounts(&changed);
+
+        storage.apply_settings(common, is_storage_same.then_some(&changed));
+        connections.notify_links_of_accounts(common, &changed);
+
         ReloadJob {
             phase: ReloadPhase::Settings(Member::default()),
             affected,
@@ -97,55 +101,59 @@ impl ReloadJob {
 
     /// Applies the new settings to some more sessions or subscriptions. Returns whether there is
     /// more to do.
-    pub(super) fn run_slice(&mut self, sessions: &mut Sessions) -> bool {
+    pub(super) fn run_slice(
+        &mut self,
+        common: &mut Common,
+        connections: &mut Connections,
+        storage: &mut Storage,
+    ) -> bool {
         let first = Member::default();
         self.phase = match self.phase {
             ReloadPhase::Settings(from) => {
-                let next = sessions.visit_members(&self.affected, from, |sessions, id| {
-                    sessions.apply_settings(id);
+                let next = common.visit_members(&self.affected, from, |common, id| {
+                    connections.apply_settings(common, id);
                     true
                 });
                 next.map_or(ReloadPhase::Limits(first), ReloadPhase::Settings)
             }
             ReloadPhase::Limits(from) => {
-                let next = sessions.visit_members(&self.affected, from, Sessions::enforce_limits);
+                let next = common.visit_members(&self.affected, from, |common, id| {
+                    let is_decided = connections.step(common, id, |session, context| {
+                        session.enforce_limits(context)
+                    });
+                    is_decided.unwrap_or(true)
+                });
                 next.map_or(ReloadPhase::StreamImports(Some(first)), ReloadPhase::Limits)
             }
             ReloadPhase::StreamImports(_) if !self.subscriptions.is_empty() => {
-                let slice_start = self
-                    .subscriptions
-                    .len()
-                    .saturating_sub(SUBSCRIPTIONS_PER_SLICE);
+                let count = self.subscriptions.len();
+                let slice_start = count.saturating_sub(SUBSCRIPTIONS_PER_SLICE);
                 for id in self.subscriptions.drain(slice_start..) {
-                    sessions.router.refresh_imports(id);
+                    common.router.refresh_imports(id);
                 }
                 self.phase
             }
             ReloadPhase::StreamImports(Some(from)) => {
-                let ReloadJob {
-                    import_changes,
-                    subscriptions,
-                    ..
-                } = self;
-                // One session at a time, because each may have a million subscriptions.
-                let next = sessions.visit_members(import_changes, from, |sessions, id| {
-                    let is_first_session = subscriptions.is_empty();
-                    if is_first_session && let Some(session) = sessions.slots.get(id) {
-                        *subscriptions = session.subscription_ids();
+                // One member at a time, because each may have a million subscriptions.
+                let next = common.visit_members(&self.import_changes, from, |common, id| {
+                    if !self.subscriptions.is_empty() {
+                        return false;
                     }
-                    is_first_session
+                    if let Some(part) = storage.part(&common.slots, id) {
+                        self.subscriptions = part.port().subscription_ids();
+                    } else if let Some(session) = connections.sessions.get(id) {
+                        self.subscriptions = session.subscription_ids();
+                    }
+                    true
                 });
                 ReloadPhase::StreamImports(next)
             }
             ReloadPhase::StreamImports(None) => {
-                sessions.old_settings = None;
-                if self
-                    .import_changes
-                    .first_from(AccountId::default())
-                    .is_some()
-                {
-                    // Some routing results were cached while the imports were changing.
-                    sessions.router.interest.invalidate_all_answers();
+                connections.old_settings = None;
+                // Some routing results were cached while the imports were changing.
+                let first_changed = self.import_changes.first_from(AccountId::default());
+                if first_changed.is_some() {
+                    common.router.interest.invalidate_all_answers();
                 }
                 return false;
             }
@@ -154,14 +162,11 @@ impl ReloadJob {
     }
 }
 
-impl Sessions {
-    /// Closes a session that exceeds the new limits. Returns `false` if that cannot be decided yet.
-    fn enforce_limits(&mut self, id: ConnectionId) -> bool {
-        let mut is_decided = true;
-        self.step(id, |session, context| {
-            is_decided = session.enforce_limits(context)?;
-            Ok(())
-        });
-        is_decided
-    }
+/// Whether only the hosts of changed accounts need the new settings. Outside operator mode this
+/// requires the very same options, because a skipped account would keep the old ones in memory.
+fn has_same_storage_options(old: &Settings, new: &Settings) -> bool {
+    old.options.jetstream == new.options.jetstream
+        && old.options.streaming == new.options.streaming
+        && (Arc::ptr_eq(&old.options, &new.options)
+            || (old.options.trust().is_some() && old.options.auth == new.options.auth))
 }

@@ -13,14 +13,14 @@ const STEP_BYTES: u64 = 64 << 10;
 impl Shard {
     #[inline]
     pub(super) fn count_subscription_memory(&mut self) {
-        let bytes = self.sessions.router.interest.client_memory_bytes() as u64;
+        let bytes = self.common.router.interest.client_memory_bytes() as u64;
         if bytes.abs_diff(self.counted_subscription_bytes) < STEP_BYTES {
             return;
         }
 
         // Wrapping arithmetic lets `fetch_add` also subtract.
         let change = bytes.wrapping_sub(self.counted_subscription_bytes);
-        let totals = &self.sessions.settings.totals;
+        let totals = &self.common.settings.totals;
         totals.subscription_bytes.fetch_add(change, Relaxed);
         self.counted_subscription_bytes = bytes;
     }

@@ -1,11 +1,10 @@
 //! Closes the clients that exceed a lowered connection limit, newest first, as a background job.
 //! *Off the hot path.*
 
-use super::sessions::Sessions;
-use crate::session::close::CloseReason;
+use super::common::Common;
+use super::connections::Connections;
 use std::collections::BinaryHeap;
-use trunkline_base::ids::{ClientNumber, ConnectionId, Slot};
-use trunkline_base::log::Level;
+use trunkline_base::ids::{ClientNumber, Slot};
 
 #[derive(Debug)]
 pub(super) struct Surplus {
@@ -19,8 +18,8 @@ pub(super) struct Surplus {
 
 impl Surplus {
     /// Returns `None` if there are no more than `max_clients` clients.
-    pub(super) fn new(max_clients: usize, sessions: &Sessions) -> Option<Surplus> {
-        let is_over_limit = sessions.client_count() > max_clients;
+    pub(super) fn new(max_clients: usize, connections: &Connections) -> Option<Surplus> {
+        let is_over_limit = connections.client_count() > max_clients;
         is_over_limit.then(|| Surplus {
             max_clients,
             scan_cursor: Some(0),
@@ -30,43 +29,31 @@ impl Surplus {
 
     /// Scans some more slots or, once the scan is complete, closes the newest client. Returns
     /// whether there is more to do.
-    pub(super) fn run_slice(&mut self, sessions: &mut Sessions) -> bool {
+    pub(super) fn run_slice(&mut self, common: &mut Common, connections: &mut Connections) -> bool {
         if let Some(from) = self.scan_cursor {
-            let candidates = &mut self.candidates;
-            self.scan_cursor = sessions.visit_slots(from, |sessions, id| {
-                if let Some(client) = sessions.slots.client(id) {
-                    candidates.push((client.number(), id.slot));
+            self.scan_cursor = connections.visit_slots(common, from, |connections, _, id| {
+                if let Some(client) = connections.sessions.client(id) {
+                    self.candidates.push((client.number(), id.slot));
                 }
                 true
             });
             return true;
         }
-        if sessions.client_count() <= self.max_clients {
+
+        if connections.client_count() <= self.max_clients {
             return false;
         }
         // Clients that connected after the scan were admitted under the new limit, and may stay.
         let Some((number, slot)) = self.candidates.pop() else {
             return false;
         };
-        let client = sessions.slots.client_in(slot);
+
         // The slot may have been reused since the scan.
-        if let Some(client) = client.filter(|client| client.number() == number) {
-            let id = client.id();
-            sessions.close_over_connection_limit(id);
+        if let Some(client) = connections.sessions.client_in(slot)
+            && client.number() == number
+        {
+            connections.close_over_limit(common, client.id());
         }
         true
-    }
-}
-
-impl Sessions {
-    /// Closes a client because the connection limit is exceeded.
-    pub(super) fn close_over_connection_limit(&mut self, id: ConnectionId) {
-        if let Some(client) = self.slots.client(id) {
-            let text = "maximum connections exceeded";
-            let line = client.log_line(text);
-            self.log
-                .add_rate_limited(self.now, Level::Error, text, line);
-        }
-        self.close(id, CloseReason::MaximumConnectionsExceeded);
     }
 }

@@ -1,7 +1,7 @@
-//! Session timers. *Per timer, not per message.*
+//! The timers of sessions and of the parts of storage. *Per timer, not per message.*
 //!
-//! Each session has one timer. Resetting it leaves the old entry in the heap, where it is skipped
-//! when it expires.
+//! Each slot has one timer. Resetting it leaves the old entry in the heap, where it is skipped when
+//! it expires.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -10,26 +10,37 @@ use trunkline_base::ids::{ConnectionId, Slot};
 
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    /// Entries of deadline, slot and the slot's generation, earliest first.
-    heap: BinaryHeap<Reverse<(MonoTime, Slot, u32)>>,
+    heap: BinaryHeap<Reverse<Entry>>,
     /// The time of each slot's current entry.
     deadlines: Vec<MonoTime>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Entry {
+    at: MonoTime,
+    slot: Slot,
+    generation: u32,
+}
+
 impl Timers {
-    /// Sets a session's timer. `MonoTime::NEVER` cancels it.
+    /// Sets a slot's timer. `MonoTime::NEVER` cancels it.
     pub(super) fn set(&mut self, id: ConnectionId, at: MonoTime) {
-        let slot = id.slot.index();
-        if self.deadlines.len() <= slot {
-            self.deadlines.resize(slot + 1, MonoTime::NEVER);
+        let ConnectionId { slot, generation } = id;
+        if self.deadlines.len() <= slot.index() {
+            self.deadlines.resize(slot.index() + 1, MonoTime::NEVER);
         }
-        self.deadlines[slot] = at;
+
+        self.deadlines[slot.index()] = at;
         if at < MonoTime::NEVER {
-            self.heap.push(Reverse((at, id.slot, id.generation)));
+            self.heap.push(Reverse(Entry {
+                at,
+                slot,
+                generation,
+            }));
         }
     }
 
-    /// Sets a session's timer, unless it already fires at or before `at`.
+    /// Sets a slot's timer, unless it already fires at or before `at`.
     pub(super) fn set_earlier(&mut self, id: ConnectionId, at: MonoTime) {
         if at < self.deadlines[id.slot.index()] {
             self.set(id, at);
@@ -38,20 +49,24 @@ impl Timers {
 
     /// Pops an expired entry.
     pub(super) fn next_due(&mut self, now: MonoTime) -> Option<ExpiredTimer> {
-        let Reverse((at, slot, generation)) = *self.heap.peek()?;
-        if at > now {
+        let Reverse(entry) = *self.heap.peek()?;
+        if entry.at > now {
             return None;
         }
+
         self.heap.pop();
         Some(ExpiredTimer {
-            id: ConnectionId { slot, generation },
-            is_current: self.deadlines[slot.index()] == at,
+            id: ConnectionId {
+                slot: entry.slot,
+                generation: entry.generation,
+            },
+            is_current: self.deadlines[entry.slot.index()] == entry.at,
         })
     }
 
     /// When the next entry is due.
     pub(super) fn deadline(&self) -> Option<MonoTime> {
-        self.heap.peek().map(|Reverse((at, ..))| *at)
+        self.heap.peek().map(|Reverse(entry)| entry.at)
     }
 }
 

@@ -4,7 +4,7 @@
 use super::ConnectedUser;
 use crate::grants::PublishAttempt;
 use crate::session::failures;
-use crate::session::port::is_for_session_stores;
+use crate::session::reserved_subjects::is_for_session_stores;
 use crate::session::role::Context;
 use std::borrow::Cow;
 use trunkline_base::budget::cost;

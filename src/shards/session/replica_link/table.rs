@@ -31,9 +31,17 @@ pub struct ReplicaLinks {
     missing: BTreeMap<(Peer, ShardId), MissingLink>,
     placements: Placements,
     /// Received frames for this shard's streams. The shard dispatches them after the step.
-    pub(crate) arrived: VecDeque<(AccountId, Address, Frame)>,
+    pub(crate) arrived: VecDeque<ArrivedFrame>,
     /// Includes the bytes of closed links.
     counts: ReplicaLinkCounts,
+}
+
+/// A received frame for a stream of this shard.
+#[derive(Debug)]
+pub(crate) struct ArrivedFrame {
+    pub(crate) account: AccountId,
+    pub(crate) target: Address,
+    pub(crate) frame: Frame,
 }
 
 /// Statistics of a shard's replica links.
@@ -82,7 +90,7 @@ impl ReplicaLinks {
     /// Sends a frame of one of this shard's streams. Returns the frame if it must take the route
     /// instead.
     #[inline]
-    pub(in crate::session) fn send(
+    pub(crate) fn send(
         peer: Peer,
         target: Address,
         frame: Frame,
@@ -149,7 +157,7 @@ impl ReplicaLinks {
     }
 
     /// Notifies all shards that a stream's replica was added to or removed from this one.
-    pub(in crate::session) fn announce_placement(
+    pub(crate) fn announce_placement(
         account: AccountId,
         stream: u64,
         is_hosted: bool,
@@ -167,6 +175,15 @@ impl ReplicaLinks {
             context.router.charge(cost::OPERATION);
             ShardMessage::Placement(placement).send(&mut context.router.lanes, peer, account);
         }
+    }
+
+    /// Queues a frame that another shard has passed on.
+    pub(crate) fn queue_frame(&mut self, account: AccountId, target: Address, frame: Frame) {
+        self.arrived.push_back(ArrivedFrame {
+            account,
+            target,
+            frame,
+        });
     }
 
     /// Records on which shard of this server a stream's replica is.
@@ -202,7 +219,11 @@ impl ReplicaLinks {
                     self.counts.frames_received += 1;
                     match self.placements.get(target.stream) {
                         Some((account, shard)) if shard == local_shard => {
-                            self.arrived.push_back((account, target, frame));
+                            self.arrived.push_back(ArrivedFrame {
+                                account,
+                                target,
+                                frame,
+                            });
                         }
                         Some((account, shard)) => {
                             self.counts.frames_passed_on += 1;

@@ -7,7 +7,7 @@
 //! outcome of a lost request is unknown. Clients treat any response but "no responders" as a
 //! confirmation, and "not found" as a missing key.
 
-use crate::session::port::is_for_session_stores;
+use crate::session::reserved_subjects::is_for_session_stores;
 use std::time::Duration;
 use trunkline_base::budget::cost;
 use trunkline_base::subject::inquiries;

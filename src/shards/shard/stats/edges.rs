@@ -141,7 +141,7 @@ impl EdgeRecord {
 
 impl StatsView<'_> {
     pub(super) fn edges(&self, from: &EdgeCursor, filter: &EdgeFilter) -> StatsPage {
-        let links = &self.sessions.router.links;
+        let links = &self.common.router.links;
         let first = Slot(from.slot);
         if filter.family == LinkFamily::Leafs {
             return self.edges_among(links.edges_from(first), from, filter);
@@ -172,6 +172,7 @@ impl StatsView<'_> {
                 break;
             }
             let Some(route) = self
+                .connections
                 .sessions
                 .route(link.id)
                 .filter(|_| filter.matches(link))
@@ -180,7 +181,7 @@ impl StatsView<'_> {
                 continue;
             };
             let mut record = EdgeRecord {
-                link: route.record(&self.sessions.router),
+                link: route.record(&self.common.router),
                 accounts: BTreeMap::new(),
             };
             cost += RECORD_COST;
@@ -212,10 +213,10 @@ impl StatsView<'_> {
                 break;
             }
         }
-        let departed = self.sessions.recently_departed_links(filter.family);
+        let departed = self.recently_departed_links(filter.family);
         let is_match = |record: &&RouteRecord| {
             let pinned = record.info.share.pinned_account();
-            let accounts = &self.sessions.settings.accounts;
+            let accounts = &self.common.settings.accounts;
             let account = pinned.and_then(|name| accounts.find_by_name(name.as_bytes()));
             // Links that have just moved away are only reported on the last page.
             next.is_none() && filter.matches_link(record.info.link.number, account)

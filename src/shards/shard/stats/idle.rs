@@ -39,10 +39,7 @@ impl Shard {
     /// Returns `None` if the shard has connections, replicas or unfinished file I/O. `with_sums`
     /// includes [`StreamListing::Sums`], which costs up to a page of work.
     pub fn idle_stats(&self, with_sums: bool) -> Option<IdleStats> {
-        let view = StatsView {
-            shard: self,
-            sessions: &self.sessions,
-        };
+        let view = StatsView::new(self);
         if !view.has_only_local_streams() || self.has_file_io_in_flight() {
             return None;
         }
@@ -65,9 +62,9 @@ impl Shard {
             _ => None,
         };
 
-        let sessions = &self.sessions;
         let mut account_counts = None;
-        if sessions
+        if self
+            .common
             .settings
             .accounts
             .iter()
@@ -79,8 +76,8 @@ impl Shard {
         }
 
         let counts = view.counts();
-        let next_close_seq = sessions.history.closed.next_seq();
-        let mut waiting_streams = sessions.members.jetstream_accounts.waiting_after("");
+        let next_close_seq = self.connections.history.closed.next_seq();
+        let mut waiting_streams = self.storage.unhosted.after("");
         let has_records = next_close_seq > 0
             || self.slow_consumers().next().is_some()
             || !counts.failures.is_empty()
@@ -99,24 +96,22 @@ impl Shard {
 }
 
 impl StatsView<'_> {
-    /// Whether the shard's only sessions are those of a few accounts with unreplicated streams.
+    /// Whether the shard only has the hosts of a few accounts with unreplicated streams.
     fn has_only_local_streams(&self) -> bool {
-        let sessions = self.sessions;
-        if sessions.slots.len() > ACCOUNTS_MAX {
+        if self.common.slots.len() > ACCOUNTS_MAX {
             return false;
         }
 
-        let jetstream_accounts = &sessions.members.jetstream_accounts;
-        let hosts = jetstream_accounts.iter_from(AccountId::default(), &sessions.slots);
+        let hosts = self.storage.accounts_from(AccountId::default());
         let local_hosts = hosts.filter(|(_, jetstream)| jetstream.replica_count() == 0);
-        if local_hosts.count() < sessions.slots.len() {
+        if local_hosts.count() < self.common.slots.len() {
             return false;
         }
 
         // A link that has just moved away is still reported here.
         [LinkFamily::Routes, LinkFamily::Leafs, LinkFamily::Gateways]
             .into_iter()
-            .all(|family| sessions.recently_departed_links(family).next().is_none())
+            .all(|family| self.recently_departed_links(family).next().is_none())
     }
 }
 

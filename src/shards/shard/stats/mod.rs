@@ -16,9 +16,11 @@ mod replicas;
 mod streams;
 mod subjects;
 
+use super::common::Common;
+use super::connections::Connections;
 use super::ended::ClosedTraffic;
-use super::sessions::Sessions;
-use super::slots::Slots;
+use super::session_table::SessionTable;
+use super::storage::Storage;
 use super::{Shard, Snapshot};
 use crate::session::description::ClientView;
 use crate::session::record::{
@@ -52,8 +54,8 @@ use trunkline_jetstream::cluster::report::{
 use trunkline_jetstream::host::{InFlight, StoredSubject, StreamTotals};
 use trunkline_routing::interest::{SubscriptionId, SubscriptionView};
 use trunkline_routing::links::LinkFamily;
-use trunkline_routing::router::LinkTraffic;
 use trunkline_routing::router::Traffic;
+use trunkline_routing::router::{LinkTraffic, Router};
 use trunkline_stan::report as streaming;
 
 /// A monitoring query to a shard. `from` is where to start: zero, or the previous page's cursor.
@@ -412,21 +414,39 @@ impl SubscriptionFilter {
 impl Shard {
     /// Responds to a query with one page.
     pub fn query_stats(&self, query: &StatsQuery) -> StatsPage {
-        let view = StatsView {
-            shard: self,
-            sessions: &self.sessions,
-        };
-        view.respond(query)
+        StatsView::new(self).respond(query)
     }
 }
 
 /// A read-only view of a shard for monitoring.
 struct StatsView<'a> {
     shard: &'a Shard,
-    sessions: &'a Sessions,
+    common: &'a Common,
+    connections: &'a Connections,
+    storage: &'a Storage,
 }
 
 impl<'a> StatsView<'a> {
+    fn new(shard: &'a Shard) -> StatsView<'a> {
+        StatsView {
+            shard,
+            common: &shard.common,
+            connections: &shard.connections,
+            storage: &shard.storage,
+        }
+    }
+
+    fn recently_departed_links(&self, family: LinkFamily) -> impl Iterator<Item = &RouteRecord> {
+        self.connections
+            .links
+            .recently_departed(self.common, family)
+    }
+
+    fn subscription_records(&self, ids: Vec<SubscriptionId>) -> Vec<SubscriptionRecord> {
+        let sessions = &self.connections.sessions;
+        sessions.subscription_records(&self.common.router, ids)
+    }
+
     fn respond(&self, query: &StatsQuery) -> StatsPage {
         match query {
             StatsQuery::Counts => StatsPage::Counts(Box::new(self.counts())),
@@ -435,16 +455,16 @@ impl<'a> StatsView<'a> {
             StatsQuery::Connections { from, filter } => self.ranked_connections(*from, filter),
             StatsQuery::Records { keys } => {
                 let ids = keys.iter().take(MONITOR_RECORDS_PER_TURN);
-                let slots = &self.sessions.slots;
+                let slots = &self.connections.sessions;
                 let open = ids.filter(|id| slots.is_current(**id));
                 let clients = open.filter_map(|id| slots.client_or_leaf_in(id.slot));
-                let records = clients.map(|client| client.snapshot(&self.sessions.router.outboxes));
+                let records = clients.map(|client| client.snapshot(&self.common.router.outboxes));
                 StatsPage::Records(records.collect())
             }
             StatsQuery::Closed { from } => {
-                let first = self.sessions.history.closed.first_seq_from(*from);
+                let first = self.connections.history.closed.first_seq_from(*from);
                 let (connections, next) = self
-                    .sessions
+                    .connections
                     .history
                     .closed
                     .page(first, MONITOR_CONNECTIONS_PER_TURN as usize);
@@ -462,9 +482,9 @@ impl<'a> StatsView<'a> {
             } => self.subscriptions(*from, filter, *skip, *take),
             StatsQuery::Subjects { from, level } => self.subjects(*from, level),
             StatsQuery::Routes => {
-                let departed = self.sessions.recently_departed_links(LinkFamily::Routes);
+                let departed = self.recently_departed_links(LinkFamily::Routes);
                 StatsPage::Routes {
-                    routes: self.sessions.route_records(),
+                    routes: self.shard.route_records(),
                     departed: departed.cloned().collect(),
                 }
             }
@@ -473,11 +493,7 @@ impl<'a> StatsView<'a> {
                 StatsPage::SlowConsumers(self.shard.slow_consumers().cloned().collect())
             }
             StatsQuery::Failures { after, now } => {
-                let rows = self
-                    .sessions
-                    .requests
-                    .failures
-                    .recent(after.as_deref(), *now);
+                let rows = self.common.requests.failures.recent(after.as_deref(), *now);
                 let rows = rows.map(|(key, row)| (key.clone(), row));
                 StatsPage::Failures(rows.take(MONITOR_FAILURES_PER_PAGE).collect())
             }
@@ -486,7 +502,9 @@ impl<'a> StatsView<'a> {
             StatsQuery::UnservedStreams { after } => self.unserved_streams(after),
             StatsQuery::Stream { account, name } => self.stream(*account, name),
             StatsQuery::MetaGroup => {
-                StatsPage::MetaGroup(self.sessions.catalog_report().map(Box::new))
+                let coordinator = self.shard.coordinator();
+                let report = coordinator.map(|coordinator| coordinator.report(self.common.now));
+                StatsPage::MetaGroup(report.map(Box::new))
             }
             StatsQuery::Replicas { from } => self.replicas(from),
             StatsQuery::Consumers {
@@ -511,11 +529,16 @@ impl<'a> StatsView<'a> {
             } => self.consumers_of_client(*account, after, inboxes),
             StatsQuery::StoredSubjects { account, keys } => self.stored_subjects(*account, keys),
             StatsQuery::DeadLetterSubjects { from } => StatsPage::DeadLetterSubjects(
-                self.sessions.dead_letter_subjects(from).unwrap_or_default(),
+                self.shard
+                    .coordinator()
+                    .map(|coordinator| coordinator.dead_letter_subjects(from))
+                    .unwrap_or_default(),
             ),
-            StatsQuery::UsageInCluster { account, requests } => {
-                StatsPage::UsageInCluster(self.sessions.usage_in_cluster(account, *requests))
-            }
+            StatsQuery::UsageInCluster { account, requests } => StatsPage::UsageInCluster(
+                self.shard
+                    .coordinator()
+                    .map(|coordinator| coordinator.account_usage(account, *requests)),
+            ),
             StatsQuery::StreamingCounts { account } => self.streaming_counts(*account),
             StatsQuery::StreamingClients { account, after } => {
                 self.streaming_clients(*account, after)
@@ -524,7 +547,7 @@ impl<'a> StatsView<'a> {
     }
 
     fn counts(&self) -> Counts {
-        let lanes = &self.sessions.router.lanes;
+        let lanes = &self.common.router.lanes;
         let lane = |peer| LaneDepth {
             peer,
             arrived: lanes.queued_from(peer),
@@ -535,44 +558,44 @@ impl<'a> StatsView<'a> {
             lanes: lanes.peers().map(lane).collect(),
             lane_times: self.shard.lane_times,
             in_lame_duck: self.shard.jobs.lame_duck.is_some(),
-            limiters: Arc::clone(&self.sessions.settings.limiters),
-            failures: self.sessions.requests.failures.totals().clone(),
+            limiters: Arc::clone(&self.common.settings.limiters),
+            failures: self.common.requests.failures.totals().clone(),
         }
     }
 
     fn connection_totals(&self, from: u32) -> StatsPage {
         let mut by_account: BTreeMap<AccountId, ConnectionTotals> = BTreeMap::new();
-        let (clients, next) = self.clients_from(from, Slots::client_in);
+        let (clients, next) = self.clients_from(from, SessionTable::client_in);
         for client in clients {
             let slot = client.id().slot;
-            let pending = self.sessions.router.outboxes.pending(slot);
+            let pending = self.common.router.outboxes.pending(slot);
             let sums = by_account.entry(client.account()).or_default();
             sums.connections += 1;
             sums.subscriptions += client.subscription_count() as u64;
             sums.pending_bytes += pending as u64;
             sums.received.add(client.received());
-            sums.sent.add(self.sessions.router.outboxes.traffic(slot));
+            sums.sent.add(self.common.router.outboxes.traffic(slot));
             sums.pending[PENDING_BUCKETS.partition_point(|step| *step < pending)] += 1;
         }
         StatsPage::ConnectionTotals {
             sums: by_account,
-            ended: self.sessions.history.closed.next_seq(),
+            ended: self.connections.history.closed.next_seq(),
             next,
         }
     }
 
     fn account_counts(&self, from: u32) -> StatsPage {
-        let accounts = &self.sessions.settings.accounts;
+        let accounts = &self.common.settings.accounts;
         let accounts = accounts.iter_from(AccountId(from));
         let ids = accounts.map(|(account, _)| account);
         let counts = ids
             .take(MONITOR_ACCOUNTS_PER_TURN)
             .map(|account| AccountCounts {
                 account,
-                subscriptions: self.sessions.subscription_count_of(account),
-                closed_traffic: self.sessions.history.closed_traffic.get(account),
+                subscriptions: self.shard.subscription_count_of(account),
+                closed_traffic: self.connections.history.closed_traffic.get(account),
                 link_traffic: [LinkFamily::Routes, LinkFamily::Leafs, LinkFamily::Gateways]
-                    .map(|family| self.sessions.router.links.traffic_for(account, family)),
+                    .map(|family| self.common.router.links.traffic_for(account, family)),
             });
         let counts: Vec<AccountCounts> = counts.collect();
         let is_full = counts.len() == MONITOR_ACCOUNTS_PER_TURN;
@@ -580,7 +603,7 @@ impl<'a> StatsView<'a> {
         let next = last.and_then(|last| last.account.0.checked_add(1));
         StatsPage::Accounts {
             counts,
-            ended: self.sessions.history.closed.next_seq(),
+            ended: self.connections.history.closed.next_seq(),
             next,
         }
     }
@@ -588,7 +611,7 @@ impl<'a> StatsView<'a> {
     fn ranked_connections(&self, from: u32, filter: &ConnectionFilter) -> StatsPage {
         let mut account_total = 0;
         let mut ranked = Vec::new();
-        let (clients, next) = self.clients_from(from, Slots::client_or_leaf_in);
+        let (clients, next) = self.clients_from(from, SessionTable::client_or_leaf_in);
         for client in clients {
             if filter
                 .account
@@ -626,7 +649,7 @@ impl<'a> StatsView<'a> {
     }
 
     fn sort_value(&self, client: ClientView<'_>, sort_key: SortKey) -> u64 {
-        let outboxes = &self.sessions.router.outboxes;
+        let outboxes = &self.common.router.outboxes;
         let slot = client.id().slot;
         match sort_key {
             SortKey::Number => client.number().0,
@@ -646,12 +669,11 @@ impl<'a> StatsView<'a> {
     fn clients_from(
         &self,
         from: u32,
-        find: fn(&'a Slots, Slot) -> Option<ClientView<'a>>,
+        find: fn(&'a SessionTable, Slot) -> Option<ClientView<'a>>,
     ) -> (impl Iterator<Item = ClientView<'a>>, Option<u32>) {
         let end = from.saturating_add(MONITOR_CONNECTIONS_PER_TURN);
-        let sessions = self.sessions;
-        let slots = &sessions.slots;
-        let bound = slots.bound();
+        let slots = &self.connections.sessions;
+        let bound = self.common.slots.bound();
         let clients = (from..end.min(bound)).filter_map(move |slot| find(slots, Slot(slot)));
         (clients, (end < bound).then_some(end))
     }
@@ -663,7 +685,7 @@ impl<'a> StatsView<'a> {
         skip: usize,
         take: usize,
     ) -> StatsPage {
-        let interest = &self.sessions.router.interest;
+        let interest = &self.common.router.interest;
         let bound = interest.subscription_bound();
         let end = from
             .saturating_add(MONITOR_SUBSCRIPTIONS_PER_TURN)
@@ -695,13 +717,13 @@ impl<'a> StatsView<'a> {
         }
         StatsPage::Subscriptions {
             matching,
-            records: self.sessions.subscription_records(found),
+            records: self.subscription_records(found),
             next,
         }
     }
 
     fn matches_filter(&self, id: SubscriptionId, slot: Slot, filter: &SubscriptionFilter) -> bool {
-        let interest = &self.sessions.router.interest;
+        let interest = &self.common.router.interest;
         let is_in_account = |owner: ClientView<'_>| {
             let account = filter.account;
             account.is_none_or(|account| account == owner.account())
@@ -711,8 +733,8 @@ impl<'a> StatsView<'a> {
             .as_ref()
             .is_none_or(|slots| slots.contains(&slot))
             && self
+                .connections
                 .sessions
-                .slots
                 .client_in(slot)
                 .is_some_and(is_in_account)
             && filter.matches(
@@ -722,12 +744,16 @@ impl<'a> StatsView<'a> {
     }
 }
 
-impl Sessions {
+impl SessionTable {
     /// The monitoring records of these client subscriptions.
-    pub(super) fn subscription_records(&self, ids: Vec<SubscriptionId>) -> Vec<SubscriptionRecord> {
-        let listed = self.router.interest.list(ids);
+    pub(super) fn subscription_records(
+        &self,
+        router: &Router,
+        ids: Vec<SubscriptionId>,
+    ) -> Vec<SubscriptionRecord> {
+        let listed = router.interest.list(ids);
         let records = listed.iter().filter_map(|listed| {
-            let owner = self.slots.client_in(listed.slot)?;
+            let owner = self.client_in(listed.slot)?;
             Some(record_of(listed, owner))
         });
         records.collect()

@@ -7,12 +7,10 @@ impl StatsView<'_> {
     /// Lists one page. An account without replicas counts as one entry, which bounds the work per
     /// page.
     pub(super) fn replicas(&self, from: &StreamCursor) -> StatsPage {
-        let jetstream_accounts = &self.sessions.members.jetstream_accounts;
-        let slots = &self.sessions.slots;
         let mut replicas = Vec::new();
         let mut next = None;
         let mut remaining = MONITOR_STREAMS_PER_TURN;
-        for (account, jetstream) in jetstream_accounts.iter_from(from.account, slots) {
+        for (account, jetstream) in self.storage.accounts_from(from.account) {
             if remaining == 0 {
                 let after = String::new();
                 next = Some(StreamCursor { account, after });

@@ -106,18 +106,17 @@ pub struct UnservedStreams {
 }
 
 impl StatsView<'_> {
-    /// Whether an account currently has JetStream. Its session alone does not show that, since it
+    /// Whether an account currently has JetStream. Its host alone does not show that, since it
     /// survives the account's removal.
     fn has_jetstream(&self, account: AccountId) -> bool {
-        let account = self.sessions.settings.accounts.get(account);
+        let account = self.common.settings.accounts.get(account);
         account.is_some_and(|it| it.jetstream.is_some())
     }
 
     pub(super) fn stream_totals(&self, from: AccountId) -> StatsPage {
         let mut totals = StreamTotals::default();
         let mut cost = 0;
-        let jetstream_accounts = &self.sessions.members.jetstream_accounts;
-        for (account, jetstream) in jetstream_accounts.iter_from(from, &self.sessions.slots) {
+        for (account, jetstream) in self.storage.accounts_from(from) {
             if cost >= PAGE_COST_MAX {
                 let next = Some(account);
                 return StatsPage::StreamTotals { totals, next };
@@ -135,9 +134,7 @@ impl StatsView<'_> {
     pub(super) fn streams(&self, from: &StreamCursor, listing: StreamListing) -> StatsPage {
         let mut accounts = Vec::new();
         let mut cost = 0;
-        let jetstream_accounts = &self.sessions.members.jetstream_accounts;
-        let slots = &self.sessions.slots;
-        for (account, jetstream) in jetstream_accounts.iter_from(from.account, slots) {
+        for (account, jetstream) in self.storage.accounts_from(from.account) {
             let after = if account == from.account {
                 from.after.as_str()
             } else {
@@ -219,12 +216,8 @@ impl StatsView<'_> {
     }
 
     pub(super) fn unserved_streams(&self, after: &str) -> StatsPage {
-        let settings = &self.sessions.settings;
-        let waiting = self
-            .sessions
-            .members
-            .jetstream_accounts
-            .waiting_after(after);
+        let settings = &self.common.settings;
+        let waiting = self.storage.unhosted.after(after);
         let page: Vec<_> = waiting.take(MONITOR_ACCOUNTS_PER_TURN).collect();
         let next = page
             .get(MONITOR_ACCOUNTS_PER_TURN - 1)
@@ -333,13 +326,11 @@ impl StatsView<'_> {
     }
 
     pub(super) fn jetstream_of(&self, account: AccountId) -> Option<&JetStreamAccount> {
-        let jetstream_accounts = &self.sessions.members.jetstream_accounts;
-        let slots = &self.sessions.slots;
-        jetstream_accounts.get(account, slots)
+        self.storage.account(account)
     }
 
     pub(super) fn moment(&self, jetstream: &JetStreamAccount) -> Moment {
-        jetstream.time(self.sessions.status.wall, self.sessions.now)
+        jetstream.time(self.common.status.wall, self.common.now)
     }
 }
 

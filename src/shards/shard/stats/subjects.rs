@@ -53,7 +53,7 @@ impl SubjectLevel {
 
 impl StatsView<'_> {
     pub(super) fn subjects(&self, from: SubscriptionId, below: &SubjectLevel) -> StatsPage {
-        let interest = &self.sessions.router.interest;
+        let interest = &self.common.router.interest;
         let bound = interest.subscription_bound();
         let end = from.saturating_add(MONITOR_SUBJECTS_PER_TURN).min(bound);
         let mut branches: BTreeMap<&[u8], (usize, usize)> = BTreeMap::new();
@@ -62,7 +62,7 @@ impl StatsView<'_> {
         for (id, slot) in interest.subscriptions_in(from..end) {
             let (account, subject) = interest.pattern_of_subscription(id);
             let is_other_account = below.account.is_some_and(|expected| expected != account);
-            if is_other_account || self.sessions.slots.client_in(slot).is_none() {
+            if is_other_account || self.connections.sessions.client_in(slot).is_none() {
                 continue;
             }
             match below.locate(subject) {
@@ -89,7 +89,7 @@ impl StatsView<'_> {
                     below,
                 })
                 .collect(),
-            exact: self.sessions.subscription_records(exact),
+            exact: self.subscription_records(exact),
             exact_count,
             next: (end < bound).then_some(end),
         }

@@ -723,8 +723,11 @@ fn the_internal_connection_has_no_write_deadline() {
     }
     let survivors: Vec<bool> = [own, client]
         .into_iter()
-        .map(|id| shard.sessions.slots.get(id).is_some())
+        .map(|id| shard.connections.sessions.get(id).is_some())
         .collect();
     assert_eq!(survivors, [true, false]);
-    assert_eq!(shard.sessions.history.counters.slow_consumers_deadline, 1);
+    assert_eq!(
+        shard.connections.history.counters.slow_consumers_deadline,
+        1
+    );
 }

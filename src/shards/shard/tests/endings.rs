@@ -18,7 +18,7 @@ fn subscriptions_of_closed_connections_have_a_memory_limit() {
         driven.say(id, &format!("SUB {long}.{number} {number}\r\n"));
     }
     driven.shard.hang_up(id, CloseReason::ClientClosed);
-    let (closed, _) = driven.shard.sessions.history.closed.page(0, 2);
+    let (closed, _) = driven.shard.connections.history.closed.page(0, 2);
     let kept = closed[0].subscriptions.iter();
     let bytes: usize = kept.map(SubscriptionRecord::memory_bytes).sum();
     assert!(bytes <= CLOSED_SUBSCRIPTIONS_BYTES_MAX, "{bytes}");

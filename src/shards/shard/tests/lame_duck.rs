@@ -57,7 +57,7 @@ fn many_clients_are_notified_in_slices_and_closed_one_by_one() {
         assert!(now + 100 > last, "{last} and then {now}");
         last = now;
     }
-    assert!(driven.shard.sessions.slots.client(late).is_none() && is_deserted(&mut driven));
+    assert!(driven.shard.connections.sessions.client(late).is_none() && is_deserted(&mut driven));
     assert!(driven.now.since(trunkline_base::clock::MonoTime::ZERO) <= Duration::from_secs(31));
 }
 
@@ -72,7 +72,7 @@ fn clients_in_slots_that_were_passed_are_closed_too() {
     let _ = driven.connect();
     driven.shard.enter_lame_duck();
     driven.shard.run_jobs();
-    while driven.shard.sessions.slots.client(first).is_some() {
+    while driven.shard.connections.sessions.client(first).is_some() {
         driven.wait(Duration::from_millis(100));
     }
     driven.shard.release(first);

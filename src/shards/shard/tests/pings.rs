@@ -59,8 +59,8 @@ fn the_first_ping_comes_two_seconds_after_connect() {
     driven.say(late, "PONG\r\n");
     let rtt = driven
         .shard
+        .connections
         .sessions
-        .slots
         .client(late)
         .expect("it is served")
         .round_trip();
@@ -116,6 +116,6 @@ fn a_client_that_does_not_answer_is_closed_as_stale() {
     let mut driven = pinged_every(3 * SECOND);
     let id = driven.join(QUIET);
     driven.wait(60 * SECOND);
-    assert!(driven.shard.sessions.slots.client(id).is_none());
+    assert!(driven.shard.connections.sessions.client(id).is_none());
     assert_eq!(driven.shard.snapshot().counters.stale, 1);
 }

@@ -93,7 +93,7 @@ fn options(rules: &Rules) -> Options {
 
 impl Driven {
     fn reload(&mut self, options: &Options) {
-        let settings = &self.shard.sessions.settings;
+        let settings = &self.shard.common.settings;
         let key = NonceKey::new([0; 32]);
         let renewed = settings.reloaded(options, ServerInfo::new(options, "TEST"), key);
         self.shard.reload(renewed.expect("valid accounts"));
@@ -226,7 +226,10 @@ fn the_login_deadline_follows_a_reload() {
             driven.run_jobs(1);
         }
         driven.wait(Duration::from_secs(3));
-        assert_eq!(driven.shard.sessions.slots.client(id).is_some(), stays);
+        assert_eq!(
+            driven.shard.connections.sessions.client(id).is_some(),
+            stays
+        );
     }
 }
 
@@ -243,7 +246,10 @@ fn a_client_with_more_subscriptions_than_the_new_limit_is_closed() {
         while driven.shard.is_reloading() {
             driven.run_jobs(1);
         }
-        assert_eq!(driven.shard.sessions.slots.client(id).is_some(), stays);
+        assert_eq!(
+            driven.shard.connections.sessions.client(id).is_some(),
+            stays
+        );
     }
 }
 
@@ -287,7 +293,7 @@ fn newly_pinned_keys_close_other_clients() {
     while driven.shard.is_reloading() {
         driven.run_jobs(1);
     }
-    let stay = clients.map(|id| driven.shard.sessions.slots.client(id).is_some());
+    let stay = clients.map(|id| driven.shard.connections.sessions.client(id).is_some());
     assert_eq!(stay, [true, false, false]);
 }
 
@@ -389,13 +395,13 @@ fn connections_above_a_new_limit_are_closed_in_slices_newest_first() {
         assert!(
             driven
                 .shard
+                .connections
                 .sessions
-                .slots
                 .client(clients[now - 1])
                 .is_some()
         );
         let next = clients.get(now);
-        assert!(next.is_none_or(|next| driven.shard.sessions.slots.client(*next).is_none()));
+        assert!(next.is_none_or(|next| driven.shard.connections.sessions.client(*next).is_none()));
     }
     assert_eq!(last, 100);
     assert!(turns > 20, "{turns}");
@@ -412,7 +418,7 @@ fn a_second_reload_finishes_the_first() {
     driven.say(carl, "SUB large 1\r\n");
     let large = "x".repeat(900_000);
     driven.say(ann, &format!("PUB large 900000\r\n{large}\r\n"));
-    let intake = driven.shard.sessions.intake(ann);
+    let intake = driven.shard.connections.intake(ann);
     let is_paused = intake.is_some_and(|intake| !intake.is_open());
     assert!(is_paused, "until its consumer has read");
     driven.shard.set_budget(0);

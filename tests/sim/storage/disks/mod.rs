@@ -26,10 +26,10 @@ use std::sync::Arc;
 use trunkline::base::ids::ConnectionId;
 use trunkline::base::rng::Rng;
 use trunkline::config::RAFT_ACCOUNT;
+use trunkline::jetstream::file_work::{FileCompletion, FileRequest};
 use trunkline::jetstream::ids::{LogId, StreamId};
 use trunkline::log::testing::Disk;
 use trunkline::log::{DamageReport, FileNumber, FileOp, FileOpKind, StreamDirectory};
-use trunkline::session::role::{FileCompletion, FileRequest};
 use trunkline::wal::{Member, WalJob};
 use wal::{BatchSyncs, Segments, WalDisk};
 

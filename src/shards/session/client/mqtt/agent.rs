@@ -12,7 +12,6 @@ use super::cut_off;
 use super::uplink::{HEARTBEAT_INTERVAL_BYTES, StoreChannel, Uplink};
 use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
-use crate::session::jetstream::{INTERNAL_CLIENT_NUMBER, UNSPECIFIED_ADDRESS};
 use crate::session::role::{CloseInfo, Context, Handled, Role};
 use crate::session::settings::Settings;
 use crate::session::subscriptions::{Subscribe, Subscriptions};
@@ -22,7 +21,6 @@ use trunkline_base::budget::cost;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_base::log::Level;
-use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::config::mqtt::{Mqtt, PRIVATE_PREFIX};
 use trunkline_mqtt::channel::{
     Frame, FrameKind, agent_subject, api_reply_subject, indexed_store_subject, store_of_generation,
@@ -139,12 +137,7 @@ impl Agent {
             added.expect("no limit applies to a literal subject");
         }
         Agent {
-            endpoint: Endpoint::new(
-                id,
-                INTERNAL_CLIENT_NUMBER,
-                PeerAddress::Network(UNSPECIFIED_ADDRESS),
-                now,
-            ),
+            endpoint: Endpoint::internal(id, now),
             account,
             subscriptions,
             next_tick_at: now,
@@ -485,7 +478,7 @@ fn configured_store_count(context: &Context<'_>) -> u8 {
 
 /// Whether this is the subject on which an agent receives JetStream API responses. No frames are
 /// read there.
-pub(in crate::session) fn is_api_response_subject(subject: &[u8]) -> bool {
+pub(crate) fn is_api_response_subject(subject: &[u8]) -> bool {
     let rest = subject.strip_prefix(PRIVATE_PREFIX.as_bytes());
     rest.is_some_and(|rest| rest.starts_with(b"agent.") && rest.ends_with(b".api"))
 }

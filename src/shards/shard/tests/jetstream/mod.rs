@@ -121,7 +121,7 @@ fn an_account_that_loses_jetstream_gets_its_streams_back() {
 fn no_account_keeps_an_earlier_configuration() {
     for has_streams in [true, false] {
         let mut shards = shards(1);
-        let earlier = Arc::downgrade(&shards[0].shard.sessions.settings.options);
+        let earlier = Arc::downgrade(&shards[0].shard.common.settings.options);
         shards[0].shard.reload(settings(has_streams));
         run(&mut shards);
         assert_eq!(earlier.strong_count(), 0);

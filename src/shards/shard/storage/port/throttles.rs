@@ -119,16 +119,20 @@ impl Throttles {
         if pending_bytes == 0 || pending_bytes <= high_water_mark(&context.settings.capacity) {
             return;
         }
+
         let weight = usize::try_from(receiver.weight(id)).unwrap_or(1);
         let mut burst: Option<Burst> = None;
         for message in range.filter_map(|index| batch.get(index)) {
             let sender = message.sender;
-            let bytes = 0;
             if let Some(finished) = burst.take_if(|current| current.sender != sender) {
                 self.throttle(finished, pending_bytes, context);
             }
-            burst.get_or_insert(Burst { id, sender, bytes }).bytes +=
-                pending_size(&message) * weight;
+            let current = burst.get_or_insert(Burst {
+                id,
+                sender,
+                bytes: 0,
+            });
+            current.bytes += pending_size(&message) * weight;
         }
         if let Some(finished) = burst {
             self.throttle(finished, pending_bytes, context);
@@ -149,14 +153,16 @@ impl Throttles {
         });
         backlog.record_pending_bytes(pending_bytes, now);
         context.router.charge(cost::LOOKUP);
-        if !backlog.is_stuck && is_remote_publisher(burst.sender, context) {
+        if backlog.is_stuck {
+            return;
+        }
+
+        if is_remote_publisher(burst.sender, context) {
             backlog.remote.get_or_insert_default();
         }
-        if !backlog.is_stuck && backlog.publishers.add(burst.sender, burst.bytes) {
-            context
-                .router
-                .outboxes
-                .pause(burst.sender, Pause::Throttled);
+        if backlog.publishers.add(burst.sender, burst.bytes) {
+            let outboxes = &mut context.router.outboxes;
+            outboxes.pause(burst.sender, Pause::Throttled);
         }
     }
 
@@ -169,14 +175,18 @@ impl Throttles {
         if self.backlogs.is_empty() {
             return MonoTime::NEVER;
         }
+
         let now = context.now;
         let high_water = high_water_mark(&context.settings.capacity);
         context.router.charge(self.backlogs.len() * cost::NODE);
         let outboxes = &mut context.router.outboxes;
         let mut next_due = MonoTime::NEVER;
+
         self.backlogs.retain(|id, backlog| {
             backlog.record_pending_bytes(receiver.waiting_bytes(*id), now);
             let has_caught_up = backlog.pending_bytes <= high_water / 4 * 3;
+
+            // Release as many publishers as the stream has capacity for.
             let unthrottle = |sender| outboxes.pause(sender, Pause::Unthrottled);
             if backlog.is_stuck {
                 backlog.publishers.release_all(unthrottle);
@@ -186,19 +196,24 @@ impl Throttles {
                 backlog.publishers.release(capacity.max(1), unthrottle);
                 backlog.release_at = now.after(RELEASE_INTERVAL);
             }
+
             // Other servers count plain message bytes, so divide by the pending bytes that each
             // such byte adds.
             let capacity =
                 has_caught_up.then(|| (high_water - backlog.pending_bytes) / receiver.weight(*id));
-            next_due = next_due.min(backlog.update_remote_throttle(capacity, now, |credit| {
-                self.notices.push((*id, credit));
-            }));
+            let remote_due = backlog.update_remote_throttle(capacity, now, |credit| {
+                self.notices.push(PendingNotice { id: *id, credit });
+            });
+            next_due = next_due.min(remote_due);
             if backlog.publishers.is_empty() {
                 return !has_caught_up || backlog.remote.is_some();
             }
+
+            // Renew the pauses of the remaining publishers.
             if backlog.renew_at <= now {
-                let throttled = backlog.publishers.paused();
-                throttled.for_each(|sender| outboxes.pause(sender, Pause::Throttled));
+                for sender in backlog.publishers.paused() {
+                    outboxes.pause(sender, Pause::Throttled);
+                }
                 backlog.renew_at = now.after(RENEW_INTERVAL);
             }
             next_due = next_due.min(backlog.renew_at);
@@ -230,16 +245,15 @@ impl Backlog {
         let Some(remote) = &mut self.remote else {
             return MonoTime::NEVER;
         };
+
         remote.caught_up_at = capacity.map(|_| remote.caught_up_at.unwrap_or(now));
-        if self.is_stuck
-            || remote
-                .caught_up_at
-                .is_some_and(|at| now.since(at) >= REMOTE_LIFT_DELAY)
-        {
+        let kept_up_for = now.since(remote.caught_up_at.unwrap_or(now));
+        if self.is_stuck || kept_up_for >= REMOTE_LIFT_DELAY {
             self.remote = None;
             notify(None);
             return MonoTime::NEVER;
         }
+
         let interval = capacity.map_or(RENEW_INTERVAL, |_| REMOTE_RELEASE_INTERVAL);
         if remote
             .notified_at
@@ -252,9 +266,10 @@ impl Backlog {
     }
 
     fn record_pending_bytes(&mut self, pending_bytes: u64, now: MonoTime) {
-        if pending_bytes < std::mem::replace(&mut self.pending_bytes, pending_bytes) {
+        if pending_bytes < self.pending_bytes {
             self.drained_at = now;
         }
+        self.pending_bytes = pending_bytes;
         self.is_stuck = now.since(self.drained_at) >= STALL_TIMEOUT;
     }
 }

@@ -1,5 +1,5 @@
-//! Message batches in a sink (the input queue of a session without a socket): runs of consecutive
-//! messages for the same subscription. *Hot path.*
+//! Message batches in a sink (the input queue of a port): runs of consecutive messages for the same
+//! subscription. *Hot path.*
 //!
 //! A message batch ends before a message that is traced or rejected, and before one whose publisher
 //! is of another kind. Several clients can share a message batch, so even clients that wait for
@@ -15,7 +15,7 @@ const MAX_RUN_MESSAGES: usize = 256;
 
 /// An iterator over the messages that may follow the first one of a message batch.
 #[derive(Clone, Debug)]
-pub(in crate::session) struct SinkRun<'a> {
+pub(in crate::shard::storage) struct SinkRun<'a> {
     batch: &'a SinkBatch,
     /// The indexes of the first message, of the next one, and of the exclusive end of the run.
     first: usize,
@@ -59,6 +59,7 @@ impl<'a> Iterator for SinkRun<'a> {
         if self.next >= self.end {
             return None;
         }
+
         let message = self.batch.parts(self.next)?;
         self.next += 1;
         self.bytes += message.headers.len() + message.payload.len();

@@ -1,9 +1,9 @@
-//! Publishes the outgoing messages of the streams behind a port (the socket replacement of a
-//! JetStream session). *Hot path.*
+//! Publishes the outgoing messages of a host's streams. *Hot path.*
 
-use super::{Port, is_for_session_stores, is_jetstream_control_subject};
+use super::Port;
 use crate::session::client::mqtt::agent::is_api_response_subject;
 use crate::session::failures;
+use crate::session::reserved_subjects::{is_for_session_stores, is_jetstream_control_subject};
 use crate::session::role::Context;
 use trunkline_base::budget::cost;
 use trunkline_base::failures::Failure;
@@ -17,7 +17,7 @@ use trunkline_routing::router::{DeliveryBatch, Published, Publisher, Sender};
 
 /// Sends consecutive messages from a port. It borrows the context, so no subscription can change in
 /// the meantime.
-pub(in crate::session) struct PortOutlet<'a, 'c> {
+pub(in crate::shard::storage) struct PortOutlet<'a, 'c> {
     port: &'a mut Port,
     context: &'a mut Context<'c>,
     batch: DeliveryBatch,
@@ -25,7 +25,7 @@ pub(in crate::session) struct PortOutlet<'a, 'c> {
 
 impl Port {
     #[inline]
-    pub(in crate::session) fn outlet<'a, 'c>(
+    pub(in crate::shard::storage) fn outlet<'a, 'c>(
         &'a mut self,
         context: &'a mut Context<'c>,
     ) -> PortOutlet<'a, 'c> {
@@ -44,6 +44,8 @@ impl Outlet for PortOutlet<'_, '_> {
         let services = &mut *self.context.services;
         let port = &mut *self.port;
         let subject = message.to;
+
+        // A client chooses where responses and deliveries go, so keep them from trusted subjects.
         if is_for_session_stores(subject)
             && !message.is_from_service
             && !is_api_response_subject(subject)
@@ -85,22 +87,15 @@ impl Outlet for PortOutlet<'_, '_> {
             headers: message.headers,
             payload: message.payload,
         };
-        router.charge(
-            cost::OPERATION
-                + (tail.headers.len() + tail.payload.len()) / cost::COPIED_BYTES_PER_STEP,
-        );
-        let subjects = (subject, message.display_subject);
+        let size = tail.headers.len() + tail.payload.len();
+        router.charge(cost::OPERATION + size / cost::COPIED_BYTES_PER_STEP);
+
         // The delivery batch looks each inbox's recipient up once. `None` means that it cannot
         // handle this message.
-        match router.publish_in_delivery_batch(
-            &mut self.batch,
-            subjects,
-            &tail,
-            &mut port.cache_hint,
-        ) {
-            Some(is_delivered) => is_delivered,
-            None => self.publish_unbatched(message),
-        }
+        let subjects = (subject, message.display_subject);
+        router
+            .publish_in_delivery_batch(&mut self.batch, subjects, &tail, &mut port.cache_hint)
+            .unwrap_or_else(|| self.publish_unbatched(message))
     }
 
     #[cold]
@@ -132,6 +127,7 @@ impl PortOutlet<'_, '_> {
             payload,
             ..
         } = outgoing;
+
         port.tail.clear();
         let message = Message::write(subject, reply, headers, payload, &mut port.tail);
         let sender = Sender::stream(router.lanes.shard(), port.id);
@@ -141,6 +137,7 @@ impl PortOutlet<'_, '_> {
             echo: true,
             hint: &mut port.cache_hint,
         };
+
         match router.publish_for_stream(publisher, message, display_subject) {
             Published::Delivered => true,
             Published::Undelivered => false,

@@ -1,5 +1,5 @@
-//! A port, which replaces the socket in a session that hosts streams. *Hot path* for stream
-//! messages.
+//! A port, which connects a host or the coordinator to the router and the scheduler. *Hot path* for
+//! stream messages.
 //!
 //! A port subscribes and publishes in one account. Messages arrive through its sink (an in-memory
 //! input queue), each with its subscription's ID and its origin.
@@ -18,9 +18,13 @@ mod outlet;
 mod remote_throttles;
 mod throttles;
 
-use super::failures;
-use super::role::Context;
-use super::subscriptions::{Subscribe, Subscriptions};
+use crate::session::failures;
+use crate::session::intake::Intake;
+use crate::session::reserved_subjects::{is_for_session_stores, is_jetstream_control_subject};
+use crate::session::role::Context;
+use crate::session::subscriptions::{Subscribe, Subscriptions};
+use crate::shard::common::Common;
+use crate::shard::slots::Owner;
 use std::collections::BTreeSet;
 use throttles::{Throttles, is_remote_publisher};
 use trunkline_base::budget::cost;
@@ -28,7 +32,6 @@ use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::log::Level;
 use trunkline_base::subject::Subject;
-use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, is_copy};
 use trunkline_jetstream::interest::{InterestChange, InterestId};
 use trunkline_jetstream::stream::{OutboundMessage, Outgoing, Outlet, Publication};
 use trunkline_protocols::protocol::message::Message;
@@ -36,16 +39,19 @@ use trunkline_routing::interest::{CacheHint, SYSTEM_QUEUE, SubscriptionId};
 use trunkline_routing::router::{
     Origin, SINK_SEES_SHOWN, Sender, SinkBatch, SinkMessage, StreamTicket,
 };
-use trunkline_routing::services::is_for_jetstream;
 
 pub(super) use message_batch::SinkRun;
 pub(super) use remote_throttles::{THROTTLE_NOTICES, handle_throttle_notice};
 
-/// The connection of a socketless session to its account.
 #[derive(Debug)]
-pub(super) struct Port {
-    id: ConnectionId,
-    account: AccountId,
+pub(in crate::shard) struct Port {
+    /// The port's slot. It is the publisher of its messages, and the owner of its file operations.
+    pub(super) id: ConnectionId,
+    pub(super) account: AccountId,
+    /// Whether the port's owner is paused, or has work left.
+    pub(in crate::shard) intake: Intake,
+    /// The deadline that was reported to the shard.
+    pub(in crate::shard) wake_at: MonoTime,
     subscriptions: Subscriptions,
     /// Subscriptions in the system account, used in a cluster.
     system_subscriptions: Subscriptions,
@@ -53,8 +59,7 @@ pub(super) struct Port {
     shared_sids: BTreeSet<Box<[u8]>>,
     /// While the port is suspended, the subscriptions that it had.
     suspended: Option<Vec<SavedSubscription>>,
-    /// A partially read batch, and the index of its next message.
-    partial_batch: Option<(SinkBatch, usize)>,
+    partial_batch: Option<PartialBatch>,
     /// Total number of messages read.
     messages_read: u64,
     throttles: Throttles,
@@ -62,6 +67,13 @@ pub(super) struct Port {
     cache_hint: CacheHint,
     /// A scratch buffer for encoding a message.
     tail: Vec<u8>,
+}
+
+/// A partially read batch.
+#[derive(Debug)]
+struct PartialBatch {
+    batch: SinkBatch,
+    next_index: usize,
 }
 
 /// The kinds of [`InterestChange`] that start a subscription.
@@ -123,12 +135,19 @@ pub(super) trait Receiver {
 }
 
 impl Port {
-    /// Opens the port of a new session, whose outbox must be open.
-    pub(super) fn open(id: ConnectionId, account: AccountId, context: &mut Context<'_>) -> Port {
-        context.router.outboxes.open_sink(id.slot);
+    /// Opens a slot with a sink. The new port is behind, so its owner runs once it is queued.
+    pub(super) fn open(common: &mut Common, owner: Owner, account: AccountId) -> Port {
+        let id = common.open_slot(owner);
+        common.router.outboxes.open_sink(id.slot);
+        common.members.join(id.slot, account);
+
+        let mut intake = Intake::default();
+        intake.fall_behind();
         Port {
             id,
             account,
+            intake,
+            wake_at: MonoTime::NEVER,
             subscriptions: Subscriptions::new(),
             system_subscriptions: Subscriptions::new(),
             shared_sids: BTreeSet::new(),
@@ -141,48 +160,72 @@ impl Port {
         }
     }
 
+    /// Has the shard resume the port's owner among its jobs.
+    pub(in crate::shard) fn continue_later(&mut self, context: &mut Context<'_>) {
+        self.intake.fall_behind();
+        context.requests.changed.push(self.id);
+    }
+
+    pub(super) fn set_timer(&mut self, at: MonoTime, context: &mut Context<'_>) {
+        self.wake_at = at;
+        context.requests.changed.push(self.id);
+    }
+
     /// Passes received messages to the receiver: at least one, and more as the budget allows.
-    /// Returns whether any remain, in which case the session must call again without waiting for a
+    /// Returns whether any remain, in which case the owner must call again without waiting for a
     /// notification.
     pub(super) fn read(&mut self, receiver: &mut impl Receiver, context: &mut Context<'_>) -> bool {
         let slot = self.id.slot;
         let mut has_budget = true;
         loop {
-            let outboxes = &mut context.router.outboxes;
-            let next_batch = || Some((outboxes.take_from_sink(slot)?, 0));
-            let Some((batch, mut index)) = self.partial_batch.take().or_else(next_batch) else {
-                return false;
+            let (batch, mut index) = match self.partial_batch.take() {
+                Some(partial) => (partial.batch, partial.next_index),
+                None => match context.router.outboxes.take_from_sink(slot) {
+                    Some(batch) => (batch, 0),
+                    None => return false,
+                },
             };
-            // The subscription of the current run of messages, and the index at which it starts.
-            let mut current_run: Option<(InterestId, usize)> = None;
+
+            // Backpressure is checked once per run of messages for the same subscription.
+            let throttles = &mut self.throttles;
+            let mut run_id = None;
+            let mut run_start = index;
             while has_budget && let Some(message) = batch.get(index) {
                 let id = InterestId(message.key);
-                let sender = message.sender;
-                if let Some((previous_id, start)) = current_run.take_if(|(last, _)| *last != id) {
-                    self.throttles.throttle_if_behind(
-                        previous_id,
+                if let Some(last_id) = run_id
+                    && last_id != id
+                {
+                    throttles.throttle_if_behind(
+                        last_id,
                         &batch,
-                        start..index,
+                        run_start..index,
                         receiver,
                         context,
                     );
+                    run_start = index;
                 }
-                current_run.get_or_insert((id, index));
+                run_id = Some(id);
+
+                let sender = message.sender;
                 let can_throttle =
                     sender.origin() == Origin::Client || is_remote_publisher(sender, context);
-                let is_paced = can_throttle && !self.throttles.is_stuck(id);
+                let is_paced = can_throttle && !throttles.is_stuck(id);
                 let mut rest = SinkRun::starting_at(&batch, index);
                 deliver(&message, &mut rest, is_paced, receiver, context);
+
                 index += rest.consumed();
                 self.messages_read += rest.consumed() as u64;
                 has_budget = !context.router.is_spent();
             }
-            if let Some((id, start)) = current_run {
-                self.throttles
-                    .throttle_if_behind(id, &batch, start..index, receiver, context);
+            if let Some(id) = run_id {
+                throttles.throttle_if_behind(id, &batch, run_start..index, receiver, context);
             }
+
             if batch.get(index).is_some() {
-                self.partial_batch = Some((batch, index));
+                self.partial_batch = Some(PartialBatch {
+                    batch,
+                    next_index: index,
+                });
                 return true;
             }
             context.router.outboxes.finish_reading(slot, batch);
@@ -230,15 +273,11 @@ impl Port {
             });
             return;
         }
+
         let router = &mut *context.router;
+        let payload = &outbound.payload;
         self.tail.clear();
-        let message = Message::write(
-            &outbound.to,
-            reply,
-            headers,
-            &outbound.payload,
-            &mut self.tail,
-        );
+        let message = Message::write(&outbound.to, reply, headers, payload, &mut self.tail);
         router.charge(cost::OPERATION + message.tail.len() / cost::COPIED_BYTES_PER_STEP);
         context
             .services
@@ -253,16 +292,17 @@ impl Port {
         payload: &[u8],
         context: &mut Context<'_>,
     ) {
-        let router = &mut *context.router;
-        let system = context.settings.accounts.system();
-        if is_jetstream_control_subject(subject.as_bytes())
-            || is_for_session_stores(subject.as_bytes())
-        {
+        let subject = subject.as_bytes();
+        if is_jetstream_control_subject(subject) || is_for_session_stores(subject) {
             return;
         }
+
+        let router = &mut *context.router;
         self.tail.clear();
-        let message = Message::write(subject.as_bytes(), b"", b"", payload, &mut self.tail);
+        let message = Message::write(subject, b"", b"", payload, &mut self.tail);
         router.charge(cost::OPERATION + message.tail.len() / cost::COPIED_BYTES_PER_STEP);
+
+        let system = context.settings.accounts.system();
         let sender = Sender::server(router.lanes.shard());
         context
             .services
@@ -271,54 +311,34 @@ impl Port {
 
     /// Adds or removes a subscription.
     pub(super) fn change_interest(&mut self, change: &InterestChange, context: &mut Context<'_>) {
-        match change {
+        let (sid, pattern, kind) = match change {
             InterestChange::Add { id, pattern } => {
-                let sid = id.0.to_string();
-                self.subscribe(
-                    sid.as_bytes(),
-                    pattern.as_bytes(),
-                    SubscriptionKind::Own,
-                    context,
-                );
+                (id.0.to_string(), pattern, SubscriptionKind::Own)
             }
             InterestChange::AddForDeliveries { id, pattern } => {
-                let sid = format!("{SINK_SEES_SHOWN}{}", id.0);
-                self.subscribe(
-                    sid.as_bytes(),
-                    pattern.as_bytes(),
-                    SubscriptionKind::Own,
-                    context,
-                );
+                (delivery_sid(*id), pattern, SubscriptionKind::Own)
             }
             InterestChange::AddShared { id, pattern } => {
-                let sid = id.0.to_string();
-                self.subscribe(
-                    sid.as_bytes(),
-                    pattern.as_bytes(),
-                    SubscriptionKind::Shared,
-                    context,
-                );
+                (id.0.to_string(), pattern, SubscriptionKind::Shared)
             }
             InterestChange::AddInSystem { id, pattern } => {
-                let sid = id.0.to_string();
-                self.subscribe(
-                    sid.as_bytes(),
-                    pattern.as_bytes(),
-                    SubscriptionKind::InSystem,
-                    context,
-                );
+                (id.0.to_string(), pattern, SubscriptionKind::InSystem)
             }
-            InterestChange::Remove { id } => {
-                let sid = id.0.to_string();
-                for subscriptions in [&mut self.subscriptions, &mut self.system_subscriptions] {
-                    subscriptions.end_after(sid.as_bytes(), None, None, context);
-                }
-                self.shared_sids.remove(sid.as_bytes());
-                let sid = format!("{SINK_SEES_SHOWN}{sid}");
-                self.subscriptions
-                    .end_after(sid.as_bytes(), None, None, context);
-            }
+            InterestChange::Remove { id } => return self.unsubscribe(*id, context),
+        };
+        self.subscribe(sid.as_bytes(), pattern.as_bytes(), kind, context);
+    }
+
+    /// Ends a subscription, of whichever kind it is.
+    fn unsubscribe(&mut self, id: InterestId, context: &mut Context<'_>) {
+        let sid = id.0.to_string();
+        for subscriptions in [&mut self.subscriptions, &mut self.system_subscriptions] {
+            subscriptions.end_after(sid.as_bytes(), None, None, context);
         }
+        self.shared_sids.remove(sid.as_bytes());
+
+        self.subscriptions
+            .end_after(delivery_sid(id).as_bytes(), None, None, context);
     }
 
     /// Whether a subscription is a member of a queue group.
@@ -335,30 +355,32 @@ impl Port {
         if self.is_suspended() {
             return;
         }
+
         let interest = &context.router.interest;
-        let in_account = self
-            .subscriptions
-            .ids()
-            .map(|id| (id, SubscriptionKind::Own));
-        let ids = in_account.chain(
-            self.system_subscriptions
-                .ids()
-                .map(|id| (id, SubscriptionKind::InSystem)),
-        );
-        let saved = ids.map(|(id, kind)| {
-            let sid = interest.subscription(id).sid.as_slice();
-            SavedSubscription {
-                sid: sid.into(),
-                pattern: interest.pattern_of_subscription(id).1.into(),
-                kind: if self.shared_sids.contains(sid) {
-                    SubscriptionKind::Shared
-                } else {
-                    kind
-                },
+        let mut saved = Vec::new();
+        for (subscriptions, kind) in [
+            (&self.subscriptions, SubscriptionKind::Own),
+            (&self.system_subscriptions, SubscriptionKind::InSystem),
+        ] {
+            for id in subscriptions.ids() {
+                let sid = interest.subscription(id).sid.as_slice();
+                let is_shared = self.shared_sids.contains(sid);
+                saved.push(SavedSubscription {
+                    sid: sid.into(),
+                    pattern: interest.pattern_of_subscription(id).1.into(),
+                    kind: if is_shared {
+                        SubscriptionKind::Shared
+                    } else {
+                        kind
+                    },
+                });
             }
-        });
-        self.suspended = Some(saved.collect());
-        while !self.end_some(context) {}
+        }
+        self.suspended = Some(saved);
+
+        for subscriptions in [&mut self.subscriptions, &mut self.system_subscriptions] {
+            while !subscriptions.end_some(None, context) {}
+        }
     }
 
     /// Restores the subscriptions that [`Port::suspend`] ended.
@@ -368,21 +390,11 @@ impl Port {
         }
     }
 
-    pub(super) fn subscription_count(&self) -> usize {
-        self.subscriptions.len() + self.system_subscriptions.len()
-    }
-
-    pub(super) fn subscription_ids(&self) -> Vec<SubscriptionId> {
+    pub(in crate::shard) fn subscription_ids(&self) -> Vec<SubscriptionId> {
         self.subscriptions
             .ids()
             .chain(self.system_subscriptions.ids())
             .collect()
-    }
-
-    /// Ends subscriptions, as many as the budget allows. Returns whether all have ended.
-    pub(super) fn end_some(&mut self, context: &mut Context<'_>) -> bool {
-        self.subscriptions.end_some(None, context)
-            && self.system_subscriptions.end_some(None, context)
     }
 
     fn subscribe(
@@ -401,6 +413,7 @@ impl Port {
             subscribe.queue = SYSTEM_QUEUE;
             self.shared_sids.insert(sid.into());
         }
+
         let (subscriptions, account) = match kind {
             SubscriptionKind::InSystem => (
                 &mut self.system_subscriptions,
@@ -410,8 +423,8 @@ impl Port {
                 (&mut self.subscriptions, self.account)
             }
         };
-        let added = subscriptions.add(account, self.id.slot, subscribe, context.router);
-        if let Err(error) = added {
+
+        if let Err(error) = subscriptions.add(account, self.id.slot, subscribe, context.router) {
             let account = context.settings.accounts.name(self.account);
             let pattern = String::from_utf8_lossy(pattern);
             let error = error.text();
@@ -421,6 +434,11 @@ impl Port {
             context.log.add(Level::Error, text);
         }
     }
+}
+
+/// The sid of a subscription that receives messages with the subject that subscribers see.
+fn delivery_sid(id: InterestId) -> String {
+    format!("{SINK_SEES_SHOWN}{}", id.0)
 }
 
 /// Passes one message to the receiver, which may consume more of its run.
@@ -441,6 +459,7 @@ fn deliver<'a>(
     context
         .router
         .charge(cost + size / cost::COPIED_BYTES_PER_STEP);
+
     // An import's transform may produce an invalid subject.
     let Some(subject) = Subject::new(message.subject) else {
         context.router.counters.dropped_no_interest += 1;
@@ -451,6 +470,7 @@ fn deliver<'a>(
         }
         return;
     };
+
     let arrival = Arrival {
         id: InterestId(message.key),
         message: Publication {
@@ -470,20 +490,4 @@ fn deliver<'a>(
     }
     receiver.handle_run(&arrival, rest, context);
     context.router.charge(rest.cost());
-}
-
-/// Whether JetStream would treat the subject as a request, an ack or a flow control response. A
-/// port must not send to such subjects, because clients choose where responses and deliveries go,
-/// and the system services cannot see a message's origin.
-#[inline]
-pub(super) fn is_jetstream_control_subject(subject: &[u8]) -> bool {
-    subject.starts_with(b"$JS.") && (is_for_jetstream(subject) || subject.starts_with(b"$JS.FC."))
-}
-
-/// Whether MQTT session stores or their agents trust messages on this subject. Over a link, they
-/// cannot see whether a stream sent the message to a subject that a client chose.
-#[inline]
-pub(super) fn is_for_session_stores(subject: &[u8]) -> bool {
-    subject.starts_with(b"$M")
-        && (subject.starts_with(PRIVATE_PREFIX.as_bytes()) || is_copy(subject))
 }

@@ -4,8 +4,7 @@
 //! account | pattern | 0 to end the throttle, or 1 + the bytes that the publishers may send
 //! ```
 //!
-//! They are sent through the system account to the cluster coordinator of each server. Earlier
-//! versions of Trunkline do not subscribe to them.
+//! They are sent through the system account to the cluster coordinator of each server.
 
 use super::Port;
 use crate::message::ShardMessage;
@@ -19,13 +18,20 @@ const SUBJECT: &str = "$NRG.TL.hold";
 
 /// The ID of a coordinator's subscription to the notices. The coordinator's other subscriptions
 /// have higher IDs.
-pub(in crate::session) const THROTTLE_NOTICES: InterestId = InterestId(0);
+pub(in crate::shard::storage) const THROTTLE_NOTICES: InterestId = InterestId(0);
 
 /// A stream's subscription, and the credit for its [`ThrottleNotice`].
-pub(super) type PendingNotice = (InterestId, Option<u64>);
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PendingNotice {
+    pub(super) id: InterestId,
+    pub(super) credit: Option<u64>,
+}
 
 impl Port {
-    pub(in crate::session) fn subscribe_to_throttle_notices(&mut self, context: &mut Context<'_>) {
+    pub(in crate::shard::storage) fn subscribe_to_throttle_notices(
+        &mut self,
+        context: &mut Context<'_>,
+    ) {
         let id = THROTTLE_NOTICES;
         let pattern = SUBJECT.into();
         self.change_interest(&InterestChange::AddInSystem { id, pattern }, context);
@@ -35,37 +41,38 @@ impl Port {
     #[cold]
     pub(super) fn send_throttle_notice(
         &mut self,
-        (id, credit): PendingNotice,
+        pending: PendingNotice,
         context: &mut Context<'_>,
     ) {
-        let sid = id.0.to_string();
+        let sid = pending.id.0.to_string();
         let Some(subscription) = self.subscriptions.find(sid.as_bytes(), context.router) else {
             return;
         };
+        let pattern = context
+            .router
+            .interest
+            .pattern_of_subscription(subscription)
+            .1;
+
         let mut notice = Vec::new();
         notice.put_string(context.settings.accounts.name(self.account).as_bytes());
-        notice.put_string(
-            context
-                .router
-                .interest
-                .pattern_of_subscription(subscription)
-                .1,
-        );
-        notice.put_varint(credit.map_or(0, |bytes| bytes + 1));
+        notice.put_string(pattern);
+        notice.put_varint(pending.credit.map_or(0, |bytes| bytes + 1));
         self.publish_in_system(SUBJECT, &notice, context);
     }
 }
 
 /// Applies another server's notice, and forwards it to the other shards that have links.
-pub(in crate::session) fn handle_throttle_notice(notice: &[u8], context: &mut Context<'_>) {
+pub(in crate::shard::storage) fn handle_throttle_notice(notice: &[u8], context: &mut Context<'_>) {
     let Some(notice) = parse_notice(notice, context) else {
         return;
     };
+
     let router = &mut *context.router;
     for shard in router.links.other_link_shards().iter() {
         ShardMessage::Throttle(notice.clone()).send(&mut router.lanes, shard, notice.account);
     }
-    context.router.apply_remote_throttle(notice);
+    router.apply_remote_throttle(notice);
 }
 
 fn parse_notice(mut rest: &[u8], context: &Context<'_>) -> Option<ThrottleNotice> {

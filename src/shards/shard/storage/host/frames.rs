@@ -1,24 +1,23 @@
 //! Passes the Raft frames of an account's streams to and from the replica links. *Hot path.*
 
-use super::JetStreamSession;
+use super::Host;
 use crate::session::replica_link::ReplicaLinks;
 use crate::session::role::Context;
 use trunkline_jetstream::host::frame_subject;
 
-impl JetStreamSession {
+impl Host {
     /// Consumes received frames in order, for as long as they belong to this account.
-    pub(crate) fn receive_frames(&mut self, context: &mut Context<'_>) {
+    pub(in crate::shard::storage) fn receive_frames(&mut self, context: &mut Context<'_>) {
         let time = self.time(context);
         let arrived = &mut context.requests.replica_links.arrived;
-        while arrived.front().is_some_and(|it| it.0 == self.account)
-            && let Some((_, target, frame)) = arrived.pop_front()
-        {
+        while let Some(next) = arrived.pop_front_if(|next| next.account == self.port.account) {
             if !self.port.is_suspended() {
-                self.jetstream.handle_frame(target, frame, time);
+                self.jetstream.handle_frame(next.target, next.frame, time);
             }
         }
+
         context.router.charge(self.jetstream.take_steps());
-        self.intake.fall_behind();
+        self.port.intake.fall_behind();
     }
 
     /// Notifies all shards of which replicas were added or removed here. When a stream moves, each
@@ -27,7 +26,7 @@ impl JetStreamSession {
     #[inline]
     pub(super) fn announce_replica_placement(&mut self, context: &mut Context<'_>) {
         while let Some((stream, is_local)) = self.jetstream.poll_placement_change() {
-            ReplicaLinks::announce_placement(self.account, stream, is_local, context);
+            ReplicaLinks::announce_placement(self.port.account, stream, is_local, context);
         }
     }
 
@@ -36,8 +35,9 @@ impl JetStreamSession {
         while let Some((peer, target, frame)) = self.jetstream.poll_frame() {
             // Without a replica link to that server, the frame comes back, and takes the route
             // instead.
-            let fallback = ReplicaLinks::send(peer, target, frame, context);
-            if let Some(bytes) = fallback.and_then(|frame| frame.write()) {
+            if let Some(frame) = ReplicaLinks::send(peer, target, frame, context)
+                && let Some(bytes) = frame.write()
+            {
                 let subject = frame_subject(peer, target);
                 self.port.publish_in_system(&subject, &bytes, context);
             }

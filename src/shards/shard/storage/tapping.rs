@@ -3,7 +3,6 @@
 
 use crate::shard::Shard;
 use trunkline_base::ids::AccountId;
-use trunkline_coordinator::Coordinator;
 use trunkline_jetstream::ids::StreamId;
 use trunkline_log::tap::{TapChunk, TapError, TapRequest, TappedStream};
 
@@ -20,17 +19,14 @@ pub struct TapPage {
 
 impl Shard {
     /// Lists the next page of streams. Returns `None` after the last account.
-    pub fn list_for_archive(&mut self, (from, after): TapCursor) -> Option<TapPage> {
-        let accounts = &self.sessions.members.jetstream_accounts.by_account;
-        let (account, id) = accounts
-            .range(from..)
-            .next()
-            .map(|(account, id)| (*account, *id))?;
+    pub fn list_for_archive(&mut self, cursor: TapCursor) -> Option<TapPage> {
+        let (from, after) = cursor;
+        let (&account, &key) = self.storage.by_account.range(from..).next()?;
         let mut streams = Vec::new();
-        let mut last = None;
-        self.sessions.with_jetstream_session(id, |session, _| {
-            last = session.list_for_archive(after, &mut streams);
+        let last = self.storage.with_host(&mut self.common, key, |host, _| {
+            host.list_for_archive(after, &mut streams)
         });
+
         // Continue within this account, or move on to the next once all its streams are listed.
         let next = (AccountId(account.0 + u32::from(last.is_none())), last);
         Some(TapPage {
@@ -50,25 +46,12 @@ impl Shard {
         stream: StreamId,
         request: TapRequest,
     ) -> Result<TapChunk, TapError> {
-        let mut response = Err(TapError::NotServedHere);
-        if let Some(id) = self
-            .sessions
-            .members
-            .jetstream_accounts
-            .by_account
-            .get(&account)
-        {
-            self.sessions
-                .with_jetstream_session(*id, |session, context| {
-                    response = session.handle_tap_request(stream, request, context);
-                });
-            self.sessions.settle();
-        }
+        let storage = &mut self.storage;
+        let key = storage.find_host(account).ok_or(TapError::NotServedHere)?;
+        let response = storage.with_host(&mut self.common, key, |host, context| {
+            host.handle_tap_request(stream, request, context)
+        });
+        self.settle();
         response
-    }
-
-    /// The coordinator, which only the first shard of a clustered server has.
-    pub fn coordinator(&self) -> Option<&Coordinator> {
-        self.sessions.running_coordinator()
     }
 }
