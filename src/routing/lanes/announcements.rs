@@ -54,11 +54,13 @@ impl Announcements {
             offsets,
             hasher,
         } = self;
+
         let key = (update.layer.number(), update.pattern, update.queue);
         let hash = hasher.hash_one(key);
         if let Some(offset) = offsets.find(hash, |offset| parcel.interest_key_at(*offset) == key) {
             return parcel.replace_weight(*offset, update.weight);
         }
+
         let offset = parcel.put_interest_update(update);
         offsets.insert_unique(hash, offset, |offset| {
             hasher.hash_one(parcel.interest_key_at(*offset))
@@ -75,10 +77,12 @@ impl Announcements {
         if self.is_empty() {
             return None;
         }
+
         self.offsets.clear();
         if self.offsets.capacity() > 2 * RETAINED_CAPACITY {
             self.offsets = HashTable::new();
         }
+
         let packed = std::mem::take(&mut self.parcel).into_buffer();
         Some(Arc::new(SharedAnnouncements { packed, stamp }))
     }

@@ -27,15 +27,13 @@ pub(super) struct Drain {
     /// With exactly two shards, there is no board, and this set holds the only peer. Otherwise it
     /// is empty.
     always_watched: ShardSet,
-    /// The number of announcement parcels from each shard.
-    announcements: Vec<(ShardId, usize)>,
+    announcements: Vec<AnnouncementLane>,
     /// Lanes with messages that may be taken.
     ready_lanes: Vec<ReadyLane>,
     /// Only parcels that were stamped before this time are taken.
     stamp_limit: MonoTime,
-    /// The shard with the oldest debt, and the stamp of that debt. Parcels that are on other lanes
-    /// may have to wait for it.
-    blocked_by: Option<(ShardId, MonoTime)>,
+    /// The oldest debt. Parcels that are on other lanes may have to wait for it.
+    blocked_by: Option<BlockingDebt>,
     /// Per shard, the number of parcels on the lane that a debt holds back.
     held_back: Vec<usize>,
     /// The shard that most recently sent messages to this one.
@@ -50,6 +48,19 @@ pub struct InflowStats {
     /// How often the sending shard differed from the previous one. While this stays constant, at
     /// most one shard feeds this one.
     pub sender_changes: u64,
+}
+
+/// A lane with announcements that may be taken.
+#[derive(Debug)]
+struct AnnouncementLane {
+    from: ShardId,
+    parcels: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct BlockingDebt {
+    debtor: ShardId,
+    stamp: MonoTime,
 }
 
 /// A lane with messages that may be taken.
@@ -111,6 +122,7 @@ impl Lanes {
             self.drain.clear();
             return;
         }
+
         self.snapshot_messages(clock);
         self.snapshot_announcements();
     }
@@ -120,6 +132,7 @@ impl Lanes {
     fn update_watched_is_idle(&mut self) -> bool {
         let Lanes { peers, drain, .. } = self;
         self.board.move_posted_to(&mut drain.watched);
+
         let mut busy = ShardSet::EMPTY;
         for shard in drain.watched.iter() {
             if !peers[shard].incoming.is_idle() {
@@ -133,22 +146,27 @@ impl Lanes {
     /// The first step of [`Lanes::start_drain`].
     pub fn snapshot_messages(&mut self, clock: impl FnOnce() -> MonoTime) {
         let Lanes { peers, drain, .. } = self;
+
+        // Read the clock, unless this repeats a drain that a debt held back.
         if drain.blocked_by.is_none() {
             drain.started_at = clock();
         }
         drain.clear();
         drain.stamp_limit = drain.started_at;
         self.board.move_posted_to(&mut drain.watched);
-        let watched = drain.watched;
-        let peers = || watched.iter().map(|shard| (shard, &peers[shard].incoming));
-        for (shard, incoming) in peers() {
-            let owed_stamp = incoming.debt.oldest();
-            if owed_stamp < drain.stamp_limit {
-                drain.stamp_limit = owed_stamp;
-                drain.blocked_by = Some((shard, owed_stamp));
+
+        // Read the debts. The oldest one limits the drain.
+        for debtor in drain.watched.iter() {
+            let stamp = peers[debtor].incoming.debt.oldest();
+            if stamp < drain.stamp_limit {
+                drain.stamp_limit = stamp;
+                drain.blocked_by = Some(BlockingDebt { debtor, stamp });
             }
         }
-        for (from, incoming) in peers() {
+
+        // Only then read the lanes.
+        for from in drain.watched.iter() {
+            let incoming = &peers[from].incoming;
             let parcel_count = incoming.messages.slots();
             if parcel_count == 0 {
                 // `peek` might see a parcel that came after the count.
@@ -176,10 +194,10 @@ impl Lanes {
     pub fn snapshot_announcements(&mut self) {
         let Lanes { peers, drain, .. } = self;
         self.board.move_posted_to(&mut drain.watched);
-        for shard in drain.watched.iter() {
-            let parcels = peers[shard].incoming.announcements.slots();
+        for from in drain.watched.iter() {
+            let parcels = peers[from].incoming.announcements.slots();
             if parcels > 0 {
-                drain.announcements.push((shard, parcels));
+                drain.announcements.push(AnnouncementLane { from, parcels });
             }
         }
     }
@@ -212,12 +230,13 @@ impl Lanes {
     }
 
     fn next_announcement(&mut self) -> Option<(ShardId, Parcel)> {
-        let (from, parcels) = self.drain.announcements.last_mut()?;
-        let from = *from;
-        *parcels -= 1;
-        if *parcels == 0 {
+        let lane = self.drain.announcements.last_mut()?;
+        let from = lane.from;
+        lane.parcels -= 1;
+        if lane.parcels == 0 {
             self.drain.announcements.pop();
         }
+
         let announced = self.peers[from].incoming.announcements.pop();
         Some((from, announced.expect(STILL_QUEUED).into_parcel()))
     }
@@ -230,6 +249,7 @@ impl Lanes {
         let (index, _) = lanes.min_by_key(|(_, lane)| lane.stamp)?;
         let lane = &mut drain.ready_lanes[index];
         let from = lane.from;
+
         let messages = &mut self.peers[from].incoming.messages;
         let parcel = messages.pop().expect(STILL_QUEUED);
         if drain.always_watched.is_empty()
@@ -262,20 +282,20 @@ impl Lanes {
     /// Whether a new drain would find something that the last one did not.
     #[inline]
     pub fn has_arrivals(&self) -> bool {
-        let has_more = |shard: ShardId| {
+        let mut peers = self.drain.watched.union(self.board.posted()).iter();
+        let has_parcels = peers.any(|shard| {
             let incoming = &self.peers[shard].incoming;
             incoming.messages.slots() > self.drain.held_back[shard.index()]
                 || !incoming.announcements.is_empty()
-        };
-        let mut peers = self.drain.watched.union(self.board.posted()).iter();
-        peers.any(has_more) || self.has_debt_changed()
+        });
+        has_parcels || self.has_debt_changed()
     }
 
     /// Whether the debt that limited the last drain has changed.
     fn has_debt_changed(&self) -> bool {
-        let has_changed =
-            |(shard, owed_stamp)| self.peers[shard].incoming.debt.oldest() != owed_stamp;
-        self.drain.blocked_by.is_some_and(has_changed)
+        self.drain
+            .blocked_by
+            .is_some_and(|debt| self.peers[debt.debtor].incoming.debt.oldest() != debt.stamp)
     }
 }
 

@@ -95,11 +95,11 @@ impl Lanes {
     /// Its growth shows what a connection has added.
     #[inline]
     pub fn flood_weight(&self) -> usize {
-        let weights = self.flooded.iter().map(|shard| {
-            let peer = &self.peers[shard];
-            peer.outgoing.flood.weight + peer.open_parcel.weight()
-        });
-        weights.sum()
+        self.flooded
+            .iter()
+            .map(|shard| &self.peers[shard])
+            .map(|peer| peer.outgoing.flood.weight + peer.open_parcel.weight())
+            .sum()
     }
 
     /// Whether holding single connections has not been enough to limit a flood.

@@ -332,7 +332,7 @@ impl Lanes {
         }
     }
 
-    /// Sends a value to the streams of an account on another shard, in order with messages.
+    /// Sends a value of a higher layer to another shard, in order with messages.
     pub fn send_host_message(
         &mut self,
         to: ShardId,
@@ -355,8 +355,9 @@ impl Lanes {
     /// Whether an open parcel is large enough to be pushed before the turn ends.
     #[inline]
     pub fn should_push_early(&self) -> bool {
-        let is_large = |shard| self.peers[shard].open_parcel.size_bytes() >= PARCEL_BYTES;
-        self.with_open_parcel.iter().any(is_large)
+        self.with_open_parcel
+            .iter()
+            .any(|shard| self.peers[shard].open_parcel.size_bytes() >= PARCEL_BYTES)
             || self.announcements.size_bytes() >= PARCEL_BYTES
     }
 

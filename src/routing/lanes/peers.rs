@@ -106,6 +106,8 @@ impl Mesh {
             .unclaimed
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
+
+        // The first shard of a pair creates the lanes, and leaves the other ends for the second.
         unclaimed.remove(&(local, peer)).unwrap_or_else(|| {
             let (to_peer, from_local) = self.create_lanes(local, peer);
             let (to_local, from_peer) = self.create_lanes(peer, local);
@@ -121,6 +123,7 @@ impl Mesh {
         let (recycle_tx, recycle_rx) = rtrb::RingBuffer::new(self.parcel_capacity);
         let debt = Arc::<Debt>::default();
         let uses_board = Board::is_needed(self.boards.len());
+
         let outgoing = Outgoing {
             messages: message_tx,
             announcements: announce_tx,

@@ -30,17 +30,21 @@ impl Lanes {
         if !self.has_open_parcels() {
             return pushed;
         }
+
         // Two pushes never have the same stamp, however coarse the clock is. So all parcels on a
         // lane are older than the lane's debt.
         let stamp = clock().max(self.last_stamp.after(Duration::from_nanos(1)));
         self.last_stamp = stamp;
         self.lazy_wake = ShardSet::EMPTY;
+
+        // No message may be pushed before the announcements are on every lane.
         if !self.announcements_blocked() && !self.announcements.is_empty() {
             pushed = self.announce_to_all(stamp, pushed);
         }
         if self.announcements_blocked() {
             return pushed;
         }
+
         self.record_debts(stamp);
         self.with_buffers = self.with_buffers.union(self.with_open_parcel);
         for shard in self.with_open_parcel.iter() {
@@ -81,9 +85,11 @@ impl Lanes {
     #[inline(never)]
     fn announce_to_all(&mut self, stamp: MonoTime, pushed: ShardSet) -> ShardSet {
         self.pending_announcements = self.announcements.take(stamp);
-        self.peers()
-            .for_each(|shard| self.announce_blocked.insert(shard));
+        for shard in self.peers() {
+            self.announce_blocked.insert(shard);
+        }
         let notified = self.push_announcements();
+
         let has_messages = pushed.union(self.with_open_parcel);
         for shard in notified.iter() {
             let is_lazy =
@@ -98,12 +104,14 @@ impl Lanes {
         let Some(announcements) = &self.pending_announcements else {
             return pushed;
         };
+
         for shard in self.announce_blocked.iter() {
             if self.peers[shard].outgoing.push_announcements(announcements) {
                 self.announce_blocked.remove(shard);
                 pushed.insert(shard);
             }
         }
+
         if self.announce_blocked.is_empty() {
             self.pending_announcements = None;
         }
@@ -131,6 +139,7 @@ impl Lanes {
             self.heavily_loaded
                 .set(shard, peer.queued_steps >= PARCEL_STEPS);
         }
+
         let is_pushed = peer.push_messages(stamp);
         if !is_pushed {
             self.backlogged.insert(shard);
@@ -163,11 +172,13 @@ impl Outgoing {
         if unread_count == 0 {
             self.announced_bytes = 0;
         }
+
         let has_capacity =
             unread_count < self.messages.buffer().capacity() || self.announced_bytes < PARCEL_BYTES;
         if !has_capacity || self.announcements.push(Arc::clone(announcements)).is_err() {
             return false;
         }
+
         self.announced_bytes += announcements.len();
         self.post_to_board();
         true
@@ -232,9 +243,9 @@ impl Peer {
             }
             pushed = true;
         }
+
         if pushed {
-            let oldest = self.backlog.front();
-            let oldest = oldest.map(Parcel::sealed_at);
+            let oldest = self.backlog.front().map(Parcel::sealed_at);
             self.outgoing.debt.set(oldest.unwrap_or(MonoTime::NEVER));
         }
         pushed
@@ -257,6 +268,7 @@ impl Peer {
             self.backlog.push_back(parcel);
             return false;
         }
+
         if let Err(parcel) = self.outgoing.push_messages(parcel) {
             self.record_debt(stamp);
             self.backlog.push_back(parcel);

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use trunkline_base::ids::{ConnectionId, ShardId, Slot};
 
-/// The publisher of a message, on any shard: a session, or the server itself.
+/// The publisher of a message, on any shard: a session, a host, or the server itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sender {
     pub shard: ShardId,
@@ -46,7 +46,7 @@ impl Sender {
         Sender::with_origin(Origin::Link, shard, connection)
     }
 
-    /// A session that publishes on behalf of streams.
+    /// A host, which publishes on behalf of streams.
     #[inline]
     pub const fn stream(shard: ShardId, connection: ConnectionId) -> Sender {
         Sender::with_origin(Origin::Stream, shard, connection)

@@ -25,17 +25,20 @@ impl Parcel {
         packed.reserve(
             prefix.len() + shown_subject.len() + HEAD_LEN + subject.len() + tail.len_max(),
         );
+
         packed.extend_from_slice(&prefix);
         if !shown_subject.is_empty() {
             packed.extend_from_slice(shown_subject);
         }
-        let head_offset = packed.len();
+
         // Reserve space for the head. It holds the tail's lengths, so it is filled in after the
         // tail has been written.
+        let head_offset = packed.len();
         packed.extend_from_slice(&[0; HEAD_LEN]);
         packed.extend_from_slice(subject);
         let tail_offset = packed.len();
         tail.write_to(packed);
+
         let batch = UniformBatch::single(tail.to_message(subject, &packed[tail_offset..]));
         let head = MessageHead::new(&batch, false, routing).pack();
         packed[head_offset..][..HEAD_LEN].copy_from_slice(&head);

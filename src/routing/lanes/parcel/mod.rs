@@ -13,7 +13,7 @@
 //! | `Traced` | a message with a trace | see below |
 //! | `TraceReport` | the outcome of a traced message | see below |
 //! | `Migration` | later messages for this connection are for its new shard | see below |
-//! | `HostMessage` | a value for an account's streams | see below |
+//! | `HostMessage` | a value for one of its parts, such as a host or a link | see below |
 //! | `Shown` | a message that is delivered with another subject | see below |
 //! | `InDeliveryBatch` | a message that probably has the previous recipient | see below |
 //! | `ByReference` | a stream's message with a reference to its payload | see below |
@@ -80,7 +80,7 @@ pub enum Item<'a> {
     Traced(TraceTicket, ForwardedMessages<'a>),
     TraceReport(TraceReport<'a>),
     Migration(Migration),
-    /// A value for an account's streams, as an index for [`Parcel::take_host_message`].
+    /// A value of a higher layer, as an index for [`Parcel::take_host_message`].
     HostMessage(AccountId, usize),
     /// A message, and the subject that subscribers see.
     Shown(&'a [u8], ForwardedMessages<'a>),

@@ -48,21 +48,22 @@ impl Parcel {
         if batch.count > COUNT_MAX {
             return self.put_long_batch(batch, routing, &picks.collect::<Vec<_>>());
         }
+
         let head_offset = self.packed.len();
         let message = &batch.first;
-        let tails_len = message.tail.len() * batch.count;
-        self.packed.reserve(
-            HEAD_LEN + message.subject.len() + if shared.is_some() { 0 } else { tails_len },
-        );
+        let copied_len = match shared {
+            Some(_) => 0,
+            None => message.tail.len() * batch.count,
+        };
+        self.packed
+            .reserve(HEAD_LEN + message.subject.len() + copied_len);
+
         let head = MessageHead::new(batch, shared.is_some(), routing);
         self.packed.extend_from_slice(&head.pack());
         self.packed.extend_from_slice(message.subject);
         match shared {
             Some(tail) => {
-                assert!(
-                    batch.count == 1,
-                    "messages that share their tail come one by one"
-                );
+                assert!(batch.count == 1, "a shared tail belongs to one message");
                 self.shared_bytes += tail.len();
                 self.shared_tails.push(tail.clone());
             }
@@ -71,6 +72,8 @@ impl Parcel {
                 .tails()
                 .for_each(|tail| self.packed.extend_from_slice(tail)),
         }
+
+        // The number of picks is only known afterwards, and is patched into the head.
         let mut pick_count = 0u16;
         for name in picks.by_ref().take(PICKS_MAX) {
             pick_count += 1;
@@ -177,6 +180,7 @@ impl Parcel {
         self.put_u32(ticket.weight);
         self.put_u32(ticket.account.0);
         self.packed.push(u8::from(ticket.trace_only));
+
         // Picks beyond `PICKS_MAX` need a second copy of the message, which has no trace ticket.
         // For a trace-only message that copy would really be delivered, so the picks are capped
         // instead.

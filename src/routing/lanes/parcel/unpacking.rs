@@ -111,12 +111,12 @@ impl<'a> Iterator for Items<'a> {
                 Item::Pause(self.take_connection(), Pause::SubscriberStall(millis))
             }
             PAUSE_OBJECTION => Item::Pause(self.take_connection(), Pause::Objection),
-            STALL_PROBE => Item::StallProbe(self.take_connection()),
             PAUSE_LONG => Item::Pause(self.take_connection(), Pause::Long),
-            HOST_MESSAGE => Item::HostMessage(AccountId(self.take_u32()), self.take_u32() as usize),
             PAUSE_THROTTLED => Item::Pause(self.take_connection(), Pause::Throttled),
             PAUSE_UNTHROTTLED => Item::Pause(self.take_connection(), Pause::Unthrottled),
             RESUME => Item::Resume(self.take_connection()),
+            STALL_PROBE => Item::StallProbe(self.take_connection()),
+            HOST_MESSAGE => Item::HostMessage(AccountId(self.take_u32()), self.take_u32() as usize),
             TRACED => {
                 let ticket = self.take_ticket();
                 let [_kind] = self.take_array();
@@ -169,19 +169,7 @@ impl<'a> Items<'a> {
         let mut items = self.clone();
         std::iter::from_fn(move || match items.next()? {
             Item::Messages(messages) => Some((messages.scope, messages.uniform.first.subject)),
-            Item::InterestUpdate(_) | Item::Responder { .. } => None,
-            Item::Pause(..)
-            | Item::Resume(_)
-            | Item::StallProbe(_)
-            | Item::Traced(..)
-            | Item::PublishBatch(_)
-            | Item::TraceReport(_)
-            | Item::Migration(_)
-            | Item::HostMessage(..)
-            | Item::Shown(..)
-            | Item::ByReference(_)
-            | Item::Context(_)
-            | Item::InDeliveryBatch(..) => None,
+            _ => None,
         })
     }
 
@@ -247,6 +235,7 @@ impl<'a> Items<'a> {
     fn take_messages(&mut self) -> ForwardedMessages<'a> {
         let head = MessageHead::unpack(self.take_array());
         let subject = self.take_slice(usize::from(head.subject_len));
+
         let shared = head.has_flag(SHARED).then(|| {
             self.shared
                 .next()
@@ -258,6 +247,7 @@ impl<'a> Items<'a> {
             Some(tail) => tail,
             None => self.take_slice(count * tail_len),
         };
+
         let first = Message {
             subject,
             tail: &tails[..tail_len],
@@ -265,12 +255,14 @@ impl<'a> Items<'a> {
             reply_len: u32::from(head.reply_len),
             header_len: head.header_len(),
         };
+
         // Skip over the queue group names, and keep them as one slice.
         let picks = self.rest;
         for _ in 0..head.pick_count {
             self.take_bytes();
         }
         let picks = &picks[..picks.len() - self.rest.len()];
+
         ForwardedMessages {
             uniform: UniformBatch::new(first, count, tails, tail_len),
             scope: head.scope(),
@@ -312,15 +304,11 @@ impl<'a> Items<'a> {
     }
 
     fn take_ticket(&mut self) -> TraceTicket {
-        let number = self.take_u32();
-        let weight = self.take_u32();
-        let account = self.take_u32();
-        let [trace_only] = *self.take_array();
         TraceTicket {
-            number,
-            weight,
-            account: AccountId(account),
-            trace_only: trace_only != 0,
+            number: self.take_u32(),
+            weight: self.take_u32(),
+            account: AccountId(self.take_u32()),
+            trace_only: self.take_array::<1>() != &[0],
         }
     }
 
