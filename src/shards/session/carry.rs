@@ -52,21 +52,24 @@ pub(super) trait Ingest {
 /// [`Role::receive`]: super::role::Role::receive
 pub(super) fn ingest(
     session: &mut impl Ingest,
-    bytes: &[u8],
+    mut bytes: &[u8],
     context: &mut Context<'_>,
 ) -> Result<usize, CloseReason> {
     let len = bytes.len();
-    let mut bytes = bytes;
+
+    // First complete the partial operation of the previous call.
     while !session.carry().is_empty() && !bytes.is_empty() && session.is_open() {
         bytes = complete_carried(session, bytes, context)?;
         if session.carry().is_empty() && context.router.is_spent() {
             return Ok(len - bytes.len());
         }
     }
+
     if !session.is_open() {
         session.buffer_while_paused(bytes, context)?;
         return Ok(len);
     }
+
     let already_consumed = len - bytes.len();
     Ok(already_consumed + handle_and_buffer(session, bytes, context)?)
 }
@@ -78,6 +81,7 @@ pub(super) fn ingest_buffered(
 ) -> Result<bool, CloseReason> {
     let Carry { mut bytes, .. } = std::mem::take(session.carry());
     let consumed = handle_and_buffer(session, &bytes, context)?;
+
     let is_drained = consumed == bytes.len();
     if !is_drained {
         bytes.drain(..consumed);
@@ -97,6 +101,7 @@ fn complete_carried<'b>(
     if !may_be_complete {
         return Ok(rest);
     }
+
     let Carry { bytes: carried, .. } = std::mem::take(session.carry());
     if carried.len() >= SHARED_TAIL_BYTES {
         // The operation already has its own buffer, which subscribers can share.
@@ -123,9 +128,12 @@ fn handle_and_buffer(
         session.carry().shrink_if_empty();
         return Ok(consumed);
     }
+
+    // The caller resubmits what was left only for lack of budget.
     if consumed > 0 && context.router.is_spent() && session.is_open() {
         return Ok(consumed);
     }
+
     buffer_partial(session, &bytes[consumed..]);
     Ok(bytes.len())
 }
@@ -175,10 +183,12 @@ impl Carry {
         } else {
             memchr::memchr(b'\n', bytes).map_or(bytes.len(), |newline| newline + 1)
         };
+
         if self.bytes.capacity() < self.needed_len && self.needed_len <= MAX_RESERVE_BYTES {
             self.bytes.reserve_exact(self.needed_len - self.bytes.len());
         }
         self.bytes.extend_from_slice(&bytes[..len]);
+
         // One byte before the end, the parser can already detect a missing CR after the payload.
         let may_be_complete = self.bytes.len() + 1 >= self.needed_len;
         (&bytes[len..], may_be_complete)
@@ -189,6 +199,7 @@ impl Carry {
         if rest.is_empty() {
             return;
         }
+
         // The parser requests more than one byte only if it has the whole control line.
         let has_line = self.needed_len > rest.len() + 1;
         let rest = if is_open && !has_line {
@@ -196,6 +207,7 @@ impl Carry {
         } else {
             rest
         };
+
         if self.needed_len <= MAX_RESERVE_BYTES {
             self.bytes.reserve_exact(self.needed_len.max(rest.len()));
         }

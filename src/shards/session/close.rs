@@ -142,9 +142,7 @@ impl CloseReason {
                 | CloseReason::SlowConsumerWriteDeadline
         )
     }
-}
 
-impl CloseReason {
     /// The WebSocket close status (nats-server's `wsEnqueueCloseMessage`).
     pub fn websocket_status(self) -> u16 {
         // RFC 6455 §7.4.1: 1000 normal, 1001 going away, 1002 protocol error, 1008 policy

@@ -101,40 +101,48 @@ impl Endpoint {
 
     /// A log line about this connection: `ip:port - cid:7 - "v1.0:go:name" - "$G/user:bob" - text`.
     pub fn log_line(&self, text: &str) -> Line {
-        let Endpoint {
-            number, address, ..
-        } = self;
         let mut line = String::new();
-        let upgrade_request = self.upgrade_request.as_ref();
-        if let Some(forwarded_for) =
-            upgrade_request.and_then(|upgrade_request| upgrade_request.forwarded_for)
+        if let Some(request) = &self.upgrade_request
+            && let Some(forwarded_for) = request.forwarded_for
         {
             let _ = write!(line, "{forwarded_for}/");
         }
-        let label = match self.kind {
-            _ if self.link == Some(LinkFamily::Routes) => "rid",
-            _ if self.link == Some(LinkFamily::Gateways) => "gid",
-            ConnectionType::LeafnodeWebsocket => "lid_ws",
-            kind if kind.is_leaf() || self.link.is_some() => "lid",
-            ConnectionType::Websocket | ConnectionType::Console => "wid",
-            ConnectionType::Mqtt => "mid",
-            ConnectionType::MqttWebsocket => "mid_ws",
-            _ => "cid",
-        };
-        let _ = write!(line, "{address} - {label}:{number} - ");
-        let identity = self.identity.as_ref();
-        if let Some(identity) = identity.filter(|identity| !identity.display_name().is_empty()) {
+        let _ = write!(
+            line,
+            "{} - {}:{} - ",
+            self.address,
+            self.number_label(),
+            self.number
+        );
+        if let Some(identity) = &self.identity
+            && !identity.display_name().is_empty()
+        {
             let _ = write!(line, "{} - ", identity.display_name());
         }
-        let prefix_len = line.len();
-        line.push_str(text);
+
         let source = ConnectionInfo {
-            number: *number,
-            origin: address.clone(),
+            number: self.number,
+            origin: self.address.clone(),
             identity: self.identity.clone(),
-            prefix_len,
+            prefix_len: line.len(),
         };
+        line.push_str(text);
         Line::for_connection(source, line)
+    }
+
+    /// nats-server's label for the connection's number in log lines.
+    fn number_label(&self) -> &'static str {
+        match (self.link, self.kind) {
+            (Some(LinkFamily::Routes), _) => "rid",
+            (Some(LinkFamily::Gateways), _) => "gid",
+            (_, ConnectionType::LeafnodeWebsocket) => "lid_ws",
+            (Some(LinkFamily::Leafs), _) => "lid",
+            (None, kind) if kind.is_leaf() => "lid",
+            (None, ConnectionType::Websocket | ConnectionType::Console) => "wid",
+            (None, ConnectionType::Mqtt) => "mid",
+            (None, ConnectionType::MqttWebsocket) => "mid_ws",
+            (None, _) => "cid",
+        }
     }
 
     /// Logs, with rate limiting, an error that the peer may cause a million times per second.
@@ -188,6 +196,7 @@ impl Endpoint {
         if self.kind.is_mqtt() {
             return;
         }
+
         context
             .log
             .trace(|| self.log_line(&format!("->> [-ERR {}]", error.text())));

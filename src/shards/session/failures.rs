@@ -97,6 +97,7 @@ fn from_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
     use CloseReason as C;
     let is_link = !peer.is_client();
     let is_unauthenticated = !peer.is_admitted();
+
     let (name, is_expected) = match reason {
         C::ClientClosed | C::ReadError | C::WriteError | C::ServerShutdown => return None,
         // Another link to the same server remains.
@@ -140,6 +141,7 @@ fn from_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
         C::DuplicateClientId => ("duplicate_client_id", false),
         C::SessionUnavailable => ("mqtt_session_unavailable", false),
     };
+
     let text = match reason {
         C::ConnectionThrottled => "too many TLS handshakes per second".to_owned(),
         C::Reconfigured | C::RouteRemoved => "a reload changed the user or the link".to_owned(),
@@ -184,9 +186,10 @@ impl Endpoint {
         if scope.client.is_empty() {
             scope.client = self.address.host();
         }
+
         // Routes and gateways are not in the monitor's list of connections.
-        failure.example.connection =
-            (self.link.is_none() || self.identity.is_some()).then_some(self.number);
+        let is_listed = self.link.is_none() || self.identity.is_some();
+        failure.example.connection = is_listed.then_some(self.number);
         failure
     }
 
@@ -205,10 +208,8 @@ impl Endpoint {
 
     fn login_failure(&self, login_failure: LoginFailure, category: &'static str) -> Failure {
         let (name, text) = login_failure.name_and_text();
-        Failure::new(
-            Reason::new(close_outcome(self), name).with_parent(category),
-            text,
-        )
+        let reason = Reason::new(close_outcome(self), name).with_parent(category);
+        Failure::new(reason, text)
     }
 
     /// The failure for the close of this connection, if it counts as one. `client` describes the
@@ -221,7 +222,11 @@ impl Endpoint {
         accounts: &Accounts,
     ) -> Option<Failure> {
         let mut failure = self.attribute_failure(cause.or_else(|| from_close(reason, self))?);
-        if let Some(client) = client.filter(|_| !self.is_admitted()) {
+
+        // A client that was not admitted has no identity, so use what it claimed.
+        if !self.is_admitted()
+            && let Some(client) = client
+        {
             failure.scope.user = truncate_text(client.user());
             if reason == CloseReason::MaximumAccountConnectionsExceeded {
                 failure.scope.account = accounts.name(client.account()).to_owned();

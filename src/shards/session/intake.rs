@@ -1,5 +1,5 @@
 //! The *intake* tracks whether a session handles its peer's input, and if not, what it is waiting
-//! for.
+//! for. A host and the coordinator have one too, for the messages in their sinks.
 //!
 //! A session that is not open buffers any further input, and handles it when it is resumed
 //! ([`Role::resume`]).
@@ -154,7 +154,11 @@ impl Intake {
 
     /// The close reason, if the peer hung up and the session has now handled all its input.
     pub fn hangup_reason(&self) -> Option<CloseReason> {
-        self.hangup_reason.filter(|_| self.is_open())
+        if self.is_open() {
+            self.hangup_reason
+        } else {
+            None
+        }
     }
 
     /// Marks the session as queued by the shard. Returns `false` if it already was.

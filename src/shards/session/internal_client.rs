@@ -84,8 +84,10 @@ impl InternalClient {
                 return added.map_err(|_| CloseReason::ProtocolViolation);
             }
             Op::Ping => {
-                let write = |out: &mut Vec<u8>| out.extend_from_slice(reply::PONG);
-                context.router.outboxes.write(self.endpoint.id.slot, write);
+                let outboxes = &mut context.router.outboxes;
+                outboxes.write(self.endpoint.id.slot, |out| {
+                    out.extend_from_slice(reply::PONG)
+                });
             }
             _ => return Err(CloseReason::ProtocolViolation),
         }
@@ -105,18 +107,20 @@ impl InternalClient {
             server: settings.info.server_name.clone(),
             ..ClientInfo::default()
         };
+
         if services::is_measured(message.subject) {
             let subject = message.subject;
             context
                 .services
                 .announce_responder(context.router, account, subject, &describe);
         }
+
         let mut cache_hint = CacheHint::default();
-        // `false` disables echo.
+        let echo = false;
         let publisher = publisher(
             &self.endpoint,
             account,
-            false,
+            echo,
             &mut cache_hint,
             context.router,
         );

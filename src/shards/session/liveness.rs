@@ -79,8 +79,12 @@ impl Liveness {
     /// Handles a `PONG`. Returns the round-trip time if it answers a ping.
     pub(super) fn handle_pong(&mut self, now: MonoTime) -> Option<Duration> {
         // A `PONG` without a ping measures nothing.
-        let had_ping_out = std::mem::take(&mut self.pings_out) > 0;
-        let pinged_at = self.pinged_at.filter(|_| had_ping_out)?;
+        if self.pings_out == 0 {
+            return None;
+        }
+        self.pings_out = 0;
+        let pinged_at = self.pinged_at?;
+
         // Reset the activity time, because a `PONG` does not count as activity. So a client that
         // only answers pings gets one in every interval (nats-server's `lastIn`).
         self.received_at = pinged_at;
@@ -102,15 +106,16 @@ impl Liveness {
         max_pings_out: u32,
     ) -> PingAction {
         self.postpone_ping(now, interval);
-        let received_at = self.received_at.max(active_at);
-        let is_idle = now.since(received_at) >= interval;
-        let is_rtt_due = |at| now.since(at) > RTT_INTERVAL;
-        if !is_idle && !self.pinged_at.is_none_or(is_rtt_due) {
+
+        let is_idle = now.since(self.received_at.max(active_at)) >= interval;
+        let is_rtt_due = self.pinged_at.is_none_or(|at| now.since(at) > RTT_INTERVAL);
+        if !is_idle && !is_rtt_due {
             return PingAction::Skip;
         }
         if self.pings_out >= max_pings_out {
             return PingAction::GiveUp;
         }
+
         self.pings_out += 1;
         self.pinged_at = Some(now);
         PingAction::Send

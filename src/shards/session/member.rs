@@ -5,7 +5,6 @@ use super::endpoint::Endpoint;
 use super::settings::Settings;
 use super::subscriptions::Subscriptions;
 use trunkline_base::ids::AccountId;
-use trunkline_routing::account::Account;
 use trunkline_routing::auth::TokenUser;
 use trunkline_routing::interest::{CacheHint, Scope};
 use trunkline_routing::router::{Publisher, Router, Sender, Traffic};
@@ -61,43 +60,43 @@ impl Member {
             self.subscriptions.is_empty() || account == self.rules.account,
             "subscriptions stay in their account"
         );
+
         self.rules = SessionLimits::new(account, settings);
         let account_config = settings.accounts.get(account);
-        self.is_counted = account_config.is_some_and(if self.is_leaf {
-            Account::admit_leaf
-        } else {
-            Account::admit
-        });
+        self.is_counted = match account_config {
+            Some(account) if self.is_leaf => account.admit_leaf(),
+            Some(account) => account.admit(),
+            None => false,
+        };
         self.is_counted || account_config.is_none()
     }
 
     /// Leaves the account. Returns whether the account was counting the session.
     pub(super) fn leave(&mut self, settings: &Settings) -> bool {
-        let was_counted = std::mem::take(&mut self.is_counted);
-        let account = settings.accounts.get(self.rules.account);
-        match account.filter(|_| was_counted) {
-            Some(account) => {
-                if self.is_leaf {
-                    account.release_leaf()
-                } else {
-                    account.release()
-                }
-                true
-            }
-            None => false,
+        if !std::mem::take(&mut self.is_counted) {
+            return false;
         }
+
+        match settings.accounts.get(self.rules.account) {
+            Some(account) if self.is_leaf => account.release_leaf(),
+            Some(account) => account.release(),
+            None => return false,
+        }
+        true
     }
 
     /// Leaves the account if it is over its connection limit. Returns whether it did.
     pub(super) fn leave_if_over_limit(&mut self, settings: &Settings) -> bool {
-        let account = settings.accounts.get(self.rules.account);
-        let shed_excess = if self.is_leaf {
-            Account::shed_excess_leaf
-        } else {
-            Account::shed_excess
+        if !self.is_counted {
+            return false;
+        }
+
+        let has_left = match settings.accounts.get(self.rules.account) {
+            Some(account) if self.is_leaf => account.shed_excess_leaf(),
+            Some(account) => account.shed_excess(),
+            None => false,
         };
-        let has_left = self.is_counted && account.is_some_and(shed_excess);
-        self.is_counted &= !has_left;
+        self.is_counted = !has_left;
         has_left
     }
 }
@@ -106,31 +105,31 @@ impl SessionLimits {
     pub(super) fn new(account: AccountId, settings: &Settings) -> SessionLimits {
         let config = settings.accounts.get(account);
         let limits = config.map(|account| account.limits).unwrap_or_default();
-        let min_limit = |limit: Option<u32>, server_max: usize| {
-            limit.map_or(server_max, |limit| server_max.min(limit as usize))
-        };
-        let account_max = limits.subscriptions_max.map(|max| max as usize);
-        let limits_to_apply = [account_max, settings.subscriptions_max];
+        let payload_max = limits.payload_max.map_or(usize::MAX, |max| max as usize);
+        let subscriptions_max = limits.subscriptions_max.map(|max| max as usize);
+
         SessionLimits {
             account,
             has_mappings: config.is_some_and(|account| !account.mappings.is_empty()),
             has_mqtt: settings.options.mqtt.is_some(),
             traces_contexts: config.is_some_and(|account| account.message_trace.is_some()),
             stamps_sender: config.is_some_and(|account| account.model().stamps_sender),
-            payload_max: min_limit(limits.payload_max, settings.payload_max),
-            subscriptions_max: limits_to_apply.into_iter().flatten().min(),
+            payload_max: payload_max.min(settings.payload_max),
+            subscriptions_max: lower_limit(subscriptions_max, settings.subscriptions_max),
         }
     }
-}
 
-impl SessionLimits {
     /// Applies the limits of a user JWT, where they are lower.
     pub(super) fn apply_user_limits(&mut self, user: &TokenUser) {
         let payload_max = user.payload_max.unwrap_or(usize::MAX);
         self.payload_max = self.payload_max.min(payload_max);
-        let limits_to_apply = [self.subscriptions_max, user.subscriptions_max];
-        self.subscriptions_max = limits_to_apply.into_iter().flatten().min();
+        self.subscriptions_max = lower_limit(self.subscriptions_max, user.subscriptions_max);
     }
+}
+
+/// The lower of two limits, where `None` is unlimited.
+fn lower_limit(first: Option<usize>, second: Option<usize>) -> Option<usize> {
+    first.into_iter().chain(second).min()
 }
 
 /// Describes a publishing session to the router.

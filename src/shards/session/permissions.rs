@@ -120,6 +120,7 @@ impl PermissionCache {
                 ..GrantState::default()
             })
         });
+
         PermissionCache {
             has_publish_rules: grants.is_none() && permissions.restricts_publishing(),
             reply_stem: Vec::new(),
@@ -211,7 +212,7 @@ impl PermissionCache {
     pub(super) fn may_be_response(&self, attempt: PublishAttempt<'_>) -> bool {
         self.may_respond()
             && !is_jetstream_subject(attempt.subject)
-            && (self.grants.as_deref()).is_some_and(|it| it.has_plain_envelope(attempt))
+            && (self.grants.as_deref()).is_some_and(|state| state.has_plain_envelope(attempt))
     }
 
     /// A quick check whether a message can be authorized without a JetStream lookup.
@@ -281,6 +282,7 @@ impl PermissionCache {
         if subject.len() > PERMISSION_CACHE_BYTES_MAX / 16 {
             return self.check_uncached(subject);
         }
+
         let is_allowed = match self.cache.get(subject) {
             Some(is_allowed) => *is_allowed,
             None => self.check_and_cache(subject),
@@ -303,6 +305,7 @@ impl PermissionCache {
             self.cache.clear();
             self.cache_bytes = 0;
         }
+
         let is_allowed = self.check_uncached(subject);
         self.cache_bytes += subject.len();
         self.cache.insert(subject.into(), is_allowed);
@@ -342,17 +345,19 @@ impl ResponsePermissions {
     }
 
     fn record(&mut self, reply: &[u8], now: MonoTime) {
-        let is_expired = |limit| now.since(self.young_since) > limit;
+        let age = now.since(self.young_since);
+        let is_expired = self.limits.expires.is_some_and(|limit| age > limit);
         let bytes = reply.len() + TRACKED_REPLY_BYTES;
         let is_full = self.young.len() >= self.max_generation_len
             || self.young_bytes + bytes > TRACKED_REPLIES_BYTES_MAX / 2;
-        if is_full || self.limits.expires.is_some_and(is_expired) {
+        if is_full || is_expired {
             // Preallocate, since a growing table rehashes all its subjects.
             let next = HashMap::with_capacity_and_hasher(self.young.len(), KeyedHasher::default());
             self.old = std::mem::replace(&mut self.young, next);
             self.young_since = now;
             self.young_bytes = 0;
         }
+
         self.young_bytes += bytes;
         let response = ResponsePermission {
             requested_at: now,
@@ -368,6 +373,7 @@ impl ResponsePermissions {
             let Some(response) = generation.get_mut(subject) else {
                 continue;
             };
+
             response.used_count = response.used_count.saturating_add(1);
             let is_exhausted = max.is_some_and(|max| response.used_count > max)
                 || expires.is_some_and(|limit| now.since(response.requested_at) > limit);

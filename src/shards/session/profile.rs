@@ -54,11 +54,10 @@ impl Profile {
         if !self.options.nkey.is_empty() {
             return &self.options.nkey;
         }
-        // The boolean is `true` if there is no token.
-        match (self.connect_user_field(), self.options.token.is_empty()) {
-            ("", true) => "",
-            ("", false) => "[REDACTED]",
-            (user, _) => user,
+
+        match self.connect_user_field() {
+            "" if !self.options.token.is_empty() => "[REDACTED]",
+            user => user,
         }
     }
 
@@ -120,18 +119,16 @@ impl Profile {
     /// The claimed user, for the log.
     pub(super) fn claimed_user(&self) -> Option<String> {
         let options = &self.options;
-        Some(
-            match (
-                &*options.nkey,
-                self.connect_user_field(),
-                options.token.is_empty(),
-            ) {
-                ("", "", true) => return None,
-                ("", "", false) => "Token \"[REDACTED]\"".to_owned(),
-                ("", user, _) => format!("User {}", quoted(user.as_bytes())),
-                (nkey, ..) => format!("Nkey {}", quoted(nkey.as_bytes())),
-            },
-        )
+        let user = self.connect_user_field();
+        if !options.nkey.is_empty() {
+            Some(format!("Nkey {}", quoted(options.nkey.as_bytes())))
+        } else if !user.is_empty() {
+            Some(format!("User {}", quoted(user.as_bytes())))
+        } else if !options.token.is_empty() {
+            Some("Token \"[REDACTED]\"".to_owned())
+        } else {
+            None
+        }
     }
 
     /// The authenticated user, for the log.
@@ -151,34 +148,35 @@ impl Profile {
 
     /// The client's name in subsequent log lines: its program and its user.
     pub(super) fn log_identity(&self, accounts: &Accounts) -> ClientIdentity {
-        let options = &self.options;
-        let program = options.label();
-        let (kind, user) = match (
-            &self.identity.name,
-            &*options.nkey,
-            self.connect_user_field(),
-        ) {
-            (Some(UserName::User(name)), ..) => ("user:", name.to_string()),
-            (Some(UserName::Nkey(key)), ..) => ("nkey:", key.to_string()),
-            (Some(UserName::Token(user)), ..) if user.is_delegated => {
-                ("user:", user.display_name().to_owned())
-            }
-            (Some(UserName::Token(user)), ..) => ("jwt:", user.key.to_string()),
-            (None, "", "") if options.token.is_empty() => ("", String::new()),
-            (None, "", "") => ("token", String::new()),
-            (None, "", user) => ("user:", user.to_owned()),
-            (None, nkey, _) => ("nkey:", nkey.to_owned()),
-        };
-        let account = accounts.name(self.identity.account).to_owned();
-        let label = accounts.get(self.identity.account).map(Account::log_name);
-        let label = label.as_ref().unwrap_or(&account);
-        let qualified_user = match kind {
-            "" => String::new(),
-            kind => format!("{label}/{kind}{user}"),
-        };
-        let parts = [program.as_str(), &qualified_user];
-        let parts = parts.iter().filter(|part| !part.is_empty());
-        let quoted_parts: Vec<String> = parts.map(|part| quoted(part.as_bytes())).collect();
-        ClientIdentity::new(&quoted_parts.join(" - "), &program, &account, &user)
+        let program = self.options.label();
+        let (kind, user) = self.user_for_log();
+        let account = accounts.name(self.identity.account);
+
+        let mut parts = Vec::new();
+        if !program.is_empty() {
+            parts.push(quoted(program.as_bytes()));
+        }
+        if !kind.is_empty() {
+            let label = accounts.get(self.identity.account).map(Account::log_name);
+            let label = label.as_deref().unwrap_or(account);
+            parts.push(quoted(format!("{label}/{kind}{user}").as_bytes()));
+        }
+        ClientIdentity::new(&parts.join(" - "), &program, account, user)
+    }
+
+    /// The prefix for the kind of credentials, and the user's name. Both are empty for an anonymous
+    /// client.
+    fn user_for_log(&self) -> (&'static str, &str) {
+        let claimed = self.connect_user_field();
+        match &self.identity.name {
+            Some(UserName::User(name)) => ("user:", name),
+            Some(UserName::Nkey(key)) => ("nkey:", key),
+            Some(UserName::Token(user)) if user.is_delegated => ("user:", user.display_name()),
+            Some(UserName::Token(user)) => ("jwt:", &user.key),
+            None if !self.options.nkey.is_empty() => ("nkey:", &self.options.nkey),
+            None if !claimed.is_empty() => ("user:", claimed),
+            None if !self.options.token.is_empty() => ("token", ""),
+            None => ("", ""),
+        }
     }
 }

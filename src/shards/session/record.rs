@@ -63,13 +63,13 @@ impl ConnectionRecord {
     /// Memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
         let texts = [&self.user, &self.name, &self.language, &self.version];
-        let texts: usize = texts.iter().map(|text| text.len()).sum();
-        let tls = self.tls.as_ref().map_or(0, |tls| tls.memory_bytes());
-        let token = self
+        let text_bytes: usize = texts.iter().map(|text| text.len()).sum();
+        let tls_bytes = self.tls.as_ref().map_or(0, |tls| tls.memory_bytes());
+        let token_bytes = self
             .token_user
             .as_ref()
             .map_or(0, |(user, text)| user.memory_bytes() + text.len());
-        size_of::<ConnectionRecord>() + texts + tls + token
+        size_of::<ConnectionRecord>() + text_bytes + tls_bytes + token_bytes
     }
 
     /// Whether a search for `text` finds this connection.
@@ -125,9 +125,12 @@ pub struct SubscriptionRecord {
 
 /// An upper bound on the JSON size of `texts`, where an escaped byte takes six bytes.
 pub(super) fn json_bytes(texts: &[&[u8]]) -> usize {
-    let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b"\"\\<>&".contains(byte);
-    let bytes = texts.iter().copied().flatten();
-    bytes.map(|byte| if is_plain(byte) { 1 } else { 6 }).sum()
+    let mut total = 0;
+    for byte in texts.iter().copied().flatten() {
+        let is_plain = byte.is_ascii_graphic() && !b"\"\\<>&".contains(byte);
+        total += if is_plain { 1 } else { 6 };
+    }
+    total
 }
 
 impl SubscriptionRecord {

@@ -13,15 +13,14 @@ use trunkline_protocols::wire::tls::revocation::DISCONNECTED;
 impl ConnectedUser {
     /// Closes the connection if its listener's CRLs revoke its certificate.
     pub(super) fn check_revocation(&self, context: &mut Context<'_>) -> Handled {
-        let Some(revocations) = context.settings.revocations(self.endpoint.kind) else {
-            return Ok(());
-        };
-        let leaf_cert = self.profile.tls().and_then(|tls| tls.peer.first());
-        if !leaf_cert.is_some_and(|leaf_cert| revocations.is_revoked(leaf_cert)) {
-            return Ok(());
+        if let Some(revocations) = context.settings.revocations(self.endpoint.kind)
+            && let Some(leaf_cert) = self.profile.tls().and_then(|tls| tls.peer.first())
+            && revocations.is_revoked(leaf_cert)
+        {
+            let line = self.endpoint.log_line(DISCONNECTED);
+            context.log.add(Level::Info, line);
+            return Err(CloseReason::TlsHandshakeFailure);
         }
-        let line = self.endpoint.log_line(DISCONNECTED);
-        context.log.add(Level::Info, line);
-        Err(CloseReason::TlsHandshakeFailure)
+        Ok(())
     }
 }

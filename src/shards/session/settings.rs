@@ -14,7 +14,7 @@ use trunkline_base::ids::AccountId;
 use trunkline_configuration::config::memory::MemoryUse;
 use trunkline_configuration::config::reload::changes_accounts_only;
 use trunkline_configuration::config::{Options, Websocket};
-use trunkline_configuration::model::{self, Access, ConnectionType};
+use trunkline_configuration::model::{self, ConnectionType};
 use trunkline_jetstream::capacity::Capacity;
 use trunkline_jetstream::owners::AccountOwners;
 use trunkline_protocols::protocol::info::{ServerInfo, Topology};
@@ -50,9 +50,9 @@ pub struct Settings {
     pub outbox: OutboxLimits,
     pub routes: RouteSettings,
     gateways: RouteSettings,
-    /// Indexed by `is_dialled`: first for inbound leaf nodes, then for remotes that this server
-    /// dialled.
-    leafs: [RouteSettings; 2],
+    /// For inbound leaf nodes, and for remotes that this server dialled.
+    accepted_leafs: RouteSettings,
+    dialled_leafs: RouteSettings,
     /// The storage capacity shared by the streams of all accounts. Preserved across reloads.
     pub capacity: Arc<Capacity>,
     pub totals: Arc<MemoryTotals>,
@@ -134,6 +134,7 @@ impl RouteSettings {
         let Some(config) = &options.leafnodes else {
             return base;
         };
+
         RouteSettings {
             policy: LinkPolicy {
                 replication_account: None,
@@ -198,21 +199,19 @@ impl Settings {
             &options.accounts,
             options.system_account,
         )?;
-        let new = |access: Access<'_>| Directory::new(&access, key);
-        let others = options
-            .listener_accesses()
-            .map(|(kind, access)| (kind, Arc::new(new(access))));
+
         let directories = Directories {
-            directory: new(options.access()),
-            other_directories: others.collect(),
+            other_directories: options
+                .listener_accesses()
+                .map(|(kind, access)| (kind, Arc::new(Directory::new(&access, key))))
+                .collect(),
+            directory: Directory::new(&options.access(), key),
         };
-        let affected = AffectedSessions::All;
         Ok(Settings::from_parts(
             options,
             info,
             directories,
             accounts,
-            affected,
             Arc::default(),
             Arc::default(),
         ))
@@ -228,40 +227,37 @@ impl Settings {
         info: ServerInfo,
         key: NonceKey,
     ) -> Result<Settings, AccountError> {
-        let directory = self.directory.reloaded(&options.access(), key);
-        let renewed =
-            |(kind, access)| (kind, Arc::new(self.directory(kind).reloaded(&access, key)));
-        let others: Vec<_> = options.listener_accesses().map(renewed).collect();
+        let directories = Directories {
+            directory: self.directory.reloaded(&options.access(), key),
+            other_directories: options
+                .listener_accesses()
+                .map(|(kind, access)| (kind, Arc::new(self.directory(kind).reloaded(&access, key))))
+                .collect(),
+        };
         let changes = match options.trust() {
             // In operator mode, accounts come from the account loader.
             Some(_) => Vec::new(),
             None => self.accounts.find_changes(&options.accounts),
         };
         let accounts = self.accounts.with_changes(&changes)?;
-        let user_changes = directory.accounts_changed_since(&self.directory);
-        let affected = match user_changes {
-            // If listeners have their own user directories, users may have changed there too, so
-            // all sessions are affected.
-            Some(mut changed)
-                if others.is_empty() && changes_accounts_only(&self.options, options) =>
-            {
-                changed.extend(accounts.changed_since(&self.accounts).iter());
-                AffectedSessions::Accounts(Arc::new(changed))
-            }
-            _ => AffectedSessions::All,
-        };
-        let mut next = Settings::from_parts(
-            options,
-            info,
-            Directories {
-                directory,
-                other_directories: others,
-            },
-            accounts,
-            affected,
-            Arc::clone(&self.capacity),
-            Arc::clone(&self.totals),
-        );
+
+        // If listeners have their own user directories, users may have changed there too, so all
+        // sessions are affected.
+        let mut affected = AffectedSessions::All;
+        if let Some(mut changed) = directories
+            .directory
+            .accounts_changed_since(&self.directory)
+            && directories.other_directories.is_empty()
+            && changes_accounts_only(&self.options, options)
+        {
+            changed.extend(accounts.changed_since(&self.accounts).iter());
+            affected = AffectedSessions::Accounts(Arc::new(changed));
+        }
+
+        let capacity = Arc::clone(&self.capacity);
+        let totals = Arc::clone(&self.totals);
+        let mut next = Settings::from_parts(options, info, directories, accounts, capacity, totals);
+        next.affected = affected;
         if options.rate_limits == self.options.rate_limits {
             next.limiters = Arc::clone(&self.limiters);
         }
@@ -281,6 +277,7 @@ impl Settings {
     ) -> Result<Settings, AccountError> {
         let changed: Vec<_> = changed.iter().map(|(id, account)| (*id, account)).collect();
         let accounts = self.accounts.with_changes(&changed)?;
+
         let logins = logins
             .iter()
             .filter_map(|id| Some((*id, accounts.get(*id)?.model())));
@@ -321,9 +318,8 @@ impl Settings {
 
     /// The shortest write deadline of any kind of connection.
     pub fn min_write_deadline(&self) -> Duration {
-        // Both entries of `leafs` have the same write deadline.
-        let links = [&self.routes, &self.gateways, &self.leafs[0]];
-        links
+        // Both kinds of leaf node have the same write deadline.
+        [&self.routes, &self.gateways, &self.accepted_leafs]
             .iter()
             .map(|config| config.write_deadline)
             .fold(self.options.write_deadline, Duration::min)
@@ -335,7 +331,8 @@ impl Settings {
         match info.kind().family() {
             LinkFamily::Routes => &self.routes,
             LinkFamily::Gateways => &self.gateways,
-            LinkFamily::Leafs => &self.leafs[usize::from(info.is_dialled)],
+            LinkFamily::Leafs if info.is_dialled => &self.dialled_leafs,
+            LinkFamily::Leafs => &self.accepted_leafs,
         }
     }
 
@@ -385,27 +382,30 @@ impl Settings {
 
     /// The authentication timeout for connections of this type.
     pub fn auth_timeout(&self, kind: ConnectionType) -> Duration {
-        let config = self.websocket(kind);
-        let config = config.and_then(|websocket| websocket.auth_timeout);
-        let leafs = self.options.leafnodes.as_ref().filter(|_| kind.is_leaf());
-        let mqtt = self.options.mqtt.as_ref().filter(|_| kind.is_mqtt());
-        config
-            .or_else(|| Some(leafs?.auth_timeout))
-            .or_else(|| mqtt?.auth_timeout)
-            .unwrap_or(self.options.auth_timeout)
+        let options = &self.options;
+        let configured = if kind.is_leaf() {
+            options.leafnodes.as_ref().map(|leafs| leafs.auth_timeout)
+        } else if kind.is_mqtt() {
+            options.mqtt.as_ref().and_then(|mqtt| mqtt.auth_timeout)
+        } else {
+            self.websocket(kind).and_then(|config| config.auth_timeout)
+        };
+        configured.unwrap_or(options.auth_timeout)
     }
 
     /// The interval between pings to an idle client.
     pub fn ping_interval(&self, kind: ConnectionType) -> Duration {
-        let config = self.websocket(kind);
-        let config = config.and_then(|websocket| websocket.ping_interval);
-        config.unwrap_or(self.options.ping_interval)
+        self.websocket(kind)
+            .and_then(|config| config.ping_interval)
+            .unwrap_or(self.options.ping_interval)
     }
 
     /// The WebSocket listener's options, if `kind` is a WebSocket client.
     fn websocket(&self, kind: ConnectionType) -> Option<&Websocket> {
-        let websocket = self.options.websocket.as_ref();
-        websocket.filter(|_| kind == ConnectionType::Websocket)
+        match kind {
+            ConnectionType::Websocket => self.options.websocket.as_ref(),
+            _ => None,
+        }
     }
 
     fn from_parts(
@@ -413,40 +413,24 @@ impl Settings {
         mut info: ServerInfo,
         directories: Directories,
         accounts: Accounts,
-        affected: AffectedSessions,
         capacity: Arc<Capacity>,
         totals: Arc<MemoryTotals>,
     ) -> Settings {
-        let Directories {
-            directory,
-            other_directories,
-        } = directories;
-        if let Some(jetstream) = &options.jetstream {
-            capacity.memory.set_max(jetstream.memory_store_limit());
-            capacity.storage.set_max(jetstream.file_store_limit());
-            capacity.cache.set_max(jetstream.cache_limit());
-            capacity.index.set_max(jetstream.index_limit());
-            capacity.assets.set_max(jetstream.asset_memory_limit());
-            capacity
-                .disk
-                .set_pending_bytes_max(options.memory.share_of(MemoryUse::Unwritten));
-            let shares = [MemoryUse::Unwritten, MemoryUse::RaftEntries]
-                .map(|part| options.memory.share_of(part));
-            capacity.replication.set_limit(shares.iter().sum());
-        }
-        let nonzero = |value: usize| (value > 0).then_some(value);
+        set_capacity_limits(&capacity, options);
         let accounts = if options.no_system_account {
             accounts
         } else {
             accounts.with_system_services()
         };
-        info.auth_required = directory.requires_credentials();
+        info.auth_required = directories.directory.requires_credentials();
+
+        let nonzero = |value: usize| (value > 0).then_some(value);
         Settings {
-            affected,
+            affected: AffectedSessions::All,
             options: Arc::new(options.clone()),
             info,
-            directory: Arc::new(directory),
-            other_directories,
+            directory: Arc::new(directories.directory),
+            other_directories: directories.other_directories,
             accounts: Arc::new(accounts),
             system: (!options.no_system_account).then_some(options.system_account),
             control_line_max: options.max_control_line as usize,
@@ -460,7 +444,8 @@ impl Settings {
             },
             routes: RouteSettings::new(options),
             gateways: RouteSettings::for_gateways(options),
-            leafs: [false, true].map(|is_dialled| RouteSettings::for_leafs(options, is_dialled)),
+            accepted_leafs: RouteSettings::for_leafs(options, false),
+            dialled_leafs: RouteSettings::for_leafs(options, true),
             capacity,
             totals,
             limiters: Arc::new(Limiters::new(&options.rate_limits)),
@@ -472,4 +457,21 @@ impl Settings {
             revocations: Vec::new(),
         }
     }
+}
+
+fn set_capacity_limits(capacity: &Capacity, options: &Options) {
+    let Some(jetstream) = &options.jetstream else {
+        return;
+    };
+
+    capacity.memory.set_max(jetstream.memory_store_limit());
+    capacity.storage.set_max(jetstream.file_store_limit());
+    capacity.cache.set_max(jetstream.cache_limit());
+    capacity.index.set_max(jetstream.index_limit());
+    capacity.assets.set_max(jetstream.asset_memory_limit());
+
+    let unwritten = options.memory.share_of(MemoryUse::Unwritten);
+    let raft_entries = options.memory.share_of(MemoryUse::RaftEntries);
+    capacity.disk.set_pending_bytes_max(unwritten);
+    capacity.replication.set_limit(unwritten + raft_entries);
 }

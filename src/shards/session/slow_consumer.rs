@@ -92,21 +92,15 @@ impl SlowConsumer {
 
 impl BacklogSample {
     fn new(source: BacklogSource, client: ClientView<'_>, router: &Router) -> BacklogSample {
-        let BacklogSource {
-            subject,
-            sid,
-            percent,
-            subscription_percent,
-        } = source;
-        let id = client.user.member.subscriptions.find(&sid, router);
+        let id = client.user.member.subscriptions.find(&source.sid, router);
         let interest = &router.interest;
         BacklogSample {
-            subject,
-            sid,
+            subject: source.subject,
+            sid: source.sid,
             pattern: id.map(|id| interest.pattern_of_subscription(id).1.into()),
             queue: id.map_or_else(Box::default, |id| interest.queue_of(id).into()),
-            percent,
-            subscription_percent,
+            percent: source.percent,
+            subscription_percent: source.subscription_percent,
         }
     }
 }
@@ -121,6 +115,7 @@ impl fmt::Display for BacklogSample {
             percent,
             subscription_percent,
         } = self;
+
         match subject {
             Some(subject) => write!(f, "{percent}% on subject {}", quoted(subject))?,
             None => write!(f, "{percent}% on many subjects")?,
@@ -130,6 +125,7 @@ impl fmt::Display for BacklogSample {
             None => write!(f, ", of an ended subscription with SID ")?,
         }
         write!(f, "{}", String::from_utf8_lossy(sid))?;
+
         if !queue.is_empty() {
             write!(f, " in queue {}", quoted(queue))?;
         }

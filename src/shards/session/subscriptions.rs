@@ -58,8 +58,9 @@ impl Subscriptions {
 
     pub(crate) fn find(&self, sid: &[u8], router: &Router) -> Option<SubscriptionId> {
         let interest = &router.interest;
-        let has_sid = |id: u32| interest.subscription(id).sid.as_slice() == sid;
-        self.by_sid.find(interest.hash(sid), has_sid)
+        self.by_sid.find(interest.hash(sid), |id| {
+            interest.subscription(id).sid.as_slice() == sid
+        })
     }
 
     /// Checks that the server has memory for another subscription of this client. The last quarter
@@ -94,29 +95,26 @@ impl Subscriptions {
         subscribe: Subscribe<'_>,
         router: &mut Router,
     ) -> Result<(), ErrorReply<'static>> {
-        let Subscribe {
-            subject,
-            queue,
-            sid,
-        } = subscribe;
-        if self.find(sid, router).is_some() {
+        if self.find(subscribe.sid, router).is_some() {
             return Ok(());
         }
-        let pattern = Pattern::new(subject).ok_or(ErrorReply::InvalidSubject)?;
+
+        let pattern = Pattern::new(subscribe.subject).ok_or(ErrorReply::InvalidSubject)?;
         let deep_tokens = deep_tokens(pattern);
         if self.deep_tokens + deep_tokens > DEEP_TOKENS_MAX {
             return Err(ErrorReply::WildcardTokensExceeded);
         }
+
         let subscription = NewSubscription {
             account,
             slot,
             pattern,
-            queue,
-            sid,
+            queue: subscribe.queue,
+            sid: subscribe.sid,
         };
         let id = router.subscribe(&subscription).map_err(limit_error)?;
         self.deep_tokens += deep_tokens;
-        self.by_sid.insert(router.interest.hash(sid), id);
+        self.by_sid.insert(router.interest.hash(subscribe.sid), id);
         Ok(())
     }
 
@@ -133,14 +131,15 @@ impl Subscriptions {
         let Some(id) = self.find(sid, context.router) else {
             return;
         };
-        let interest = &context.router.interest;
-        let delivered = interest.delivered(id);
-        let is_exhausted = interest.is_exhausted(id);
-        match max {
-            Some(max) if max > delivered && !is_exhausted => {
-                context.router.interest.limit_deliveries(id, max)
-            }
-            _ => self.end(id, trace_peer, context),
+
+        let interest = &mut context.router.interest;
+        if let Some(max) = max
+            && max > interest.delivered(id)
+            && !interest.is_exhausted(id)
+        {
+            interest.limit_deliveries(id, max);
+        } else {
+            self.end(id, trace_peer, context);
         }
     }
 
@@ -185,6 +184,7 @@ impl Subscriptions {
             let (_, pattern) = interest.pattern_of_subscription(id);
             self.deep_tokens -= Pattern::new(pattern).map_or(0, deep_tokens);
         }
+
         self.by_sid.remove(interest.hash(sid.as_slice()), id);
         trace_end(sid.as_slice(), trace_peer, context);
         context.services.unsubscribe(context.router, id);
@@ -215,6 +215,7 @@ impl Subscriptions {
                 break;
             }
         }
+
         if self.is_empty() {
             self.deep_tokens = 0;
         }

@@ -40,7 +40,10 @@ pub struct Limiter {
 
 /// The buckets for messages and for bytes.
 #[derive(Debug, Default)]
-struct Buckets([AtomicU64; 2]);
+struct Buckets {
+    messages: AtomicU64,
+    bytes: AtomicU64,
+}
 
 /// The limits of one client.
 #[derive(Debug, Default)]
@@ -57,8 +60,8 @@ pub(super) struct Throttle {
 impl Limiters {
     pub(super) fn new(limits: &RateLimits) -> Limiters {
         let build_limiters = |rates: &BTreeMap<String, Rate>| {
-            let named = rates.iter();
-            named
+            rates
+                .iter()
                 .map(|(name, rate)| (name.clone(), Limiter::new(*rate)))
                 .collect()
         };
@@ -95,12 +98,18 @@ impl Limiters {
         is_system: bool,
         previous: Option<Box<Throttle>>,
     ) -> Option<Box<Throttle>> {
-        let connection = self.connection.clone().filter(|_| !is_system);
-        let shared = [self.users.get(user), self.accounts.get(account)];
-        let shared: Vec<_> = shared.into_iter().flatten().cloned().collect();
+        let connection = if is_system {
+            None
+        } else {
+            self.connection.clone()
+        };
+        let limiters = [self.users.get(user), self.accounts.get(account)];
+        let shared: Vec<_> = limiters.into_iter().flatten().cloned().collect();
         if connection.is_none() && shared.is_empty() {
             return None;
         }
+
+        // Keep the previous state only where the rates are unchanged.
         let mut throttle = previous.unwrap_or_default();
         let rate = |limiter: &Arc<Limiter>| limiter.rate;
         if throttle.connection.as_ref().map(rate) != connection.as_ref().map(rate) {
@@ -113,6 +122,7 @@ impl Limiters {
             throttle.charged_count = 0;
             throttle.due = MonoTime::ZERO;
         }
+
         throttle.connection = connection;
         throttle.shared = shared;
         Some(throttle)
@@ -135,16 +145,11 @@ impl Limiter {
 
     /// Charges a message to these buckets. Returns when it may be published.
     fn charge_message(&self, buckets: &Buckets, bytes: usize, now: MonoTime) -> MonoTime {
-        let [message_bucket, byte_bucket] = &buckets.0;
-        let messages = self
-            .rate
-            .messages
-            .map(|rate| charge(message_bucket, 1, rate, now));
-        let bytes = self
-            .rate
-            .bytes
-            .map(|rate| charge(byte_bucket, bytes as u64, rate, now));
-        let due = messages.max(bytes).unwrap_or(now);
+        let rate = self.rate;
+        let message_due = (rate.messages).map(|rate| charge(&buckets.messages, 1, rate, now));
+        let bytes_due = (rate.bytes).map(|rate| charge(&buckets.bytes, bytes as u64, rate, now));
+
+        let due = message_due.max(bytes_due).unwrap_or(now);
         if due > now {
             self.waits.fetch_add(1, Relaxed);
         }
@@ -155,8 +160,10 @@ impl Limiter {
 /// Charges `units` to a bucket that allows `rate` units per second. Returns when they may be used.
 fn charge(bucket: &AtomicU64, units: u64, rate: NonZeroU64, now: MonoTime) -> MonoTime {
     let cost_nanos = units.saturating_mul(NANOS_PER_SECOND).div_ceil(rate.get());
-    let add = |paid_until: u64| Some(paid_until.max(now.nanos()).saturating_add(cost_nanos));
-    let (Ok(previous) | Err(previous)) = bucket.try_update(Relaxed, Relaxed, add);
+    let previous = bucket.update(Relaxed, Relaxed, |paid_until| {
+        paid_until.max(now.nanos()).saturating_add(cost_nanos)
+    });
+
     // The message itself counts towards the burst, unless it exceeds the whole burst.
     let burst_left = BURST_NANOS.saturating_sub(cost_nanos);
     MonoTime::from_duration(Duration::from_nanos(previous.saturating_sub(burst_left)))
@@ -186,6 +193,7 @@ impl Throttle {
             self.due = connection_due.chain(shared).max().unwrap_or(now);
             self.charged_count += 1;
         }
+
         // Only the last charged message can still have to wait.
         if queued_before + 1 == self.charged_count && self.due > now {
             Err(self.due.since(now))

@@ -1,7 +1,7 @@
 //! The session of a replica link, which carries streams' Raft frames between this shard and one
 //! shard of another server. *Hot path.*
 //!
-//! Streams of any account write to the link during their own steps, so the link's `Channel` lives
+//! Streams of any account write to the link while their hosts run, so the link's `Channel` lives
 //! in the shard's [`ReplicaLinks`]. The session only reads, pings and closes.
 //!
 //! | file | contents |
@@ -80,6 +80,7 @@ impl ReplicaLink {
             .requests
             .replica_links
             .add(id, &info, memory_budget, now);
+
         let address = PeerAddress::Network(info.address);
         let endpoint = Endpoint {
             link: Some(LinkFamily::Routes),
@@ -89,6 +90,7 @@ impl ReplicaLink {
         let shard = info.remote_shard.0;
         let text = format!("Replica link created to shard {shard} of {name:?}");
         context.log.debug(|| endpoint.log_line(&text));
+
         ReplicaLink {
             endpoint,
             liveness: settings.capacity.liveness.handle_for(name),
@@ -110,13 +112,12 @@ impl ReplicaLink {
         let now = context.now;
         let options = context.settings.options.jetstream.as_ref();
         let timeouts = Timeouts {
-            unreachable: options.map_or(Duration::MAX, |it| it.unreachable_timeout),
-            silent: options.map_or(Duration::MAX, |it| it.peer_timeout),
+            unreachable: options.map_or(Duration::MAX, |options| options.unreachable_timeout),
+            silent: options.map_or(Duration::MAX, |options| options.peer_timeout),
         };
-        match self
-            .watchdog
-            .check(self.liveness.is_late(now), timeouts, now)
-        {
+
+        let are_heartbeats_late = self.liveness.is_late(now);
+        match self.watchdog.check(are_heartbeats_late, timeouts, now) {
             LinkHealth::Alive => {}
             LinkHealth::Silent => {
                 let links = &mut context.requests.replica_links;
@@ -147,10 +148,12 @@ impl Role for ReplicaLink {
         self.silent_intervals = 0;
         self.watchdog.record_received();
         self.liveness.record_bytes(context.now);
+
         let links = &mut context.requests.replica_links;
         let id = self.endpoint.id;
-        let consumed = links.receive(id, bytes, &self.liveness, context.router, context.now);
-        let consumed = consumed.map_err(|_| CloseReason::ProtocolViolation)?;
+        let consumed = links
+            .receive(id, bytes, &self.liveness, context.router, context.now)
+            .map_err(|_| CloseReason::ProtocolViolation)?;
         context
             .router
             .charge(consumed / cost::COPIED_BYTES_PER_STEP);
@@ -168,10 +171,12 @@ impl Role for ReplicaLink {
         if self.ping_at > context.now {
             return Ok(());
         }
+
         let settings = &context.settings.routes;
         if self.silent_intervals > settings.ping_max {
             return Err(CloseReason::StaleConnection);
         }
+
         // Ping only a link that has been silent for a whole interval, unless `ping_max` allows no
         // silent interval.
         if self.silent_intervals > 0 || settings.ping_max == 0 {
@@ -195,6 +200,7 @@ impl Role for ReplicaLink {
         let was_silent = reason.is_unresponsive();
         let event = LinkEvent::Ended { was_silent };
         requests.links.push((self.endpoint.number, event));
+
         let name = &self.server_name;
         let text = format!("Replica link closed: {reason} - Remote: {name}");
         if was_silent || reason == CloseReason::ProtocolViolation {

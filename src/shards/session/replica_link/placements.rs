@@ -16,8 +16,15 @@ pub(super) struct Placements {
     local: BTreeMap<u64, (AccountId, ShardId)>,
     /// The shard that a remote server has reported, by stream and server.
     remote: BTreeMap<(u64, Peer), ShardId>,
-    /// The ID and link of the last Raft snapshot, by stream and server. `None` means the route.
-    snapshot_links: BTreeMap<(u64, Peer), (u64, Option<ConnectionId>)>,
+    /// The last Raft snapshot, by stream and server.
+    snapshots: BTreeMap<(u64, Peer), SnapshotPath>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct SnapshotPath {
+    snapshot_id: u64,
+    /// `None` means the route.
+    link: Option<ConnectionId>,
 }
 
 impl Placements {
@@ -38,7 +45,7 @@ impl Placements {
         }
 
         forget_stream(&mut self.remote, stream);
-        forget_stream(&mut self.snapshot_links, stream);
+        forget_stream(&mut self.snapshots, stream);
     }
 
     #[inline]
@@ -76,20 +83,19 @@ impl Placements {
         snapshot_id: u64,
         preferred: Option<ConnectionId>,
     ) -> Option<ConnectionId> {
-        let entry = self
-            .snapshot_links
-            .entry((stream, peer))
-            .or_insert((snapshot_id, preferred));
-        if entry.0 != snapshot_id {
-            *entry = (snapshot_id, preferred);
+        let new_path = SnapshotPath {
+            snapshot_id,
+            link: preferred,
+        };
+        let path = self.snapshots.entry((stream, peer)).or_insert(new_path);
+        if path.snapshot_id != snapshot_id {
+            *path = new_path;
         }
-        entry.1
+        path.link
     }
 }
 
 fn forget_stream<T>(map: &mut BTreeMap<(u64, Peer), T>, stream: u64) {
     let stream_keys = (stream, Peer(0))..=(stream, Peer(u64::MAX));
-    while let Some(key) = map.range(stream_keys.clone()).next().map(|(key, _)| *key) {
-        map.remove(&key);
-    }
+    map.extract_if(stream_keys, |_, _| true).for_each(drop);
 }

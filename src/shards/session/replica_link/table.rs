@@ -5,8 +5,7 @@
 //!
 //! Invariants
 //! - A frame that can be sent is in its outbox when [`ReplicaLinks::send`] returns.
-//! - Links are only requested when there is a frame to send, so idle groups and old servers cost no
-//!   timer.
+//! - Links are only requested when there is a frame to send, so idle groups cost no timer.
 
 use super::Outbox;
 use super::placements::Placements;
@@ -103,20 +102,12 @@ impl ReplicaLinks {
             .placements
             .remote_shard(peer, target.stream)
             .unwrap_or(local_shard);
-        let mut link_index = links
-            .open
-            .iter()
-            .position(|it| it.leads_to(peer, target_shard));
+        let mut link_index = (links.open.iter()).position(|link| link.leads_to(peer, target_shard));
+
+        // Request a missing link, and use any other link to that server meanwhile.
         if link_index.is_none() {
-            let missing = links.missing.entry((peer, target_shard));
-            let missing = missing.or_insert(MissingLink {
-                since: now,
-                request_at: now,
-            });
-            let waited = now.since(missing.since);
-            if missing.request_at <= now {
-                missing.request_at =
-                    now.after(waited.clamp(MIN_REQUEST_BACKOFF, MAX_REQUEST_BACKOFF));
+            let (waited, is_request_due) = links.record_missing(peer, target_shard, now);
+            if is_request_due {
                 let event = LinkEvent::ReplicaLinkRequested(peer.0, [local_shard, target_shard]);
                 context.requests.links.push((ClientNumber(0), event));
             }
@@ -128,25 +119,28 @@ impl ReplicaLinks {
             {
                 return None;
             }
-            link_index = links.open.iter().position(|it| it.peer == peer);
+            link_index = links.open.iter().position(|link| link.peer == peer);
         }
+
+        // A snapshot stays on the path on which it started.
         if let Body::Snapshot(snapshot_id, SnapshotStep::Chunk { .. }) = frame.body {
             let preferred = link_index.map(|index| links.open[index].id);
-            let pinned =
-                links
-                    .placements
-                    .link_for_snapshot(target.stream, peer, snapshot_id, preferred);
+            let placements = &mut links.placements;
+            let pinned = placements.link_for_snapshot(target.stream, peer, snapshot_id, preferred);
             link_index = pinned.and_then(|id| links.index_of(id).or(link_index));
         }
+
         let Some(link) = link_index.map(|index| &mut links.open[index]) else {
             links.counts.frames_routed += 1;
             return Some(frame);
         };
+
         if link.timer.record_frame_sent(now) {
             context.requests.changed.push(link.id);
         }
         let steps = cost::OPERATION + frame.max_encoded_len() / cost::COPIED_BYTES_PER_STEP;
         context.router.charge(steps);
+
         let mut outbox = Outbox(&mut context.router.outboxes, link.id.slot);
         if link.channel.send(target, frame, &mut outbox, now) {
             links.counts.frames_sent += 1;
@@ -154,6 +148,22 @@ impl ReplicaLinks {
             links.counts.frames_dropped += 1;
         }
         None
+    }
+
+    /// Records that a frame lacked its link. Returns for how long the link has been missing, and
+    /// whether to request it now.
+    fn record_missing(&mut self, peer: Peer, shard: ShardId, now: MonoTime) -> (Duration, bool) {
+        let missing = self.missing.entry((peer, shard)).or_insert(MissingLink {
+            since: now,
+            request_at: now,
+        });
+
+        let waited = now.since(missing.since);
+        let is_request_due = missing.request_at <= now;
+        if is_request_due {
+            missing.request_at = now.after(waited.clamp(MIN_REQUEST_BACKOFF, MAX_REQUEST_BACKOFF));
+        }
+        (waited, is_request_due)
     }
 
     /// Notifies all shards that a stream's replica was added to or removed from this one.
@@ -203,6 +213,7 @@ impl ReplicaLinks {
         let index = self.index_of(id).expect("a link is listed until it ends");
         let link = &mut self.open[index];
         let local_shard = router.lanes.shard();
+
         let mut rest = bytes;
         loop {
             let mut outbox = Outbox(&mut router.outboxes, id.slot);
@@ -237,11 +248,13 @@ impl ReplicaLinks {
                     }
                 }
             }
+
             router.charge(cost::LOOKUP);
             if router.is_spent() {
                 break;
             }
         }
+
         let mut outbox = Outbox(&mut router.outboxes, id.slot);
         link.channel.finish_reading(&mut outbox, now);
         liveness.record_backlog_ack(link.channel.last_progress_at());
@@ -276,7 +289,9 @@ impl ReplicaLinks {
             channel,
             timer: Rc::clone(&timer),
         };
-        self.missing.retain(|it, _| !link.leads_to(it.0, it.1));
+
+        self.missing
+            .retain(|(peer, shard), _| !link.leads_to(*peer, *shard));
         // Prefer the new link: an older one to the same shard leads to a previous run of that
         // server.
         self.open.insert(0, link);
@@ -287,6 +302,7 @@ impl ReplicaLinks {
         let Some(link) = self.index_of(id).map(|index| self.open.remove(index)) else {
             return;
         };
+
         let (sent, received) = link.channel.traffic();
         self.counts.bytes_sent += sent;
         self.counts.bytes_received += received;

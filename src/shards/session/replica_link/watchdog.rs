@@ -90,7 +90,7 @@ impl Watchdog {
     pub(super) fn handle_send_queue(&mut self, queue: SendQueue) {
         let previous = self.send_queue.replace(queue);
         // A backlog is draining, so the link works even though nothing has been received.
-        if previous.is_some_and(|it| it.unsent > 0 && queue.acked > it.acked) {
+        if previous.is_some_and(|last| last.unsent > 0 && queue.acked > last.acked) {
             self.silence = Duration::ZERO;
         }
     }
@@ -111,15 +111,17 @@ impl Watchdog {
             self.send_queue = None;
             return LinkHealth::Alive;
         }
+
         self.timer.check_at.set(Some(next_check_at));
         self.silence = if are_heartbeats_late {
             Duration::ZERO
         } else {
             self.silence + CHECK_INTERVAL
         };
-        let unacked_queue = self.send_queue.filter(|it| it.is_unacked);
-        let is_unreachable =
-            unacked_queue.is_some_and(|it| it.silence.min(self.silence) >= timeouts.unreachable);
+
+        let is_unreachable = self.send_queue.is_some_and(|queue| {
+            queue.is_unacked && queue.silence.min(self.silence) >= timeouts.unreachable
+        });
         if is_unreachable || self.silence >= timeouts.silent.max(MIN_SILENCE_TIMEOUT) {
             LinkHealth::Lost
         } else {
