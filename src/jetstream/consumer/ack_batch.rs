@@ -4,7 +4,7 @@
 //! stream are updated only once per range of sequences. An ack that matches no pending message
 //! takes the general path.
 //!
-//! Without this path, the `stream-consume-ack` benchmark uses 84 % more CPU time.
+//! Gain: without this path, the `stream-consume-ack` benchmark uses 84 % more CPU time.
 
 use super::config::AckPolicy;
 use super::progress::AckedRange;

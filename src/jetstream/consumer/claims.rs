@@ -2,7 +2,7 @@
 //! consumer's need for a message is its *claim*. A work queue or interest stream thus queries each
 //! consumer once per range, instead of once per message. *Hot path.*
 //!
-//! Without this, the `stream-queue-4` benchmark uses 10 % more CPU time.
+//! Gain: without this, the `stream-queue-4` benchmark uses 10 % more CPU time.
 
 use super::Consumer;
 use trunkline_log::Sequence;

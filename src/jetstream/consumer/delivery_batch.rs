@@ -5,7 +5,7 @@
 //! unusual, which `deliver` handles: a redelivery, the copy of a message that a newer one
 //! displaced, a pause, a disk read, or a request that ends without a message.
 //!
-//! With batches of one message, the `stream-consume` benchmark uses 2.8 times the CPU time.
+//! Gain: without batches, the `stream-consume` benchmark uses 2.8 times the CPU time.
 
 use super::ack_subject::AckLength;
 use super::cursor::Lookahead;

@@ -1,7 +1,8 @@
 //! A fast parser for the plain acks of one consumer, which extracts only the stream sequence and
 //! the timestamp from each subject. *Hot path.*
 //!
-//! Counting the dots byte by byte makes the `stream-consume-ack` benchmark use 9 % more CPU time.
+//! Gain: without counting the dots eight bytes at a time, the `stream-consume-ack` benchmark uses
+//! 9 % more CPU time.
 //!
 //! Invariant: this parser accepts only subjects that [`parse_ack`](super::parse_ack) accepts, and
 //! yields the same consumer and the same numbers.

@@ -7,7 +7,7 @@
 //! length | subject | length | subject | ... | payload of the first acknowledgement
 //! ```
 //!
-//! Without this optimization, the `stream-publish-window` benchmark uses 6 % more CPU time.
+//! Gain: without this, the `stream-publish-window` benchmark uses 6 % more CPU time.
 //!
 //! Invariant: all sequences in a batch have the same number of digits, so the payload never grows.
 

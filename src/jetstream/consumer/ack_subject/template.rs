@@ -1,8 +1,8 @@
 //! Fast formatting of the ack subjects of consecutive deliveries, which differ in only a few
 //! digits. *Hot path.*
 //!
-//! The `stream-consume` benchmark uses 26 % more CPU time without the template, and 6 % more
-//! without `AckLength`.
+//! Gain: without the template, the `stream-consume` benchmark uses 26 % more CPU time, and without
+//! `AckLength`, 6 % more.
 
 use super::{ACK, DIGIT_PAIRS, DeliveryMetadata, NUMBER_TOKENS, digit_count};
 

@@ -1,7 +1,8 @@
 //! Iterates over the messages ahead of a consumer's cursor, as long as they can be read
 //! immediately. *Hot path.*
 //!
-//! Without the cache of matching subjects, the `stream-filtered` benchmark uses 26 % more CPU time.
+//! Gain: without the cache of matching subjects, the `stream-filtered` benchmark uses 26 % more CPU
+//! time.
 
 use super::{Cursor, LastPerSubjectList};
 use trunkline_log::{Log, MatchCache, Sequence, Stored};

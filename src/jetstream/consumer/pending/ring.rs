@@ -5,7 +5,7 @@
 //! When a message is acked or promoted to a full entry (an `Unacked` in the slab of pending
 //! messages), its position remains until it reaches the front.
 //!
-//! Without the ring, the `stream-consume-ack` benchmark uses 26 % more CPU time.
+//! Gain: without the ring, the `stream-consume-ack` benchmark uses 26 % more CPU time.
 //!
 //! Invariants
 //! - Positions are sorted by sequence, and by delivery time.

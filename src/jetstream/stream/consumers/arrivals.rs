@@ -3,7 +3,7 @@
 //! Unfiltered consumers are notified once for the whole batch. Filtered ones are looked up whenever
 //! the subject changes. Consecutive messages that repeat a subject share a single notification.
 //!
-//! With a lookup for each message, two filtered consumers of a busy stream use 13 % more CPU time.
+//! Gain: without this, two filtered consumers of a busy stream use 13 % more CPU time.
 
 use super::Consumers;
 use trunkline_base::budget::Meter;
