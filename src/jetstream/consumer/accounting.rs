@@ -97,6 +97,7 @@ impl Consumer {
         if !self.is_prepared() {
             return;
         }
+
         let outstanding = self.outstanding_count();
         if let Some((RecountReason::Removed(cause, time), missing)) =
             self.progress.ledger_mut().finish_recount(outstanding)

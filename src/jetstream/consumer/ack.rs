@@ -32,21 +32,20 @@ impl<'a> Ack<'a> {
     }
 
     pub(super) fn parse(body: &'a [u8]) -> Ack<'a> {
-        match body {
-            _ if Ack::is_plain(body) => Ack::Done,
-            b"+WPI" => Ack::InProgress,
-            DISCONNECTED => Ack::Disconnected,
-            _ => {
-                if let Some(request) = body.strip_prefix(b"+NXT") {
-                    Ack::Next(request)
-                } else if let Some(delay) = body.strip_prefix(b"-NAK") {
-                    Ack::Nak(parse_delay(delay.trim_ascii()))
-                } else if let Some(reason) = body.strip_prefix(b"+TERM") {
-                    Ack::Terminate(reason.trim_ascii())
-                } else {
-                    Ack::Other
-                }
-            }
+        if Ack::is_plain(body) {
+            Ack::Done
+        } else if body == b"+WPI" {
+            Ack::InProgress
+        } else if body == DISCONNECTED {
+            Ack::Disconnected
+        } else if let Some(request) = body.strip_prefix(b"+NXT") {
+            Ack::Next(request)
+        } else if let Some(delay) = body.strip_prefix(b"-NAK") {
+            Ack::Nak(parse_delay(delay.trim_ascii()))
+        } else if let Some(reason) = body.strip_prefix(b"+TERM") {
+            Ack::Terminate(reason.trim_ascii())
+        } else {
+            Ack::Other
         }
     }
 }
@@ -63,10 +62,11 @@ fn parse_delay(text: &[u8]) -> Option<Duration> {
     let delay = if text.starts_with(b"{") {
         let options: Options = read(text, UnknownFields::Ignore).ok()?;
         options.delay.duration()
+    } else if matches!(text.last(), Some(b's' | b'm' | b'h')) {
+        parse_duration(std::str::from_utf8(text).ok()?)?
     } else {
-        let text = std::str::from_utf8(text).ok()?;
         // `parse_duration` accepts plain seconds for options, but a delay needs a unit.
-        parse_duration(text).filter(|_| text.ends_with(['s', 'm', 'h']))?
+        return None;
     };
     (delay > Duration::ZERO).then_some(delay)
 }

@@ -25,6 +25,7 @@ impl Consumer {
     ) {
         let is_explicit = self.config.ack_policy == AckPolicy::Explicit;
         let may_be_superseded = self.orders_keys() && self.progress.pending().redelivered() > 0;
+
         let mut range: Option<AckedRange> = None;
         for ack in acks {
             let sequence = ack.sequence;
@@ -34,6 +35,7 @@ impl Consumer {
                 && !(may_be_superseded && self.is_superseded(&ack.numbers()));
             let removed = use_fast_path.then(|| self.progress.take_acked(sequence));
             let Some((entry, next_range)) = removed.flatten() else {
+                // The general path must see the effects of the earlier acks.
                 self.settle_range(range.take(), true, time.now, outputs);
                 let ack = ClientAck {
                     numbers: ack.numbers(),
@@ -43,10 +45,12 @@ impl Consumer {
                 self.handle_ack(&ack, log, time, interest, outputs);
                 continue;
             };
-            if self.sampling.0 > 0 {
+
+            if self.sampling.percent > 0 {
                 self.sample(&entry, ack.numbers().consumer_sequence, time.now, outputs);
             }
             self.progress.confirm_when_durable(ack.reply, time.now);
+
             match &mut range {
                 Some(range) => {
                     let finished_range = range.join(next_range);

@@ -12,8 +12,7 @@ use super::config::AckPolicy;
 use super::dead_letters::Cause;
 use super::output::Output;
 use super::pending::Unacked;
-use super::progress::Disposition;
-use super::progress::WorkerState;
+use super::progress::{Disposition, WorkerState};
 use super::{Action, Consumer, DeliveryMetadata, Interest, Moment, push_output};
 use crate::advisory::Event;
 use std::time::Duration;
@@ -24,6 +23,14 @@ use trunkline_log::Sequence;
 /// Maximum number of messages that one ack removes from the pending set immediately.
 /// [`Consumer::run`] removes the rest.
 const MAX_SETTLE_BATCH: usize = 1024;
+
+/// Selects the acks for which a metric is published.
+#[derive(Debug, Default)]
+pub(super) struct Sampling {
+    pub(super) percent: u32,
+    /// Grows by `percent` with each ack, and triggers a sample at 100.
+    pub(super) accumulator: u32,
+}
 
 impl Consumer {
     /// Whether the consumer listens for acks. If not, clients get a "no responders" status.
@@ -49,6 +56,7 @@ impl Consumer {
             self.activity.record_ack(time.now);
         }
         self.ack_lingering(numbers, &ack, time.now);
+
         match ack {
             // With per-key ordering, ignore these acks for an earlier delivery. The worker that
             // holds the latest delivery controls the message's key.
@@ -61,28 +69,7 @@ impl Consumer {
                 // The reply subject is for the pulled messages, not for confirming the ack.
                 return self.handle_pull_request(request, reply, time, interest, outputs);
             }
-            Ack::Nak(delay) => {
-                if self.progress.pending().get(sequence).is_some() {
-                    push_output(
-                        outputs,
-                        Action::Event(Event::Naked {
-                            sequence,
-                            consumer_sequence: numbers.consumer_sequence,
-                            deliveries: numbers.deliveries,
-                        }),
-                    );
-                    let delay = delay.or_else(|| self.backoff_after_nak(sequence));
-                    let retry = delay.map_or(RetryCause::Nak, |_| RetryCause::DelayedNak);
-                    self.activity.record_retry(retry, time.now);
-                    match delay {
-                        Some(delay) => {
-                            self.progress
-                                .delay(sequence, time.now.after(delay), time.now)
-                        }
-                        None => self.queue_redelivery(sequence, time.now, outputs),
-                    }
-                }
-            }
+            Ack::Nak(delay) => self.handle_nak(numbers, delay, time.now, outputs),
             Ack::InProgress => {
                 self.activity.record_progress(time.now);
                 self.progress.renew_ack_wait(sequence, time.now);
@@ -93,16 +80,16 @@ impl Consumer {
                 if !is_dead_letter {
                     self.settle(numbers, Disposition::Terminated, time.now, outputs);
                 }
-                let reason = String::from_utf8_lossy(reason).into_owned();
-                push_output(
-                    outputs,
-                    Action::Event(Event::Terminated {
-                        sequence,
-                        consumer_sequence: numbers.consumer_sequence,
-                        deliveries: numbers.deliveries,
-                        reason,
-                    }),
-                );
+
+                let event = Event::Terminated {
+                    sequence,
+                    consumer_sequence: numbers.consumer_sequence,
+                    deliveries: numbers.deliveries,
+                    reason: String::from_utf8_lossy(reason).into_owned(),
+                };
+                push_output(outputs, Action::Event(event));
+
+                // This ack is confirmed once the dead letter is stored.
                 if is_dead_letter {
                     return;
                 }
@@ -113,6 +100,7 @@ impl Consumer {
                 }
             }
         }
+
         // nats-server does not confirm acks for messages that it has not delivered.
         if !is_undelivered || !matches!(ack, Ack::Done | Ack::Terminate(_)) {
             self.progress.confirm_when_durable(reply, time.now);
@@ -126,15 +114,38 @@ impl Consumer {
         entry.is_some_and(|entry| u64::from(entry.deliveries) > numbers.deliveries)
     }
 
-    /// Returns the backoff delay for a nak. It is `None` after the last allowed delivery, as there
-    /// is nothing to wait for.
-    fn backoff_after_nak(&self, sequence: Sequence) -> Option<Duration> {
-        let deliveries = self.progress.pending().get(sequence)?.deliveries;
-        let use_backoff = self.redelivery.has_nak_backoff && deliveries < self.max_deliveries();
-        self.progress
-            .ack_waits()
-            .after_delivery(deliveries)
-            .filter(|_| use_backoff)
+    /// Schedules a pending message for redelivery, after the client's `delay` or the backoff.
+    fn handle_nak(
+        &mut self,
+        numbers: &DeliveryMetadata,
+        mut delay: Option<Duration>,
+        now: MonoTime,
+        outputs: &mut Vec<Output>,
+    ) {
+        let sequence = numbers.stream_sequence;
+        let Some(entry) = self.progress.pending().get(sequence) else {
+            return;
+        };
+        let event = Event::Naked {
+            sequence,
+            consumer_sequence: numbers.consumer_sequence,
+            deliveries: numbers.deliveries,
+        };
+        push_output(outputs, Action::Event(event));
+
+        // No backoff follows the last allowed delivery, as there is nothing to wait for.
+        let has_retries = entry.deliveries < self.max_deliveries();
+        if delay.is_none() && self.redelivery.has_nak_backoff && has_retries {
+            delay = self.progress.ack_waits().after_delivery(entry.deliveries);
+        }
+
+        if let Some(delay) = delay {
+            self.activity.record_retry(RetryCause::DelayedNak, now);
+            self.progress.delay(sequence, now.after(delay), now);
+        } else {
+            self.activity.record_retry(RetryCause::Nak, now);
+            self.queue_redelivery(sequence, now, outputs);
+        }
     }
 
     /// Shortens the ack wait of a delivery whose worker has disconnected.
@@ -162,12 +173,16 @@ impl Consumer {
         if sequence >= self.cursor.next() {
             return;
         }
+
+        // The message may already have been counted as lost work.
         if disposition == Disposition::Acknowledged
             && self.has_lost_work()
             && self.progress.pending().get(sequence).is_none()
         {
             self.progress.ledger_mut().handle_late_ack(sequence, now);
         }
+
+        // Unless the policy is explicit, the ack is cumulative.
         if self.config.ack_policy != AckPolicy::Explicit {
             let is_terminated = disposition == Disposition::Terminated
                 && self.progress.pending().get(sequence).is_some()
@@ -179,16 +194,19 @@ impl Consumer {
             }
             return;
         }
+
         let worker = if self.orders_keys() && self.is_superseded(numbers) {
             WorkerState::MayBeWorking
         } else {
             WorkerState::Done
         };
         let settled = self.progress.settle(sequence, disposition, worker, now);
-        let may_sample = disposition == Disposition::Acknowledged;
-        if let Some(entry) = settled.as_ref().filter(|_| may_sample) {
+        if disposition == Disposition::Acknowledged
+            && let Some(entry) = &settled
+        {
             self.sample(entry, numbers.consumer_sequence, now, outputs);
         }
+
         // An ack can also arrive after the message has exhausted its deliveries.
         if self.progress.forget_given_up(sequence, now) || settled.is_some() {
             self.release(sequence, sequence, outputs);
@@ -209,10 +227,12 @@ impl Consumer {
         if sequence >= self.cursor.next() {
             return;
         }
+
         let ranges = self.progress.given_up().ranges();
         for (first, last) in ranges.take_while(|(first, _)| *first <= sequence) {
             self.release(first, last.min(sequence), outputs);
         }
+
         let raises_floor = sequence > self.progress.floor().stream_sequence;
         self.progress
             .settle_through(sequence, consumer_sequence, now);
@@ -240,12 +260,8 @@ impl Consumer {
         now: MonoTime,
         outputs: &mut Vec<Output>,
     ) {
-        let deliveries = self
-            .progress
-            .pending()
-            .get(sequence)
-            .map(|entry| entry.deliveries);
-        if deliveries.is_some_and(|deliveries| deliveries >= self.max_deliveries())
+        let entry = self.progress.pending().get(sequence);
+        if entry.is_some_and(|entry| entry.deliveries >= self.max_deliveries())
             || self.is_dead_letter(sequence)
         {
             self.give_up(sequence, now, outputs);
@@ -274,11 +290,8 @@ impl Consumer {
         now: MonoTime,
     ) -> Option<u64> {
         let deliveries = self.progress.give_up(sequence, now)?;
-        self.count_unacknowledged(
-            sequence,
-            ledger::Cause::MaxDeliver,
-            self.progress.moment(now),
-        );
+        let time = self.progress.moment(now);
+        self.count_unacknowledged(sequence, ledger::Cause::MaxDeliver, time);
         Some(deliveries)
     }
 
@@ -302,18 +315,19 @@ impl Consumer {
         now: MonoTime,
         outputs: &mut Vec<Output>,
     ) {
-        let (percent, accumulator) = &mut self.sampling;
-        *accumulator += (*percent).min(100);
-        if *accumulator >= 100 {
-            *accumulator -= 100;
-            let latency_ns = entry.time_in_flight(now).as_nanos();
-            let event = Event::Acked {
-                sequence: entry.sequence,
-                consumer_sequence,
-                deliveries: entry.deliveries.into(),
-                latency_nanos: u64::try_from(latency_ns).unwrap_or(u64::MAX),
-            };
-            push_output(outputs, Action::Event(event));
+        self.sampling.accumulator += self.sampling.percent.min(100);
+        if self.sampling.accumulator < 100 {
+            return;
         }
+        self.sampling.accumulator -= 100;
+
+        let latency_ns = entry.time_in_flight(now).as_nanos();
+        let event = Event::Acked {
+            sequence: entry.sequence,
+            consumer_sequence,
+            deliveries: entry.deliveries.into(),
+            latency_nanos: u64::try_from(latency_ns).unwrap_or(u64::MAX),
+        };
+        push_output(outputs, Action::Event(event));
     }
 }

@@ -92,15 +92,14 @@ impl Activity {
 
     /// Records whether any pull requests are waiting.
     pub(super) fn set_waiting(&mut self, is_waiting: bool, now: MonoTime) {
-        match (is_waiting, self.next_interest_check) {
-            (true, Some(next)) if next > now => {}
-            (true, _) if self.threshold.is_zero() => {}
-            (true, _) => {
-                self.next_interest_check =
-                    Some(now.after((self.threshold / 4).max(INTEREST_CHECK_INTERVAL_MIN)))
+        if !is_waiting {
+            // The use ends with the last waiting request.
+            if self.next_interest_check.take().is_some() {
+                self.last_used = now;
             }
-            (false, Some(_)) => (self.last_used, self.next_interest_check) = (now, None),
-            (false, None) => {}
+        } else if self.next_interest_check.is_none_or(|at| at <= now) && !self.threshold.is_zero() {
+            let interval = (self.threshold / 4).max(INTEREST_CHECK_INTERVAL_MIN);
+            self.next_interest_check = Some(now.after(interval));
         }
     }
 
@@ -154,21 +153,24 @@ impl Activity {
         self.last_nak
     }
 
-    /// Returns the time of the last delivery, and the time of the last ack, counting in-progress
-    /// acks. Both default to the time when the consumer started.
-    pub(super) fn idle_since(&self) -> [MonoTime; 2] {
-        [
-            self.last_delivery,
-            self.last_progress
-                .max(self.last_ack.unwrap_or(MonoTime::ZERO)),
-        ]
+    /// Returns the time since the last delivery, or since the consumer started.
+    pub(super) fn since_delivery(&self, now: MonoTime) -> Duration {
+        now.since(self.last_delivery)
     }
 
-    /// Returns the times of the last delivery and the last ack, if any happened since the consumer
+    /// Returns the time since the last ack, counting in-progress acks, or since the consumer
     /// started.
-    pub(super) fn last_times(&self) -> [Option<MonoTime>; 2] {
-        let delivery = self.has_delivered.then_some(self.last_delivery);
-        [delivery, self.last_ack]
+    pub(super) fn since_ack(&self, now: MonoTime) -> Duration {
+        let last_ack = self.last_ack.unwrap_or(MonoTime::ZERO);
+        now.since(last_ack.max(self.last_progress))
+    }
+
+    pub(super) fn last_active(&self, time: Moment) -> LastActive {
+        let delivered = self
+            .has_delivered
+            .then(|| time.wall_time_of(self.last_delivery));
+        let acked = self.last_ack.map(|at| time.wall_time_of(at));
+        [delivered.or(self.inherited[0]), acked.or(self.inherited[1])]
     }
 
     /// Returns when the consumer expires unless it is used before then. `last_ack_deadline` gives
@@ -180,9 +182,7 @@ impl Activity {
         if self.threshold.is_zero() || self.next_interest_check.is_some() {
             return MonoTime::NEVER;
         }
-        let last = self
-            .last_used
-            .max(last_ack_deadline().unwrap_or(MonoTime::ZERO));
-        last.after(self.threshold)
+        let last_deadline = last_ack_deadline().unwrap_or(MonoTime::ZERO);
+        self.last_used.max(last_deadline).after(self.threshold)
     }
 }

@@ -14,7 +14,7 @@ pub const BULK_CLIENT_PREFIX: &str = "$STAN.";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum BulkAck {
-    // Acknowledge the listed messages.
+    /// Acknowledge the listed messages.
     Done = b'+',
     /// Redeliver the messages, because their client has left. No advisory is published.
     Redeliver = b'-',
@@ -37,14 +37,15 @@ impl BulkAck {
         let mut body = Vec::with_capacity(BODY_PREFIX.len() + 1 + 8 * sequences.len());
         body.extend_from_slice(BODY_PREFIX);
         body.push(self as u8);
-        body.extend(sequences.iter().flat_map(|it| it.to_le_bytes()));
+        body.extend(sequences.iter().flat_map(|sequence| sequence.to_le_bytes()));
         body
     }
 
     pub(super) fn parse(body: &[u8]) -> Option<(BulkAck, &[[u8; 8]])> {
-        let (kind, sequences) = body.strip_prefix(BODY_PREFIX)?.split_first()?;
-        let mut kinds = [BulkAck::Done, BulkAck::Redeliver, BulkAck::RedeliverAll].into_iter();
-        let kind = kinds.find(|it| *it as u8 == *kind)?;
+        let (tag, sequences) = body.strip_prefix(BODY_PREFIX)?.split_first()?;
+        let kinds = [BulkAck::Done, BulkAck::Redeliver, BulkAck::RedeliverAll];
+        let kind = kinds.into_iter().find(|kind| *kind as u8 == *tag)?;
+
         let (sequences, rest) = sequences.as_chunks();
         (rest.is_empty() && sequences.len() <= BulkAck::MAX_SEQUENCES).then_some((kind, sequences))
     }
@@ -59,7 +60,8 @@ impl Consumer {
         now: MonoTime,
         outputs: &mut Vec<Output>,
     ) {
-        let sequences = sequences.iter().map(|it| Sequence::from_le_bytes(*it));
+        let sequences = sequences.iter().copied().map(Sequence::from_le_bytes);
+
         match kind {
             BulkAck::Done => {
                 for sequence in sequences {
@@ -68,13 +70,18 @@ impl Consumer {
                     self.settle(&numbers, Disposition::Acknowledged, now, outputs);
                 }
             }
-            BulkAck::Redeliver => sequences.for_each(|it| self.queue_redelivery(it, now, outputs)),
+            BulkAck::Redeliver => {
+                for sequence in sequences {
+                    self.queue_redelivery(sequence, now, outputs);
+                }
+            }
             BulkAck::RedeliverAll => {
                 if let DeliveryMode::Pull(requests) = &mut self.mode {
                     // Drop the adapter's old pull requests. If its server has failed, they still
                     // appear to have a subscriber until that server's routes time out.
                     requests.drop_if(|reply| reply.starts_with(BULK_CLIENT_PREFIX.as_bytes()));
                 }
+
                 // If ordinary JetStream clients also use this consumer, they may still be
                 // processing some of the messages.
                 if !self.has_other_clients {

@@ -5,9 +5,9 @@ use super::config::{self, ConsumerConfig, DeliverPolicy};
 use super::output::Output;
 use super::pending::AckWaits;
 use super::progress::{Disposition, RecountReason, WorkerState};
+use super::stall::FirstPendingSeen;
 use super::{Action, Consumer, DeliveryMode, Moment, filter_of, push_output};
-use crate::advisory::Event;
-use crate::advisory::REMOVED_UNACKED;
+use crate::advisory::{Event, REMOVED_UNACKED};
 use crate::errors::{ApiError, CONSUMER_INVALID_RESET};
 use trunkline_api::ledger::Cause;
 use trunkline_base::clock::MonoTime;
@@ -93,6 +93,8 @@ impl Consumer {
         for sequence in self.pending_up_to(segment.last).collect::<Vec<_>>() {
             self.forget(sequence, removal, time, outputs);
         }
+
+        // The cursor does not report how many undelivered messages it lost. A recount shows that.
         if self.progress.ledger().recount() != Some(RecountReason::UserChange) {
             self.start_recount(RecountReason::Removed(removal.cause(), time));
         }
@@ -121,16 +123,15 @@ impl Consumer {
             // A client was processing the message until now, which counts as activity.
             self.activity.record_use(time.now);
         }
+
         if removal.needs_advisory() {
-            push_output(
-                outputs,
-                Action::Event(Event::Terminated {
-                    sequence,
-                    consumer_sequence: entry.consumer_sequence,
-                    deliveries: entry.deliveries.into(),
-                    reason: REMOVED_UNACKED.to_owned(),
-                }),
-            );
+            let event = Event::Terminated {
+                sequence,
+                consumer_sequence: entry.consumer_sequence,
+                deliveries: entry.deliveries.into(),
+                reason: REMOVED_UNACKED.to_owned(),
+            };
+            push_output(outputs, Action::Event(event));
         }
     }
 
@@ -142,6 +143,7 @@ impl Consumer {
             // deliver. Delivering those will advance its positions.
             return;
         }
+
         self.cursor.skip_to(first);
         self.progress
             .handle_purge(first, self.cursor.next(), time.now);
@@ -156,6 +158,7 @@ impl Consumer {
         let has_new_deliver_subject = old_config.deliver_subject != new_config.deliver_subject;
         let has_new_rate = old_config.rate_limit != new_config.rate_limit;
         self.apply_config(new_config, time);
+
         if has_new_filter {
             self.filtered_since = self.cursor.next();
             self.displaced.clear();
@@ -166,28 +169,27 @@ impl Consumer {
         if old_config.inactive_threshold != self.config.inactive_threshold {
             self.activity.record_use(time.now);
         }
-        if let DeliveryMode::Pull(requests) = &mut self.mode {
-            requests.update(&self.config, time.now);
-        }
-        if let DeliveryMode::Push(receiver) = &mut self.mode {
-            if has_new_deliver_subject {
-                receiver.subject = self.config.deliver_subject.as_bytes().into();
-                receiver.is_listening = false;
-            }
-            if has_new_rate {
-                receiver.set_rate(self.config.rate_limit, self.message_bytes_max, time.now);
+
+        match &mut self.mode {
+            DeliveryMode::Pull(requests) => requests.update(&self.config, time.now),
+            DeliveryMode::Push(receiver) => {
+                if has_new_deliver_subject {
+                    receiver.subject = self.config.deliver_subject.as_bytes().into();
+                    receiver.is_listening = false;
+                }
+                if has_new_rate {
+                    receiver.set_rate(self.config.rate_limit, self.message_bytes_max, time.now);
+                }
             }
         }
         if has_new_deliver_subject {
             // The new receiver gets everything that the old one did not acknowledge.
-            let unacked = self
-                .progress
-                .pending()
-                .iter()
-                .filter(|entry| !entry.is_due());
+            let pending = self.progress.pending();
+            let unacked = pending.iter().filter(|entry| !entry.is_due());
             self.inherited_pending = unacked.map(|entry| entry.sequence).collect();
             self.inherited_pending.reverse();
         }
+
         if has_new_pause {
             let event = match self.paused_until {
                 Some(_) => Event::Paused,
@@ -209,9 +211,10 @@ impl Consumer {
             backoff: config.backoff.iter().map(|wait| wait.duration()).collect(),
         });
         self.redelivery = config::Redelivery::from_config(&config);
-        self.sampling.0 = config::parse_sampling(&config.sample_frequency).unwrap_or(0);
+        self.sampling.percent = config::parse_sampling(&config.sample_frequency).unwrap_or(0);
         let threshold = config.inactive_threshold.duration();
         self.activity.set_threshold(threshold, !config.is_push());
+
         self.config_bytes = config.memory_bytes();
         *self.config = config;
         self.owner_authorization = None;
@@ -227,7 +230,9 @@ impl Consumer {
     /// keep their durations. Returns whether [`Consumer::next_deadline`] may have changed.
     pub fn handle_clock_step(&mut self, time: Moment) -> bool {
         self.progress.update_clock(time);
-        self.paused_until = self.paused_until.and_then(|_| self.end_of_pause(time));
+        if self.paused_until.is_some() {
+            self.paused_until = self.end_of_pause(time);
+        }
         self.paused_until.is_some()
     }
 
@@ -241,23 +246,23 @@ impl Consumer {
         from: Option<Sequence>,
         log: &Log,
     ) -> Result<Option<Sequence>, ApiError> {
-        let reject = |text: &str| Err(CONSUMER_INVALID_RESET.with(text));
-        let start_time = self
-            .config
-            .opt_start_time
-            .map_or(0, |start| start.time.nanos());
         let Some(from) = from else {
             return Ok(Some(self.progress.floor().stream_sequence + 1));
         };
+
+        let reject = |text: &str| Err(CONSUMER_INVALID_RESET.with(text));
         match self.config.deliver_policy {
             DeliverPolicy::ByStartSequence if from < self.config.opt_start_seq => {
                 reject("below start seq")
             }
             DeliverPolicy::All | DeliverPolicy::ByStartSequence => Ok(Some(from)),
             DeliverPolicy::ByStartTime => {
-                match log.find_time(u64::try_from(start_time).unwrap_or(0)) {
+                let start_time = self.config.opt_start_time;
+                let start_ns = start_time.map_or(0, |start| start.time.nanos());
+                match log.find_time(u64::try_from(start_ns).unwrap_or(0)) {
                     Some(start) if from < start => reject("below start time"),
-                    start => Ok(start.map(|_| from)),
+                    Some(_) => Ok(Some(from)),
+                    None => Ok(None),
                 }
             }
             _ => reject("not allowed"),
@@ -266,12 +271,13 @@ impl Consumer {
 
     /// Discards all delivery state, and restarts at `next`.
     pub fn reset(&mut self, next: Sequence, time: Moment) {
-        self.first_pending_seen.set((0, time.now));
+        self.first_pending_seen
+            .set(FirstPendingSeen::new(0, time.now));
         self.inherited_pending = Vec::new();
-
         self.dead_letters = None;
         self.displaced.clear();
         self.unrecorded_before = 0;
+
         self.progress.reset(next, &mut self.cursor, time.now);
         self.start_recount(RecountReason::UserChange);
     }

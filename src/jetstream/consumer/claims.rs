@@ -91,6 +91,7 @@ impl Consumer {
     pub fn claim(&self, claims: &mut Claims, is_work_done: bool) -> usize {
         let first = claims.first;
         let last = claims.last;
+
         // In these cases, sequences alone do not show what the consumer needs.
         let has_simple_cursor =
             self.cursor.is_prepared() && self.cursor.last_per_subject_end() == 0;
@@ -98,20 +99,25 @@ impl Consumer {
             claims.mark_all_unknown();
             return 0;
         }
+
+        // Find the messages that are undelivered or pending.
         let undelivered = claims.mask_from(self.cursor.next());
-        let oldest_pending =
-            (self.progress.pending().first()).map_or(Sequence::MAX, |entry| entry.sequence);
+        let oldest_pending = self.first_pending().unwrap_or(Sequence::MAX);
         let mut pending = 0;
         let mut lookups = 0;
         for sequence in oldest_pending.max(first)..self.cursor.next().min(last + 1) {
-            pending |=
-                u64::from(self.progress.pending().get(sequence).is_some()) << (sequence - first);
+            let is_pending = self.progress.pending().get(sequence).is_some();
+            pending |= u64::from(is_pending) << (sequence - first);
             lookups += 1;
         }
+
+        // The consumer must be notified of their removal, and of that of deferred messages.
         claims.unknown |= undelivered | pending;
         if self.may_defer_up_to(last) {
             claims.unknown |= claims.mask_from(self.progress.floor().stream_sequence + 1);
         }
+
+        // Some of them are needed whatever their subjects are.
         if !(is_work_done && self.config.serves_clients()) {
             if self.filter().is_all() {
                 claims.needed |= undelivered;

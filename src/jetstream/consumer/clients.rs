@@ -26,10 +26,12 @@ impl Consumer {
         if reply.is_empty() {
             return;
         }
+
         self.has_other_clients |= !reply.starts_with(BULK_CLIENT_PREFIX.as_bytes());
         let reply = ReplySubject::from(reply);
-        let available = self.cursor.remaining() + self.deliverable_deferred_count();
-        let available = available + self.progress.pending().redeliveries_len() as u64;
+        let available = self.cursor.remaining()
+            + self.deliverable_deferred_count()
+            + self.progress.pending().redeliveries_len() as u64;
         let is_prepared = self.is_prepared();
         let DeliveryMode::Pull(requests) = &mut self.mode else {
             return send_status(outputs, reply, Status::PushBased);
@@ -37,28 +39,34 @@ impl Consumer {
         if body == CANCEL_PULL_BODY {
             return requests.drop_request(&reply);
         }
+
         self.activity.record_pull(time.now, available > 0);
-        let request = PullRequest::parse(body);
-        let checked = request.and_then(|request| request.validate(&self.config).map(|()| request));
-        let request = match checked {
+        let request = match PullRequest::parse(body) {
             Ok(request) => request,
             Err(status) => return send_status(outputs, reply, status),
         };
+        if let Err(status) = request.validate(&self.config) {
+            return send_status(outputs, reply, status);
+        }
+
         if request.no_wait {
             self.activity.record_use(time.now);
         }
-        if let Some(pins) = requests.pins.as_mut().filter(|pins| pins.is_set())
+        if let Some(pins) = &mut requests.pins
+            && pins.is_set()
             && !request.id.is_empty()
             && !pins.renew(&request.id, time.now)
         {
             return send_status(outputs, reply, Status::PinMismatch);
         }
+
         // Until the consumer has counted its remaining messages, `available` is unreliable. A
         // no-wait request is then queued, and decided when it is served.
         if is_prepared && let Some(status) = no_wait_status(&request, requests, available, interest)
         {
             return send_status(outputs, reply, status);
         }
+
         if !requests.ensure_capacity(time.now, interest)
             || self.context.is_short_of_memory && !requests.is_within_low_memory_limit()
         {
@@ -68,6 +76,7 @@ impl Consumer {
             }
             return;
         }
+
         self.activity.record_use(time.now);
         requests.add(&request, reply, time.now);
     }
@@ -95,11 +104,10 @@ impl Consumer {
     /// Returns the pinned client's ID, and when it was pinned in nanoseconds since the epoch.
     pub fn pinned_client(&self) -> Option<(Arc<str>, u64)> {
         match &self.mode {
-            DeliveryMode::Pull(requests) => requests
-                .pins
-                .as_ref()?
-                .id()
-                .zip(requests.pins.as_ref()?.pinned_at()),
+            DeliveryMode::Pull(requests) => {
+                let pins = requests.pins.as_ref()?;
+                pins.id().zip(pins.pinned_at())
+            }
             DeliveryMode::Push(_) => None,
         }
     }
@@ -120,6 +128,7 @@ impl Consumer {
             return false;
         }
         let subject = self.config.deliver_subject.as_bytes();
+
         // A forbidden consumer counts as having no subscriber, so its heartbeats stop. A stream
         // that sources from it then repeats its create request, and the response gives the reason.
         let is_listening = !self.is_forbidden()
@@ -138,8 +147,9 @@ impl Consumer {
     /// there is one.
     pub fn set_listening(&mut self, is_listening: bool, time: Moment) {
         if let DeliveryMode::Push(receiver) = &mut self.mode
-            && std::mem::replace(&mut receiver.is_listening, is_listening) != is_listening
+            && receiver.is_listening != is_listening
         {
+            receiver.is_listening = is_listening;
             self.activity.record_use(time.now);
             receiver.record_heartbeat(time.now);
         }
@@ -154,15 +164,13 @@ impl Consumer {
         time: Moment,
         outputs: &mut Vec<Output>,
     ) {
-        let parsed_id = std::str::from_utf8(request_id).ok();
-        let parsed_id = parsed_id.and_then(|text| text.parse().ok());
-        let DeliveryMode::Push(receiver) = &mut self.mode else {
-            return;
-        };
-        let number_and_window = parsed_id.zip(receiver.window.as_mut());
-        let is_expected =
-            number_and_window.is_some_and(|(parsed_id, window)| window.handle_response(parsed_id));
-        if is_expected && self.config.ack_policy == AckPolicy::FlowControl {
+        let request_id = std::str::from_utf8(request_id).unwrap_or_default();
+        if let DeliveryMode::Push(receiver) = &mut self.mode
+            && let Some(window) = &mut receiver.window
+            && let Ok(request_id) = request_id.parse()
+            && window.handle_response(request_id)
+            && self.config.ack_policy == AckPolicy::FlowControl
+        {
             self.settle_through(processed_seq.unwrap_or(0), 0, time.now, outputs);
         }
     }
@@ -193,6 +201,7 @@ fn no_wait_status(
         // A no-wait request with an expiry waits for messages after all.
         return (request.expires.0 <= 0).then_some(Status::NoMessages);
     }
+
     if available < requests.demand() {
         // Do not count the demand of clients that have left.
         requests.drop_without_interest(interest);

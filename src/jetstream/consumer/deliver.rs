@@ -7,14 +7,13 @@
 
 use super::config::AckPolicy;
 use super::cursor::PeekResult;
-use super::delivery::ReplySubject;
-use super::delivery::{Delivery, Recipients, Sequences};
+use super::delivery::{Delivery, Recipients, ReplySubject, Sequences};
 use super::displaced::MessageCopy;
 use super::output::Output;
 use super::requests::PendingCounts;
 use super::{
     Action, Consumer, DeliveryMetadata, DeliveryMode, Interest, LOW_MEMORY_LIMIT, Moment, Status,
-    ack_subject, push_output, send_end_statuses,
+    ack_subject, push_output,
 };
 use std::ops::AddAssign;
 use std::sync::Arc;
@@ -115,25 +114,40 @@ impl DeliveryFormat {
         subject + body_len
     }
 
-    fn push_output(
+    /// Builds a delivery of stored messages in this format.
+    #[inline]
+    pub(super) fn delivery(
         self,
-        message: &Candidate,
-        subject: &ReplySubject,
+        recipients: Recipients,
+        numbers: DeliveryMetadata,
+        sequences: Sequences,
         pin: Option<Arc<str>>,
-        outputs: &mut Vec<Output>,
-    ) {
-        let delivery = Delivery {
-            recipients: Recipients::single(subject),
-            numbers: message.numbers,
-            sequences: Sequences::single(message.numbers.stream_sequence),
+    ) -> Delivery {
+        Delivery {
+            recipients,
+            numbers,
+            sequences,
             headers_only: self.headers_only,
             is_tracked: self.is_tracked,
             pin,
             releases_on_send: self.releases_on_send,
-            copy: message.copy.clone(),
+            copy: None,
             removed_copies: Vec::new(),
-        };
-        push_output(outputs, Action::Deliver(delivery));
+        }
+    }
+}
+
+impl Candidate {
+    fn to_action(
+        &self,
+        format: DeliveryFormat,
+        to: &ReplySubject,
+        pin: Option<Arc<str>>,
+    ) -> Action {
+        let sequences = Sequences::single(self.numbers.stream_sequence);
+        let mut delivery = format.delivery(Recipients::single(to), self.numbers, sequences, pin);
+        delivery.copy = self.copy.clone();
+        Action::Deliver(delivery)
     }
 }
 
@@ -158,18 +172,20 @@ impl Consumer {
     ) -> RunState {
         self.progress.update_clock(time);
         self.not_before = None;
-        let prepare_state = match self.prepare(log) {
-            RunState::Idle if !self.early_acks.is_empty() => {
-                self.process_early_acks(log, time, interest, outputs)
-            }
-            state => state,
-        };
+
+        // Finish the work that must precede any delivery.
+        let mut prepare_state = self.prepare(log);
+        if prepare_state == RunState::Idle && !self.early_acks.is_empty() {
+            prepare_state = self.process_early_acks(log, time, interest, outputs);
+        }
         if prepare_state == RunState::MoreWork || !self.drop_below_floor(outputs) {
             return RunState::MoreWork;
         }
+
         // Requests still expire and heartbeats are still sent while `prepare` waits for a disk
         // read.
         let has_more_due = self.handle_timeouts(time, interest, outputs);
+
         let stop = match prepare_state {
             RunState::Idle if self.orders_keys() => {
                 self.deliver_in_order(time, log, interest, outputs)
@@ -177,51 +193,58 @@ impl Consumer {
             RunState::Idle => self.deliver(time, log, interest, outputs),
             state => StopReason::Yield(state),
         };
-        let state = match stop {
-            StopReason::Yield(RunState::Idle) if has_more_due => RunState::MoreWork,
-            StopReason::Yield(state) => state,
-            stop => {
-                self.displaced.clear();
-                if matches!(stop, StopReason::MaxAckPending) {
-                    self.request_acks(outputs);
-                }
-                let times_out = self.times_out_partial_pulls();
-                if let DeliveryMode::Pull(requests) = &mut self.mode {
-                    if matches!(stop, StopReason::NoMessages) {
-                        let mut ended = Vec::new();
-                        requests.end_no_wait_requests(time.now, times_out, &mut ended);
-                        send_end_statuses(&mut ended, outputs);
-                    }
-                    requests.mark_idle();
-                }
-                if has_more_due {
-                    RunState::MoreWork
-                } else {
-                    RunState::Idle
-                }
-            }
-        };
+        let mut state = self.finish_deliveries(stop, time.now, outputs);
+        if state == RunState::Idle && has_more_due {
+            state = RunState::MoreWork;
+        }
         self.displaced.was_full = self.is_full();
         self.update_waiting(time.now);
-        if self.dead_letters.is_none() {
-            return state;
+
+        if self.dead_letters.is_some() {
+            let dead_letter_state = self.send_dead_letters(time.now, log, outputs);
+            if dead_letter_state != RunState::Idle && state != RunState::MoreWork {
+                return dead_letter_state;
+            }
         }
-        match self.send_dead_letters(time.now, log, outputs) {
-            RunState::Idle => state,
-            _ if state == RunState::MoreWork => state,
-            dead_letter_state => dead_letter_state,
+        state
+    }
+
+    /// Acts on the reason for which a slice's deliveries stopped.
+    #[inline]
+    fn finish_deliveries(
+        &mut self,
+        stop: StopReason,
+        now: MonoTime,
+        outputs: &mut Vec<Output>,
+    ) -> RunState {
+        match stop {
+            StopReason::Yield(state) => return state,
+            StopReason::MaxAckPending => self.request_acks(outputs),
+            StopReason::NoMessages => {}
         }
+
+        // Copies are kept only for clients that keep up, and these accept nothing more.
+        self.displaced.clear();
+
+        let times_out = self.times_out_partial_pulls();
+        if let DeliveryMode::Pull(requests) = &mut self.mode {
+            if matches!(stop, StopReason::NoMessages) {
+                requests.end_no_wait_requests(now, times_out, outputs);
+            }
+            requests.mark_idle();
+        }
+        RunState::Idle
     }
 
     /// Whether a partly filled `no_wait` pull ends with 408 instead of 404. nats-server does this
     /// for consumers whose deliveries wait for replication. In nats-server, an ephemeral consumer
     /// is not replicated unless it asks to be or its stream requires it.
     fn times_out_partial_pulls(&self) -> bool {
-        let is_replicated = || match self.config.num_replicas {
+        let is_replicated = match self.config.num_replicas {
             0 => self.config.is_durable() || self.context.releases_on_ack,
             replicas => replicas > 1,
         };
-        self.context.has_replicas && self.awaits_acks() && is_replicated()
+        self.context.has_replicas && self.awaits_acks() && is_replicated
     }
 
     /// Delivers with per-key ordering, and advances the search for deferred messages (those that
@@ -233,23 +256,26 @@ impl Consumer {
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
     ) -> StopReason {
-        let search = self.progress.maintain_keys(
-            &self.cursor,
-            self.context.is_short_of_memory,
-            log,
-            time.now,
-        );
+        let is_short_of_memory = self.context.is_short_of_memory;
+        let search = self
+            .progress
+            .maintain_keys(&self.cursor, is_short_of_memory, log, time.now);
         let stop = self.deliver(time, log, interest, outputs);
         self.progress.raise_floor();
-        let is_refilling = self.progress.keys().is_some_and(|keys| keys.is_refilling());
-        match (search, stop) {
-            (_, stop @ StopReason::Yield(RunState::MoreWork)) => stop,
-            (RunState::Reading, _) => StopReason::Yield(RunState::Reading),
-            _ if is_refilling => StopReason::Yield(RunState::MoreWork),
-            (_, stop) => stop,
+
+        // An unfinished search may find more to deliver, so the consumer is not idle yet.
+        if matches!(stop, StopReason::Yield(RunState::MoreWork)) {
+            stop
+        } else if search == RunState::Reading {
+            StopReason::Yield(RunState::Reading)
+        } else if self.progress.keys().is_some_and(|keys| keys.is_refilling()) {
+            StopReason::Yield(RunState::MoreWork)
+        } else {
+            stop
         }
     }
 
+    /// Delivers messages until the slice is used up or none can be delivered.
     fn deliver(
         &mut self,
         time: Moment,
@@ -263,6 +289,7 @@ impl Consumer {
         if let DeliveryMode::Pull(requests) = &mut self.mode {
             requests.start_slice();
         }
+
         loop {
             let has_receiver = match &self.mode {
                 DeliveryMode::Pull(requests) => !requests.is_empty(),
@@ -271,6 +298,7 @@ impl Consumer {
             if !has_receiver || self.paused_until.is_some() || self.is_forbidden() {
                 return StopReason::NoMessages;
             }
+
             let limit = BatchSize {
                 messages: SLICE_LIMIT.messages - delivered.messages,
                 bytes: SLICE_LIMIT.bytes - delivered.bytes,
@@ -278,6 +306,8 @@ impl Consumer {
             let cursor_before = self.cursor.next();
             let batch = self.deliver_batch(limit, time.now, log, interest, outputs);
             delivered += batch;
+
+            // After an empty batch, deliver a single message, or find out why there is none.
             let is_slice_used_up =
                 self.cursor.next() != cursor_before && log.meter.has_reached(slice_end);
             if batch.messages == 0 && !is_slice_used_up {
@@ -286,6 +316,7 @@ impl Consumer {
                     Err(stop) => return stop,
                 }
             }
+
             if delivered.reaches(SLICE_LIMIT) || log.meter.has_reached(slice_end) {
                 return StopReason::Yield(RunState::MoreWork);
             }
@@ -312,46 +343,36 @@ impl Consumer {
     ) -> Result<u64, StopReason> {
         let candidate = self.next_candidate(time, log, outputs)?;
         let format = self.delivery_format();
-        let ack_pending = self.progress.pending().len();
-        // `queued` decides whether a client with overflow priority is served. Such a client can
-        // help with a long backlog, but not with messages that are deferred by per-key ordering.
-        let queued = (candidate.numbers.pending + 1).saturating_sub(self.deferred_count());
-        let mut ended = Vec::new();
+
         match &mut self.mode {
             DeliveryMode::Push(receiver) => {
-                format.push_output(&candidate, &receiver.subject, None, outputs)
+                let action = candidate.to_action(format, &receiver.subject, None);
+                push_output(outputs, action);
             }
             DeliveryMode::Pull(requests) => {
+                // `counts` decides whether a client with overflow priority is served. Such a client
+                // can help with a long backlog, but not with messages that are deferred by per-key
+                // ordering.
+                let deferred = self.progress.keys().map_or(0, |keys| keys.deferred());
+                let counts = PendingCounts {
+                    pending: (candidate.numbers.pending + 1).saturating_sub(deferred),
+                    ack_pending: self.progress.pending().len(),
+                };
                 let size = i64::try_from(candidate.size).unwrap_or(i64::MAX);
-                let backlog = PendingCounts {
-                    pending: queued,
-                    ack_pending,
-                };
-                let chosen = requests.choose(
-                    size,
-                    backlog,
-                    time.now,
-                    interest,
-                    request_budget,
-                    &mut ended,
-                );
-                send_end_statuses(&mut ended, outputs);
-                let request = match chosen {
-                    Ok(request) => request,
-                    Err(RunState::MoreWork) => return Err(StopReason::Yield(RunState::MoreWork)),
-                    Err(_) => return Err(StopReason::NoMessages),
-                };
-                if let Some(pinned) = requests.pin(request, time) {
+                let key =
+                    requests.choose(size, counts, time.now, interest, request_budget, outputs)?;
+                if let Some(pinned) = requests.pin(key, time) {
                     push_output(outputs, Action::Event(pinned));
                 }
-                let pin = requests.pins.as_ref().and_then(|pins| pins.id());
-                format.push_output(&candidate, requests.reply(request), pin, outputs);
-                requests.serve(request, size, time.now, &mut ended);
+
+                let action = candidate.to_action(format, requests.reply(key), requests.pin_id());
+                push_output(outputs, action);
+                requests.serve(key, size, time.now, outputs);
             }
         }
+
         self.record_delivery(&candidate, time.now, log);
         log.meter.count(self.progress.pending().growth_cost());
-        send_end_statuses(&mut ended, outputs);
         self.request_flow_control_if_half_full(candidate.size, time.now, outputs);
         Ok(candidate.size)
     }
@@ -369,13 +390,13 @@ impl Consumer {
                     if entry.deliveries >= self.max_deliveries()
                         || self.is_dead_letter(entry.sequence) =>
                 {
-                    let sequence = entry.sequence;
-                    self.give_up(sequence, time.now, outputs);
+                    self.give_up(entry.sequence, time.now, outputs);
                     continue;
                 }
                 Some(entry) => (entry.sequence, entry.deliveries),
                 None => (self.next_new(time.now, log)?, 0),
             };
+
             let is_redelivery = self.progress.pending().has_redeliveries();
             let metadata_at = |time| DeliveryMetadata {
                 deliveries: u64::from(deliveries) + 1,
@@ -385,23 +406,22 @@ impl Consumer {
                 pending: (self.remaining() + self.displaced.len())
                     .saturating_sub(u64::from(!is_redelivery)),
             };
-            let copy = self
-                .displaced
-                .first()
-                .filter(|(copy_seq, _)| *copy_seq == sequence);
-            if let Some((_, copy)) = copy {
-                let metadata_at = metadata_at(copy.time);
+
+            if let Some((copy_seq, copy)) = self.displaced.first()
+                && copy_seq == sequence
+            {
+                let numbers = metadata_at(copy.time);
                 let body_len = self.delivery_format().delivered_size(copy.parts());
                 let copy = Some(Arc::clone(copy));
-                return self.candidate_if_ready(metadata_at, body_len, copy, time.now);
+                return self.candidate_if_ready(numbers, body_len, copy, time.now);
             }
-            let (metadata_at, body_len) = match log.get(sequence) {
+
+            match log.get(sequence) {
                 Lookup::Ready(message) => {
+                    let numbers = metadata_at(message.time);
                     let parts = [message.subject, message.headers(), message.payload()];
-                    (
-                        metadata_at(message.time),
-                        self.delivery_format().delivered_size(parts),
-                    )
+                    let body_len = self.delivery_format().delivered_size(parts);
+                    return self.candidate_if_ready(numbers, body_len, None, time.now);
                 }
                 Lookup::Reading => return Err(StopReason::Yield(RunState::Reading)),
                 Lookup::NotFound | Lookup::Damaged if is_redelivery => {
@@ -409,15 +429,12 @@ impl Consumer {
                     // with a corrupt file.
                     let removal = super::Removal::Single(Cause::Damaged);
                     self.handle_removal(sequence, removal, time, outputs);
-                    continue;
                 }
                 Lookup::NotFound | Lookup::Damaged => {
                     self.progress.skip_unreadable(sequence, &mut self.cursor);
                     self.count_undelivered(Cause::Damaged, time);
-                    continue;
                 }
-            };
-            return self.candidate_if_ready(metadata_at, body_len, None, time.now);
+            }
         }
     }
 
@@ -441,6 +458,7 @@ impl Consumer {
             self.not_before = Some(ready_at);
             return Err(StopReason::Yield(RunState::Idle));
         }
+
         Ok(Candidate {
             numbers,
             is_redelivery: self.progress.pending().has_redeliveries(),
@@ -460,6 +478,7 @@ impl Consumer {
         if !self.awaits_acks() {
             return u64::MAX;
         }
+
         // A `max_ack_pending` of 0 or less means unlimited.
         let mut limit = match self.config.max_ack_pending {
             ..=0 => u64::MAX,
@@ -485,6 +504,8 @@ impl Consumer {
     /// Returns the next message that the consumer has not examined yet.
     pub(super) fn next_from_cursor(&mut self, log: &Log) -> Result<Sequence, StopReason> {
         let peeked = self.cursor.peek(log);
+
+        // A copy goes first if it precedes the cursor's next stored message.
         if let Some((sequence, copy)) = self.displaced.first()
             && (peeked == PeekResult::End || sequence < self.cursor.next())
         {
@@ -494,6 +515,7 @@ impl Consumer {
                 Ok(sequence)
             };
         }
+
         match peeked {
             PeekResult::Message(sequence)
                 if log.position_of(sequence) > self.deliverable_end(log) =>
@@ -507,23 +529,21 @@ impl Consumer {
     }
 
     fn record_delivery(&mut self, candidate: &Candidate, now: MonoTime, log: &Log) {
-        let DeliveryMetadata {
-            deliveries,
-            stream_sequence: sequence,
-            time,
-            ..
-        } = candidate.numbers;
+        let sequence = candidate.numbers.stream_sequence;
         self.activity.record_delivery(now);
         if candidate.copy.is_some() {
             self.displaced.remove_first();
             return self.progress.record_copy_delivery(sequence, now);
         }
 
+        // A redelivered or deferred message is already behind the cursor.
         if !candidate.is_redelivery && !self.progress.acquire_key(sequence, log, now) {
             self.cursor.advance(sequence);
-            self.replay.record_delivery(sequence, time, now);
+            self.replay
+                .record_delivery(sequence, candidate.numbers.time, now);
         }
-        let deliveries = u32::try_from(deliveries).unwrap_or(u32::MAX);
+
+        let deliveries = u32::try_from(candidate.numbers.deliveries).unwrap_or(u32::MAX);
         let deliveries = self.awaits_acks().then_some(deliveries);
         self.progress.record_delivery(sequence, deliveries, now);
     }
@@ -560,20 +580,13 @@ impl Consumer {
 
     fn send_flow_control_request(
         &self,
-        subject: ReplySubject,
+        to: ReplySubject,
         request_id: u32,
         outputs: &mut Vec<Output>,
     ) {
         let reply = ack_subject::flow_control(&self.ack_tokens, &self.name, request_id).into();
         let status = Status::FlowControl;
-        push_output(
-            outputs,
-            Action::Status {
-                to: subject,
-                reply,
-                status,
-            },
-        );
+        push_output(outputs, Action::Status { to, reply, status });
     }
 }
 

@@ -5,8 +5,7 @@ use super::ack_subject::DeliveryMetadata;
 use super::displaced::MessageCopy;
 use std::ops::Range;
 use std::sync::Arc;
-use trunkline_log::Sequence;
-use trunkline_log::Stored;
+use trunkline_log::{Sequence, Stored};
 
 /// A client's reply subject. It is reference-counted because many outputs share it.
 pub type ReplySubject = Arc<[u8]>;

@@ -10,13 +10,8 @@
 use super::ack_subject::AckLength;
 use super::cursor::Lookahead;
 use super::deliver::{BatchSize, DeliveryFormat};
-use super::delivery::{BatchOutcome, MessageSource};
-use super::delivery::{Delivery, Recipients, Sequences};
-use super::requests::EndedRequest;
-use super::{
-    Action, Consumer, DeliveryMetadata, DeliveryMode, Interest, Output, push_output,
-    send_end_statuses,
-};
+use super::delivery::{BatchOutcome, MessageSource, Recipients, Sequences};
+use super::{Action, Consumer, DeliveryMetadata, DeliveryMode, Interest, Output, push_output};
 use trunkline_base::clock::MonoTime;
 use trunkline_log::{Log, Position, Sequence, Stored};
 
@@ -73,7 +68,8 @@ struct DeliveryBatch {
 }
 
 impl<'a> BatchBuilder<'a> {
-    /// Gathers a batch, and returns it together with its recipients.
+    /// Gathers a batch, and returns it together with its recipients. If the batch completes a pull
+    /// request that gets a final status, that status is added to `statuses`.
     #[inline]
     fn build(
         &mut self,
@@ -81,17 +77,18 @@ impl<'a> BatchBuilder<'a> {
         mode: &mut DeliveryMode,
         now: MonoTime,
         interest: &mut dyn Interest,
-        ended: &mut Vec<EndedRequest>,
+        statuses: &mut Vec<Output>,
     ) -> Option<(DeliveryBatch, Recipients)> {
         match mode {
             DeliveryMode::Push(receiver) => {
-                let batch = self.gather(source, |_| Acceptance::Accepted);
-                batch.map(|batch| (batch, Recipients::single(&receiver.subject)))
+                let batch = self.gather(source, |_| Acceptance::Accepted)?;
+                Some((batch, Recipients::single(&receiver.subject)))
             }
-            DeliveryMode::Pull(requests) => requests.start_round(now).and_then(|mut round| {
+            DeliveryMode::Pull(requests) => {
+                let mut round = requests.start_round(now)?;
                 let batch = self.gather(source, |size| round.offer(size, interest));
-                batch.zip(round.finish(ended))
-            }),
+                batch.zip(round.finish(statuses))
+            }
         }
     }
 
@@ -113,25 +110,28 @@ impl<'a> BatchBuilder<'a> {
             if sequence >= self.end || self.log.position_of(sequence) > self.deliverable_end {
                 break;
             }
-            let first_metadata =
-                self.first_metadata
-                    .in_batch(amount.messages, sequence, message.time);
+
+            let metadata = self
+                .first_metadata
+                .in_batch(amount.messages, sequence, message.time);
             let parts = [message.subject, message.headers(), message.payload()];
-            let size = (self.format.delivered_size(parts)
-                + self.ack_length.length_of(&first_metadata)) as u64;
+            let ack_subject_len = self.ack_length.length_of(&metadata);
+            let size = (self.format.delivered_size(parts) + ack_subject_len) as u64;
             let acceptance = try_accept(size);
             if acceptance == Acceptance::Rejected {
                 break;
             }
+
             source.consume(sequence);
             amount += BatchSize::one(size);
             match &mut batch {
                 Some(batch) => {
-                    (batch.sequences).push(sequence, self.limit.messages - amount.messages)
+                    let max_remaining = self.limit.messages - amount.messages;
+                    batch.sequences.push(sequence, max_remaining);
                 }
                 None => {
                     batch = Some(DeliveryBatch {
-                        first_metadata,
+                        first_metadata: metadata,
                         sequences: Sequences::single(sequence),
                         size: amount,
                     });
@@ -141,6 +141,7 @@ impl<'a> BatchBuilder<'a> {
                 break;
             }
         }
+
         batch.map(|batch| DeliveryBatch {
             size: amount,
             ..batch
@@ -162,6 +163,7 @@ impl Consumer {
         let Some((limit, end)) = self.batch_limits(limit, log) else {
             return BatchSize::default();
         };
+
         let format = self.delivery_format();
         let mut builder = BatchBuilder {
             log,
@@ -179,77 +181,84 @@ impl Consumer {
             end,
         };
         let pin = match &self.mode {
-            DeliveryMode::Pull(requests) => requests.pins.as_ref().and_then(|pins| pins.id()),
+            DeliveryMode::Pull(requests) => requests.pin_id(),
             DeliveryMode::Push(_) => None,
         };
+
+        // Select the messages. Without per-key ordering, `in_order_source` hands the lookahead back
+        // as `Err`.
         let mode = &mut self.mode;
-        let mut ended = Vec::new();
-        // Without per-key ordering, `in_order_source` hands the lookahead back as `Err`.
-        let (built, outcome) =
-            match self
-                .progress
-                .in_order_source(self.cursor.lookahead(log), log, now)
-            {
-                Ok(mut source) => {
-                    let built = builder.build(&mut source, mode, now, interest, &mut ended);
-                    (built, source.outcome)
-                }
-                Err(lookahead) => {
-                    let searched_to = None;
-                    let mut source = CursorSource {
-                        lookahead,
-                        searched_to,
-                    };
-                    let built = builder.build(&mut source, mode, now, interest, &mut ended);
-                    let batch = built.as_ref().map(|(batch, _)| batch);
-                    let outcome = BatchOutcome {
-                        deferred_count: 0,
-                        advanced_count: batch.map_or(0, |batch| batch.size.messages),
-                        last: batch.map_or(0, |batch| batch.sequences.last()),
-                        searched_to: source.searched_to,
-                    };
-                    (built, outcome)
-                }
-            };
+        let mut statuses = Vec::new();
+        let lookahead = self.cursor.lookahead(log);
+        let (built, outcome) = match self.progress.in_order_source(lookahead, log, now) {
+            Ok(mut source) => {
+                let built = builder.build(&mut source, mode, now, interest, &mut statuses);
+                (built, source.outcome)
+            }
+            Err(lookahead) => {
+                let mut source = CursorSource {
+                    lookahead,
+                    searched_to: None,
+                };
+                let built = builder.build(&mut source, mode, now, interest, &mut statuses);
+                let batch = built.as_ref().map(|(batch, _)| batch);
+                let outcome = BatchOutcome {
+                    deferred_count: 0,
+                    advanced_count: batch.map_or(0, |batch| batch.size.messages),
+                    last: batch.map_or(0, |batch| batch.sequences.last()),
+                    searched_to: source.searched_to,
+                };
+                (built, outcome)
+            }
+        };
+
         if outcome.advanced_count > 0 {
             self.cursor
                 .advance_batch(outcome.advanced_count, outcome.last);
         }
+
         let mut amount = BatchSize::default();
         if let Some((batch, recipients)) = built {
             amount = batch.size;
-            let sequences = &batch.sequences;
-            if self.awaits_acks() {
-                self.progress
-                    .record_batch(sequences, amount.messages, outcome.deferred_count, now)
-            } else {
-                self.progress
-                    .record_batch_without_acks(amount.messages, sequences.last(), now)
-            }
-            self.activity.record_delivery(now);
-            let count =
-                usize::try_from(amount.messages).expect("the length of a batch fits in a usize");
-            log.meter
-                .count(count * self.progress.pending().growth_cost());
-            let delivery = Delivery {
-                recipients,
-                numbers: batch.first_metadata,
-                sequences: batch.sequences,
-                headers_only: format.headers_only,
-                is_tracked: format.is_tracked,
-                pin,
-                copy: None,
-                removed_copies: Vec::new(),
-                releases_on_send: format.releases_on_send,
-            };
+            self.record_batch(&batch, outcome.deferred_count, now, log);
+
+            // A request's final status follows its last message.
+            let delivery = format.delivery(recipients, batch.first_metadata, batch.sequences, pin);
             push_output(outputs, Action::Deliver(delivery));
-            send_end_statuses(&mut ended, outputs);
+            if !statuses.is_empty() {
+                outputs.append(&mut statuses);
+            }
             self.request_flow_control_if_half_full(amount.bytes, now, outputs);
         }
+
         if let Some(sequence) = outcome.searched_to {
             self.cursor.skip_to(sequence);
         }
         amount
+    }
+
+    /// Records the deliveries of a batch, which starts with `deferred_count` deferred messages.
+    #[inline]
+    fn record_batch(
+        &mut self,
+        batch: &DeliveryBatch,
+        deferred_count: u64,
+        now: MonoTime,
+        log: &Log,
+    ) {
+        let count = batch.size.messages;
+        if self.awaits_acks() {
+            self.progress
+                .record_batch(&batch.sequences, count, deferred_count, now);
+        } else {
+            self.progress
+                .record_batch_without_acks(count, batch.sequences.last(), now);
+        }
+        self.activity.record_delivery(now);
+
+        let count = usize::try_from(count).expect("the length of a batch fits in a usize");
+        log.meter
+            .count(count * self.progress.pending().growth_cost());
     }
 
     /// Returns the maximum size of a batch within `limit`, and the sequence before which it must
@@ -257,22 +266,22 @@ impl Consumer {
     #[inline]
     fn batch_limits(&self, limit: BatchSize, log: &Log) -> Option<(BatchSize, Sequence)> {
         let ready_deferred = self.deliverable_deferred_count().min(self.deferred_count());
-        let messages = (limit.messages.min(self.cursor.remaining() + ready_deferred))
-            .min(self.pending_capacity());
+        let available = self.cursor.remaining() + ready_deferred;
+        let messages = limit.messages.min(available).min(self.pending_capacity());
         let next = self.cursor.next();
         if messages == 0 || self.progress.pending().has_redeliveries() || self.replay.is_paced(next)
         {
             return None;
         }
+
         // The copy of a displaced message must be delivered in stream order, so the batch ends
         // before the first such copy.
-        let end = self
-            .displaced
-            .first()
-            .map_or(Sequence::MAX, |(copy_seq, _)| copy_seq);
+        let first_copy = self.displaced.first();
+        let end = first_copy.map_or(Sequence::MAX, |(copy_seq, _)| copy_seq);
         if next >= end || ready_deferred == 0 && log.position_of(next) > self.deliverable_end(log) {
             return None;
         }
+
         let bytes = match &self.mode {
             DeliveryMode::Push(receiver) => limit.bytes.min(receiver.max_batch_bytes()?),
             DeliveryMode::Pull(_) => limit.bytes,

@@ -101,13 +101,8 @@ impl DisplacedCopies {
             bytes,
             was_full: _,
         } = self;
-        assert_eq!(
-            copies
-                .values()
-                .map(|copy| copy.memory_bytes())
-                .sum::<usize>(),
-            *bytes
-        );
+        let total: usize = copies.values().map(|copy| copy.memory_bytes()).sum();
+        assert_eq!(total, *bytes);
     }
 
     pub(super) fn clear(&mut self) {
@@ -127,6 +122,7 @@ impl Consumer {
         };
         let is_blocked = self.paused_until.is_some() || self.not_before.is_some() || self.is_full();
         let has_memory = self.displaced.bytes < MAX_COPY_BYTES && !self.context.is_short_of_memory;
+
         has_demand
             && !is_blocked
             && !self.displaced.was_full

@@ -34,11 +34,11 @@
 //! - A delivery is sent only once its progress record is durable. A crash therefore cannot undo an
 //!   ack after the next message of the same key was sent.
 
-use super::Removal;
 use super::ack::Ack;
 use super::ack_subject::DeliveryMetadata;
 use super::deliver::{RunState, StopReason};
-use super::{Consumer, Moment};
+use super::keys::Lingering;
+use super::{Consumer, Moment, Removal};
 use trunkline_base::clock::MonoTime;
 use trunkline_log::{Log, Sequence};
 
@@ -151,9 +151,11 @@ impl Consumer {
         loop {
             if let Some(sequence) = self.progress.keys().and_then(|keys| keys.first_ready()) {
                 return Ok(sequence);
-            } else if log.meter.has_reached(slice_end) {
+            }
+            if log.meter.has_reached(slice_end) {
                 return Err(StopReason::Yield(RunState::MoreWork));
             }
+
             let sequence = self.next_from_cursor(log)?;
             if !log.is_indexed(sequence) {
                 return Err(StopReason::Yield(RunState::Reading));
@@ -174,23 +176,27 @@ impl Consumer {
         ack: &Ack<'_>,
         now: MonoTime,
     ) {
-        let Some(keys) = self.progress.keys() else {
+        let sequence = numbers.stream_sequence;
+        let lingering = self
+            .progress
+            .keys()
+            .and_then(|keys| keys.lingering(sequence));
+        let Some(Lingering { deliveries, until }) = lingering else {
             return;
         };
-        let sequence = numbers.stream_sequence;
-        let is_last_delivery =
-            |(deliveries, _): &(u32, MonoTime)| numbers.deliveries >= u64::from(*deliveries);
+        if numbers.deliveries < u64::from(deliveries) {
+            return;
+        }
+
         // A deadline keeps the message lingering until then. `None` frees its key.
-        let deadline = match (keys.lingering(sequence).filter(is_last_delivery), ack) {
-            (None, _) | (_, Ack::Other) => return,
-            (Some((_, old_deadline)), Ack::InProgress) => {
-                Some(old_deadline.max(now.after(self.progress.ack_waits().ack_wait)))
+        let deadline = match ack {
+            Ack::Other => return,
+            Ack::InProgress => Some(until.max(now.after(self.progress.ack_waits().ack_wait))),
+            Ack::Disconnected => {
+                let grace = self.redelivery.grace;
+                Some(grace.map_or(until, |grace| until.min(now.after(grace))))
             }
-            (Some((_, old_deadline)), Ack::Disconnected) => Some(
-                (self.redelivery.grace)
-                    .map_or(old_deadline, |grace| old_deadline.min(now.after(grace))),
-            ),
-            _ => None,
+            Ack::Done | Ack::Nak(_) | Ack::Next(_) | Ack::Terminate(_) => None,
         };
         self.progress.ack_lingering(sequence, deadline, now);
     }
@@ -200,13 +206,12 @@ impl Consumer {
         let keys = self.progress.keys()?;
         let (blocked, longest) = keys.blocked();
         let longest = longest.take(MAX_LISTED_KEYS).map(|key| {
-            let age_ns = u64::try_from(time.now.since(key.since).as_nanos()).unwrap_or(u64::MAX);
+            let entry = self.progress.pending().get(key.sequence);
             BlockedKey {
                 key: key.key,
                 sequence: key.sequence,
-                deliveries: (self.progress.pending().get(key.sequence))
-                    .map_or(1, |entry| entry.deliveries),
-                since: time.wall.saturating_sub(age_ns),
+                deliveries: entry.map_or(1, |entry| entry.deliveries),
+                since: time.wall_time_of(key.since),
                 deferred: key.deferred,
             }
         });

@@ -11,6 +11,7 @@ impl Consumer {
         let config = self.config();
         let counts = self.counts(time);
         let pause_remaining_ns = counts.pause_remaining.unwrap_or_default().as_nanos();
+
         // Only the first priority group can have a pinned client, so `take` leaves none for the
         // others.
         let mut pinned = self.pinned_client();
@@ -22,10 +23,12 @@ impl Consumer {
                 pinned_since: since.map(Time::since_epoch).unwrap_or_default(),
             }
         });
+
         let [last_delivered_at, last_acked_at] = self.last_active(time);
         let key_stats = self.key_stats(time);
         let num_deferred = key_stats.as_ref().map_or(0, |key_stats| key_stats.deferred);
         let order_by = key_stats.map(|key_stats| key_order(config, key_stats));
+
         ConsumerInfo {
             stream: self.stream.to_string(),
             name: self.name().to_owned(),

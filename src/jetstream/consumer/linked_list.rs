@@ -92,8 +92,7 @@ impl<const LIST: usize> SlabList<LIST> {
         &self,
         entries: &'a Slab<T>,
     ) -> impl Iterator<Item = u32> + use<'a, T, LIST> {
-        let next_key = |key: &u32| entries.get(*key)?.links().next();
-        std::iter::successors(self.first(), next_key)
+        std::iter::successors(self.first(), |key| entries.get(*key)?.links().next())
     }
 }
 

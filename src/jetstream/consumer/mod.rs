@@ -133,6 +133,7 @@ pub use trunkline_api::progress::{
 };
 pub use trunkline_api::requests::Stall;
 
+use acks::Sampling;
 use activity::Activity;
 use config::KeyRule;
 use config::{AckPolicy, ConsumerConfig, DeliverPolicy, ReplayPolicy};
@@ -144,6 +145,7 @@ use push::Receiver;
 use replay::Replay;
 use requests::Requests;
 use restart::EarlyAcks;
+use stall::FirstPendingSeen;
 use std::cell::Cell;
 use std::time::Duration;
 use trunkline_base::clock::{MonoTime, WallClock};
@@ -178,6 +180,12 @@ impl Moment {
     pub fn to_monotonic(self, wall_ns: u64) -> MonoTime {
         self.now
             .after(Duration::from_nanos(wall_ns.saturating_sub(self.wall)))
+    }
+
+    /// Converts a past monotonic time to wall-clock nanoseconds, under the same assumption.
+    fn wall_time_of(self, past: MonoTime) -> u64 {
+        let age_ns = u64::try_from(self.now.since(past).as_nanos()).unwrap_or(u64::MAX);
+        self.wall.saturating_sub(age_ns)
     }
 }
 
@@ -228,8 +236,7 @@ pub struct Consumer {
     pub context: ConsumerContext,
     message_bytes_max: u64,
     redelivery: config::Redelivery,
-    /// The percentage of acks to sample, and an accumulator that triggers a sample at 100.
-    sampling: (u32, u32),
+    sampling: Sampling,
     cursor: Cursor,
     progress: Progress,
     /// After a change of the deliver subject: the pending messages that went to the old subject,
@@ -253,9 +260,7 @@ pub struct Consumer {
     /// Whether any client other than the NATS Streaming adapter has pulled.
     has_other_clients: bool,
     activity: Activity,
-    /// The first pending message at the latest [`Stall`] check, and the time of the first check
-    /// that saw it.
-    first_pending_seen: Cell<(Sequence, MonoTime)>,
+    first_pending_seen: Cell<FirstPendingSeen>,
     paused_until: Option<MonoTime>,
     /// Whether the owner's grants (permissions) allow this consumer, or why not. Nothing is
     /// delivered after a rejection. `None` until the stream checks, which it does before the
@@ -305,6 +310,7 @@ impl Consumer {
             None => config.opt_start_seq,
         };
         let cursor = Cursor::new(filter_of(&config), policy, start, log);
+
         let mut consumer = Consumer::with_cursor(name, config, stream, cursor, time);
         consumer.init_replay(log);
         consumer.progress.request_full_record(time.now);
@@ -342,16 +348,14 @@ impl Consumer {
         time: Moment,
     ) -> Consumer {
         let mode = if config.is_push() {
-            DeliveryMode::Push(Box::new(Receiver::new(
-                &config,
-                stream.message_bytes_max,
-                time.now,
-            )))
+            let receiver = Receiver::new(&config, stream.message_bytes_max, time.now);
+            DeliveryMode::Push(Box::new(receiver))
         } else {
             DeliveryMode::Pull(Box::new(Requests::new(&config)))
         };
         let keys = KeyRule::from_config(&config)
             .map(|rule| Keys::new(rule, cursor.last_per_subject_end()));
+
         let mut consumer = Consumer {
             stream: stream.name.into(),
             ack_tokens: stream.ack_tokens.into(),
@@ -362,7 +366,7 @@ impl Consumer {
             message_bytes_max: stream.message_bytes_max,
 
             redelivery: config::Redelivery::default(),
-            sampling: (0, 0),
+            sampling: Sampling::default(),
             cursor,
             progress: Progress::new(keys, time),
             inherited_pending: Vec::new(),
@@ -378,7 +382,7 @@ impl Consumer {
             replay: Replay::default(),
             has_other_clients: false,
             activity: Activity::new(time),
-            first_pending_seen: Cell::new((0, time.now)),
+            first_pending_seen: Cell::new(FirstPendingSeen::new(0, time.now)),
             paused_until: None,
             owner_authorization: None,
             not_before: None,
@@ -408,14 +412,16 @@ impl Consumer {
     #[inline(never)]
     fn prepare_slice(&mut self, log: &Log) -> RunState {
         let cursor_before = self.cursor.next();
-        let state = self.cursor.prepare(log);
+        let mut state = self.cursor.prepare(log);
         if self.cursor.next() != cursor_before {
             self.progress.start_before(self.cursor.next());
         }
-        let state = match state {
-            RunState::Idle if !self.is_prepared() => self.progress.prepare_keys(&self.cursor, log),
-            state => state,
-        };
+
+        // The keys of per-key ordering are prepared after the cursor.
+        if state == RunState::Idle && !self.is_prepared() {
+            state = self.progress.prepare_keys(&self.cursor, log);
+        }
+
         self.finish_recount_if_prepared();
         state
     }
@@ -443,7 +449,7 @@ impl Consumer {
     /// Returns the approximate memory usage.
     pub fn bytes(&self) -> usize {
         let request_bytes = match &self.mode {
-            DeliveryMode::Pull(request_bytes) => request_bytes.bytes(),
+            DeliveryMode::Pull(requests) => requests.bytes(),
             DeliveryMode::Push(_) => 0,
         };
         let message_bytes = self.progress.bytes() + self.cursor.bytes();
@@ -474,17 +480,15 @@ impl Consumer {
 
     /// Whether the consumer needs no message up to `last`, on any subject.
     pub fn is_past(&self, last: Sequence) -> bool {
-        let pending = self.progress.pending().first().map(|entry| entry.sequence);
-        let first_sequences = [
-            pending,
-            self.progress.given_up().first(),
-            Some(self.cursor.next()),
-        ];
-        first_sequences
-            .into_iter()
-            .flatten()
-            .all(|first| first > last)
+        self.first_unfinished().is_none_or(|first| first > last)
+            && self.cursor.next() > last
             && !self.may_defer_up_to(last)
+    }
+
+    /// Returns the first message that is pending or given up.
+    fn first_unfinished(&self) -> Option<Sequence> {
+        let heads = [self.first_pending(), self.progress.given_up().first()];
+        heads.into_iter().flatten().min()
     }
 
     /// Iterates over the pending messages up to `last`, in ascending order.
@@ -496,12 +500,8 @@ impl Consumer {
     /// Whether the consumer may have delivered messages that no longer match its filter. It must be
     /// notified of their removal too, with [`Consumer::forget`].
     pub fn has_old_filter_messages(&self) -> bool {
-        let pending = self.progress.pending().first().map(|entry| entry.sequence);
-        let first_sequences = [pending, self.progress.given_up().first()];
-        first_sequences
-            .into_iter()
-            .flatten()
-            .any(|first| first < self.filtered_since)
+        self.first_unfinished()
+            .is_some_and(|first| first < self.filtered_since)
     }
 
     /// Returns the counters at `time`. Departed clients are counted until
@@ -512,6 +512,7 @@ impl Consumer {
             // nats-server reports how far the search for the first message has got.
             delivered.stream_sequence = self.cursor.next().saturating_sub(1);
         }
+
         // If redelivery is disabled, messages that have reached `max_deliver` are not reported as
         // redelivered.
         let redelivered = match self.config.max_deliver {
@@ -523,6 +524,7 @@ impl Consumer {
             DeliveryMode::Push(receiver) => (0, receiver.is_listening),
         };
         let pause_end = self.paused_until.filter(|pause_end| *pause_end > time.now);
+
         ConsumerCounts {
             delivered,
             ack_floor: self.progress.floor(),
@@ -535,20 +537,17 @@ impl Consumer {
         }
     }
 
+    /// Returns the wall-clock times of the last delivery and the last ack, under any leader.
     pub fn last_active(&self, time: Moment) -> LastActive {
-        let age_ns =
-            |at: MonoTime| u64::try_from(time.now.since(at).as_nanos()).unwrap_or(u64::MAX);
-        let to_wall_ns = |at| time.wall.saturating_sub(age_ns(at));
-        let [delivered, acked] = self.activity.last_times().map(|at| at.map(to_wall_ns));
-        let inherited = self.activity.inherited;
-        [delivered.or(inherited[0]), acked.or(inherited[1])]
+        self.activity.last_active(time)
     }
 
     /// Sets the times of the last activity under previous leaders.
-    pub fn set_inherited_activity(&mut self, [delivered, acked]: LastActive) {
+    pub fn set_inherited_activity(&mut self, last_active: LastActive) {
         // A consumer without acks has no last ack to inherit, because its deliveries advance the
         // ack floor.
-        self.activity.inherited = [delivered, acked.filter(|_| self.awaits_acks())];
+        let [delivered, acked] = last_active;
+        self.activity.inherited = [delivered, if self.awaits_acks() { acked } else { None }];
     }
 
     /// Ends all waiting pull requests with `status`, because the consumer or the server is
@@ -559,9 +558,7 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) {
         if let DeliveryMode::Pull(requests) = &mut self.mode {
-            let mut ended = Vec::new();
-            requests.end_all(status, &mut ended);
-            send_end_statuses(&mut ended, outputs);
+            requests.end_all(status, outputs);
         }
     }
 
@@ -579,7 +576,7 @@ impl Consumer {
             DeliveryMode::Pull(requests) => {
                 requests.take_for_transfer(self.config.priority_groups.first(), now)
             }
-            _ => Vec::new(),
+            DeliveryMode::Push(_) => Vec::new(),
         }
     }
 
@@ -589,9 +586,10 @@ impl Consumer {
 
     /// The number of deliveries after which a message is given up.
     fn max_deliveries(&self) -> u32 {
-        let is_limited = self.config.max_deliver > 0;
-        let max = u32::try_from(self.config.max_deliver).unwrap_or(u32::MAX);
-        if is_limited { max } else { u32::MAX }
+        match self.config.max_deliver {
+            ..=0 => u32::MAX,
+            max => u32::try_from(max).unwrap_or(u32::MAX),
+        }
     }
 
     /// Panics if the consumer's state is inconsistent. The simulators call this after each step.
@@ -625,6 +623,7 @@ impl Consumer {
             first_pending_seen: _,
             not_before: _,
         } = self;
+
         progress.check_invariants();
         progress.ledger().check_invariants(self.outstanding_count());
         early_acks.check_invariants();
@@ -638,6 +637,7 @@ impl Consumer {
                 assert_eq!(*receiver.subject, *config.deliver_subject.as_bytes())
             }
         }
+
         let has_keys = KeyRule::from_config(config).is_some();
         assert_eq!(
             progress.keys().is_some(),
@@ -648,13 +648,14 @@ impl Consumer {
             !has_keys || displaced.len() == 0,
             "a copy would pass its key"
         );
+
         assert!(inherited_pending.is_sorted_by(|later, earlier| later > earlier));
         let max_seen = cursor.next().max(progress.reset_from());
         assert!(
             *filtered_since <= max_seen,
             "an earlier filter has let through only what it has seen"
         );
-        assert!(sampling.1 < 100);
+        assert!(sampling.accumulator < 100);
         assert!(paused_until.is_none() || config.pause_until.is_some());
     }
 }
@@ -673,27 +674,10 @@ fn push_output(outputs: &mut Vec<Output>, action: Action) {
     });
 }
 
-fn send_status(outputs: &mut Vec<Output>, subject: ReplySubject, status: Status) {
+/// Queues a status message that needs no response.
+fn send_status(outputs: &mut Vec<Output>, to: ReplySubject, status: Status) {
     let reply = Box::default();
-    push_output(
-        outputs,
-        Action::Status {
-            to: subject,
-            reply,
-            status,
-        },
-    );
-}
-
-/// Queues the final status for each pull request in `ended`.
-#[inline]
-fn send_end_statuses(ended: &mut Vec<requests::EndedRequest>, outputs: &mut Vec<Output>) {
-    if ended.is_empty() {
-        return;
-    }
-    for (subject, status) in ended.drain(..) {
-        send_status(outputs, subject, status);
-    }
+    push_output(outputs, Action::Status { to, reply, status });
 }
 
 #[cfg(test)]

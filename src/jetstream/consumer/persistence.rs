@@ -1,10 +1,9 @@
 //! Writes a consumer's progress to the log, and confirms the acks that wait for it. Used on both
 //! the hot path and the control path.
 
-use super::Consumer;
-use super::lost_work_state_name;
 use super::output::{Action, Output};
 use super::progress::Record;
+use super::{Consumer, lost_work_state_name, push_output};
 use crate::config::Retention;
 use trunkline_base::clock::MonoTime;
 use trunkline_log::{Log, Position};
@@ -16,9 +15,7 @@ impl Consumer {
         let progress_due = self.progress.record_due(&self.cursor);
         match self.progress.ledger().save_due() {
             None => progress_due,
-            Some(ledger_due) => {
-                Some(progress_due.map_or(ledger_due, |other| other.min(ledger_due)))
-            }
+            Some(due) => Some(due.min(progress_due.unwrap_or(due))),
         }
     }
 
@@ -33,15 +30,14 @@ impl Consumer {
         // A memory consumer on an unreplicated stream does not survive a restart, so nothing is
         // stored for it.
         let is_stored = !self.config.mem_storage || log.is_replicated();
+
         if let Some(state) = self.progress.ledger_mut().take_unsaved_state() {
             if is_stored {
                 log.put_state(&lost_work_state_name(&self.name), &state);
             }
-            let losses = self.take_unrecorded_losses().into_iter();
-            outputs.extend(losses.map(|(cause, count)| Output {
-                waits_for: Position::default(),
-                action: Action::RecordLoss(cause, count),
-            }));
+            for (cause, count) in self.take_unrecorded_losses() {
+                push_output(outputs, Action::RecordLoss(cause, count));
+            }
         }
 
         match self.progress.take_record(&self.cursor) {

@@ -47,7 +47,9 @@ impl Pins {
     /// Applies the group and timeout of a new configuration. The pinned client keeps its pin.
     pub(super) fn update(&mut self, config: &ConsumerConfig, now: MonoTime) {
         let Pins { group, timeout, .. } = Pins::new(config);
-        if let Some(pin) = self.current.as_mut().filter(|_| timeout != self.timeout) {
+        if timeout != self.timeout
+            && let Some(pin) = &mut self.current
+        {
             pin.expires_at = now.after(timeout);
         }
         self.group = group;
@@ -90,9 +92,11 @@ impl Pins {
 
     /// Extends the pin if `id` is the current one, and returns whether it is.
     pub(super) fn renew(&mut self, id: &str, now: MonoTime) -> bool {
-        let expires_at = now.after(self.timeout);
-        let current = self.current.as_mut().filter(|pin| *pin.id == *id);
-        current.map(|pin| pin.expires_at = expires_at).is_some()
+        let Some(pin) = self.current.as_mut().filter(|pin| *pin.id == *id) else {
+            return false;
+        };
+        pin.expires_at = now.after(self.timeout);
+        true
     }
 
     /// Revokes the pin, and returns the event that reports this. Returns `None` if no client is

@@ -32,6 +32,9 @@ pub struct PlainAck<'a> {
 /// The number of dots between the five numbers.
 const DOTS: u64 = 4;
 
+/// A word in which each byte is 1. Multiplying it by a byte repeats that byte.
+const ONE_PER_BYTE: u64 = u64::from_le_bytes([1; 8]);
+
 impl<'a> AckPrefix<'a> {
     /// Returns the prefix of an ack subject, and the consumer that it names.
     #[inline]
@@ -54,6 +57,7 @@ impl<'a> AckPrefix<'a> {
         if !Ack::is_plain(body) || count_dots(number_tokens) != DOTS {
             return None;
         }
+
         // Skip the delivery count, which is usually 1. The stream sequence follows it.
         let mut rest = match number_tokens {
             [b'1', b'.', rest @ ..] => rest,
@@ -94,12 +98,12 @@ fn parse_timestamp(mut tokens: &[u8]) -> u64 {
 
 #[inline(always)]
 fn parse_eight_digits(digits: [u8; 8]) -> Option<u64> {
-    const ONE_PER_BYTE: u64 = u64::from_le_bytes([1; 8]);
     let values = u64::from_le_bytes(digits) ^ (ONE_PER_BYTE * u64::from(b'0'));
     // A byte above 9 has a high bit set, at the latest after adding 6.
     if (values | values.wrapping_add(ONE_PER_BYTE * 6)) & (ONE_PER_BYTE * 0xf0) != 0 {
         return None;
     }
+
     // Each step joins neighbouring groups of digits. The first digit is in the lowest byte.
     let pairs = (values * 10 + (values >> 8)) & 0x00ff_00ff_00ff_00ff;
     let fours = (pairs * 100 + (pairs >> 16)) & 0x0000_ffff_0000_ffff;
@@ -110,23 +114,25 @@ fn parse_eight_digits(digits: [u8; 8]) -> Option<u64> {
 /// bytes, or longer than five numbers can be.
 #[inline]
 fn count_dots(text: &[u8]) -> u64 {
-    const ONE_PER_BYTE: u64 = u64::from_le_bytes([1; 8]);
     const LOW_BITS: u64 = ONE_PER_BYTE * 0x7f;
     // Sets each byte to 1 if it is a dot, and to 0 otherwise.
     let dots_in = |word: &[u8; 8]| {
         let diff = u64::from_le_bytes(*word) ^ (ONE_PER_BYTE * u64::from(b'.'));
         !(((diff & LOW_BITS) + LOW_BITS) | diff | LOW_BITS) >> 7
     };
-    let Some(last_word) = text.last_chunk::<8>().filter(|_| text.len() < 128) else {
+
+    if !(8..128).contains(&text.len()) {
         return 0;
-    };
+    }
+    let last_word = text
+        .last_chunk()
+        .expect("the text has at least eight bytes");
+
     let (words, rest) = text.as_chunks::<8>();
     // `last_word` overlaps the full words, so shift out the bytes that those already cover. Two
     // shifts avoid a shift by 64.
     let tail_dots = (dots_in(last_word) >> 8) >> (56 - 8 * rest.len());
-    let dots_per_byte = words.iter().fold(tail_dots, |dots_per_byte, word| {
-        dots_per_byte + dots_in(word)
-    });
+    let dots_per_byte = tail_dots + words.iter().map(dots_in).sum::<u64>();
     // The multiplication adds all eight bytes up into the top byte.
     dots_per_byte.wrapping_mul(ONE_PER_BYTE) >> 56
 }

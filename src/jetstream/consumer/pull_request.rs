@@ -45,10 +45,10 @@ impl PullRequest {
             request.is_object = true;
             return Ok(request);
         }
-        let number = std::str::from_utf8(body).ok();
-        let number = number.and_then(|text| text.parse().ok());
+
+        let text = std::str::from_utf8(body).unwrap_or_default();
         Ok(PullRequest {
-            batch: number.unwrap_or(1),
+            batch: text.parse().unwrap_or(1),
             ..PullRequest::default()
         })
     }
@@ -65,6 +65,7 @@ impl PullRequest {
         if exceeds(self.max_bytes, config.max_bytes) {
             return Err(Status::MaxBytesTooLarge(config.max_bytes));
         }
+
         let policy = config.priority_policy;
         if (self.min_pending != 0 || self.min_ack_pending != 0)
             && policy != PriorityPolicy::Overflow

@@ -91,11 +91,11 @@ impl Receiver {
     /// Returns the size at which a batch must end, because a flow control request is due or the
     /// window is full. Returns `None` with a rate limit, under which messages are sent one by one.
     pub(super) fn max_batch_bytes(&self) -> Option<u64> {
-        let bytes = self
-            .window
-            .as_ref()
-            .map_or(u64::MAX, FlowWindow::max_batch_bytes);
-        self.rate.is_none().then_some(bytes)
+        match (&self.rate, &self.window) {
+            (Some(_), _) => None,
+            (None, Some(window)) => Some(window.max_batch_bytes()),
+            (None, None) => Some(u64::MAX),
+        }
     }
 
     /// Returns when a message of this size may be sent.
@@ -142,8 +142,8 @@ impl FlowWindow {
 
     fn record_sent(&mut self, size: u64) -> Option<u32> {
         self.in_flight_bytes += size;
-        (self.request.is_none() && self.in_flight_bytes > self.bytes_max / 2)
-            .then(|| self.start_request())
+        let is_request_due = self.request.is_none() && self.in_flight_bytes > self.bytes_max / 2;
+        is_request_due.then(|| self.start_request())
     }
 
     /// Starts a flow control request that covers everything sent so far, and returns its number.
@@ -165,10 +165,10 @@ impl FlowWindow {
 
     /// Handles a flow control response. Returns whether it matches the outstanding request.
     pub(super) fn handle_response(&mut self, number: u32) -> bool {
-        let is_match = |request: &mut FlowControlRequest| request.number == number;
-        let Some(request) = self.request.take_if(is_match) else {
+        let Some(request) = self.request.take_if(|request| request.number == number) else {
             return false;
         };
+
         self.in_flight_bytes -= request.covered_bytes;
         if !request.is_overdue {
             self.bytes_max = (self.bytes_max * 2).min(WINDOW_BYTES_MAX);
@@ -179,10 +179,10 @@ impl FlowWindow {
 
 impl RateLimiter {
     fn new(bits_per_second: u64, burst: u64, now: MonoTime) -> Option<RateLimiter> {
-        let bytes_per_second = bits_per_second / 8;
+        let bytes_per_second = (bits_per_second / 8).max(1);
         (bits_per_second > 0).then(|| RateLimiter {
-            bytes_per_second: bytes_per_second.max(1),
-            burst: transfer_time(burst, bytes_per_second.max(1)),
+            bytes_per_second,
+            burst: transfer_time(burst, bytes_per_second),
             steady_time: now,
         })
     }
@@ -195,10 +195,8 @@ impl RateLimiter {
     }
 
     fn record_sent(&mut self, size: u64, now: MonoTime) {
-        self.steady_time = self
-            .steady_time
-            .max(now)
-            .after(transfer_time(size, self.bytes_per_second));
+        let send_time = transfer_time(size, self.bytes_per_second);
+        self.steady_time = self.steady_time.max(now).after(send_time);
     }
 }
 

@@ -9,8 +9,14 @@ use trunkline_log::Sequence;
 pub(super) struct Replay {
     /// The first sequence that is not paced.
     end_seq: Sequence,
-    /// The timestamp of the last delivered message, and the time of its delivery.
-    last_delivery: Option<(u64, MonoTime)>,
+    last_delivery: Option<PacedDelivery>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct PacedDelivery {
+    /// When the message was stored, in nanoseconds since the epoch.
+    timestamp: u64,
+    at: MonoTime,
 }
 
 /// Intervals up to this length cause no delay, as in nats-server.
@@ -31,22 +37,20 @@ impl Replay {
 
     /// Returns when a message with this `timestamp` may be delivered.
     pub(super) fn ready_at(&self, sequence: Sequence, timestamp: u64, now: MonoTime) -> MonoTime {
-        let Some((last_time, delivered_at)) =
-            self.last_delivery.filter(|_| self.is_paced(sequence))
-        else {
-            return now;
-        };
-        let interval = Duration::from_nanos(timestamp.saturating_sub(last_time));
-        if interval > MIN_INTERVAL {
-            delivered_at.after(interval)
-        } else {
-            now
+        if self.is_paced(sequence)
+            && let Some(last) = self.last_delivery
+        {
+            let interval = Duration::from_nanos(timestamp.saturating_sub(last.timestamp));
+            if interval > MIN_INTERVAL {
+                return last.at.after(interval);
+            }
         }
+        now
     }
 
     pub(super) fn record_delivery(&mut self, sequence: Sequence, timestamp: u64, now: MonoTime) {
         if self.is_paced(sequence) {
-            self.last_delivery = Some((timestamp, now));
+            self.last_delivery = Some(PacedDelivery { timestamp, at: now });
         }
     }
 }

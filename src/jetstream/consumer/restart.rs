@@ -99,6 +99,7 @@ impl Consumer {
             is_stored
         };
         self.progress.restore(state, is_stored, now);
+
         // With per-key ordering, no delivery is sent before its record is durable, so a crash
         // leaves none unrecorded.
         if !self.orders_keys() {
@@ -117,20 +118,16 @@ impl Consumer {
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
     ) {
-        let ClientAck {
-            numbers,
-            body,
-            reply,
-        } = *ack;
         if !self.early_acks.is_empty() {
             return self.early_acks.push(ack);
         }
-        match is_for_stored_message(&numbers, log) {
+
+        match is_for_stored_message(&ack.numbers, log) {
             Some(false) => {}
-            Some(true) if self.recover_deliveries(&numbers, log, time) == RunState::Idle => {
-                self.ack(&numbers, body, reply, time, interest, outputs);
+            Some(true) if self.recover_deliveries(&ack.numbers, log, time) == RunState::Idle => {
+                self.ack(&ack.numbers, ack.body, ack.reply, time, interest, outputs);
             }
-            _ => self.early_acks.push(ack),
+            Some(true) | None => self.early_acks.push(ack),
         }
     }
 
@@ -147,6 +144,7 @@ impl Consumer {
             if log.meter.has_reached(slice_end) {
                 return RunState::MoreWork;
             }
+
             match is_for_stored_message(&numbers, log) {
                 None => return RunState::Reading,
                 Some(true) => {}
@@ -156,10 +154,12 @@ impl Consumer {
                     continue;
                 }
             }
+
             match self.recover_deliveries(&numbers, log, time) {
                 RunState::Idle => {}
                 state => return state,
             }
+
             let EarlyAck { body, reply, .. } = self.early_acks.pop();
             log.meter.count(cost::LOOKUP + body.len() * cost::JSON_BYTE);
             self.ack(&numbers, &body, &reply, time, interest, outputs);
@@ -184,21 +184,24 @@ impl Consumer {
         {
             return RunState::Idle;
         }
-        match self.prepare(log) {
-            RunState::Idle if !log.is_indexed(acked_seq) => RunState::Reading,
-            // The ack's timestamp is not that of the stored message, so the ack proves nothing.
-            RunState::Idle
-                if log
-                    .time_of(acked_seq)
-                    .is_some_and(|stored_at| stored_at != numbers.time) =>
-            {
-                RunState::Idle
-            }
-            RunState::Idle => self.recover_through(acked_seq, log, time),
-            state => state,
+
+        let state = self.prepare(log);
+        if state != RunState::Idle {
+            return state;
         }
+        if !log.is_indexed(acked_seq) {
+            return RunState::Reading;
+        }
+
+        // If the ack's timestamp is not that of the stored message, the ack proves nothing.
+        let stored_at = log.time_of(acked_seq);
+        if stored_at.is_some_and(|stored_at| stored_at != numbers.time) {
+            return RunState::Idle;
+        }
+        self.recover_through(acked_seq, log, time)
     }
 
+    /// Makes the undelivered messages up to `acked_seq` pending, as if they had been delivered.
     fn recover_through(&mut self, acked_seq: Sequence, log: &Log, time: Moment) -> RunState {
         let slice_end = log.slice_end();
         for _ in 0..MAX_RECOVERED_PER_ACK {
@@ -241,9 +244,11 @@ fn matches_filter(
     log: &Log,
     subject_buffer: &mut Vec<u8>,
 ) -> bool {
-    let subject = log.is_indexed(sequence).then(|| log.subject_of(sequence));
-    subject.flatten().is_some_and(|subject| {
+    if log.is_indexed(sequence)
+        && let Some(subject) = log.subject_of(sequence)
+    {
         log.subject_name(subject, subject_buffer);
-        filter.matches(subject_buffer)
-    })
+        return filter.matches(subject_buffer);
+    }
+    false
 }

@@ -32,6 +32,20 @@ pub struct PendingMessage {
     pub held_ms: u128,
 }
 
+/// The first pending message at the latest [`Stall`] check.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FirstPendingSeen {
+    sequence: Sequence,
+    /// The time of the first check that saw this message.
+    since: MonoTime,
+}
+
+impl FirstPendingSeen {
+    pub(super) fn new(sequence: Sequence, since: MonoTime) -> FirstPendingSeen {
+        FirstPendingSeen { sequence, since }
+    }
+}
+
 impl Consumer {
     /// Returns why the consumer is stalled, if it is.
     pub fn stall(&self, now: MonoTime) -> Option<Stall> {
@@ -44,43 +58,46 @@ impl Consumer {
         if self.paused_until.is_some_and(|until| until > now) {
             return Some(Stall::Paused);
         }
-        let has_client = match &self.mode {
-            DeliveryMode::Pull(requests) => !requests.is_empty(),
-            DeliveryMode::Push(receiver) => receiver.is_listening,
-        };
-        let is_window_closed = has_client
-            && matches!(&self.mode, DeliveryMode::Push(receiver) if !receiver.has_capacity());
-        let [since_delivery, since_ack] = self.activity.idle_since().map(|since| now.since(since));
+
+        // `floor_stall` tracks the ack floor, so it must run whatever else is diagnosed.
         let floor_stall = self.floor_stall(now);
-        let deliveries = self
-            .progress
-            .pending()
-            .first()
-            .map_or(0, |first| first.deliveries);
+
         // Processing a message may take the whole ack wait, during which its worker is silent.
+        let pending = self.progress.pending();
+        let deliveries = pending.first().map_or(0, |first| first.deliveries);
         let ack_wait = self.progress.ack_waits().after_delivery(deliveries.max(1));
         let timeout = STALL_THRESHOLD.max(ack_wait.unwrap_or_default());
-        let since_response = since_ack.min(now.since(self.activity.last_nak()));
+        let since_ack = self.activity.since_ack(now);
+        let has_work = self.cursor.remaining() + self.deliverable_deferred_count() > 0
+            || pending.has_redeliveries();
+
+        // Messages wait, but for a long time none has been delivered or acked.
+        if has_work && since_ack.min(self.activity.since_delivery(now)) >= timeout {
+            let (has_client, has_capacity) = match &self.mode {
+                DeliveryMode::Pull(requests) => (!requests.is_empty(), true),
+                DeliveryMode::Push(receiver) => (receiver.is_listening, receiver.has_capacity()),
+            };
+            // Clients do not pull while they are processing messages.
+            let is_being_processed = pending.len() > pending.redeliveries_len();
+            if !has_client && !is_being_processed {
+                return (!self.is_between_batches(now)).then_some(Stall::NoClient);
+            }
+            if has_client && !has_capacity {
+                return Some(Stall::FlowControl);
+            }
+        }
+
+        // Messages wait behind pending ones to which no client responds.
         let last_retry = self.activity.last_retry();
         let are_acks_overdue = last_retry == Some(RetryCause::AckWait)
-            && self.progress.pending().redelivered() > 0
-            && since_response >= timeout;
-        let has_work = self.cursor.remaining() + self.deliverable_deferred_count() > 0
-            || self.progress.pending().has_redeliveries();
-        // Clients do not pull while they are processing messages.
-        let is_being_processed =
-            self.progress.pending().len() > self.progress.pending().redeliveries_len();
-        if has_work
-            && !has_client
-            && !is_being_processed
-            && since_delivery.min(since_ack) >= timeout
-        {
-            (!self.is_between_batches(now)).then_some(Stall::NoClient)
-        } else if has_work && is_window_closed && since_delivery.min(since_ack) >= timeout {
-            Some(Stall::FlowControl)
-        } else if has_work && self.is_full() && are_acks_overdue {
-            Some(Stall::AckPending)
-        } else if self.progress.pending().redelivered() * 2 > self.progress.pending().len()
+            && pending.redelivered() > 0
+            && since_ack.min(now.since(self.activity.last_nak())) >= timeout;
+        if has_work && self.is_full() && are_acks_overdue {
+            return Some(Stall::AckPending);
+        }
+
+        // Most pending messages keep failing.
+        if pending.redelivered() * 2 > pending.len()
             && self.exceeds_planned_retries(deliveries)
             && since_ack >= STALL_THRESHOLD
         {
@@ -88,13 +105,12 @@ impl Consumer {
             // end them.
             let is_expected =
                 last_retry == Some(RetryCause::DelayedNak) || self.config.max_deliver > 0;
-            Some(Stall::Redelivering {
+            return Some(Stall::Redelivering {
                 deliveries,
                 is_expected,
-            })
-        } else {
-            floor_stall
+            });
         }
+        floor_stall
     }
 
     /// Whether a pull consumer's last client left recently, with all its messages acknowledged.
@@ -116,12 +132,14 @@ impl Consumer {
     /// counts from the first call that found the same first pending message.
     fn floor_stall(&self, now: MonoTime) -> Option<Stall> {
         let first = self.progress.pending().first()?;
-        if self.first_pending_seen.get().0 != first.sequence {
-            self.first_pending_seen.set((first.sequence, now));
+        if self.first_pending_seen.get().sequence != first.sequence {
+            self.first_pending_seen
+                .set(FirstPendingSeen::new(first.sequence, now));
         }
+
         let deliveries = first.deliveries;
         let is_failing = self.exceeds_planned_retries(deliveries)
-            && now.since(self.first_pending_seen.get().1) >= STALL_THRESHOLD;
+            && now.since(self.first_pending_seen.get().since) >= STALL_THRESHOLD;
         (is_failing && !self.is_dead_letter(first.sequence))
             .then_some(Stall::AckFloor { deliveries })
     }
@@ -133,33 +151,34 @@ impl Consumer {
 
     /// Iterates over the pending messages in stream order.
     pub fn pending_messages(&self, now: MonoTime) -> impl Iterator<Item = PendingMessage> {
-        let awaits = |entry: &Unacked| match entry.ack_deadline(self.progress.ack_waits()) {
-            _ if self.is_dead_letter(entry.sequence) => "dead_letter",
-            Some(_) => "ack",
-            None if entry.is_due() => "client",
-            None => "delay",
-        };
-        self.progress
-            .pending()
-            .iter()
-            .map(move |entry| PendingMessage {
-                stream_seq: entry.sequence,
-                consumer_seq: entry.consumer_sequence,
-                deliveries: entry.deliveries,
-                awaits: awaits(&entry),
-                held_ms: entry.time_in_flight(now).as_millis(),
-            })
+        let pending = self.progress.pending();
+        pending.iter().map(move |entry| PendingMessage {
+            stream_seq: entry.sequence,
+            consumer_seq: entry.consumer_sequence,
+            deliveries: entry.deliveries,
+            awaits: self.awaited_by(&entry),
+            held_ms: entry.time_in_flight(now).as_millis(),
+        })
+    }
+
+    /// Returns the value of [`PendingMessage::awaits`].
+    fn awaited_by(&self, entry: &Unacked) -> &'static str {
+        if self.is_dead_letter(entry.sequence) {
+            "dead_letter"
+        } else if entry.ack_deadline(self.progress.ack_waits()).is_some() {
+            "ack"
+        } else if entry.is_due() {
+            "client"
+        } else {
+            "delay"
+        }
     }
 
     /// Returns the age of the oldest message that is undelivered or unacked.
     pub fn backlog_age(&self, log: &Log, time: Moment) -> Option<Duration> {
         let first_undelivered = (self.cursor.remaining() > 0).then(|| self.cursor.next());
-        let first = self
-            .first_pending()
-            .into_iter()
-            .chain(first_undelivered)
-            .min()?;
-        let stored_at = log.approx_time_from(first)?;
+        let heads = [self.first_pending(), first_undelivered];
+        let stored_at = log.approx_time_from(heads.into_iter().flatten().min()?)?;
         Some(Duration::from_nanos(time.wall.saturating_sub(stored_at)))
     }
 }

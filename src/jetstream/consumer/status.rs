@@ -73,9 +73,9 @@ impl Status {
             Status::ConsumerDeleted => ("consumer_deleted", true),
             Status::WrongPin(_) | Status::PinMismatch => ("wrong_pin", true),
         };
-        Some(self.failure_with_reason(
-            Reason::new(Outcome::RejectedRequest, name).expected_if(is_expected),
-        ))
+
+        let reason = Reason::new(Outcome::RejectedRequest, name).expected_if(is_expected);
+        Some(self.failure_with_reason(reason))
     }
 
     #[cold]
@@ -89,6 +89,7 @@ impl Status {
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("NATS/1.0 ")?;
+
         match self {
             Status::IdleHeartbeat {
                 consumer_sequence,
@@ -130,6 +131,7 @@ impl fmt::Display for Status {
             Status::WrongPin(remainder) => write!(f, "423 Nats-Wrong-Pin-Id{remainder}")?,
             Status::PinMismatch => f.write_str("423 Nats-Pin-Id mismatch")?,
         }
+
         f.write_str("\r\n\r\n")
     }
 }

@@ -8,8 +8,7 @@ use super::activity::RetryCause;
 use super::delivery::ReplySubject;
 use super::output::Output;
 use super::{
-    Action, Consumer, DeliveryMode, Interest, Moment, Status, ack_subject, push_output,
-    send_end_statuses, send_status,
+    Action, Consumer, DeliveryMode, Interest, Moment, Status, ack_subject, push_output, send_status,
 };
 use crate::advisory::Event;
 use std::time::Duration;
@@ -31,22 +30,20 @@ impl Consumer {
             DeliveryMode::Push(receiver) if receiver.is_listening => receiver.next_heartbeat,
             DeliveryMode::Push(_) => MonoTime::NEVER,
         };
-        let paused_until = self.paused_until.unwrap_or(MonoTime::NEVER);
-        let save_deadline = self.save_deadline().unwrap_or(MonoTime::NEVER);
+        let lingering = self.progress.keys().and_then(|keys| keys.first_lingering());
+        let dead_letters = self.dead_letters.as_ref();
+
         let deadlines = [
             self.progress.pending().next_due(self.progress.ack_waits()),
             client_deadline,
             self.not_before.unwrap_or(MonoTime::NEVER),
-            paused_until,
-            save_deadline,
+            self.paused_until.unwrap_or(MonoTime::NEVER),
+            self.save_deadline().unwrap_or(MonoTime::NEVER),
             self.progress.ledger().next_deadline(),
             self.activity.next_interest_check(),
             self.inactive_at(),
-            (self.progress.keys().and_then(|keys| keys.first_lingering()))
-                .map_or(MonoTime::NEVER, |it| it.0),
-            self.dead_letters
-                .as_ref()
-                .map_or(MonoTime::NEVER, |queue| queue.next_deadline()),
+            lingering.map_or(MonoTime::NEVER, |(deadline, _)| deadline),
+            dead_letters.map_or(MonoTime::NEVER, |queue| queue.next_deadline()),
         ];
         deadlines.into_iter().fold(MonoTime::NEVER, MonoTime::min)
     }
@@ -82,40 +79,47 @@ impl Consumer {
         if let Some(loss_event) = self.progress.ledger_mut().poll_event(now) {
             push_output(outputs, Action::Event(loss_event));
         }
-        // Messages that went to a previous deliver subject are due immediately, before any expired
-        // ack waits.
-        let keep_len = self
-            .inherited_pending
-            .len()
-            .saturating_sub(EXPIRIES_PER_SLICE);
-        let mut due: Vec<_> = self.inherited_pending.drain(keep_len..).rev().collect();
-        if due.is_empty() {
-            self.progress.pending().collect_due(
-                now,
-                self.progress.ack_waits(),
-                EXPIRIES_PER_SLICE,
-                &mut due,
-            );
-        } else if keep_len == 0 {
-            self.inherited_pending = Vec::new();
-        }
-        if !due.is_empty() && !self.config.is_push() {
-            let last_due = self.progress.pending().last_due(self.progress.ack_waits());
-            self.activity
-                .record_use(last_due.map_or(now, |last| last.min(now)));
-        }
-        for sequence in &due {
-            let entry = self.progress.pending().get(*sequence);
-            if entry.is_some_and(|it| it.ack_deadline(self.progress.ack_waits()).is_some()) {
-                self.activity.record_retry(RetryCause::AckWait, now);
-            }
-            self.queue_redelivery(*sequence, now, outputs);
-        }
+
+        let has_more_due = self.expire_ack_waits(now, outputs);
         self.handle_client_timeouts(now, interest, outputs);
+
         self.update_waiting(now);
         if self.inactive_at() <= now {
             self.activity.record_use(now);
             push_output(outputs, Action::DeleteInactive);
+        }
+        has_more_due
+    }
+
+    /// Queues one slice of the due messages for redelivery. Returns `true` if more may be due.
+    #[inline]
+    fn expire_ack_waits(&mut self, now: MonoTime, outputs: &mut Vec<Output>) -> bool {
+        // Messages that went to a previous deliver subject are due immediately, before any expired
+        // ack waits.
+        let inherited = &mut self.inherited_pending;
+        let keep_len = inherited.len().saturating_sub(EXPIRIES_PER_SLICE);
+        let mut due: Vec<_> = inherited.drain(keep_len..).rev().collect();
+        let pending = self.progress.pending();
+        let waits = self.progress.ack_waits();
+        if due.is_empty() {
+            pending.collect_due(now, waits, EXPIRIES_PER_SLICE, &mut due);
+        } else if keep_len == 0 {
+            *inherited = Vec::new();
+        }
+
+        // A pull consumer counts as in use until its pending messages are due.
+        if !due.is_empty() && !self.config.is_push() {
+            let last_due = pending.last_due(waits).unwrap_or(now);
+            self.activity.record_use(last_due.min(now));
+        }
+
+        for sequence in &due {
+            if let Some(entry) = self.progress.pending().get(*sequence)
+                && entry.ack_deadline(self.progress.ack_waits()).is_some()
+            {
+                self.activity.record_retry(RetryCause::AckWait, now);
+            }
+            self.queue_redelivery(*sequence, now, outputs);
         }
         due.len() >= EXPIRIES_PER_SLICE
     }
@@ -126,6 +130,7 @@ impl Consumer {
         self.activity.set_waiting(is_waiting, now);
     }
 
+    /// Expires pins and pull requests, and sends the heartbeats that are due.
     fn handle_client_timeouts(
         &mut self,
         now: MonoTime,
@@ -133,24 +138,16 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) {
         let mut heartbeats = Vec::new();
-        let mut ended = Vec::new();
-        let is_at_max_ack_pending = self.is_full() && !self.progress.pending().has_redeliveries();
+        let is_stalled = self.is_full() && !self.progress.pending().has_redeliveries();
         match &mut self.mode {
             DeliveryMode::Pull(requests) => {
-                let pins = requests
-                    .pins
-                    .as_mut()
-                    .filter(|pins| pins.expires_at() <= now);
-                if let Some(unpinned) = pins.and_then(|pins| pins.revoke("timeout")) {
+                if let Some(pins) = &mut requests.pins
+                    && pins.expires_at() <= now
+                    && let Some(unpinned) = pins.revoke("timeout")
+                {
                     push_output(outputs, Action::Event(unpinned));
                 }
-                requests.handle_timeouts(
-                    now,
-                    is_at_max_ack_pending,
-                    interest,
-                    &mut heartbeats,
-                    &mut ended,
-                );
+                requests.handle_timeouts(now, is_stalled, interest, &mut heartbeats, outputs);
                 if self.activity.next_interest_check() <= now {
                     requests.drop_leading_without_interest(interest);
                 }
@@ -163,7 +160,7 @@ impl Consumer {
             }
             DeliveryMode::Push(_) => {}
         }
-        send_end_statuses(&mut ended, outputs);
+
         if !heartbeats.is_empty() {
             let heartbeat = self.heartbeat_status();
             for subject in heartbeats {
@@ -174,19 +171,22 @@ impl Consumer {
     }
 
     fn heartbeat_status(&self) -> Status {
-        let outstanding_request = match &self.mode {
-            DeliveryMode::Push(receiver) => receiver
-                .window
-                .as_ref()
-                .and_then(|window| window.outstanding_request()),
-            DeliveryMode::Pull(_) => None,
-        };
-        let subject =
-            |request_id| ack_subject::flow_control(&self.ack_tokens, &self.name, request_id);
+        let mut stalled = None;
+        if let DeliveryMode::Push(receiver) = &self.mode
+            && let Some(window) = &receiver.window
+            && let Some(request_id) = window.outstanding_request()
+        {
+            stalled = Some(ack_subject::flow_control(
+                &self.ack_tokens,
+                &self.name,
+                request_id,
+            ));
+        }
+
         Status::IdleHeartbeat {
             consumer_sequence: self.progress.delivered().consumer_sequence,
             stream_sequence: self.cursor.next().saturating_sub(1),
-            stalled: outstanding_request.map(|request_id| subject(request_id).into()),
+            stalled: stalled.map(Vec::into_boxed_slice),
         }
     }
 

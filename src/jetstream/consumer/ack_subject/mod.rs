@@ -121,6 +121,7 @@ impl DeliveryMetadata {
         subject.extend_from_slice(stream.as_bytes());
         subject.push(b'.');
         subject.extend_from_slice(consumer.as_bytes());
+
         // Format backwards into a buffer, so that all numbers are appended with one copy.
         let mut numbers = [0; NUMBER_TOKENS * (1 + DIGITS_MAX)];
         let mut start = numbers.len();
@@ -206,12 +207,11 @@ fn parse_address(
     if !is_v2 && dots != 1 + tail_tokens {
         return None;
     }
+
     let mut parts = subject.splitn(if is_v2 { 5 } else { 3 }, |byte| *byte == b'.');
     let (domain, account_hash) = if is_v2 {
-        (
-            Some(parts.next()?).filter(|domain| *domain != b"_"),
-            Some(parts.next()?),
-        )
+        let domain = parts.next()?;
+        ((domain != b"_").then_some(domain), Some(parts.next()?))
     } else {
         (None, None)
     };
@@ -233,6 +233,7 @@ pub(super) fn take_decimal(rest: &mut &[u8]) -> u64 {
         number = number.wrapping_mul(10).wrapping_add(digit.into());
         length += 1;
     }
+
     // Take the slow path if the token is empty, may have overflowed, or contains a non-digit.
     if !(1..DIGITS_MAX).contains(&length) || rest.get(length).is_some_and(|next| *next != b'.') {
         length = memchr::memchr(b'.', rest).unwrap_or(rest.len());
@@ -245,10 +246,12 @@ pub(super) fn take_decimal(rest: &mut &[u8]) -> u64 {
 /// The slow path of `take_decimal`, which handles any token.
 #[cold]
 fn parse_decimal(token: &[u8]) -> u64 {
-    let digit = |byte: u8| byte.is_ascii_digit().then(|| u64::from(byte - b'0'));
-    let add = |number: u64, byte: &u8| number.checked_mul(10)?.checked_add(digit(*byte)?);
-    let number = token.iter().try_fold(0, add);
-    number.filter(|_| !token.is_empty()).unwrap_or(u64::MAX)
+    // `parse` alone would also accept a leading `+`.
+    if !token.iter().all(u8::is_ascii_digit) {
+        return u64::MAX;
+    }
+    let text = std::str::from_utf8(token).unwrap_or_default();
+    text.parse().unwrap_or(u64::MAX)
 }
 
 /// Formats a number at the end of `buffer`. Returns the offset of its first digit.

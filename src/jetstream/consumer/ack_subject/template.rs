@@ -52,6 +52,7 @@ impl<'a> AckTemplate<'a> {
     fn reformat(&mut self, numbers: &DeliveryMetadata) {
         self.text.clear();
         numbers.write(self.stream, self.consumer, self.text);
+
         let mut last_digit = self.text.len() - 1;
         for (field, number) in self.fields.iter_mut().zip(numbers.as_array()).rev() {
             *field = Field { number, last_digit };
@@ -69,6 +70,7 @@ impl Field {
         if old == new {
             return true;
         }
+
         // Fast path: only the last digit changes.
         let rounded_down = old - u64::from(text[self.last_digit] - b'0');
         match new.checked_sub(rounded_down).map(u8::try_from) {
@@ -95,6 +97,7 @@ fn overwrite(mut old: u64, mut new: u64, text: &mut [u8]) -> bool {
             }
             return both_single_digit;
         }
+
         text[end - 2..end].copy_from_slice(&pair);
         old /= 100;
         new /= 100;

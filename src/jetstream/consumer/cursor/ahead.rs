@@ -34,13 +34,11 @@ impl Cursor {
             }
             log_cursor
         };
-        let last_per_subject = self
-            .last_per_subject
-            .as_deref()
-            .map(|last_per_subject| (last_per_subject, last_per_subject.next_index));
+
+        let list = self.last_per_subject.as_deref();
         Lookahead {
             log_cursor,
-            last_per_subject,
+            last_per_subject: list.map(|list| (list, list.next_index)),
         }
     }
 
@@ -48,6 +46,7 @@ impl Cursor {
         if (self.match_cache.as_ref()).is_some_and(|cache| cache.is_valid_for(self.next)) {
             return;
         }
+
         let end = log.next_sequence();
         let is_far_behind = end.saturating_sub(self.next) >= MATCH_CACHE_MIN_LAG;
         let use_cache = is_far_behind && self.filter.literal().is_none();
@@ -59,11 +58,11 @@ impl Cursor {
     pub(in crate::consumer) fn advance_batch(&mut self, count: u64, last: Sequence) {
         self.next = last + 1;
         match &mut self.last_per_subject {
-            Some(last_per_subject) => {
-                let remaining_before = last_per_subject.remaining;
-                last_per_subject.remove_up_to(last);
+            Some(list) => {
+                let remaining_before = list.remaining;
+                list.remove_up_to(last);
                 debug_assert_eq!(
-                    remaining_before - last_per_subject.remaining,
+                    remaining_before - list.remaining,
                     count,
                     "the run has left none out"
                 );
@@ -71,6 +70,7 @@ impl Cursor {
             }
             None => self.remaining = self.remaining.saturating_sub(count),
         }
+
         if self.remaining == 0 {
             self.match_cache = None;
         }
@@ -93,19 +93,20 @@ impl<'a> Iterator for Lookahead<'a> {
     #[inline]
     fn next(&mut self) -> Option<Stored<'a>> {
         let mut expected_seq = None;
-        if let Some((last_per_subject, index)) = &mut self.last_per_subject {
-            while *last_per_subject.is_removed.get(*index)? {
+        if let Some((list, index)) = &mut self.last_per_subject {
+            while *list.is_removed.get(*index)? {
                 *index += 1;
             }
-            let sequence = last_per_subject.sequences[*index];
+            let sequence = list.sequences[*index];
             *index += 1;
             if self.log_cursor.next_sequence() != sequence {
                 self.log_cursor.seek(sequence);
             }
             expected_seq = Some(sequence);
         }
+
         let message = self.log_cursor.next()?;
-        (expected_seq.is_none_or(|expected_seq| expected_seq == message.sequence))
-            .then_some(message)
+        let is_expected = expected_seq.is_none_or(|expected| expected == message.sequence);
+        is_expected.then_some(message)
     }
 }

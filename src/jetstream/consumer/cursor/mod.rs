@@ -8,15 +8,16 @@
 //!   consumer's creation. After that list, it continues like any other cursor.
 
 mod ahead;
+mod last_per_subject;
 
 pub(super) use ahead::Lookahead;
 
 use super::RunState;
 use super::config::DeliverPolicy;
-use trunkline_log::RELEASED_SEQUENCES_MAX;
+use last_per_subject::LastPerSubjectList;
 use trunkline_log::{
-    CountCursor, Filter, LeadingSegment, ListingCursor, Log, MatchCache, SearchResult, Sequence,
-    SubjectId,
+    CountCursor, Filter, LeadingSegment, ListingCursor, Log, MatchCache, RELEASED_SEQUENCES_MAX,
+    SearchResult, Sequence,
 };
 
 #[derive(Debug)]
@@ -49,27 +50,6 @@ enum Preparation {
     Done,
 }
 
-/// The last message of each subject, in ascending order.
-#[derive(Debug, Default)]
-struct LastPerSubjectList {
-    /// A removed message keeps its slot.
-    sequences: Vec<Sequence>,
-    /// For each entry of `sequences`, whether the message was removed.
-    is_removed: Vec<bool>,
-    /// The index of the first undelivered entry.
-    next_index: usize,
-    /// The number of undelivered messages that still exist.
-    remaining: u64,
-    /// All entries are below this sequence, at which the cursor continues afterwards.
-    end: Sequence,
-    /// While the list is being built, an upper bound on its length.
-    len_max: usize,
-    /// Messages that were removed before the list was complete and sorted.
-    removed_early: Vec<Sequence>,
-    /// All messages up to this sequence were dropped before the list was complete.
-    dropped_early_through: Sequence,
-}
-
 /// The result of searching for the next message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeekResult {
@@ -85,39 +65,41 @@ impl Cursor {
     pub(super) fn new(filter: Filter, policy: DeliverPolicy, start: u64, log: &Log) -> Cursor {
         let state = log.state();
         let end = state.last + 1;
-        let mut preparation = Preparation::Done;
         // After data loss, a stream skips a range of sequences. Its last sequence then has no
         // message, so the last message must be searched for.
         let has_skipped = || {
             let skipped = end.saturating_sub(RELEASED_SEQUENCES_MAX);
             state.first < skipped && log.first_in(skipped, state.last).is_none()
         };
+
         let next = match policy {
             DeliverPolicy::All => state.first,
             DeliverPolicy::New => end,
             DeliverPolicy::Last if filter.is_all() && !has_skipped() => state.last,
             DeliverPolicy::Last | DeliverPolicy::LastPerSubject => {
-                preparation = Preparation::ScanSubjects {
-                    at: ListingCursor::default(),
-                    only_last: policy == DeliverPolicy::Last,
-                };
-                state.first
+                let mut cursor = Cursor::starting_at(filter, state.first);
+                cursor.start_subject_scan(end, policy == DeliverPolicy::Last);
+                return cursor;
             }
             // A start beyond the end of the stream is kept.
             DeliverPolicy::ByStartSequence => start,
-            DeliverPolicy::ByStartTime => log.find_time(start).unwrap_or_else(|| {
-                preparation = Preparation::FindTime(start);
-                state.first
-            }),
+            DeliverPolicy::ByStartTime => match log.find_time(start) {
+                Some(first) => first,
+                None => {
+                    let mut cursor = Cursor::starting_at(filter, state.first);
+                    cursor.preparation = Preparation::FindTime(start);
+                    return cursor;
+                }
+            },
         };
-        let mut cursor = Cursor::starting_at(filter, next.max(state.first));
-        if let Preparation::ScanSubjects { .. } = preparation {
-            cursor.last_per_subject = Some(LastPerSubjectList::ending_at(end));
-        }
-        if !matches!(preparation, Preparation::Done) {
-            cursor.preparation = preparation;
-        }
-        cursor
+        Cursor::starting_at(filter, next.max(state.first))
+    }
+
+    /// Makes [`Cursor::prepare`] list the last message of each subject before `end`.
+    fn start_subject_scan(&mut self, end: Sequence, only_last: bool) {
+        self.last_per_subject = Some(LastPerSubjectList::ending_at(end));
+        let at = ListingCursor::default();
+        self.preparation = Preparation::ScanSubjects { at, only_last };
     }
 
     /// Creates a cursor that resumes at `next`.
@@ -142,11 +124,7 @@ impl Cursor {
     ) -> Cursor {
         let mut cursor = Cursor::starting_at(filter, next);
         if next < last_per_subject_end {
-            cursor.last_per_subject = Some(LastPerSubjectList::ending_at(last_per_subject_end));
-            cursor.preparation = Preparation::ScanSubjects {
-                at: ListingCursor::default(),
-                only_last: false,
-            };
+            cursor.start_subject_scan(last_per_subject_end, false);
         }
         cursor
     }
@@ -154,9 +132,8 @@ impl Cursor {
     /// Returns the approximate memory used by the match cache and the last-per-subject list,
     /// including entries not found yet.
     pub(super) fn bytes(&self) -> usize {
-        let list_bytes = self.last_per_subject.as_ref().map_or(0, |list_bytes| {
-            list_bytes.sequences.len().max(list_bytes.len_max) * (size_of::<Sequence>() + 1)
-        });
+        let list = self.last_per_subject.as_deref();
+        let list_bytes = list.map_or(0, LastPerSubjectList::bytes);
         list_bytes + self.match_cache.as_deref().map_or(0, MatchCache::bytes)
     }
 
@@ -176,11 +153,8 @@ impl Cursor {
 
     /// Returns the number of messages left to deliver.
     pub(super) fn remaining(&self) -> u64 {
-        self.remaining
-            + self
-                .last_per_subject
-                .as_ref()
-                .map_or(0, |list| list.remaining)
+        let list = self.last_per_subject.as_ref();
+        self.remaining + list.map_or(0, |list| list.remaining)
     }
 
     /// Whether [`Cursor::prepare`] has finished.
@@ -190,14 +164,11 @@ impl Cursor {
 
     /// Whether the start position of the deliver policy has been resolved.
     pub(super) fn is_positioned(&self) -> bool {
-        !matches!(
-            self.preparation,
-            Preparation::FindTime(_)
-                | Preparation::ScanSubjects {
-                    only_last: true,
-                    ..
-                }
-        )
+        match self.preparation {
+            Preparation::FindTime(_) => false,
+            Preparation::ScanSubjects { only_last, .. } => !only_last,
+            Preparation::Count(_) | Preparation::Done => true,
+        }
     }
 
     /// Does one slice of the preparation for the first delivery. Returns [`RunState::Idle`] when
@@ -238,6 +209,7 @@ impl Cursor {
             return;
         };
         list.finish();
+
         if only_last {
             let last = list.is_removed.iter().rposition(|is_removed| !is_removed);
             self.next = last.map_or(self.next, |index| list.sequences[index]);
@@ -255,6 +227,7 @@ impl Cursor {
         if let Some(sequence) = self.last_per_subject.as_mut().and_then(|list| list.peek()) {
             return PeekResult::Message(sequence);
         }
+
         match log.next(self.next, &self.filter) {
             SearchResult::Message(sequence) => {
                 self.next = sequence;
@@ -296,7 +269,7 @@ impl Cursor {
     pub(super) fn handle_append(&mut self, first: Sequence, count: u64) -> u64 {
         let deliverable = count.saturating_sub(self.next.saturating_sub(first));
         // If the cursor is still being prepared, its count will include these messages.
-        if matches!(self.preparation, Preparation::Done) {
+        if self.is_prepared() {
             self.remaining += deliverable;
         }
         deliverable
@@ -307,6 +280,7 @@ impl Cursor {
     pub(super) fn handle_removal(&mut self, sequence: Sequence) -> bool {
         let is_scanning = matches!(self.preparation, Preparation::ScanSubjects { .. });
         let was_ahead = !is_scanning && self.is_positioned() && self.will_deliver(sequence);
+
         match (&mut self.last_per_subject, &mut self.preparation) {
             (Some(list), _) if sequence < list.end => {
                 if is_scanning {
@@ -327,10 +301,9 @@ impl Cursor {
 
     /// Handles the removal of the log's oldest segment, in which `matching` messages matched.
     pub(super) fn handle_segment_dropped(&mut self, segment: &LeadingSegment, matching: u64) {
-        let counted_from = self
-            .last_per_subject
-            .as_ref()
-            .map_or(self.next, |list| list.end);
+        let list = self.last_per_subject.as_ref();
+        let counted_from = list.map_or(self.next, |list| list.end);
+
         match &mut self.preparation {
             Preparation::FindTime(_) => return,
             Preparation::ScanSubjects { .. } => {
@@ -341,12 +314,14 @@ impl Cursor {
                 list.dropped_early_through = segment.last;
                 return;
             }
-            _ if counted_from > segment.last => {}
+            Preparation::Count(_) | Preparation::Done if counted_from > segment.last => {}
             Preparation::Done if counted_from <= segment.first => {
                 self.remaining = self.remaining.saturating_sub(matching);
             }
+            // The segment holds the cursor, or a count is in progress: count again.
             preparation => *preparation = Preparation::Count(CountCursor::new(counted_from)),
         }
+
         if let Some(list) = &mut self.last_per_subject {
             list.remove_up_to(segment.last);
             self.drop_list_if_done();
@@ -391,6 +366,8 @@ impl Cursor {
     pub(super) fn set_filter(&mut self, filter: Filter) {
         let new = Cursor::resume_last_per_subject(filter, self.next, self.last_per_subject_end());
         let old = std::mem::replace(self, new);
+
+        // A start position that is not resolved yet must still be resolved.
         match (old.preparation, &mut self.preparation) {
             (Preparation::FindTime(time), preparation) => {
                 *preparation = Preparation::FindTime(time)
@@ -401,75 +378,5 @@ impl Cursor {
             ) => *new = only_last,
             _ => {}
         }
-    }
-}
-
-impl LastPerSubjectList {
-    fn ending_at(end: Sequence) -> Box<LastPerSubjectList> {
-        Box::new(LastPerSubjectList {
-            end,
-            ..LastPerSubjectList::default()
-        })
-    }
-
-    /// Adds the last message of each of `subjects`, if it is in `from..self.end`.
-    fn add(&mut self, log: &Log, from: Sequence, subjects: &[SubjectId]) {
-        let states = subjects.iter().filter_map(|id| log.subject_state(*id));
-        let range = from..self.end;
-        let last_sequences = states.map(|state| state.last);
-        let old_len = self.sequences.len();
-        self.sequences
-            .extend(last_sequences.filter(|last| range.contains(last)));
-        self.remaining += (self.sequences.len() - old_len) as u64;
-        self.is_removed.resize(self.sequences.len(), false);
-        self.len_max = usize::try_from(log.state().subjects).unwrap_or(0);
-    }
-
-    /// Finalizes the list after all subjects have been scanned.
-    fn finish(&mut self) {
-        self.len_max = 0;
-        self.sequences.sort_unstable();
-        for sequence in std::mem::take(&mut self.removed_early) {
-            self.handle_removal(sequence);
-        }
-        self.remove_up_to(self.dropped_early_through);
-    }
-
-    fn remove_up_to(&mut self, last: Sequence) {
-        while self
-            .sequences
-            .get(self.next_index)
-            .is_some_and(|next| *next <= last)
-        {
-            self.remaining -= u64::from(!std::mem::replace(
-                &mut self.is_removed[self.next_index],
-                true,
-            ));
-            self.next_index += 1;
-        }
-    }
-
-    fn peek(&mut self) -> Option<Sequence> {
-        while let Some(sequence) = self.sequences.get(self.next_index) {
-            if !self.is_removed[self.next_index] {
-                return Some(*sequence);
-            }
-            self.next_index += 1;
-        }
-        None
-    }
-
-    fn handle_removal(&mut self, sequence: Sequence) {
-        if let Some(index) = self.find(sequence) {
-            self.is_removed[index] = true;
-            self.remaining -= 1;
-        }
-    }
-
-    /// Returns the index of the message, if it still exists and is undelivered.
-    fn find(&self, sequence: Sequence) -> Option<usize> {
-        let rest = self.sequences.get(self.next_index..)?;
-        let index = self.next_index + rest.binary_search(&sequence).ok()?;
-        (!self.is_removed[index]).then_some(index)
     }
 }

@@ -27,9 +27,8 @@ pub(super) use queue::{Cause, DeadLetters};
 
 use super::config::dead_letter_subject;
 use super::pending::{Timer, nanos};
-use super::progress::WorkerState;
+use super::progress::{Disposition, WorkerState};
 use super::{Action, Consumer, Event, Output, RunState, push_output};
-use crate::consumer::progress::Disposition;
 use queue::REDELIVERY_DELAY;
 use std::time::Duration;
 use trunkline_base::budget::cost;
@@ -78,19 +77,23 @@ impl Consumer {
         now: MonoTime,
         outputs: &mut Vec<Output>,
     ) -> bool {
-        let is_enabled =
-            dead_letter_subject(&self.config).is_some() || self.is_dead_letter(sequence);
-        let Some(entry) = self.progress.pending().get(sequence).filter(|_| is_enabled) else {
+        let was_dead_letter = self.is_dead_letter(sequence);
+        if !was_dead_letter && dead_letter_subject(&self.config).is_none() {
+            return false;
+        }
+        let Some(entry) = self.progress.pending().get(sequence) else {
             return false;
         };
-        let is_overdue = self.is_dead_letter(sequence)
-            && matches!(entry.timer, Timer::Until(until) if until <= nanos(now));
+
+        let is_overdue =
+            was_dead_letter && matches!(entry.timer, Timer::Until(until) if until <= nanos(now));
         let queue = self.dead_letters.get_or_insert_default();
         let delay = if is_overdue {
             queue.renewed_delay()
         } else {
             REDELIVERY_DELAY
         };
+
         let reached_max_deliver = matches!(cause, Cause::MaxDeliver);
         if queue.add(sequence, cause) && reached_max_deliver {
             let deliveries = entry.deliveries.into();
@@ -100,6 +103,8 @@ impl Consumer {
             };
             push_output(outputs, Action::Event(event));
         }
+
+        // The message stays pending, and the delay keeps it from being redelivered.
         self.progress.delay(sequence, now.after(delay), now);
         true
     }
@@ -116,6 +121,7 @@ impl Consumer {
             return RunState::Idle;
         };
         queue.requeue_overdue(now);
+
         let slice_end = log.slice_end();
         let mut state = RunState::Idle;
         while let Some(sequence) = queue.next_unsent() {
@@ -124,6 +130,7 @@ impl Consumer {
                 break;
             }
             log.meter.count(cost::STORE_MESSAGE);
+
             match self.build_dead_letter(sequence, &queue, log) {
                 Err(reading) => {
                     state = reading;
@@ -138,13 +145,10 @@ impl Consumer {
                 // No dead letter is needed any more, so the message is terminated or given up in
                 // the usual way.
                 Ok(None) => match queue.drop_next() {
-                    Some(Cause::Terminated(_, reply)) => self.settle_dead_letter(
-                        sequence,
-                        Disposition::Terminated,
-                        &reply,
-                        now,
-                        outputs,
-                    ),
+                    Some(Cause::Terminated { reply, .. }) => {
+                        let disposition = Disposition::Terminated;
+                        self.settle_dead_letter(sequence, disposition, &reply, now, outputs);
+                    }
                     Some(Cause::MaxDeliver) => {
                         self.give_up_without_dead_letter(sequence, now);
                     }
@@ -152,7 +156,10 @@ impl Consumer {
                 },
             }
         }
-        self.dead_letters = Some(queue).filter(|queue| !queue.is_empty());
+
+        if !queue.is_empty() {
+            self.dead_letters = Some(queue);
+        }
         state
     }
 
@@ -178,8 +185,9 @@ impl Consumer {
         if let Some(reason) = rejection {
             return queue.record_rejection(reason);
         }
+
         match queue.record_stored(sequence) {
-            Some(Cause::Terminated(_, reply)) => {
+            Some(Cause::Terminated { reply, .. }) => {
                 self.settle_dead_letter(sequence, Disposition::Terminated, &reply, now, outputs)
             }
             Some(Cause::MaxDeliver) => {
@@ -215,14 +223,14 @@ impl Consumer {
         queue: &DeadLetters,
         log: &mut Log,
     ) -> Result<Option<DeadLetter>, RunState> {
-        let lookups = (
+        let (Some(cause), Some(entry), Some(subject)) = (
             queue.cause_of(sequence),
             self.progress.pending().get(sequence),
             dead_letter_subject(&self.config),
-        );
-        let (Some(cause), Some(entry), Some(subject)) = lookups else {
+        ) else {
             return Ok(None);
         };
+
         match log.get(sequence) {
             Lookup::Ready(message) => Ok(Some(DeadLetter {
                 sequence,
@@ -246,10 +254,12 @@ impl Consumer {
         let stream = &self.stream;
         let consumer = &self.name;
         let id = format!("{stream}.{consumer}.{sequence}.{}", message.time);
+        let time = rfc3339(Duration::from_nanos(message.time));
         let (reason, detail) = match cause {
             Cause::MaxDeliver => ("max_deliver", &[][..]),
-            Cause::Terminated(reason, _) => ("terminated", &reason[..]),
+            Cause::Terminated { reason, .. } => ("terminated", &reason[..]),
         };
+
         let mut block = b"NATS/1.0\r\n".to_vec();
         let mut add_header = |prefix: &str, name: &[u8], value: &[u8]| {
             block.extend([prefix.as_bytes(), name, b": ", value, b"\r\n"].concat());
@@ -260,10 +270,7 @@ impl Consumer {
             ("Consumer", consumer.as_bytes()),
             ("Subject", message.subject),
             ("Sequence", sequence.to_string().as_bytes()),
-            (
-                "Time",
-                rfc3339(Duration::from_nanos(message.time)).as_bytes(),
-            ),
+            ("Time", time.as_bytes()),
             ("Deliveries", deliveries.to_string().as_bytes()),
             ("Reason", reason.as_bytes()),
             ("Detail", detail),
@@ -272,6 +279,7 @@ impl Consumer {
                 add_header("Nats-Dead-Letter-", name.as_bytes(), value);
             }
         }
+
         // Rename `Nats-` headers, so that the target stream does not obey directives meant for this
         // one.
         for (name, value) in headers::iter(message.headers()) {
@@ -280,6 +288,7 @@ impl Consumer {
                 .is_some_and(|start| start.eq_ignore_ascii_case(b"Nats-"));
             add_header(if is_directive { "Original-" } else { "" }, name, value);
         }
+
         block.extend(b"\r\n");
         block
     }

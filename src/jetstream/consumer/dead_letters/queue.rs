@@ -36,8 +36,8 @@ const DEAD_LETTER_BYTES: usize = 256;
 pub(in crate::consumer) struct DeadLetters {
     causes: BTreeMap<Sequence, Cause>,
     unsent: VecDeque<Sequence>,
-    /// The letters in flight as (retry time, sequence, size), sorted by retry time.
-    in_flight: VecDeque<(MonoTime, Sequence, usize)>,
+    /// The letters in flight, sorted by retry time.
+    in_flight: VecDeque<SentLetter>,
     /// The letters in flight that the target stream was too busy for. One is resent for each letter
     /// that is stored, which paces them at the rate that the stream accepts.
     deferred: BTreeSet<Sequence>,
@@ -50,12 +50,23 @@ pub(in crate::consumer) struct DeadLetters {
     round_ends_at: MonoTime,
 }
 
+/// A letter that awaits the target stream's response.
+#[derive(Debug)]
+struct SentLetter {
+    retry_at: MonoTime,
+    sequence: Sequence,
+    bytes: usize,
+}
+
 /// Why a message became a dead letter.
 #[derive(Debug)]
 pub(in crate::consumer) enum Cause {
     MaxDeliver,
-    /// Holds the client's reason, and the reply subject of its ack.
-    Terminated(Box<[u8]>, Box<[u8]>),
+    Terminated {
+        reason: Box<[u8]>,
+        /// The reply subject of the client's ack.
+        reply: Box<[u8]>,
+    },
 }
 
 /// Why a consumer's dead letters are not being stored.
@@ -78,8 +89,9 @@ impl Cause {
     pub(in crate::consumer) fn terminated(reason: &[u8], reply: &[u8]) -> Cause {
         let text = String::from_utf8_lossy(&reason[..reason.len().min(REASON_BYTES_MAX)]);
         // A line break would start another header.
-        let text = text.replace(char::is_control, " ");
-        Cause::Terminated(text.into_bytes().into(), reply.into())
+        let reason = text.replace(char::is_control, " ").into_bytes().into();
+        let reply = reply.into();
+        Cause::Terminated { reason, reply }
     }
 }
 
@@ -91,11 +103,11 @@ impl DeadLetters {
     pub(in crate::consumer) fn next_deadline(&self) -> MonoTime {
         self.in_flight
             .front()
-            .map_or(MonoTime::NEVER, |(retry_at, ..)| *retry_at)
+            .map_or(MonoTime::NEVER, |letter| letter.retry_at)
     }
 
     fn in_flight_bytes(&self) -> usize {
-        self.in_flight.iter().map(|(.., bytes)| bytes).sum()
+        self.in_flight.iter().map(|letter| letter.bytes).sum()
     }
 
     fn has_capacity(&self) -> bool {
@@ -128,21 +140,26 @@ impl DeadLetters {
 
     /// Marks the next unsent letter as in flight.
     pub(super) fn record_sent(&mut self, bytes: usize, now: MonoTime) {
-        let sequence = self
-            .unsent
-            .pop_front()
-            .expect("`next_unsent` has returned a letter");
+        let sequence = self.pop_unsent();
         let transfer_secs = (self.in_flight_bytes() + bytes) / SLOW_BYTES_PER_SECOND;
         let wait =
             Duration::from_secs(transfer_secs as u64).clamp(MIN_RETRY_INTERVAL, self.backoff());
-        self.schedule_retry(now.after(wait), sequence, bytes);
+        self.schedule_retry(SentLetter {
+            retry_at: now.after(wait),
+            sequence,
+            bytes,
+        });
     }
 
-    fn schedule_retry(&mut self, retry_at: MonoTime, sequence: Sequence, bytes: usize) {
-        let index = self
-            .in_flight
-            .partition_point(|(other, ..)| *other <= retry_at);
-        self.in_flight.insert(index, (retry_at, sequence, bytes));
+    fn pop_unsent(&mut self) -> Sequence {
+        let sequence = self.unsent.pop_front();
+        sequence.expect("`next_unsent` has returned a letter")
+    }
+
+    fn schedule_retry(&mut self, letter: SentLetter) {
+        let in_flight = &mut self.in_flight;
+        let index = in_flight.partition_point(|other| other.retry_at <= letter.retry_at);
+        in_flight.insert(index, letter);
     }
 
     /// Resends one deferred letter, if there is credit for it.
@@ -151,7 +168,7 @@ impl DeadLetters {
             && let Some(sequence) = self.deferred.pop_first()
         {
             self.credit -= 1;
-            self.in_flight.retain(|(_, other, _)| *other != sequence);
+            self.in_flight.retain(|letter| letter.sequence != sequence);
             self.unsent.push_front(sequence);
         }
     }
@@ -189,37 +206,38 @@ impl DeadLetters {
         if self.next_deadline() <= now {
             self.record_timeout(now);
         }
-        while self.next_deadline() <= now
-            && let Some((_, sequence, _)) = self.in_flight.pop_front()
-        {
+
+        while let Some(letter) = self.in_flight.pop_front_if(|letter| letter.retry_at <= now) {
             self.failure.get_or_insert(DeadLetterFailure::NoResponse);
-            self.deferred.remove(&sequence);
-            self.unsent.push_back(sequence);
+            self.deferred.remove(&letter.sequence);
+            self.unsent.push_back(letter.sequence);
         }
     }
 
     /// Returns the next letter, if it may be sent now. The caller must then call
     /// [`DeadLetters::record_sent`] or [`DeadLetters::drop_next`].
     pub(super) fn next_unsent(&self) -> Option<Sequence> {
-        self.unsent.front().copied().filter(|_| self.has_capacity())
+        let sequence = *self.unsent.front()?;
+        self.has_capacity().then_some(sequence)
     }
 
     /// Discards the next unsent letter. Returns its cause, unless the letter was already stored.
     pub(super) fn drop_next(&mut self) -> Option<Cause> {
-        let sequence = self
-            .unsent
-            .pop_front()
-            .expect("`next_unsent` has returned a letter");
+        let sequence = self.pop_unsent();
         self.causes.remove(&sequence)
     }
 
     /// Defers a letter that the target stream was too busy for. It is no longer in transit, so its
     /// retry need not wait long.
     pub(super) fn defer(&mut self, sequence: Sequence, now: MonoTime) {
-        if let Some(index) = self.in_flight.iter().position(|it| it.1 == sequence)
-            && let Some((retry_at, _, bytes)) = self.in_flight.remove(index)
+        if let Some(index) = self
+            .in_flight
+            .iter()
+            .position(|letter| letter.sequence == sequence)
+            && let Some(mut letter) = self.in_flight.remove(index)
         {
-            self.schedule_retry(retry_at.min(now.after(MIN_RETRY_INTERVAL)), sequence, bytes);
+            letter.retry_at = letter.retry_at.min(now.after(MIN_RETRY_INTERVAL));
+            self.schedule_retry(letter);
             self.deferred.insert(sequence);
             self.spend_credit();
         }
@@ -232,8 +250,9 @@ impl DeadLetters {
     /// Records that a letter was stored. Returns its cause, or `None` for a duplicate response.
     pub(super) fn record_stored(&mut self, sequence: Sequence) -> Option<Cause> {
         self.failure = None;
-        self.in_flight.retain(|(_, other, _)| *other != sequence);
+        self.in_flight.retain(|letter| letter.sequence != sequence);
         self.deferred.remove(&sequence);
+
         self.credit = (self.credit + 1).min(MAX_IN_FLIGHT);
         self.spend_credit();
         self.causes.remove(&sequence)
@@ -251,12 +270,15 @@ impl DeadLetters {
             retry_rounds: _,
             round_ends_at: _,
         } = self;
+
         assert!(in_flight.len() <= MAX_IN_FLIGHT && *credit <= MAX_IN_FLIGHT);
-        assert!(in_flight.iter().is_sorted_by_key(|(retry_at, ..)| retry_at));
-        let in_flight_seqs: BTreeSet<Sequence> = in_flight.iter().map(|(_, it, _)| *it).collect();
-        assert!(deferred.is_subset(&in_flight_seqs));
-        let queued: BTreeSet<Sequence> = unsent.iter().copied().collect();
-        let is_tracked = |it| in_flight_seqs.contains(it) || queued.contains(it);
-        assert!(causes.keys().all(is_tracked), "no letter is forgotten");
+        assert!(in_flight.iter().is_sorted_by_key(|letter| letter.retry_at));
+
+        let mut tracked: BTreeSet<_> = in_flight.iter().map(|letter| letter.sequence).collect();
+        assert!(deferred.is_subset(&tracked));
+        tracked.extend(unsent);
+        for sequence in causes.keys() {
+            assert!(tracked.contains(sequence), "no letter is forgotten");
+        }
     }
 }

@@ -91,8 +91,8 @@ impl Backlog {
         let is_busy = has_pending || self.lingering > 0;
         let is_ready = !is_busy && !self.cached.is_empty();
         IndexEntries {
-            ready: head.filter(|_| is_ready),
-            unready: head.filter(|_| !is_ready && !has_pending),
+            ready: if is_ready { head } else { None },
+            unready: if is_ready || has_pending { None } else { head },
             blocked: (is_busy && head.is_some()).then_some(since),
             is_incomplete: self.uncached > 0,
         }
@@ -114,11 +114,13 @@ impl Backlog {
         if self.uncounted_from > 0 {
             self.uncounted_from = sequence + 1;
         }
+
         if self.uncached == 0 && self.cached.len() < max_cached {
             debug_assert!(self.cached.back() < Some(&sequence), "sequences ascend");
             self.cached.push_back(sequence);
             return true;
         }
+
         if self.uncached == 0 {
             self.uncached_from = sequence;
         }
@@ -131,12 +133,14 @@ impl Backlog {
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<bool> {
         if self.is_uncounted(sequence) {
             return None;
-        } else if self.uncached > 0 && sequence >= self.uncached_from {
+        }
+        if self.uncached > 0 && sequence >= self.uncached_from {
             self.uncached -= 1;
             return Some(false);
         }
-        self.cached
-            .remove(self.cached.binary_search(&sequence).ok()?);
+
+        let index = self.cached.binary_search(&sequence).ok()?;
+        self.cached.remove(index);
         if self.cached.capacity() > 4 * self.cached.len() + 8 {
             self.cached.shrink_to(2 * self.cached.len());
         }
@@ -186,11 +190,13 @@ impl Backlog {
     ) -> bool {
         if !self.can_refill_from(scan) || sequence < self.uncached_from {
             return false;
-        } else if self.cached.len() >= max_cached {
+        }
+        if self.cached.len() >= max_cached {
             self.overflowed_scan = scan.number;
             self.uncached_from = sequence;
             return false;
         }
+
         self.cached.push_back(sequence);
         self.uncached -= 1;
         self.uncached_from = sequence + 1;
@@ -222,7 +228,9 @@ impl Backlog {
     /// Marks the backlog as unsaved if it has changed since it was last saved. Returns `true` if it
     /// was not marked before, in which case the caller must queue it for the next record.
     pub(super) fn mark_unsaved_if_changed(&mut self) -> bool {
-        self.to_record() != self.saved && !std::mem::replace(&mut self.is_unsaved, true)
+        let needs_queueing = !self.is_unsaved && self.to_record() != self.saved;
+        self.is_unsaved |= needs_queueing;
+        needs_queueing
     }
 
     pub(super) fn take_record(&mut self) -> SavedKey {

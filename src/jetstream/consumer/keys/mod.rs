@@ -93,6 +93,13 @@ struct InFlight {
     deliveries: u32,
 }
 
+/// The state of a message that the stream has removed while a client is still processing it.
+pub(super) struct Lingering {
+    pub(super) deliveries: u32,
+    /// The ack deadline.
+    pub(super) until: MonoTime,
+}
+
 /// The state of a new message's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeyLookup {
@@ -119,6 +126,13 @@ const KEY_BYTES: usize = 320;
 const MIN_CACHED: usize = 2;
 const MAX_CACHED: usize = if cfg!(test) { 3 } else { 1024 };
 const MAX_CACHED_TOTAL: usize = 1 << 18;
+
+impl Key {
+    /// Returns the backlog of a key that is known to have one.
+    fn backlog_mut(&mut self) -> &mut Backlog {
+        self.backlog.as_mut().expect("the key has a backlog")
+    }
+}
 
 impl Keys {
     pub(super) fn new(rule: KeyRule, last_per_subject_end: Sequence) -> Box<Keys> {
@@ -181,19 +195,21 @@ impl Keys {
 
     /// Returns how many deferred messages can be delivered now, or as soon as they are found.
     pub(super) fn deliverable(&self) -> u64 {
-        let awaiting_refill = self.is_refilling().then_some(self.unready.len());
-        (self.ready.len() + awaiting_refill.unwrap_or(0)) as u64
+        let awaiting_refill = if self.is_refilling() {
+            self.unready.len()
+        } else {
+            0
+        };
+        (self.ready.len() + awaiting_refill) as u64
     }
 
     /// Returns a lower bound on the sequences of the deferred messages whose keys have no pending
     /// message.
     pub(super) fn min_deferred_without_pending(&self) -> Option<Sequence> {
-        let heads = [self.ready.first(), self.unready.first()];
-        heads
+        let heads = [self.ready.first(), self.unready.first()]
             .into_iter()
-            .flatten()
-            .map(|(sequence, _)| *sequence)
-            .min()
+            .flatten();
+        heads.map(|(sequence, _)| *sequence).min()
     }
 
     /// Returns the number of blocked keys, and an iterator over them, longest blocked first.
@@ -231,10 +247,9 @@ impl Keys {
     fn look_up_subject(&mut self, subject: SubjectId, log: &Log) -> KeyLookup {
         log.subject_name(subject, &mut self.subject_buffer);
         (log.meter).count(cost::BATCHED_MESSAGE + self.subject_buffer.len() / cost::SUBJECT_BYTES);
-        if self
-            .rule
-            .write_key(&self.subject_buffer, &mut self.key_buffer)
-        {
+
+        let subject = &self.subject_buffer;
+        if self.rule.write_key(subject, &mut self.key_buffer) {
             self.look_up_buffered_key()
         } else {
             KeyLookup::NoKey
@@ -256,6 +271,7 @@ impl Keys {
             KeyLookup::Busy(slot) => return Some(slot),
             KeyLookup::Free(hash) => hash,
         };
+
         self.name_bytes += self.key_buffer.len();
         let slot = self.entries.insert(Key {
             name: self.key_buffer.as_slice().into(),
@@ -371,6 +387,7 @@ impl Keys {
         let Some(flight) = self.find_in_flight(sequence) else {
             return;
         };
+
         let slot = self.in_flight[flight].key_slot;
         let key = &mut self.entries[slot];
         let backlog = key.backlog.get_or_insert_default();
@@ -392,11 +409,16 @@ impl Keys {
         sequence: Sequence,
         deadline: Option<MonoTime>,
     ) -> bool {
-        let flight = (!self.lingering.is_empty()).then(|| self.find_in_flight(sequence));
-        let lingering = |flight: u32| Some((flight, self.in_flight[flight].deadline?));
-        let Some((flight, old_deadline)) = flight.flatten().and_then(lingering) else {
+        if self.lingering.is_empty() {
+            return false;
+        }
+        let Some(flight) = self.find_in_flight(sequence) else {
             return false;
         };
+        let Some(old_deadline) = self.in_flight[flight].deadline else {
+            return false;
+        };
+
         self.lingering.remove(&(old_deadline, sequence));
         match deadline {
             Some(deadline) => {
@@ -408,13 +430,16 @@ impl Keys {
         true
     }
 
-    /// Returns the delivery count and the ack deadline of a lingering message.
+    /// Returns the state of a message, if it lingers.
     #[inline]
-    pub(super) fn lingering(&self, sequence: Sequence) -> Option<(u32, MonoTime)> {
+    pub(super) fn lingering(&self, sequence: Sequence) -> Option<Lingering> {
         // Skip the lookup if no message lingers.
         self.lingering.first()?;
         let flight = &self.in_flight[self.find_in_flight(sequence)?];
-        Some((flight.deliveries, flight.deadline?))
+        Some(Lingering {
+            deliveries: flight.deliveries,
+            until: flight.deadline?,
+        })
     }
 
     /// Returns the earliest ack deadline among the lingering messages, and its message.
@@ -436,15 +461,13 @@ impl Keys {
             .remove(flight)
             .expect("the in-flight slot is occupied");
         (self.by_sequence).remove(self.hasher.hash_one(ended.sequence), flight);
+
         let key = &mut self.entries[ended.key_slot];
-        match ended.deadline {
-            Some(_) => {
-                key.backlog
-                    .as_mut()
-                    .expect("a key with a lingering message has a backlog")
-                    .lingering = 0
-            }
-            None => key.pending -= 1,
+        if ended.deadline.is_some() {
+            // A key with a lingering message has a backlog.
+            key.backlog_mut().lingering = 0;
+        } else {
+            key.pending -= 1;
         }
         self.reindex(ended.key_slot);
     }
@@ -465,6 +488,7 @@ impl Keys {
         if self.entries[slot].backlog.is_some() {
             self.reindex_backlog(slot);
         }
+
         let key = &self.entries[slot];
         if key.pending == 0 && key.backlog.is_none() {
             self.name_bytes -= key.name.len();
@@ -476,20 +500,22 @@ impl Keys {
     fn reindex_backlog(&mut self, slot: u32) {
         let max_cached = self.max_cached();
         let key = &mut self.entries[slot];
-        let backlog = key
-            .backlog
-            .as_mut()
-            .expect("the caller has checked that the key has a backlog");
+        let backlog = key.backlog.as_mut().expect("the key has a backlog");
+
         let new = backlog.compute_index_entries(key.pending > 0, key.since);
-        let old: IndexEntries = std::mem::replace(&mut backlog.index_entries, new);
+        let old = std::mem::replace(&mut backlog.index_entries, new);
         update_index(&mut self.ready, old.ready, new.ready, slot);
         update_index(&mut self.unready, old.unready, new.unready, slot);
         update_index(&mut self.blocked, old.blocked, new.blocked, slot);
         self.incomplete_count += usize::from(new.is_incomplete);
         self.incomplete_count -= usize::from(old.is_incomplete);
-        if backlog.needs_refill(max_cached) && !std::mem::replace(&mut backlog.is_refilling, true) {
+
+        if backlog.needs_refill(max_cached) && !backlog.is_refilling {
+            backlog.is_refilling = true;
             self.search.queue_refill(slot);
         }
+
+        // Queue the change for the next progress record.
         if backlog.is_unused() {
             if backlog.has_record() {
                 self.deleted_keys.push(key.name.clone());
@@ -526,31 +552,34 @@ impl Keys {
             key_buffer: _,
             subject_buffer: _,
         } = self;
-        assert_eq!(
-            (by_name.len(), by_sequence.len()),
-            (entries.len(), in_flight.len())
-        );
+
+        assert_eq!(by_name.len(), entries.len());
+        assert_eq!(by_sequence.len(), in_flight.len());
         let keys = || entries.iter().map(|(_, key)| key);
         assert_eq!(keys().map(|key| key.name.len()).sum::<usize>(), *name_bytes);
+
         for (_, flight) in in_flight.iter() {
-            let is_listed = |deadline| lingering.contains(&(deadline, flight.sequence));
-            let is_open = flight
-                .deadline
-                .map_or_else(|| is_pending(flight.sequence), is_listed);
+            let is_open = match flight.deadline {
+                Some(deadline) => lingering.contains(&(deadline, flight.sequence)),
+                None => is_pending(flight.sequence),
+            };
             assert!(is_open, "only a pending or lingering message holds a key");
         }
         let pending_count: usize = keys().map(|key| key.pending as usize).sum();
         assert_eq!(pending_count + lingering.len(), in_flight.len());
+
         let backlogs = || keys().filter_map(|key| key.backlog.as_deref());
         assert_eq!(backlogs().map(Backlog::len).sum::<u64>(), *deferred_count);
         assert!(*cached_count as u64 <= *deferred_count);
         let count = |predicate: fn(&IndexEntries) -> bool| {
-            backlogs().filter(|it| predicate(&it.index_entries)).count()
+            backlogs()
+                .filter(|backlog| predicate(&backlog.index_entries))
+                .count()
         };
-        assert_eq!(count(|it| it.ready.is_some()), ready.len());
-        assert_eq!(count(|it| it.unready.is_some()), unready.len());
-        assert_eq!(count(|it| it.blocked.is_some()), blocked.len());
-        assert_eq!(count(|it| it.is_incomplete), *incomplete_count);
+        assert_eq!(count(|entries| entries.ready.is_some()), ready.len());
+        assert_eq!(count(|entries| entries.unready.is_some()), unready.len());
+        assert_eq!(count(|entries| entries.blocked.is_some()), blocked.len());
+        assert_eq!(count(|entries| entries.is_incomplete), *incomplete_count);
     }
 }
 
@@ -564,6 +593,8 @@ fn update_index<T: Copy + Ord>(
         if let Some(old) = old {
             index.remove(&(old, slot));
         }
-        index.extend(new.map(|new| (new, slot)));
+        if let Some(new) = new {
+            index.insert((new, slot));
+        }
     }
 }

@@ -22,6 +22,7 @@ impl Keys {
         deadline: MonoTime,
     ) {
         self.last_per_subject_end = self.last_per_subject_end.max(saved.lasts_end);
+
         for (name, saved_key) in &saved.keys {
             let mut saved_key = *saved_key;
             self.key_buffer.clear();
@@ -29,6 +30,7 @@ impl Keys {
             let slot = self
                 .get_or_insert_slot(self.look_up_buffered_key(), now)
                 .expect("a lookup by name never returns `NoKey`");
+
             // A record comes from a file, and may list a message twice.
             let is_pending = pending.binary_search(&saved_key.lingering).is_ok();
             if is_pending || self.find_in_flight(saved_key.lingering).is_some() {
@@ -37,10 +39,12 @@ impl Keys {
                 self.add_in_flight(slot, saved_key.lingering, Some(deadline));
                 self.lingering.insert((deadline, saved_key.lingering));
             }
+
             let entry = &mut self.entries[slot];
             entry.blocker = saved_key.lingering;
             entry.backlog = Some(Box::new(Backlog::from_saved(saved_key)));
         }
+
         self.start_count();
         self.start_key_lookup(pending, now);
     }
@@ -51,17 +55,17 @@ impl Keys {
             lasts_end: self.last_per_subject_end,
             ..SavedKeys::default()
         };
+
         let deleted_keys = std::mem::take(&mut self.deleted_keys);
         let mut slots = std::mem::take(&mut self.unsaved);
         if is_full {
             slots = self.slots_with_backlog();
         } else {
-            (record.keys).extend(
-                deleted_keys
-                    .into_iter()
-                    .map(|name| (name, SavedKey::default())),
-            )
+            for name in deleted_keys {
+                record.keys.insert(name, SavedKey::default());
+            }
         }
+
         for slot in slots {
             if let Some(key) = self.entries.get_mut(slot)
                 && let Some(backlog) = &mut key.backlog

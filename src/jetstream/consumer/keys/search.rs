@@ -82,11 +82,9 @@ impl Keys {
         if let Some(refill) = self.search.refill.take() {
             self.search.queue_refill(refill.slot);
         }
+
         for slot in self.slots_with_backlog() {
-            let backlog = self.entries[slot]
-                .backlog
-                .as_mut()
-                .expect("`slots_with_backlog` only returns keys with a backlog");
+            let backlog = self.entries[slot].backlog_mut();
             let starts = [backlog.start_count(), self.search.count_position];
             self.search.count_position = starts.into_iter().flatten().min();
             self.reindex(slot);
@@ -112,7 +110,8 @@ impl Keys {
         while let Some(&sequence) = self.search.unkeyed.last() {
             if log.meter.has_reached(slice_end) {
                 return RunState::MoreWork;
-            } else if is_pending(sequence) {
+            }
+            if is_pending(sequence) {
                 if !log.is_indexed(sequence) {
                     return RunState::Reading;
                 }
@@ -122,40 +121,37 @@ impl Keys {
             self.search.unkeyed.pop();
         }
         self.search.unkeyed = Vec::new();
+        self.count_deferred(filter, cursor, log)
+    }
+
+    /// Does one slice of the count, if one is in progress.
+    fn count_deferred(&mut self, filter: &Filter, cursor: Sequence, log: &Log) -> RunState {
         let Some(mut next) = self.search.count_position else {
             return RunState::Idle;
         };
-        let state = self.scan_range(
-            &mut next,
-            cursor,
-            filter,
-            log,
-            |keys, slot, sequence, subject_id| {
-                let is_last = || {
-                    log.subject_state(subject_id)
-                        .is_some_and(|it| it.last == sequence)
-                };
-                let backlog = keys.entries[slot].backlog.as_ref();
-                if backlog.is_some_and(|backlog| backlog.is_uncounted(sequence))
-                    && (sequence >= keys.last_per_subject_end || is_last())
-                {
-                    keys.defer(slot, sequence);
-                }
-                true
-            },
-        );
-        self.search.count_position = (state != RunState::Idle).then_some(next);
-        if state == RunState::Idle {
-            for slot in self.slots_with_backlog() {
-                let backlog = self.entries[slot]
-                    .backlog
-                    .as_mut()
-                    .expect("`slots_with_backlog` only returns keys with a backlog");
-                backlog.finish_count();
-                self.reindex(slot);
+        let on_match = |keys: &mut Keys, slot: u32, sequence: Sequence, subject: SubjectId| {
+            // Within the last-per-subject range, only a subject's last message counts.
+            if let Some(backlog) = &keys.entries[slot].backlog
+                && backlog.is_uncounted(sequence)
+                && (sequence >= keys.last_per_subject_end
+                    || log.subject_state(subject).map(|state| state.last) == Some(sequence))
+            {
+                keys.defer(slot, sequence);
             }
+            true
+        };
+        let state = self.scan_range(&mut next, cursor, filter, log, on_match);
+        if state != RunState::Idle {
+            self.search.count_position = Some(next);
+            return state;
         }
-        state
+
+        self.search.count_position = None;
+        for slot in self.slots_with_backlog() {
+            self.entries[slot].backlog_mut().finish_count();
+            self.reindex(slot);
+        }
+        RunState::Idle
     }
 
     /// Does one slice of refill work.
@@ -173,8 +169,9 @@ impl Keys {
             if self.can_refill(target_slot, scan) {
                 let on_match = |keys: &mut Keys, slot: u32, sequence: Sequence, _: SubjectId| {
                     let max_cached = keys.max_cached();
-                    let backlog = keys.entries[slot].backlog.as_mut();
-                    if backlog.is_some_and(|it| it.handle_found(sequence, scan, max_cached)) {
+                    if let Some(backlog) = &mut keys.entries[slot].backlog
+                        && backlog.handle_found(sequence, scan, max_cached)
+                    {
                         keys.cached_count += 1;
                         keys.reindex(slot);
                     }
@@ -186,6 +183,7 @@ impl Keys {
                     return state;
                 }
             }
+
             self.finish_refill(refill, cursor);
             if log.meter.has_reached(slice_end) && self.is_refilling() {
                 return RunState::MoreWork;
@@ -207,6 +205,7 @@ impl Keys {
             let Some(backlog) = key.and_then(|key| key.backlog.as_mut()) else {
                 continue;
             };
+
             // Another key's refill may have filled this backlog already.
             backlog.is_refilling = backlog.needs_refill(max_cached);
             if backlog.is_refilling {
@@ -230,6 +229,7 @@ impl Keys {
         let Some(backlog) = key.and_then(|key| key.backlog.as_mut()) else {
             return;
         };
+
         backlog.is_refilling = false;
         if backlog.can_refill_from(refill.scan) {
             backlog.advance_to(refill.next);
@@ -255,6 +255,7 @@ impl Keys {
             return RunState::Idle;
         }
         let slice_end = log.slice_end();
+
         // Caches the previous message's subject and key slot, to skip the lookup if the subject
         // repeats.
         let mut last_lookup = None;
@@ -262,9 +263,11 @@ impl Keys {
             if sequence >= end {
                 *next = end;
                 return RunState::Idle;
-            } else if log.meter.has_reached(slice_end) {
+            }
+            if log.meter.has_reached(slice_end) {
                 return RunState::MoreWork;
             }
+
             log.meter.count(1 + filter.patterns().len());
             let slot = match last_lookup {
                 Some((last_id, slot)) if last_id == subject_id => slot,
@@ -274,11 +277,13 @@ impl Keys {
                 },
             };
             last_lookup = Some((subject_id, slot));
+
             *next = sequence + 1;
             if slot.is_some_and(|slot| !on_match(self, slot, sequence, subject_id)) {
                 return RunState::Idle;
             }
         }
+
         if *next < end && log.awaits_index() {
             return RunState::Reading;
         }

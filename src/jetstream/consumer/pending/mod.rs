@@ -12,97 +12,24 @@
 //!   redelivery. An ack removes it from that queue immediately, so no stale timers remain.
 //! - Apart from short passes over the ring, no operation visits messages that it does not return.
 
+mod entry;
 mod late;
 mod ring;
 
-use super::linked_list::{Linked, Links, SlabList};
+pub(super) use entry::{AckWaits, Timer, Unacked, nanos};
+
+use super::linked_list::SlabList;
+use entry::{ORDER_LIST, QUEUE_LIST, UNRECORDED_LIST, WaitQueue, expiry_nanos, from_nanos};
 use late::OutOfOrder;
-use ring::{Ring, RingEntry, RingEntryState};
+use ring::{Ring, RingEntryState};
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
-use std::time::Duration;
 use trunkline_base::budget::cost;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::slab::Slab;
 use trunkline_log::Sequence;
-
-/// A delivered message that is not yet acked.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Unacked {
-    pub(super) sequence: Sequence,
-    /// The consumer sequence of the first delivery.
-    pub(super) consumer_sequence: u64,
-    pub(super) deliveries: u32,
-    queue: WaitQueue,
-    /// Whether any delivery of this message is recorded in the log.
-    pub(super) was_ever_recorded: bool,
-    /// Whether the latest delivery and the current timer are recorded in the log.
-    is_recorded: bool,
-    pub(super) timer: Timer,
-    order_links: Links,
-    queue_links: Links,
-    unrecorded_links: Links,
-}
-
-impl Unacked {
-    /// Builds the entry for a fresh ring position. `is_recorded` says whether its delivery is
-    /// recorded in the log.
-    #[inline]
-    fn fresh(ring_entry: &RingEntry, is_recorded: bool) -> Unacked {
-        Unacked {
-            sequence: ring_entry.sequence,
-            consumer_sequence: ring_entry.consumer_sequence,
-            deliveries: 1,
-            queue: WaitQueue::FirstAck,
-            was_ever_recorded: is_recorded,
-            is_recorded,
-            timer: Timer::Since(ring_entry.delivered_at),
-            order_links: Links::UNLINKED,
-            queue_links: Links::UNLINKED,
-            unrecorded_links: Links::UNLINKED,
-        }
-    }
-
-    /// Whether the message is queued for redelivery.
-    pub(super) fn is_due(&self) -> bool {
-        self.queue == WaitQueue::Redelivery
-    }
-}
-
-/// A message's redelivery timer, in nanoseconds on the shard's clock. Times before the server
-/// started are negative.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Timer {
-    /// The time of the delivery, or of the latest in-progress ack.
-    Since(i64),
-    /// The end of the delay.
-    Until(i64),
-}
-
-/// What a pending message is waiting for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WaitQueue {
-    /// The ack of its first delivery, after being evicted from the ring.
-    FirstAck,
-    /// Its ack. Holds the index of the backoff step.
-    Ack(u8),
-    /// The end of a delay. An entry that is temporarily in no queue also has this value.
-    Delay,
-    /// Redelivery, which needs a pull request or capacity at the push receiver.
-    Redelivery,
-}
-
-/// A consumer's ack timeouts.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct AckWaits {
-    /// The ack wait. Zero means no timeout.
-    pub(super) ack_wait: Duration,
-    /// The backoff, indexed by delivery count. The last step applies to all further deliveries. If
-    /// empty, `ack_wait` applies.
-    pub(super) backoff: Vec<Duration>,
-}
 
 /// All unacknowledged messages of a consumer.
 #[derive(Debug, Default)]
@@ -130,10 +57,6 @@ pub(super) struct Pending {
     high_water_mark: usize,
 }
 
-const ORDER_LIST: usize = 0;
-const QUEUE_LIST: usize = 1;
-const UNRECORDED_LIST: usize = 2;
-
 /// The memory used by an entry, including its share of the hash table and of `delays`. A fresh
 /// message is charged the same, because a timeout can promote all of them to entries.
 const UNACKED_BYTES: usize = 136;
@@ -143,63 +66,6 @@ const CHUNK_LEN: usize = 128;
 
 /// The number of backoff steps that get their own list. Later deliveries get individual deadlines.
 const MAX_BACKOFF_LISTS: u32 = 32;
-
-impl Linked<ORDER_LIST> for Unacked {
-    fn links(&self) -> &Links {
-        &self.order_links
-    }
-
-    fn links_mut(&mut self) -> &mut Links {
-        &mut self.order_links
-    }
-}
-
-impl Linked<QUEUE_LIST> for Unacked {
-    fn links(&self) -> &Links {
-        &self.queue_links
-    }
-
-    fn links_mut(&mut self) -> &mut Links {
-        &mut self.queue_links
-    }
-}
-
-impl Linked<UNRECORDED_LIST> for Unacked {
-    fn links(&self) -> &Links {
-        &self.unrecorded_links
-    }
-
-    fn links_mut(&mut self) -> &mut Links {
-        &mut self.unrecorded_links
-    }
-}
-
-impl Unacked {
-    /// Returns the ack deadline, or `None` if no client is processing the message.
-    pub(super) fn ack_deadline(&self, waits: &AckWaits) -> Option<MonoTime> {
-        matches!(self.queue, WaitQueue::FirstAck | WaitQueue::Ack(_)).then(|| deadline(self, waits))
-    }
-
-    /// Returns the time since the delivery, or since the latest in-progress ack.
-    pub(super) fn time_in_flight(&self, now: MonoTime) -> Duration {
-        match self.timer {
-            Timer::Since(since) => duration(nanos(now).saturating_sub(since)),
-            Timer::Until(_) => Duration::ZERO,
-        }
-    }
-}
-
-impl AckWaits {
-    /// Returns the ack wait after delivery number `deliveries`. `None` means no timeout.
-    pub(super) fn after_delivery(&self, deliveries: u32) -> Option<Duration> {
-        if self.ack_wait.is_zero() {
-            return None;
-        }
-        let step = deliveries.saturating_sub(1) as usize;
-        let wait = self.backoff.get(step).or_else(|| self.backoff.last());
-        Some(wait.copied().unwrap_or(self.ack_wait))
-    }
-}
 
 impl Pending {
     #[inline]
@@ -248,13 +114,13 @@ impl Pending {
 
     #[inline(never)]
     fn first_with_out_of_order(&self) -> Option<Unacked> {
-        let out_of_order = self
-            .out_of_order
-            .slots()
-            .next()
-            .map(|slot| self.entries[slot]);
+        let out_of_order = self.out_of_order_entries().next();
         let heads = [self.first_in_order(), out_of_order].into_iter().flatten();
         heads.min_by_key(|entry| entry.sequence)
+    }
+
+    fn out_of_order_entries(&self) -> impl Iterator<Item = Unacked> {
+        self.out_of_order.slots().map(|slot| self.entries[slot])
     }
 
     /// Returns the lowest consumer sequence of any pending message's first delivery.
@@ -266,13 +132,11 @@ impl Pending {
 
     #[inline]
     fn first_in_order(&self) -> Option<Unacked> {
-        match self.order.first() {
-            Some(slot) => Some(self.entries[slot]),
-            None => Some(Unacked::fresh(
-                self.ring.entries().front()?,
-                self.ring.is_recorded(0),
-            )),
+        if let Some(slot) = self.order.first() {
+            return Some(self.entries[slot]);
         }
+        let front = self.ring.entries().front()?;
+        Some(Unacked::fresh(front, self.ring.is_recorded(0)))
     }
 
     #[inline]
@@ -292,11 +156,9 @@ impl Pending {
         let before_ring = (self.order.iter(&self.entries)).map(|slot| self.entries[slot]);
         let in_ring = (0..self.ring.entries().len()).filter_map(|index| self.get_in_ring(index));
         let mut in_order = before_ring.chain(in_ring).peekable();
-        let mut out_of_order = self
-            .out_of_order
-            .slots()
-            .map(|slot| self.entries[slot])
-            .peekable();
+        let mut out_of_order = self.out_of_order_entries().peekable();
+
+        // Merge the two sorted sequences.
         std::iter::from_fn(move || {
             let bound = out_of_order
                 .peek()
@@ -320,8 +182,9 @@ impl Pending {
         if self.ring.is_crowded(count) {
             self.evict_for(count);
         }
+
         debug_assert!(
-            self.order.last().map(|last| self.entries[last].sequence) < Some(first),
+            self.last_before_ring() < Some(first),
             "first deliveries are in stream order"
         );
         self.update_high_water_mark(count);
@@ -337,11 +200,15 @@ impl Pending {
         now: MonoTime,
         waits: &AckWaits,
     ) {
-        let last = self.ring.entries().back().map(|last| last.sequence);
-        let last = last.or_else(|| Some(self.entries[self.order.last()?].sequence));
+        let last = match self.ring.entries().back() {
+            Some(ring_entry) => Some(ring_entry.sequence),
+            None => self.last_before_ring(),
+        };
         if deliveries == 1 && last < Some(sequence) && self.out_of_order.slot(sequence).is_none() {
             return self.record_delivery_range(sequence, consumer_sequence, 1, now);
         }
+
+        // A redelivery, or the first delivery of a deferred message, needs a full entry.
         let slot = match self.promote(sequence) {
             Some(slot) => {
                 self.dequeue(slot);
@@ -350,6 +217,7 @@ impl Pending {
             None if last > Some(sequence) => self.insert_out_of_order(sequence, consumer_sequence),
             None => self.insert(sequence, consumer_sequence),
         };
+
         let entry = &mut self.entries[slot];
         self.redelivered += usize::from(entry.deliveries <= 1 && deliveries > 1);
         entry.deliveries = deliveries;
@@ -373,6 +241,7 @@ impl Pending {
         } else {
             self.insert(sequence, consumer_sequence)
         };
+
         self.redelivered += usize::from(deliveries > 1);
         let entry = &mut self.entries[slot];
         entry.deliveries = deliveries;
@@ -385,12 +254,16 @@ impl Pending {
 
     /// Puts the messages that await an ack into the lists of their backoff steps, oldest first.
     pub(super) fn rebuild_ack_queues(&mut self, waits: &AckWaits) {
-        let timers = |(slot, entry): (u32, &Unacked)| match entry.timer {
-            Timer::Since(since) if !entry.is_due() => Some((since, slot)),
-            _ => None,
-        };
-        let mut timers: Vec<_> = self.entries.iter().filter_map(timers).collect();
+        let mut timers = Vec::new();
+        for (slot, entry) in self.entries.iter() {
+            if let Timer::Since(since) = entry.timer
+                && !entry.is_due()
+            {
+                timers.push((since, slot));
+            }
+        }
         timers.sort_unstable();
+
         for (since, slot) in timers {
             self.dequeue(slot);
             self.await_ack(slot, since, waits);
@@ -405,9 +278,11 @@ impl Pending {
             self.out_of_order
                 .remove(sequence, entry.consumer_sequence, slot);
             return Some(entry);
-        } else if !self.ring.covers(sequence) {
+        }
+        if !self.ring.covers(sequence) {
             return self.remove_before_ring(sequence);
         }
+
         let index = self.ring.find(sequence)?;
         let ring_entry = &self.ring.entries()[index];
         let entry = match ring_entry.state() {
@@ -435,8 +310,9 @@ impl Pending {
 
     /// Appends a message to the redelivery queue, unless it is already queued.
     pub(super) fn queue_redelivery(&mut self, sequence: Sequence) {
-        let slot = self.promote(sequence);
-        if let Some(slot) = slot.filter(|slot| self.entries[*slot].queue != WaitQueue::Redelivery) {
+        if let Some(slot) = self.promote(sequence)
+            && !self.entries[slot].is_due()
+        {
             self.enqueue_redelivery(slot);
         }
     }
@@ -477,14 +353,15 @@ impl Pending {
         now: MonoTime,
         waits: &AckWaits,
     ) -> bool {
-        let slot = self.promote(sequence);
-        let slot = slot.filter(|slot| self.entries[*slot].queue != WaitQueue::Redelivery);
-        if let Some(slot) = slot {
+        if let Some(slot) = self.promote(sequence)
+            && !self.entries[slot].is_due()
+        {
             self.dequeue(slot);
             self.mark_unrecorded(slot);
             self.await_ack(slot, nanos(now), waits);
+            return true;
         }
-        slot.is_some()
+        false
     }
 
     /// Undoes a delivery that did not reach its client. It is not counted, and the message is
@@ -510,48 +387,54 @@ impl Pending {
     ) {
         self.collect_first_step_due(now, waits, max, due);
         for ack_queue in self.ack_queues.iter().skip(1) {
-            let entries = ack_queue
-                .iter(&self.entries)
-                .map(|slot| &self.entries[slot]);
-            let expired = entries.take_while(|entry| deadline(entry, waits) <= now);
+            let expired = self.expired_in(ack_queue, now, waits);
             let remaining = max.saturating_sub(due.len());
             due.extend(expired.take(remaining).map(|entry| entry.sequence));
         }
+
         let delays = self.delays.range(..=(now, u32::MAX));
         let remaining = max.saturating_sub(due.len());
-        due.extend(
-            delays
-                .take(remaining)
-                .map(|(_, slot)| self.entries[*slot].sequence),
-        );
+        for (_, slot) in delays.take(remaining) {
+            due.push(self.entries[*slot].sequence);
+        }
         due.sort_unstable();
+    }
+
+    /// Iterates over the entries of an ack queue whose ack wait has expired, oldest first.
+    fn expired_in(
+        &self,
+        queue: &SlabList<QUEUE_LIST>,
+        now: MonoTime,
+        waits: &AckWaits,
+    ) -> impl Iterator<Item = &Unacked> {
+        let entries = queue.iter(&self.entries).map(|slot| &self.entries[slot]);
+        entries.take_while(move |entry| entry.deadline(waits) <= now)
     }
 
     /// Returns when the next ack wait or delay expires.
     pub(super) fn next_due(&self, waits: &AckWaits) -> MonoTime {
         let lists = self.ack_queues.iter().chain([&self.evicted]);
         let heads = lists.filter_map(SlabList::first);
-        let deadlines = heads.map(|slot| deadline(&self.entries[slot], waits));
-        let fresh = self.ring.entries().front();
-        let deadlines =
-            deadlines.chain(fresh.map(|ring_entry| first_deadline(ring_entry.delivered_at, waits)));
+        let listed = heads.map(|slot| self.entries[slot].deadline(waits));
+        let first_fresh = self.ring.entries().front();
+        let fresh = first_fresh.map(|entry| waits.first_deadline(entry.delivered_at));
         let delay = self.delays.first().map(|(until, _)| *until);
-        deadlines.chain(delay).min().unwrap_or(MonoTime::NEVER)
+
+        let deadlines = listed.chain(fresh).chain(delay);
+        deadlines.min().unwrap_or(MonoTime::NEVER)
     }
 
     /// Returns when the last finite ack wait or delay expires.
     pub(super) fn last_due(&self, waits: &AckWaits) -> Option<MonoTime> {
         let lists = self.ack_queues.iter().chain([&self.evicted]);
         let tails = lists.filter_map(SlabList::last);
-        let deadlines = tails.map(|slot| deadline(&self.entries[slot], waits));
-        let fresh = self.ring.last_fresh();
-        let deadlines =
-            deadlines.chain(fresh.map(|ring_entry| first_deadline(ring_entry.delivered_at, waits)));
+        let listed = tails.map(|slot| self.entries[slot].deadline(waits));
+        let last_fresh = self.ring.last_fresh();
+        let fresh = last_fresh.map(|entry| waits.first_deadline(entry.delivered_at));
         let delay = self.delays.last().map(|(until, _)| *until);
-        deadlines
-            .chain(delay)
-            .filter(|end| *end < MonoTime::NEVER)
-            .max()
+
+        let deadlines = listed.chain(fresh).chain(delay);
+        deadlines.filter(|end| *end < MonoTime::NEVER).max()
     }
 
     /// Returns the number of messages whose delivery or timer is not yet recorded in the log.
@@ -572,14 +455,16 @@ impl Pending {
     }
 
     fn mark_unrecorded(&mut self, slot: u32) {
-        if std::mem::replace(&mut self.entries[slot].is_recorded, false) {
+        if self.entries[slot].is_recorded {
+            self.entries[slot].is_recorded = false;
             self.unrecorded.push(&mut self.entries, slot);
             self.unrecorded_len += 1;
         }
     }
 
     fn mark_recorded(&mut self, slot: u32) {
-        if !std::mem::replace(&mut self.entries[slot].is_recorded, true) {
+        if !self.entries[slot].is_recorded {
+            self.entries[slot].is_recorded = true;
             self.unrecorded.remove(&mut self.entries, slot);
             self.unrecorded_len -= 1;
         }
@@ -593,36 +478,25 @@ impl Pending {
         max: usize,
         due: &mut Vec<Sequence>,
     ) {
-        let is_expired = |since| first_deadline(since, waits) <= now;
-        let expired_in = |list: &SlabList<QUEUE_LIST>| {
-            let entries = list.iter(&self.entries).map(|slot| &self.entries[slot]);
-            let expired = entries.take_while(|entry| deadline(entry, waits) <= now);
-            expired.map(|entry| (entry.timer, entry.sequence))
-        };
-        let ring_entries = (self.ring.entries().iter())
-            .take_while(|ring_entry| is_expired(ring_entry.delivered_at));
-        let fresh = ring_entries.filter(|ring_entry| ring_entry.is_fresh());
-        let fresh =
-            fresh.map(|ring_entry| (Timer::Since(ring_entry.delivered_at), ring_entry.sequence));
         let remaining = max.saturating_sub(due.len());
-        let mut expired: Vec<_> = expired_in(&self.evicted)
-            .chain(fresh)
-            .take(remaining)
-            .collect();
-        expired.extend(
-            self.ack_queues
-                .first()
-                .into_iter()
-                .flat_map(expired_in)
-                .take(remaining),
-        );
-        expired.sort_by_key(|(wait, _)| *wait);
-        due.extend(
-            expired
-                .into_iter()
-                .take(remaining)
-                .map(|(_, sequence)| sequence),
-        );
+        let timer_of = |entry: &Unacked| (entry.timer, entry.sequence);
+
+        // The evicted messages are older than the fresh ones, so the two form one sorted run.
+        let evicted = self.expired_in(&self.evicted, now, waits).map(timer_of);
+        let fresh = (self.ring.entries().iter())
+            .take_while(|entry| waits.first_deadline(entry.delivered_at) <= now)
+            .filter(|entry| entry.is_fresh())
+            .map(|entry| (Timer::Since(entry.delivered_at), entry.sequence));
+        let mut expired: Vec<_> = evicted.chain(fresh).take(remaining).collect();
+
+        // The first step's queue is a second run. Keep the oldest messages of both.
+        if let Some(queue) = self.ack_queues.first() {
+            let queued = self.expired_in(queue, now, waits).map(timer_of);
+            expired.extend(queued.take(remaining));
+        }
+        expired.sort_by_key(|(timer, _)| *timer);
+        expired.truncate(remaining);
+        due.extend(expired.into_iter().map(|(_, sequence)| sequence));
     }
 
     /// Returns the message at ring index `index`, unless it is gone.
@@ -640,9 +514,11 @@ impl Pending {
     fn promote(&mut self, sequence: Sequence) -> Option<u32> {
         if let Some(slot) = self.out_of_order.slot(sequence) {
             return Some(slot);
-        } else if !self.ring.covers(sequence) {
+        }
+        if !self.ring.covers(sequence) {
             return self.slot_before_ring(sequence);
         }
+
         let index = self.ring.find(sequence)?;
         match self.ring.entries()[index].state() {
             RingEntryState::Fresh => Some(self.promote_at(index, WaitQueue::Delay)),
@@ -656,13 +532,13 @@ impl Pending {
     /// caller must add it to one.
     fn promote_at(&mut self, index: usize, queue: WaitQueue) -> u32 {
         let fresh = Unacked::fresh(&self.ring.entries()[index], self.ring.is_recorded(index));
-        let slot = self.entries.insert(Unacked {
-            queue,
-            is_recorded: true,
-            ..fresh
-        });
+        let mut entry = fresh;
+        entry.queue = queue;
+        entry.is_recorded = true;
+        let slot = self.entries.insert(entry);
         self.slots
             .insert(self.hasher.hash_one(fresh.sequence), slot);
+
         if !fresh.is_recorded {
             self.mark_unrecorded(slot);
         }
@@ -676,7 +552,8 @@ impl Pending {
     fn vacate(&mut self, index: usize, slot: Option<u32>) {
         self.ring.vacate(index, slot);
         if index == 0 {
-            (self.ring).trim(|slot| self.order.push(&mut self.entries, slot));
+            self.ring
+                .trim(|slot| self.order.push(&mut self.entries, slot));
         }
     }
 
@@ -710,11 +587,11 @@ impl Pending {
         while self.ring.fresh_count() > 0 {
             self.evict_oldest();
         }
-        let last = self.order.last().map(|last| self.entries[last].sequence);
         debug_assert!(
-            last < Some(sequence),
+            self.last_before_ring() < Some(sequence),
             "first deliveries are in stream order"
         );
+
         let slot = self.new_entry(sequence, consumer_sequence);
         self.slots.insert(self.hasher.hash_one(sequence), slot);
         self.order.push(&mut self.entries, slot);
@@ -729,18 +606,8 @@ impl Pending {
 
     fn new_entry(&mut self, sequence: Sequence, consumer_sequence: u64) -> u32 {
         self.update_high_water_mark(1);
-        self.entries.insert(Unacked {
-            sequence,
-            consumer_sequence,
-            deliveries: 0,
-            queue: WaitQueue::Delay,
-            was_ever_recorded: false,
-            is_recorded: true,
-            timer: Timer::Since(0),
-            order_links: Links::UNLINKED,
-            queue_links: Links::UNLINKED,
-            unrecorded_links: Links::UNLINKED,
-        })
+        self.entries
+            .insert(Unacked::new(sequence, consumer_sequence))
     }
 
     fn remove_before_ring(&mut self, sequence: Sequence) -> Option<Unacked> {
@@ -767,21 +634,20 @@ impl Pending {
         let steps = waits.backoff.len().max(1);
         let last_step = u32::try_from(steps - 1).unwrap_or(u32::MAX);
         let step = entry.deliveries.saturating_sub(1).min(last_step);
-        match u8::try_from(step) {
-            Ok(short_step) if step < MAX_BACKOFF_LISTS => {
-                entry.timer = Timer::Since(since);
-                entry.queue = WaitQueue::Ack(short_step);
-                let index = usize::from(short_step);
-                if self.ack_queues.len() <= index {
-                    self.ack_queues.resize_with(index + 1, SlabList::default);
-                }
-                self.ack_queues[index].push(&mut self.entries, slot);
-            }
-            _ => {
-                let until = expiry_nanos(since, waits.after_delivery(entry.deliveries));
-                self.wait_until(slot, until);
-            }
+
+        if step >= MAX_BACKOFF_LISTS {
+            let until = expiry_nanos(since, waits.after_delivery(entry.deliveries));
+            return self.wait_until(slot, until);
         }
+
+        let step = u8::try_from(step).expect("there are fewer than 256 lists");
+        entry.timer = Timer::Since(since);
+        entry.queue = WaitQueue::Ack(step);
+        let index = usize::from(step);
+        if self.ack_queues.len() <= index {
+            self.ack_queues.resize_with(index + 1, SlabList::default);
+        }
+        self.ack_queues[index].push(&mut self.entries, slot);
     }
 
     /// Moves a message to the back of the redelivery queue.
@@ -819,6 +685,12 @@ impl Pending {
         }
     }
 
+    /// Returns the last message that precedes the ring.
+    #[inline]
+    fn last_before_ring(&self) -> Option<Sequence> {
+        Some(self.entries[self.order.last()?].sequence)
+    }
+
     /// Returns the slot of a message that precedes the ring.
     #[inline]
     fn slot_before_ring(&self, sequence: Sequence) -> Option<u32> {
@@ -835,7 +707,7 @@ impl Pending {
     pub(super) fn check_invariants(&self) {
         let Self {
             ring,
-            entries: slab,
+            entries,
             evicted,
             ack_queues,
             delays,
@@ -851,13 +723,14 @@ impl Pending {
             out_of_order: _,
             high_water_mark: _,
         } = self;
+
         ring.check_invariants();
         assert!(
             self.iter().is_sorted_by(|a, b| a.sequence < b.sequence),
             "messages are in stream order"
         );
         assert_eq!(self.iter().count(), self.len());
-        let entries = slab;
+
         let lists = ack_queues.iter().chain([evicted, redeliveries]);
         let listed = lists.map(|list| list.iter(entries).count()).sum::<usize>();
         assert_eq!(
@@ -867,48 +740,7 @@ impl Pending {
         );
         assert_eq!(redeliveries.iter(entries).count(), *redeliveries_len);
         assert_eq!(unrecorded.iter(entries).count(), *unrecorded_len);
-        assert_eq!(
-            entries.iter().filter(|(_, it)| it.deliveries > 1).count(),
-            *redelivered
-        );
+        let redelivered_entries = entries.iter().filter(|(_, entry)| entry.deliveries > 1);
+        assert_eq!(redelivered_entries.count(), *redelivered);
     }
-}
-
-/// Returns an entry's ack deadline.
-fn deadline(entry: &Unacked, waits: &AckWaits) -> MonoTime {
-    match (entry.queue, entry.timer) {
-        (WaitQueue::Ack(step), Timer::Since(since)) => from_nanos(expiry_nanos(
-            since,
-            waits.after_delivery(u32::from(step) + 1),
-        )),
-        (WaitQueue::FirstAck, Timer::Since(since)) => first_deadline(since, waits),
-        _ => MonoTime::NEVER,
-    }
-}
-
-/// Returns the ack deadline of a first delivery.
-fn first_deadline(since: i64, waits: &AckWaits) -> MonoTime {
-    from_nanos(expiry_nanos(since, waits.after_delivery(1)))
-}
-
-fn expiry_nanos(since: i64, wait: Option<Duration>) -> i64 {
-    let wait = wait.and_then(|wait| i64::try_from(wait.as_nanos()).ok());
-    wait.map_or(i64::MAX, |wait| since.saturating_add(wait))
-}
-
-/// Converts a time on the shard's clock to the representation in [`Timer`].
-pub(super) fn nanos(now: MonoTime) -> i64 {
-    i64::try_from(now.nanos()).unwrap_or(i64::MAX)
-}
-
-/// The inverse of `nanos`. A negative time maps to the start of the clock, so it has expired.
-fn from_nanos(nanos: i64) -> MonoTime {
-    match nanos {
-        i64::MAX => MonoTime::NEVER,
-        _ => MonoTime::from_duration(duration(nanos)),
-    }
-}
-
-fn duration(nanos: i64) -> Duration {
-    Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
 }

@@ -132,8 +132,9 @@ impl Ring {
         if self.entries.back()?.sequence < sequence {
             return None;
         }
-        let found = (self.entries).binary_search_by_key(&sequence, |entry| entry.sequence);
-        found.ok()
+        self.entries
+            .binary_search_by_key(&sequence, |entry| entry.sequence)
+            .ok()
     }
 
     /// Whether the ring is too full or too sparse for `added` more positions, so that the front
@@ -163,6 +164,7 @@ impl Ring {
         if count == 0 {
             return;
         }
+
         let gap = u32::try_from(self.entries.len() - self.fresh_end).unwrap_or(0);
         let entry = |index: usize, gap| RingEntry {
             sequence: first + index as u64,
@@ -175,6 +177,7 @@ impl Ring {
         if count > 1 {
             self.entries.extend((1..count).map(|index| entry(index, 0)));
         }
+
         self.fresh_end = self.entries.len();
         self.fresh_count += count;
         self.unrecorded_count += count;
@@ -188,6 +191,7 @@ impl Ring {
         if std::mem::replace(entry_slot, slot.unwrap_or(REMOVED)) != FRESH {
             return;
         }
+
         self.fresh_count -= 1;
         self.unrecorded_count -= usize::from(index >= self.recorded_end);
         if index + 1 == self.fresh_end {
@@ -215,6 +219,7 @@ impl Ring {
         }
         self.recorded_end = self.recorded_end.saturating_sub(dropped);
         self.fresh_end = self.fresh_end.saturating_sub(dropped);
+
         let len = self.entries.len();
         let capacity = self.entries.capacity();
         if len * SPARSE_RATIO < capacity && capacity > MIN_CAPACITY {
@@ -238,17 +243,14 @@ impl Ring {
             recorded_end,
             unrecorded_count,
         } = self;
+
         let fresh_from = |index: usize| {
-            entries
-                .iter()
-                .skip(index)
-                .filter(|it| it.slot == FRESH)
-                .count()
+            let entries = entries.iter().skip(index);
+            entries.filter(|entry| entry.is_fresh()).count()
         };
-        assert!(entries.front().is_none_or(|first| first.slot == FRESH));
-        assert_eq!(
-            [0, *recorded_end, *fresh_end].map(fresh_from),
-            [*fresh_count, *unrecorded_count, 0]
-        );
+        assert!(entries.front().is_none_or(RingEntry::is_fresh));
+        assert_eq!(fresh_from(0), *fresh_count);
+        assert_eq!(fresh_from(*recorded_end), *unrecorded_count);
+        assert_eq!(fresh_from(*fresh_end), 0);
     }
 }

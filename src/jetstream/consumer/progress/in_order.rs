@@ -44,14 +44,14 @@ impl InOrderSource<'_> {
 impl<'a> MessageSource<'a> for InOrderSource<'a> {
     #[inline]
     fn peek(&mut self) -> Option<Stored<'a>> {
+        // Deferred messages that have become deliverable go first.
         if let Some(sequence) = self.keys.first_ready() {
             self.lookup = None;
             self.deferred_cursor.seek(sequence);
-            return self
-                .deferred_cursor
-                .next()
-                .filter(|message| message.sequence == sequence);
+            let message = self.deferred_cursor.next()?;
+            return (message.sequence == sequence).then_some(message);
         }
+
         while self.outcome.advanced_count < DEFERRED_PER_BATCH {
             let Some(message) = self.lookahead.next() else {
                 self.outcome.searched_to = self.lookahead.searched_to();
@@ -59,6 +59,7 @@ impl<'a> MessageSource<'a> for InOrderSource<'a> {
             };
             let cost = cost::OPERATION + message.subject.len() / cost::SUBJECT_BYTES;
             self.log.meter.count(cost);
+
             match self.keys.look_up(message.subject) {
                 // A message is not deferred before it is durable.
                 KeyLookup::Busy(_)
@@ -124,6 +125,7 @@ impl Progress {
         let Some(keys) = self.keys.as_mut().filter(|keys| !keys.is_prepared()) else {
             return RunState::Idle;
         };
+
         let is_pending = |sequence| self.pending.get(sequence).is_some();
         let state = keys.prepare(cursor.filter(), cursor.next(), log, is_pending);
         if state == RunState::Idle {
@@ -145,6 +147,7 @@ impl Progress {
             return RunState::Idle;
         };
         keys.set_short_of_memory(is_short_of_memory);
+
         for _ in 0..EXPIRIES_PER_SLICE {
             let Some((_, sequence)) = keys.first_lingering().filter(|(end, _)| *end <= now) else {
                 break;
@@ -152,6 +155,7 @@ impl Progress {
             keys.handle_client_response(sequence, None);
             self.recorder.mark_dirty(now);
         }
+
         keys.refill(cursor.filter(), cursor.next(), log)
     }
 
@@ -247,7 +251,8 @@ impl Progress {
         deadline: Option<MonoTime>,
         now: MonoTime,
     ) {
-        if (self.keys.as_mut()).is_some_and(|keys| keys.handle_client_response(sequence, deadline))
+        if let Some(keys) = &mut self.keys
+            && keys.handle_client_response(sequence, deadline)
         {
             self.recorder.mark_dirty(now);
         }
@@ -269,20 +274,17 @@ impl Progress {
     /// come from different messages.
     pub(super) fn floor_in_order(&self, keys: &Keys) -> SequencePair {
         let first_pending = self.pending.first().map(|entry| entry.sequence);
-        let first = [first_pending, keys.min_deferred_without_pending()]
-            .into_iter()
-            .flatten()
-            .min();
+        let heads = [first_pending, keys.min_deferred_without_pending()];
+        let first = heads.into_iter().flatten().min();
+        let first_delivery = self.pending.first_consumer_sequence();
+
         let below = |first: Option<u64>, last: u64| match first {
             Some(first) => first.saturating_sub(1).min(last),
             None => last,
         };
         SequencePair {
             stream_sequence: below(first, self.delivered.stream_sequence),
-            consumer_sequence: below(
-                self.pending.first_consumer_sequence(),
-                self.delivered.consumer_sequence,
-            ),
+            consumer_sequence: below(first_delivery, self.delivered.consumer_sequence),
         }
     }
 }

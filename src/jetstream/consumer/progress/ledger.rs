@@ -162,14 +162,14 @@ impl Ledger {
         outstanding: u64,
     ) -> Option<(RecountReason, u64)> {
         let reason = self.recount.take()?;
-        let missing = self
-            .expected
-            .saturating_sub(self.ended_count() + outstanding);
+        let accounted = self.ended_count() + outstanding;
+        let missing = self.expected.saturating_sub(accounted);
         match reason {
             RecountReason::Initial => {}
             RecountReason::Removed(cause, _) => self.removed.add(cause, missing),
             RecountReason::UserChange => self.skipped += missing,
         }
+
         self.expected = self.ended_count() + outstanding;
         Some((reason, missing))
     }
@@ -187,11 +187,9 @@ impl Ledger {
         let lost = self.lost.get_or_insert_default();
         lost.work.add(cause, count, time.wall);
         lost.save_soon(time.now);
-        match lost
-            .unrecorded
-            .iter_mut()
-            .find(|(entry_cause, _)| *entry_cause == cause)
-        {
+
+        let mut unrecorded = lost.unrecorded.iter_mut();
+        match unrecorded.find(|(entry_cause, _)| *entry_cause == cause) {
             Some((_, sum)) => *sum += count,
             None => lost.unrecorded.push((cause, count)),
         }
@@ -290,6 +288,7 @@ impl Ledger {
             Some(_) => self.ended_count() + pending + waiting,
             None => self.expected,
         };
+
         let lost = self.lost.as_ref().map(|lost| lost.work.clone());
         ConsumerLedger {
             since: Time::since_epoch(self.since),

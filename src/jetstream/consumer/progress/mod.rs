@@ -135,6 +135,7 @@ impl Progress {
             .keys
             .take()
             .map(|keys| keys.cleared(cursor.last_per_subject_end()));
+
         self.delivered = SequencePair {
             consumer_sequence: 0,
             stream_sequence: next - 1,
@@ -170,26 +171,18 @@ impl Progress {
         now: MonoTime,
     ) {
         self.advance_delivered(1, sequence, now);
-        let consumer_sequence = self.delivered.consumer_sequence;
-        match deliveries {
-            Some(deliveries) => {
-                let pending_before = self.pending.len();
-                (self.pending).record_delivery(
-                    sequence,
-                    consumer_sequence,
-                    deliveries,
-                    now,
-                    &self.ack_waits,
-                );
-                // The pending set did not grow, so the message was already in it.
-                if self.pending.len() == pending_before {
-                    self.ledger.record_redelivery();
-                }
-            }
-            None => {
-                self.ledger.record_ended(Disposition::Acknowledged, 1);
-                self.advance_floor_if_idle();
-            }
+        let Some(deliveries) = deliveries else {
+            self.ledger.record_ended(Disposition::Acknowledged, 1);
+            return self.advance_floor_if_idle();
+        };
+
+        let consumer_seq = self.delivered.consumer_sequence;
+        let pending = &mut self.pending;
+        let len_before = pending.len();
+        pending.record_delivery(sequence, consumer_seq, deliveries, now, &self.ack_waits);
+        // The pending set did not grow, so the message was already in it.
+        if pending.len() == len_before {
+            self.ledger.record_redelivery();
         }
     }
 
@@ -226,22 +219,19 @@ impl Progress {
         let mut consumer_sequence = self.delivered.consumer_sequence + 1;
         let deferred_end = consumer_sequence + deferred_count;
         self.advance_delivered(count, sequences.last(), now);
+
+        let pending = &mut self.pending;
         for mut range in sequences.ranges() {
             while consumer_sequence < deferred_end
                 && let Some(sequence) = range.next()
             {
-                (self.pending).record_delivery(
-                    sequence,
-                    consumer_sequence,
-                    1,
-                    now,
-                    &self.ack_waits,
-                );
+                pending.record_delivery(sequence, consumer_sequence, 1, now, &self.ack_waits);
                 consumer_sequence += 1;
             }
+
             let length = range.end - range.start;
             if length > 0 {
-                (self.pending).record_delivery_range(range.start, consumer_sequence, length, now);
+                pending.record_delivery_range(range.start, consumer_sequence, length, now);
             }
             consumer_sequence += length;
         }
@@ -318,6 +308,7 @@ impl Progress {
             // Checked by the consumer, which knows the number of undelivered messages.
             ledger: _,
         } = self;
+
         pending.check_invariants();
         recorder.check_invariants(pending);
         assert!(
@@ -331,6 +322,7 @@ impl Progress {
             );
             assert!(message.consumer_sequence <= delivered.consumer_sequence);
         }
+
         let last_given_up = given_up.ranges().last().map_or(0, |(_, last)| last);
         assert!(
             last_given_up <= delivered.stream_sequence,

@@ -60,20 +60,31 @@ impl ClockOrigin {
     /// Returns a function that converts a pending message for a record. It caches the last
     /// converted time, which the messages of one delivery batch share.
     fn converter(self) -> impl FnMut(&Unacked) -> Delivered {
-        let mut cached = (None, SavedWait::Unknown);
+        let mut last_timer = None;
+        let mut wait = SavedWait::Unknown;
         move |entry| {
-            if cached.0 != Some(entry.timer) {
-                let saved_wait = match entry.timer {
+            if last_timer != Some(entry.timer) {
+                last_timer = Some(entry.timer);
+                wait = match entry.timer {
                     Timer::Since(since) => SavedWait::Since(self.to_wall_millis(since)),
                     Timer::Until(until) => SavedWait::Until(self.to_wall_millis(until)),
                 };
-                cached = (Some(entry.timer), saved_wait);
             }
             Delivered {
                 consumer_sequence: entry.consumer_sequence,
                 deliveries: entry.deliveries,
-                wait: cached.1,
+                wait,
             }
+        }
+    }
+
+    /// Converts a saved wait back to a timer on the shard's clock.
+    fn to_timer(self, wait: SavedWait, now: MonoTime) -> Timer {
+        match wait {
+            SavedWait::Unknown => Timer::Since(nanos(now)),
+            // The wall clock may have been set back.
+            SavedWait::Since(since) => Timer::Since(self.to_shard_nanos(since).min(nanos(now))),
+            SavedWait::Until(until) => Timer::Until(self.to_shard_nanos(until)),
         }
     }
 }
@@ -168,8 +179,7 @@ impl Progress {
 
     /// Pairs a time on the shard's clock with the corresponding wall-clock time.
     pub(in crate::consumer) fn moment(&self, now: MonoTime) -> Moment {
-        let wall = self.recorder.origin.0 + i128::from(now.nanos());
-        let wall = u64::try_from(wall).unwrap_or(0);
+        let wall = u64::try_from(self.recorder.origin.0 + i128::from(now.nanos())).unwrap_or(0);
         Moment { now, wall }
     }
 
@@ -201,6 +211,7 @@ impl Progress {
         if self.first_settled().is_some() || !cursor.is_positioned() {
             return None;
         }
+
         let is_over_limit = self.pending.unrecorded_len() >= MAX_RECORD_DELIVERIES
             || self.recorder.ack_replies.len() >= MAX_ACK_REPLIES;
         if is_over_limit {
@@ -214,7 +225,11 @@ impl Progress {
     pub(in crate::consumer) fn take_record(&mut self, cursor: &Cursor) -> Option<Record> {
         // Write no record before the cursor has resolved the start of the deliver policy. Without a
         // record, a restart resolves it again.
-        self.recorder.due.take_if(|_| cursor.is_positioned())?;
+        if !cursor.is_positioned() {
+            return None;
+        }
+        self.recorder.due.take()?;
+
         Some(if std::mem::take(&mut self.recorder.needs_full_state) {
             Record::Full(self.encode_full_state(cursor))
         } else {
@@ -224,9 +239,11 @@ impl Progress {
 
     /// Encodes the full state as one record, so that the log can discard the earlier records.
     pub(in crate::consumer) fn encode_full_state(&mut self, cursor: &Cursor) -> Vec<u8> {
+        // The full state supersedes all unrecorded changes.
         self.pending.take_unrecorded(|_| ());
         self.recorder.changes = Changes::default();
         self.recorder.unsorted_settled = Vec::new();
+
         let full = Changes {
             given_up: self.given_up.clone(),
             keys: self.keys.as_mut().map(|keys| keys.take_record(true)),
@@ -247,6 +264,7 @@ impl Progress {
             .settled
             .insert_all(&mut self.recorder.unsorted_settled);
         changes.keys = self.keys.as_mut().map(|keys| keys.take_record(false));
+
         let pending = &mut self.pending;
         let mut convert = self.recorder.origin.converter();
         state::write(&positions, &changes, pending.unrecorded_len(), |emit| {
@@ -275,54 +293,49 @@ impl Progress {
         self.delivered = state.positions.delivered;
         self.floor = state.positions.floor;
         self.reset_from = state.positions.reset_from;
-        let origin = self.recorder.origin;
+
+        // Restore the pending messages and their timers.
+        let may_be_out_of_order = self.keys.is_some();
         let mut dropped_pending = false;
-        for (sequence, delivered) in &state.pending {
-            if !is_stored(*sequence) {
-                self.recorder.record_forgotten(*sequence, *sequence, now);
+        for (&sequence, delivered) in &state.pending {
+            if is_stored(sequence) {
+                let timer = self.recorder.origin.to_timer(delivered.wait, now);
+                let first_delivery = delivered.consumer_sequence;
+                let count = delivered.deliveries;
+                (self.pending).restore(sequence, first_delivery, count, timer, may_be_out_of_order);
+            } else {
+                self.recorder.record_forgotten(sequence, sequence, now);
                 dropped_pending = true;
-                continue;
             }
-            let wait = match delivered.wait {
-                SavedWait::Unknown => Timer::Since(nanos(now)),
-                // The wall clock may have been set back.
-                SavedWait::Since(wall_time) => {
-                    Timer::Since(origin.to_shard_nanos(wall_time).min(nanos(now)))
-                }
-                SavedWait::Until(wall_time) => Timer::Until(origin.to_shard_nanos(wall_time)),
-            };
-            let first_delivery = delivered.consumer_sequence;
-            let may_be_out_of_order = self.keys.is_some();
-            (self.pending).restore(
-                *sequence,
-                first_delivery,
-                delivered.deliveries,
-                wait,
-                may_be_out_of_order,
-            );
         }
         self.pending.rebuild_ack_queues(&self.ack_waits);
+
         // A delivery count of 0 means that the delivery was undone. No client has these messages,
         // so queue them now, before later ones can overtake them.
-        for (sequence, _) in state.pending.iter().filter(|(_, it)| it.deliveries == 0) {
-            self.pending.queue_redelivery(*sequence);
+        for (&sequence, delivered) in &state.pending {
+            if delivered.deliveries == 0 {
+                self.pending.queue_redelivery(sequence);
+            }
         }
+
         for sequence in state
             .given_up
             .ranges()
-            .flat_map(|(first_delivery, last)| first_delivery..=last)
+            .flat_map(|(first, last)| first..=last)
         {
             if is_stored(sequence) {
-                self.given_up.insert(sequence)
+                self.given_up.insert(sequence);
             } else {
-                self.recorder.record_forgotten(sequence, sequence, now)
+                self.recorder.record_forgotten(sequence, sequence, now);
             }
         }
+
         if let Some(keys) = &mut self.keys {
             let pending = self.pending.iter().map(|entry| entry.sequence).collect();
             let saved = state.keys.clone().unwrap_or_default();
             keys.restore(&saved, pending, now, now.after(self.ack_waits.ack_wait));
         }
+
         if dropped_pending {
             self.update_floor();
         }

@@ -1,8 +1,7 @@
 //! The ways in which a message stops being pending (is *settled*), and the resulting ack floor.
 //! *Hot path.*
 
-use super::Disposition;
-use super::Progress;
+use super::{Disposition, Progress};
 use crate::consumer::SequencePair;
 use crate::consumer::pending::Unacked;
 use trunkline_base::clock::MonoTime;
@@ -87,6 +86,7 @@ impl Progress {
         let count = range.last - range.first + 1;
         self.ledger.record_ended(Disposition::Acknowledged, count);
         self.record_settled(range.first, range.last, range.are_recorded, now);
+
         if self.given_up.overlaps(range.first, range.last) {
             for sequence in range.first..=range.last {
                 self.forget_given_up(sequence, now);
@@ -109,12 +109,10 @@ impl Progress {
     ) {
         self.forget_given_up_through(sequence, now);
         if sequence > self.floor.stream_sequence {
-            let first_delivery = self
-                .pending
-                .get(sequence)
-                .map(|entry| entry.consumer_sequence);
+            let entry = self.pending.get(sequence);
+            let first_delivery = entry.map_or(0, |entry| entry.consumer_sequence);
             let acked_consumer_seq = acked_consumer_seq.min(self.delivered.consumer_sequence);
-            let acked = acked_consumer_seq.max(first_delivery.unwrap_or(0));
+            let acked = acked_consumer_seq.max(first_delivery);
             self.floor = SequencePair {
                 consumer_sequence: acked.max(self.floor.consumer_sequence),
                 stream_sequence: sequence,
@@ -126,8 +124,8 @@ impl Progress {
     /// Returns the first pending message, if a cumulative ack has settled it.
     #[inline]
     pub(super) fn first_settled(&self) -> Option<Sequence> {
-        let first = self.pending.first().map(|entry| entry.sequence);
-        first.filter(|first| *first <= self.floor.stream_sequence)
+        let first = self.pending.first()?.sequence;
+        (first <= self.floor.stream_sequence).then_some(first)
     }
 
     /// Removes the message that `first_settled` returns. This needs no record of its own, because
@@ -190,14 +188,16 @@ impl Progress {
         let may_defer = self.keys.as_ref().is_some_and(|keys| keys.may_defer());
         let next = if may_defer { first } else { next };
         self.delivered.stream_sequence = next.saturating_sub(1).max(self.delivered.stream_sequence);
-        match self.pending.first() {
-            _ if self.keys.is_some() => self.update_floor(),
-            None => self.floor = self.delivered,
-            Some(pending) => {
-                let floor = &mut self.floor.stream_sequence;
-                *floor = first.min(pending.sequence).saturating_sub(1).max(*floor);
-            }
+
+        if self.keys.is_some() {
+            self.update_floor();
+        } else if let Some(pending) = self.pending.first() {
+            let floor = &mut self.floor.stream_sequence;
+            *floor = first.min(pending.sequence).saturating_sub(1).max(*floor);
+        } else {
+            self.floor = self.delivered;
         }
+
         if (self.delivered, self.floor) != old_positions {
             self.recorder.mark_dirty(now);
         }
@@ -243,6 +243,7 @@ impl Progress {
             self.floor = self.floor_in_order(keys);
             return;
         }
+
         self.floor = match self.pending.first() {
             // A cumulative ack has settled this message, and it is about to be removed.
             Some(first) if first.sequence <= self.floor.stream_sequence => return,

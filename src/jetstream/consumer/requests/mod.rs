@@ -14,15 +14,17 @@
 mod round;
 
 use super::config::{ConsumerConfig, PriorityPolicy};
+use super::deliver::StopReason;
 use super::delivery::ReplySubject;
 use super::linked_list::{Linked, Links, SlabList};
 use super::pin::Pins;
 use super::pull_request::PullRequest;
 use super::status::{PullRemainder, Status};
-use super::{LOW_MEMORY_LIMIT, LOW_MEMORY_REPLY_BYTES, Moment, RunState};
+use super::{LOW_MEMORY_LIMIT, LOW_MEMORY_REPLY_BYTES, Moment, Output, RunState, send_status};
 use crate::advisory::Event;
 use crate::json::Nanos;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::slab::Slab;
@@ -119,9 +121,6 @@ pub(super) struct Requests {
     pub(super) pins: Option<Box<Pins>>,
 }
 
-/// The reply subject and the final status of a request that has ended.
-pub(super) type EndedRequest = (ReplySubject, Status);
-
 const QUEUE_LIST: usize = 0;
 const NO_WAIT_LIST: usize = 1;
 
@@ -212,12 +211,12 @@ impl Request {
 
     /// Whether the request wants a message, given the consumer's counts. If it has overflow
     /// thresholds, at least one must be reached.
-    fn wants_now(&self, pending: u64, ack_pending: usize) -> bool {
+    fn wants_now(&self, counts: PendingCounts) -> bool {
         let is_met =
             |threshold: i64, count: u64| threshold > 0 && threshold.unsigned_abs() <= count;
         !self.has_thresholds()
-            || is_met(self.min_pending, pending)
-            || is_met(self.min_ack_pending, ack_pending as u64)
+            || is_met(self.min_pending, counts.pending)
+            || is_met(self.min_ack_pending, counts.ack_pending as u64)
     }
 }
 
@@ -254,22 +253,37 @@ impl Requests {
     /// Applies a new configuration. Waiting requests keep their order.
     pub(super) fn update(&mut self, config: &ConsumerConfig, now: MonoTime) {
         let policy = config.priority_policy;
-        if std::mem::replace(&mut self.policy, policy) == policy {
+        if policy == self.policy {
             if let Some(pins) = &mut self.pins {
                 pins.update(config, now);
             }
             return;
         }
+
+        // A new policy discards the pin, and assigns the requests to other queues.
+        self.policy = policy;
         let has_pins = policy == PriorityPolicy::PinnedClient;
         self.pins = has_pins.then(|| Box::new(Pins::new(config)));
-        let queues = std::mem::take(&mut self.queues);
-        let keys = queues.iter().flat_map(|queue| queue.iter(&self.entries));
-        for key in keys.collect::<Vec<u32>>() {
+        let keys: Vec<u32> = self.keys().collect();
+        self.queues = Default::default();
+        for key in keys {
             let request = &mut self.entries[key];
             request.queue = queue_for(policy, request.priority, false);
             let queue = usize::from(request.queue);
             self.queues[queue].push(&mut self.entries, key);
         }
+    }
+
+    /// Iterates over the keys of all requests, in the order in which they would be served.
+    fn keys(&self) -> impl Iterator<Item = u32> {
+        self.queues
+            .iter()
+            .flat_map(|queue| queue.iter(&self.entries))
+    }
+
+    /// Returns the head of the first non-empty queue.
+    fn first_key(&self) -> Option<u32> {
+        self.queues.iter().find_map(SlabList::first)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -315,15 +329,17 @@ impl Requests {
             ..=0 => MonoTime::NEVER,
             _ => now.after(Duration::from_nanos(nanos.unsigned_abs())),
         };
-        self.reply_bytes += reply.len();
-        let priority = u8::try_from(request.priority).ok();
-        let priority = priority.filter(|_| request.is_object);
-        let priority = priority.unwrap_or(NO_PRIORITY).min(NO_PRIORITY);
+        let priority = match u8::try_from(request.priority) {
+            Ok(priority) if request.is_object => priority.min(NO_PRIORITY),
+            _ => NO_PRIORITY,
+        };
         let queue = queue_for(self.policy, priority, !request.id.is_empty());
         let heartbeat = match request.idle_heartbeat {
             Nanos(..=0) => Nanos::ZERO,
             requested => requested.max(HEARTBEAT_MIN),
         };
+
+        self.reply_bytes += reply.len();
         let key = self.entries.insert(Request {
             reply,
             messages_left: request.batch,
@@ -342,6 +358,7 @@ impl Requests {
             queue_links: Links::UNLINKED,
             no_wait_links: Links::UNLINKED,
         });
+
         self.demand += self.entries[key].demand();
         self.queues[usize::from(queue)].push(&mut self.entries, key);
         if self.entries[key].ends_when_drained() {
@@ -360,12 +377,11 @@ impl Requests {
         self.last_idle_slice = self.slice_number;
     }
 
-    /// Picks the request that gets the next message. Requests that end during the search are added
-    /// to `ended`.
+    /// Picks the request that gets the next message. Requests that end during the search get their
+    /// final status.
     ///
     /// `size` is the message's size as the client sees it. `budget` is the number of requests that
-    /// this slice may still examine. On [`RunState::MoreWork`], the search continues in the next
-    /// slice.
+    /// this slice may still examine. Once it is used up, the search continues in the next slice.
     pub(super) fn choose(
         &mut self,
         size: i64,
@@ -373,39 +389,31 @@ impl Requests {
         now: MonoTime,
         interest: &mut dyn Interest,
         budget: &mut usize,
-        ended: &mut Vec<EndedRequest>,
-    ) -> Result<u32, RunState> {
-        let PendingCounts {
-            pending,
-            ack_pending,
-        } = counts;
+        outputs: &mut Vec<Output>,
+    ) -> Result<u32, StopReason> {
         while *budget > 0 {
             *budget -= 1;
             let is_pinned = self.pins.as_ref().map(|pins| pins.is_set());
             let key = match is_pinned {
                 Some(true) => self.queues[PINNED_QUEUE].first(),
-                _ => self.queues.iter().find_map(SlabList::first),
+                _ => self.first_key(),
             };
-            let Some(key) = key else {
-                return Err(RunState::Idle);
-            };
+            let key = key.ok_or(StopReason::NoMessages)?;
+
             let request = &self.entries[key];
             if request.expires <= now {
-                let status = Status::Timeout(request.remainder());
-                self.end(key, status, ended);
+                self.end(key, Status::Timeout, outputs);
             } else if is_pinned == Some(false) && usize::from(request.queue) == PINNED_QUEUE {
-                let status = Status::WrongPin(request.remainder());
-                self.end(key, status, ended);
-            } else if !request.wants_now(pending, ack_pending) {
+                self.end(key, Status::WrongPin, outputs);
+            } else if !request.wants_now(counts) {
                 self.requeue(key);
                 self.declined_count += 1;
                 if self.declined_count >= self.len() {
                     self.declined_count = 0;
-                    return Err(RunState::Idle);
+                    return Err(StopReason::NoMessages);
                 }
             } else if request.is_too_small_for(size) {
-                let status = Status::MessageTooLarge(request.remainder());
-                self.end(key, status, ended);
+                self.end(key, Status::MessageTooLarge, outputs);
             } else if request.interest_slice != self.slice_number
                 && !interest.exists(&request.reply)
             {
@@ -416,13 +424,14 @@ impl Requests {
                 return Ok(key);
             }
         }
-        Err(RunState::MoreWork)
+        Err(StopReason::Yield(RunState::MoreWork))
     }
 
     /// Pins the client of a chosen request, if the consumer uses pinning and no client is pinned.
     pub(super) fn pin(&mut self, key: u32, time: Moment) -> Option<Event> {
         let pins = self.pins.as_mut().filter(|pins| !pins.is_set())?;
         let event = pins.issue(time);
+
         let queue = usize::from(self.entries[key].queue);
         self.queues[queue].remove(&mut self.entries, key);
         self.queues[PINNED_QUEUE].push(&mut self.entries, key);
@@ -430,28 +439,23 @@ impl Requests {
         Some(event)
     }
 
+    /// Returns the ID of the pinned client, if there is one.
+    pub(super) fn pin_id(&self) -> Option<Arc<str>> {
+        self.pins.as_ref()?.id()
+    }
+
     pub(super) fn reply(&self, key: u32) -> &ReplySubject {
         &self.entries[key].reply
     }
 
     pub(super) fn replies(&self) -> impl Iterator<Item = &[u8]> {
-        let keys = self
-            .queues
-            .iter()
-            .flat_map(|queue| queue.iter(&self.entries));
-        keys.map(|key| &*self.entries[key].reply)
+        self.keys().map(|key| &*self.entries[key].reply)
     }
 
     /// Records that a request received a message.
-    pub(super) fn serve(
-        &mut self,
-        key: u32,
-        size: i64,
-        now: MonoTime,
-        ended: &mut Vec<EndedRequest>,
-    ) {
+    pub(super) fn serve(&mut self, key: u32, size: i64, now: MonoTime, outputs: &mut Vec<Output>) {
         self.record_served(key, now);
-        self.count_message(key, size, ended);
+        self.count_message(key, size, outputs);
     }
 
     /// The part of [`Requests::serve`] that does not depend on the number of messages.
@@ -468,25 +472,25 @@ impl Requests {
     }
 
     /// Deducts a message from a request, which then ends or moves to the back of its queue.
-    fn count_message(&mut self, key: u32, size: i64, ended: &mut Vec<EndedRequest>) {
+    fn count_message(&mut self, key: u32, size: i64, outputs: &mut Vec<Output>) {
         let request = &mut self.entries[key];
         let demand_before = request.demand();
-        let has_limit = request.bytes_left > 0;
-        request.bytes_left -= if has_limit { size } else { 0 };
-        // The byte limit is used up, so make this the request's last message.
-        if has_limit && request.bytes_left == 0 {
-            request.messages_left = 1;
+        if request.bytes_left > 0 {
+            request.bytes_left -= size;
+            // The byte limit is used up, so make this the request's last message.
+            if request.bytes_left == 0 {
+                request.messages_left = 1;
+            }
         }
         request.messages_left = request.messages_left.saturating_sub(1);
-        let remaining = request.demand();
-        let remainder = request.remainder();
-        self.demand -= demand_before - remaining;
-        if remaining > 0 {
+        self.demand -= demand_before - request.demand();
+
+        if request.demand() > 0 {
             if self.len() > 1 {
                 self.requeue(key);
             }
-        } else if remainder.bytes > 0 {
-            self.end(key, Status::BatchCompleted(remainder), ended);
+        } else if request.bytes_left > 0 {
+            self.end(key, Status::BatchCompleted, outputs);
         } else {
             self.remove(key);
         }
@@ -496,12 +500,7 @@ impl Requests {
     /// client. The subject may still appear to have a subscriber, for example through an import
     /// that has no service behind it. If the request stayed, it would get the same message forever.
     pub(super) fn drop_request(&mut self, reply: &[u8]) {
-        let mut queues = self
-            .queues
-            .iter()
-            .flat_map(|queue| queue.iter(&self.entries));
-        let key = queues.find(|key| *self.entries[*key].reply == *reply);
-        drop(queues);
+        let key = self.keys().find(|key| *self.entries[*key].reply == *reply);
         if let Some(key) = key {
             self.remove(key);
         }
@@ -515,17 +514,16 @@ impl Requests {
         &mut self,
         now: MonoTime,
         times_out: bool,
-        ended: &mut Vec<EndedRequest>,
+        outputs: &mut Vec<Output>,
     ) {
         while let Some(key) = self.no_wait_list.first() {
             let request = &self.entries[key];
             let was_just_served = request.interest_slice > self.last_idle_slice;
-            let status = if request.expires <= now || times_out && was_just_served {
-                Status::Timeout(request.remainder())
+            if request.expires <= now || times_out && was_just_served {
+                self.end(key, Status::Timeout, outputs);
             } else {
-                Status::NoMessages
-            };
-            self.end(key, status, ended);
+                self.end(key, |_| Status::NoMessages, outputs);
+            }
         }
     }
 
@@ -539,31 +537,27 @@ impl Requests {
         is_at_max_ack_pending: bool,
         interest: &mut dyn Interest,
         heartbeats: &mut Vec<ReplySubject>,
-        ended: &mut Vec<EndedRequest>,
+        outputs: &mut Vec<Output>,
     ) {
         while let Some((wake, key)) = self.timers.first().copied()
             && wake <= now
         {
             let request = &mut self.entries[key];
             let is_due = request.expires.min(request.next_heartbeat) <= now;
+
             if is_at_max_ack_pending && is_due && self.no_wait_list.first().is_some() {
-                self.end_no_wait_requests(now, false, ended);
-                continue;
-            }
-            if request.expires <= now {
-                let status = Status::Timeout(request.remainder());
-                self.end(key, status, ended);
-                continue;
-            }
-            if !interest.exists(&request.reply) {
+                self.end_no_wait_requests(now, false, outputs);
+            } else if request.expires <= now {
+                self.end(key, Status::Timeout, outputs);
+            } else if !interest.exists(&request.reply) {
                 self.remove(key);
-                continue;
+            } else {
+                if request.next_heartbeat <= now {
+                    request.next_heartbeat = now.after(request.heartbeat);
+                    heartbeats.push(ReplySubject::clone(&request.reply));
+                }
+                self.schedule_timer(key, now);
             }
-            if request.next_heartbeat <= now {
-                request.next_heartbeat = now.after(request.heartbeat);
-                heartbeats.push(ReplySubject::clone(&request.reply));
-            }
-            self.schedule_timer(key, now);
         }
     }
 
@@ -574,11 +568,9 @@ impl Requests {
 
     /// Removes the requests whose reply subjects satisfy `should_drop`, without sending a status.
     pub(super) fn drop_if(&mut self, mut should_drop: impl FnMut(&[u8]) -> bool) {
-        let queues = self
-            .queues
-            .iter()
-            .flat_map(|queue| queue.iter(&self.entries));
-        let dropped = queues.filter(|key| should_drop(&self.entries[*key].reply));
+        let dropped = self
+            .keys()
+            .filter(|key| should_drop(&self.entries[*key].reply));
         for key in dropped.collect::<Vec<u32>>() {
             self.remove(key);
         }
@@ -586,7 +578,7 @@ impl Requests {
 
     /// Removes requests from the front until one has a subscriber.
     pub(super) fn drop_leading_without_interest(&mut self, interest: &mut dyn Interest) {
-        while let Some(key) = self.queues.iter().find_map(SlabList::first)
+        while let Some(key) = self.first_key()
             && !interest.exists(&self.entries[key].reply)
         {
             self.remove(key);
@@ -595,23 +587,19 @@ impl Requests {
 
     /// Returns when [`Requests::handle_timeouts`] next has work to do.
     pub(super) fn next_wake(&self) -> MonoTime {
-        let pin_expires_at = self
-            .pins
-            .as_ref()
-            .map_or(MonoTime::NEVER, |pins| pins.expires_at());
-        self.timers
-            .first()
-            .map_or(pin_expires_at, |(wake, _)| pin_expires_at.min(*wake))
+        let pin_expiry = self.pins.as_ref().map(|pins| pins.expires_at());
+        let first_timer = self.timers.first().map_or(MonoTime::NEVER, |(at, _)| *at);
+        first_timer.min(pin_expiry.unwrap_or(MonoTime::NEVER))
     }
 
     /// Ends all requests.
     pub(super) fn end_all(
         &mut self,
         status: impl Fn(PullRemainder) -> Status,
-        ended: &mut Vec<EndedRequest>,
+        outputs: &mut Vec<Output>,
     ) {
-        while let Some(key) = self.queues.iter().find_map(SlabList::first) {
-            self.end(key, status(self.entries[key].remainder()), ended);
+        while let Some(key) = self.first_key() {
+            self.end(key, &status, outputs);
         }
     }
 
@@ -623,31 +611,33 @@ impl Requests {
         now: MonoTime,
     ) -> Vec<(ReplySubject, String)> {
         let mut transferred = Vec::new();
-        while let Some(key) = self
-            .queues
-            .iter()
-            .find_map(SlabList::first)
-            .filter(|_| self.pins.is_none())
+        while self.pins.is_none()
+            && let Some(key) = self.first_key()
         {
             let request = &self.entries[key];
-            let remaining_ns = Some(request.expires)
-                .filter(|at| *at < MonoTime::NEVER)
-                .map(|at| at.since(now).as_nanos().max(1));
+            let expires_ns = match request.expires {
+                MonoTime::NEVER => 0,
+                expires => expires.since(now).as_nanos().max(1),
+            };
             // The heartbeat interval must be at most half of the expiry.
-            let heartbeat = Some(request.heartbeat.as_nanos())
-                .filter(|it| remaining_ns.is_some_and(|remaining_ns| 2 * it <= remaining_ns));
+            let heartbeat_ns = request.heartbeat.as_nanos();
+            let priority = match self.policy {
+                PriorityPolicy::Prioritized => request.priority.min(NO_PRIORITY - 1),
+                _ => 0,
+            };
+
             let body = serde_json::json!({
                 "batch": request.messages_left,
                 "max_bytes": request.bytes_left,
                 "no_wait": request.no_wait,
-                "expires": remaining_ns.unwrap_or(0),
-                "idle_heartbeat": heartbeat.unwrap_or(0),
+                "expires": expires_ns,
+                "idle_heartbeat": if 2 * heartbeat_ns <= expires_ns { heartbeat_ns } else { 0 },
                 "group": group.map_or("", String::as_str),
                 "min_pending": request.min_pending,
                 "min_ack_pending": request.min_ack_pending,
-                "priority": request.priority.min(NO_PRIORITY - 1) * u8::from(self.policy == PriorityPolicy::Prioritized),
+                "priority": priority,
             });
-            transferred.extend(self.remove(key).map(|reply| (reply, body.to_string())));
+            transferred.push((self.remove(key), body.to_string()));
         }
         transferred
     }
@@ -666,28 +656,36 @@ impl Requests {
         self.queues[queue].push(&mut self.entries, key);
     }
 
-    fn end(&mut self, key: u32, status: Status, ended: &mut Vec<EndedRequest>) {
-        ended.extend(self.remove(key).map(|reply| (reply, status)));
+    /// Removes a request, and sends the status that `status` builds from its remainder.
+    fn end(
+        &mut self,
+        key: u32,
+        status: impl Fn(PullRemainder) -> Status,
+        outputs: &mut Vec<Output>,
+    ) {
+        let status = status(self.entries[key].remainder());
+        send_status(outputs, self.remove(key), status);
     }
 
-    fn remove(&mut self, key: u32) -> Option<ReplySubject> {
-        let request = self.entries.get(key)?;
-        let queue = usize::from(request.queue);
-        let wake = request.wake_at;
-        self.demand -= request.demand();
-        self.reply_bytes -= request.reply.len();
-        if request.ends_when_drained() {
+    /// Removes a request without a status, and returns its reply subject.
+    fn remove(&mut self, key: u32) -> ReplySubject {
+        if self.entries[key].ends_when_drained() {
             self.no_wait_list.remove(&mut self.entries, key);
         }
+        let queue = usize::from(self.entries[key].queue);
         self.queues[queue].remove(&mut self.entries, key);
-        self.timers.remove(&(wake, key));
-        self.entries.remove(key).map(|request| request.reply)
+
+        let request = self.entries.remove(key).expect("the request is waiting");
+        self.demand -= request.demand();
+        self.reply_bytes -= request.reply.len();
+        self.timers.remove(&(request.wake_at, key));
+        request.reply
     }
 
     pub(super) fn check_invariants(&self) {
         let Self {
             entries,
-            queues: all_queues,
+            queues: _,
             timers,
             reply_bytes,
             demand,
@@ -701,18 +699,12 @@ impl Requests {
             policy: _,
             pins: _,
         } = self;
+
         let requests = || entries.iter().map(|(_, request)| request);
-        let queues = all_queues.iter().map(|queue| queue.iter(entries).count());
-        assert_eq!(
-            queues.sum::<usize>(),
-            entries.len(),
-            "each request is in one line"
-        );
+        let total_reply_bytes: usize = requests().map(|request| request.reply.len()).sum();
+        assert_eq!(self.keys().count(), entries.len(), "each request is queued");
         assert_eq!(requests().map(Request::demand).sum::<u128>(), *demand);
-        assert_eq!(
-            requests().map(|it| it.reply.len()).sum::<usize>(),
-            *reply_bytes
-        );
+        assert_eq!(total_reply_bytes, *reply_bytes);
         for (key, request) in entries.iter() {
             assert!(
                 timers.contains(&(request.wake_at, key)) && request.wake_at <= request.expires,

@@ -6,7 +6,7 @@
 //! once, at the end. A round stops before a request that must end or be skipped, and after one that
 //! is complete.
 
-use super::{EndedRequest, Interest, PINNED_QUEUE, ReplySubject, Requests};
+use super::{Interest, Output, PINNED_QUEUE, ReplySubject, Requests};
 use crate::consumer::delivery::Recipients;
 use crate::consumer::delivery_batch::Acceptance;
 use trunkline_base::clock::MonoTime;
@@ -67,6 +67,7 @@ impl Round<'_> {
         if !self.has_wrapped && !self.admit(size, interest) {
             return Acceptance::Rejected;
         }
+
         let request = &mut self.requests.entries[self.current_key];
         if request.is_too_small_for(size) {
             return Acceptance::Rejected;
@@ -75,15 +76,14 @@ impl Round<'_> {
             self.final_size = Some(size);
             return Acceptance::AcceptedLast;
         }
+
         request.messages_left -= 1;
         request.bytes_left -= if request.bytes_left > 0 { size } else { 0 };
         self.delivered += 1;
         self.current_key = request.queue_links.next().unwrap_or_else(|| {
             self.has_wrapped = true;
-            let queue = &self.requests.queues[self.queue];
-            queue
-                .first()
-                .expect("the queue contains the current request")
+            let first = self.requests.queues[self.queue].first();
+            first.expect("the queue contains the current request")
         });
         Acceptance::Accepted
     }
@@ -107,28 +107,32 @@ impl Round<'_> {
         is_eligible
     }
 
-    /// Returns the recipients, if any message was taken. A request that ends is added to `ended`.
+    /// Returns the recipients, if any message was taken. The final status of a request that ends is
+    /// added to `statuses`.
     #[inline]
-    pub(in crate::consumer) fn finish(self, ended: &mut Vec<EndedRequest>) -> Option<Recipients> {
+    pub(in crate::consumer) fn finish(self, statuses: &mut Vec<Output>) -> Option<Recipients> {
         let requests = self.requests;
         let recipients = {
             let keys = requests.queues[self.queue].iter(&requests.entries);
-            let reply = |key| ReplySubject::clone(requests.reply(key));
-            let mut replies = keys.take(self.served_count).map(reply);
+            let served = keys.take(self.served_count);
+            let mut replies = served.map(|key| ReplySubject::clone(requests.reply(key)));
             Recipients {
                 first: replies.next()?,
                 others: replies.collect(),
             }
         };
+
         requests.demand -= u128::from(self.delivered);
+
         // Rotate the queue until the current request is at its front.
         while let Some(first) = requests.queues[self.queue].first()
             && first != self.current_key
         {
             requests.requeue(first);
         }
+
         if let Some(size) = self.final_size {
-            requests.count_message(self.current_key, size, ended);
+            requests.count_message(self.current_key, size, statuses);
         }
         Some(recipients)
     }
