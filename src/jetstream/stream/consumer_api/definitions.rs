@@ -11,8 +11,7 @@
 use super::feeding::without_start;
 use crate::config::{Retention, Storage};
 use crate::consumer::config::ConsumerConfig;
-use crate::consumer::lost_work_state_name;
-use crate::consumer::{Consumer, ConsumerState, Event, Moment};
+use crate::consumer::{Consumer, ConsumerState, Event, Moment, lost_work_state_name};
 use crate::history::{Action, changed_fields, initial_fields};
 use crate::json::{self, Time, UnknownFields};
 use crate::stream::core::{Core, backlog};
@@ -23,8 +22,7 @@ use crate::stream::saved::{
 use crate::stream::{Role, SliceStatus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use trunkline_api::ledger::Cause;
-use trunkline_api::ledger::LostWork;
+use trunkline_api::ledger::{Cause, LostWork};
 use trunkline_log::{Filter, SavedState, Suspicion};
 
 /// Tracks changes to *lasting* consumers (those whose definitions the catalog keeps), while the
@@ -48,11 +46,8 @@ pub(in crate::stream) struct PendingResponse {
 impl PendingResponse {
     /// Responds that the outcome is unknown, because the stream has lost leadership.
     pub(super) fn abort(&self, core: &mut Core) {
-        core.respond(
-            &self.reply,
-            b"",
-            &replace_with_error(&self.payload, &outcome_unknown()),
-        );
+        let payload = replace_with_error(&self.payload, &outcome_unknown());
+        core.respond(&self.reply, b"", &payload);
     }
 
     pub(super) fn new(consumer: &str, reply: &[u8], payload: Vec<u8>) -> PendingResponse {
@@ -63,11 +58,11 @@ impl PendingResponse {
         }
     }
 
-    pub(super) fn run(&self, stream: &mut Core, watch: Option<&DefinitionWatch>) -> SliceStatus {
-        if awaits_catalog(stream, watch, &self.consumer) {
+    pub(super) fn run(&self, core: &mut Core, watch: Option<&DefinitionWatch>) -> SliceStatus {
+        if awaits_catalog(core, watch, &self.consumer) {
             return SliceStatus::Reading;
         }
-        stream.respond(&self.reply, b"", &self.payload);
+        core.respond(&self.reply, b"", &self.payload);
         SliceStatus::Idle
     }
 }
@@ -92,26 +87,23 @@ impl Definitions<'_> {
     /// `Consumers::start`.
     pub(in crate::stream) fn add_consumer(&mut self, name: &str, config: ConsumerConfig) {
         let time = self.core.time;
-        let created = (!config.direct).then(|| (name.into(), Event::Created));
         let consumer = Consumer::new(name, config, &self.core.parent(), &self.core.log, time);
-        let paused = consumer.counts(time).pause_remaining;
-        let paused = paused.map(|_| (name.into(), Event::Paused));
-        self.core
-            .consumers
-            .insert(consumer, Time::since_epoch(time.wall));
-        self.core
-            .consumers
-            .events
-            .extend(created.into_iter().chain(paused));
+        let consumers = &mut self.core.consumers;
+        if !consumer.config().direct {
+            consumers.events.push_back((name.into(), Event::Created));
+        }
+        if consumer.counts(time).pause_remaining.is_some() {
+            consumers.events.push_back((name.into(), Event::Paused));
+        }
+        consumers.insert(consumer, Time::since_epoch(time.wall));
+
         self.forget_offline_consumer(name);
         self.core.save(&config_state_name(name));
         self.mark_redefined(name);
-        if let Some(mut event) = self.core.consumer_event(Action::ConsumerCreated, name) {
-            let consumer = self
-                .core
-                .consumers
-                .get(name)
-                .expect("the consumer was just added");
+
+        if let Some(mut event) = self.core.consumer_event(Action::ConsumerCreated, name)
+            && let Some(consumer) = self.core.consumers.get(name)
+        {
             event.changes = initial_fields(consumer.config());
             self.core.record(event);
         }
@@ -126,13 +118,8 @@ impl Definitions<'_> {
         state: Option<&ConsumerState>,
     ) {
         let name = config.name.clone();
-        let parent = self.core.parent();
-        let log = &self.core.log;
-        let time = self.core.time;
-        let consumer = match state {
-            Some(state) => Consumer::from_saved(&name, config, &parent, state, log, time),
-            None => Consumer::new(&name, config, &parent, log, time),
-        };
+        let consumer = build_consumer(self.core, &name, config, state);
+
         self.core.consumers.insert(consumer, created);
         self.core.save(&config_state_name(&name));
         self.core.save(name.as_bytes());
@@ -142,19 +129,23 @@ impl Definitions<'_> {
     /// Replaces a consumer's configuration with one that is filled in and has passed the update
     /// checks.
     pub(super) fn update_consumer(&mut self, name: &str, config: ConsumerConfig) {
-        let time = self.core.time;
-        let mut filter_change = None;
+        // Start the history event while the old configuration is still in place.
         let mut event = self.core.consumer_event(Action::ConsumerUpdated, name);
-        if let Some((event, old)) = event.as_mut().zip(self.core.consumers.get(name)) {
+        if let Some(event) = &mut event
+            && let Some(old) = self.core.consumers.get(name)
+        {
             event.changes = changed_fields(old.config(), &config);
             if !old.config().filters().eq(config.filters()) {
                 event.unfinished = backlog(old);
             }
         }
         let removal = event.map(|event| self.core.start_removal(event, Cause::Abandoned));
+
         // Mark it both before and after, because the update may change whether the consumer is
         // lasting.
         self.mark_redefined(name);
+        let time = self.core.time;
+        let mut filter_change = None;
         self.core.with_consumer(name, time, |consumer, _, outputs| {
             let old_filter = consumer.filter().clone();
             consumer.update(config, time, outputs);
@@ -168,6 +159,7 @@ impl Definitions<'_> {
             self.core
                 .handle_interest_ended(old_filter, Cause::Abandoned);
         }
+
         self.core.save_config(&config_state_name(name));
         self.mark_redefined(name);
         if let Some(removal) = removal {
@@ -192,36 +184,40 @@ impl Definitions<'_> {
     }
 
     fn remove_consumer_with_cause(&mut self, name: &str, cause: Cause) -> bool {
+        // Whatever the storage, the response to a deletion waits for the catalog.
         if self.core.consumers.get(name).is_some() || self.is_offline_consumer(name) {
             self.mark_redefined(name);
-            if let Some(watch) = self.watch.as_mut().filter(|it| it.redefined.contains(name)) {
+            if let Some(watch) = self.watch
+                && watch.redefined.contains(name)
+            {
                 watch.unconfirmed.insert(name.to_owned());
             }
         }
+
         let Some(consumer) = self.core.consumers.get(name) else {
             return self.forget_offline_consumer(name);
         };
         let event = self.core.consumer_end_event(name, cause);
         let removal = event.map(|event| self.core.start_removal(event, cause));
+
+        // The stream takes over the record of the consumer's lost work.
         if consumer.has_lost_work() {
-            self.core
-                .ledger
-                .inherit(&consumer.ledger().lost, self.core.time.wall);
+            let lost = consumer.ledger().lost;
+            self.core.ledger.inherit(&lost, self.core.time.wall);
             self.core.remove_state(&lost_work_state_name(name));
         }
-        let consumer = self
-            .core
-            .consumers
-            .get_mut(name)
-            .expect("the consumer was found above");
+        let consumer = self.core.consumers.get_mut(name).expect("the name exists");
         for (cause, count) in consumer.take_unrecorded_losses() {
             self.core.record_consumer_loss(name, cause, count);
         }
+
         self.core.remove_state(&config_state_name(name));
         self.core.remove_state(name.as_bytes());
-        let filter = self.core.consumers.remove(name, &self.core.log);
-        self.core
-            .handle_interest_ended(filter.expect("the consumer was found above"), cause);
+        let consumers = &mut self.core.consumers;
+        let filter = consumers
+            .remove(name, &self.core.log)
+            .expect("the name exists");
+        self.core.handle_interest_ended(filter, cause);
         if let Some(removal) = removal {
             self.core.record_removal(*removal);
         }
@@ -233,14 +229,16 @@ impl Definitions<'_> {
     pub(in crate::stream) fn adjust_consumer_replicas(&mut self) {
         let stream_replicas = self.core.config.num_replicas;
         let must_match = self.core.config.retention != Retention::Limits;
-        let mismatched = self.core.consumers.iter().filter(|consumer| {
-            let consumer_replicas = consumer.config().num_replicas;
-            consumer_replicas > stream_replicas
-                || must_match && consumer_replicas != 0 && consumer_replicas != stream_replicas
-        });
-        let mismatched: Vec<_> = mismatched
-            .map(|it| (it.name().to_owned(), it.config().clone()))
-            .collect();
+        let mut mismatched = Vec::new();
+        for consumer in self.core.consumers.iter() {
+            let replicas = consumer.config().num_replicas;
+            if replicas > stream_replicas
+                || must_match && replicas != 0 && replicas != stream_replicas
+            {
+                mismatched.push((consumer.name().to_owned(), consumer.config().clone()));
+            }
+        }
+
         for (name, mut config) in mismatched {
             config.num_replicas = stream_replicas;
             self.update_consumer(&name, config);
@@ -253,11 +251,13 @@ impl Definitions<'_> {
         if !self.core.damage.offline_consumers.remove(name) {
             return false;
         }
+
         self.core.damage.proven_damaged.remove(name);
         for state in [&config_state_name(name)[..], name.as_bytes()] {
             self.core.damage.remains.remove(state);
             self.core.log.remove_state(state);
         }
+
         self.core.save(STREAM);
         self.core
             .handle_interest_ended(Filter::all(), Cause::Abandoned);
@@ -268,12 +268,10 @@ impl Definitions<'_> {
     /// initially.
     pub fn watch_definitions(&mut self) -> Vec<String> {
         let unconfirmed = self.watch.get_or_insert_default().unconfirmed.clone();
-        let lasting = self
-            .core
-            .consumers
-            .iter()
-            .filter(|it| it.config().is_long_lived());
-        let names = lasting.map(|it| it.name().to_owned());
+        let consumers = self.core.consumers.iter();
+        let lasting = consumers.filter(|consumer| consumer.config().is_long_lived());
+        let names = lasting.map(|consumer| consumer.name().to_owned());
+
         names.chain(unconfirmed).collect()
     }
 
@@ -281,14 +279,16 @@ impl Definitions<'_> {
     #[inline]
     pub fn take_redefined(&mut self) -> BTreeSet<String> {
         let watch = self.watch.as_mut();
-        watch.map_or_else(BTreeSet::new, |it| std::mem::take(&mut it.redefined))
+        watch.map_or_else(BTreeSet::new, |watch| std::mem::take(&mut watch.redefined))
     }
 
     /// Returns the definition that the catalog should hold, or `None` if there is no lasting
     /// consumer of this name.
     pub fn definition(&self, name: &str) -> Option<Vec<u8>> {
-        let is_lasting = self.core.consumers.get(name)?.config().is_long_lived();
-        self.core.serialize_config(name).filter(|_| is_lasting)
+        if !self.core.consumers.get(name)?.config().is_long_lived() {
+            return None;
+        }
+        self.core.serialize_config(name)
     }
 
     /// Removes a consumer that was deleted while its stream was offline, unless a newer one has the
@@ -296,7 +296,7 @@ impl Definitions<'_> {
     pub fn remove_deleted(&mut self, name: &str, definition: &[u8]) {
         let deleted = json::read::<Created<ConsumerConfig>>(definition, UnknownFields::Ignore);
         let created = self.core.consumers.created(name);
-        if deleted.is_ok_and(|it| created.is_none_or(|created| created == it.created)) {
+        if deleted.is_ok_and(|deleted| created.is_none_or(|created| created == deleted.created)) {
             self.remove_consumer(name);
         }
     }
@@ -310,13 +310,13 @@ impl Definitions<'_> {
     /// waiting.
     pub fn confirm_definition(&mut self, name: &str) -> bool {
         let watch = self.watch.as_mut();
-        watch.is_some_and(|it| it.unconfirmed.remove(name))
+        watch.is_some_and(|watch| watch.unconfirmed.remove(name))
     }
 
     /// Releases all responses that wait for the catalog. Returns whether there were any.
     pub fn confirm_all_definitions(&mut self) -> bool {
         let watch = self.watch.as_mut();
-        watch.is_some_and(|it| !std::mem::take(&mut it.unconfirmed).is_empty())
+        watch.is_some_and(|watch| !std::mem::take(&mut watch.unconfirmed).is_empty())
     }
 
     /// Creates those of the consumers, given by name and definition, that the log lacks. They start
@@ -333,17 +333,18 @@ impl Definitions<'_> {
             if self.core.log.states().contains_key(&state_name[..]) {
                 continue;
             }
-            let restarted = if is_empty {
-                without_start(name, value)
+
+            let value = if is_empty && let Some(restarted) = without_start(name, value) {
+                restarted
             } else {
-                None
+                value.to_vec()
             };
-            let value = restarted.unwrap_or_else(|| value.to_vec());
             self.core.log.put_state(&state_name, &value);
             self.core.follower_consumer_count.take();
             let changes = Vec::new();
             states.insert(state_name.into_boxed_slice(), SavedState { value, changes });
         }
+
         // A follower reads them when it becomes leader.
         if self.core.role == Role::Leading {
             self.core.time = time;
@@ -356,15 +357,20 @@ impl Definitions<'_> {
         states: &BTreeMap<Box<[u8]>, SavedState>,
         doubts: &BTreeMap<Box<[u8]>, Suspicion>,
     ) {
-        let names = states.keys().chain(doubts.keys());
-        let names: BTreeSet<&str> = names.filter_map(|name| consumer_of(name)).collect();
+        let state_names = states.keys().chain(doubts.keys());
+        let names: BTreeSet<&str> = state_names.filter_map(|name| consumer_of(name)).collect();
         for name in names {
-            if restore_consumer(self.core, name, states, doubts).is_none() {
-                self.core.damage.offline_consumers.insert(name.to_owned());
-                self.core.damage.proven_damaged.insert(name.to_owned());
-                for state in [&config_state_name(name)[..], name.as_bytes()] {
-                    let saved = states.get(state).map(|saved| (state.into(), saved.clone()));
-                    self.core.damage.remains.extend(saved);
+            if restore_consumer(self.core, name, states, doubts).is_some() {
+                continue;
+            }
+
+            // The consumer is offline. Keep what is left of its states.
+            let damage = &mut self.core.damage;
+            damage.offline_consumers.insert(name.to_owned());
+            damage.proven_damaged.insert(name.to_owned());
+            for state in [&config_state_name(name)[..], name.as_bytes()] {
+                if let Some(saved) = states.get(state) {
+                    damage.remains.insert(state.into(), saved.clone());
                 }
             }
         }
@@ -373,8 +379,8 @@ impl Definitions<'_> {
     /// Marks a consumer that is created, updated or about to be removed.
     fn mark_redefined(&mut self, name: &str) {
         let consumer = self.core.consumers.get(name);
-        let is_lasting = consumer.is_none_or(|it| it.config().is_long_lived());
-        if let Some(watch) = self.watch.as_mut().filter(|_| is_lasting) {
+        let is_lasting = consumer.is_none_or(|consumer| consumer.config().is_long_lived());
+        if is_lasting && let Some(watch) = self.watch {
             watch.redefined.insert(name.to_owned());
             if self.core.config.storage == Storage::Memory {
                 watch.unconfirmed.insert(name.to_owned());
@@ -383,14 +389,15 @@ impl Definitions<'_> {
     }
 }
 
-pub(super) fn awaits_catalog(stream: &Core, watch: Option<&DefinitionWatch>, name: &str) -> bool {
-    stream.role == Role::Leading && watch.is_some_and(|it| it.unconfirmed.contains(name))
+/// Whether a response about this consumer must wait until the catalog has its latest change.
+pub(super) fn awaits_catalog(core: &Core, watch: Option<&DefinitionWatch>, name: &str) -> bool {
+    core.role == Role::Leading && watch.is_some_and(|watch| watch.unconfirmed.contains(name))
 }
 
 /// Restores a consumer from its saved states. `doubts` lists the states that damage may have
 /// affected. Returns `None` if an essential record is corrupt.
 fn restore_consumer(
-    stream: &mut Core,
+    core: &mut Core,
     name: &str,
     states: &BTreeMap<Box<[u8]>, SavedState>,
     doubts: &BTreeMap<Box<[u8]>, Suspicion>,
@@ -398,54 +405,65 @@ fn restore_consumer(
     let config_state = config_state_name(name);
     let config_doubt = doubts.get(&config_state[..]).copied();
     let progress_doubt = doubts.get(name.as_bytes()).copied();
-    if config_doubt == Some(Suspicion::Lost) || stream.damage.proven_damaged.contains(name) {
+    if config_doubt == Some(Suspicion::Lost) || core.damage.proven_damaged.contains(name) {
         return None;
     }
     let definition: Created<ConsumerConfig> = parse_state(states.get(&config_state[..])?)?;
-    let parent = stream.parent();
-    let log = &stream.log;
-    let time = stream.time;
-    let (mut consumer, was_rewound) = match states.get(name.as_bytes()) {
+
+    let (progress, was_rewound) = match states.get(name.as_bytes()) {
         Some(saved) => {
             let (progress, was_rewound) = safe_progress(saved, progress_doubt)?;
-            let consumer =
-                Consumer::from_saved(name, definition.config, &parent, &progress, log, time);
-            (consumer, was_rewound)
+            (Some(progress), was_rewound)
         }
         // The record of its start position may be lost.
         None if config_doubt.or(progress_doubt).is_some() => return None,
-        None => (
-            Consumer::new(name, definition.config, &parent, log, time),
-            false,
-        ),
+        None => (None, false),
     };
-    if stream.damage.offline_consumers.contains(name) {
+    let mut consumer = build_consumer(core, name, definition.config, progress.as_ref());
+
+    // An offline consumer comes back only if its progress is intact and has per-key ordering.
+    if core.damage.offline_consumers.contains(name) {
         let saved = states.get(name.as_bytes()).and_then(parse_progress);
         if was_rewound || !saved.is_some_and(|state| state.has_keys()) {
             return None;
         }
-        stream.damage.offline_consumers.remove(name);
-        stream.save(STREAM);
+        core.damage.offline_consumers.remove(name);
+        core.save(STREAM);
     }
+
     // An earlier release that does not track lost work leaves this state behind when it deletes a
     // consumer. A new consumer of the same name then shows the old one's losses. Timestamps cannot
     // be used to detect that case, because the clock may have been set back.
-    let lost_work = states.get(&lost_work_state_name(name)[..]);
-    let lost_work = lost_work.and_then(|saved| LostWork::read(&saved.value));
-    if let Some(lost_work) = lost_work {
+    if let Some(saved) = states.get(&lost_work_state_name(name)[..])
+        && let Some(lost_work) = LostWork::read(&saved.value)
+    {
         consumer.restore_lost_work(lost_work);
     }
     // The limits may remove messages before the consumer first runs, so set its context now.
-    consumer.context = stream.consumer_context();
+    consumer.context = core.consumer_context();
 
-    stream.consumers.insert(consumer, definition.created);
-    stream.consumers.start(name);
+    core.consumers.insert(consumer, definition.created);
+    core.consumers.start(name);
     if was_rewound {
-        stream.damage.set_back.push(name.to_owned());
+        core.damage.set_back.push(name.to_owned());
     }
     if progress_doubt.is_some() {
         // Write a full state, so that later deltas do not follow a gap.
-        stream.save(name.as_bytes());
+        core.save(name.as_bytes());
     }
     Some(())
+}
+
+/// Builds a consumer that resumes from `progress` or, without it, starts from scratch.
+fn build_consumer(
+    core: &Core,
+    name: &str,
+    config: ConsumerConfig,
+    progress: Option<&ConsumerState>,
+) -> Consumer {
+    let parent = core.parent();
+    match progress {
+        Some(state) => Consumer::from_saved(name, config, &parent, state, &core.log, core.time),
+        None => Consumer::new(name, config, &parent, &core.log, core.time),
+    }
 }

@@ -35,6 +35,7 @@ pub(super) fn without_start(name: &str, definition: &[u8]) -> Option<Vec<u8>> {
     if !created.config.sourcing || created.config.deliver_policy != DeliverPolicy::ByStartSequence {
         return None;
     }
+
     created.config.deliver_policy = DeliverPolicy::All;
     created.config.opt_start_seq = 0;
     Some(json::write(&created))
@@ -54,34 +55,41 @@ impl ConsumerRequests<'_> {
         config: &mut ConsumerConfig,
     ) -> Result<(), ApiError> {
         let identity = identity_of(self.core.created);
-        let is_mismatch = |it: &[u8]| !it.is_empty() && it != identity.as_bytes();
-        let is_other_stream = expected_identity(request).is_some_and(is_mismatch)
+        let expected = expected_identity(request).unwrap_or_default();
+        let is_other_stream = !expected.is_empty()
+            && expected != identity.as_bytes()
             && !self.has_last_copied(request)?;
         if is_other_stream || self.has_restarted_empty(request) {
             return Err(errors::STREAM_IDENTITY_MISMATCH.with(identity));
         }
+
         if config.direct && config.sourcing && !config.name.is_empty() {
             if self.core.config.retention == Retention::Limits {
                 config.name += &format!("-{}", self.core.consumers.new_name(&mut self.core.random));
             } else {
-                (config.direct, config.durable) = (false, config.name.clone());
+                config.direct = false;
+                config.durable = config.name.clone();
                 config.ack_policy = AckPolicy::FlowControl;
                 config.max_deliver = 0;
                 config.ack_wait = Nanos::ZERO;
                 config.inactive_threshold = Nanos::ZERO;
             }
         }
+
         let max_threshold = self.core.config.consumer_limits.inactive_threshold;
         if max_threshold > Nanos::ZERO {
             // Clamp the value, because a user has no way to make the feed ask for less.
             config.inactive_threshold = config.inactive_threshold.min(max_threshold);
         }
-        let existing = self.core.consumers.get(&config.name).map(|it| it.config());
-        if let Some(old) = existing.filter(|_| config.sourcing && config.is_durable()) {
+
+        if config.sourcing
+            && config.is_durable()
+            && let Some(existing) = self.core.consumers.get(&config.name)
+        {
             // The existing consumer resumes after its last ack.
-            config.deliver_policy = old.deliver_policy;
-            config.opt_start_seq = old.opt_start_seq;
-            config.opt_start_time = old.opt_start_time;
+            config.deliver_policy = existing.config().deliver_policy;
+            config.opt_start_seq = existing.config().opt_start_seq;
+            config.opt_start_time = existing.config().opt_start_time;
         }
         Ok(())
     }
@@ -99,13 +107,13 @@ impl ConsumerRequests<'_> {
 
     /// Whether the stream has restarted empty since the feed last copied from it.
     fn has_restarted_empty(&self, request: &Request<'_>) -> bool {
+        let Some(mark) = CopyMark::from_headers(request.headers) else {
+            return false;
+        };
         // As in nats-server, a mirror resumes at its next sequence if the stream was recreated.
         let is_source = expected_identity(request).is_some();
-        let last_copied = CopyMark::from_headers(request.headers);
-        let last_copied = last_copied.filter(|it| is_source || !it.is_before(self.core.created));
-        last_copied.is_some_and(|it| {
-            it.is_outdated_by(&self.core.state(), self.core.config.mirror.is_some())
-        })
+        (is_source || !mark.is_before(self.core.created))
+            && mark.is_outdated_by(&self.core.state(), self.core.config.mirror.is_some())
     }
 
     /// Rewinds a feed's consumer to its ack floor. A feed that requests its consumer again is

@@ -53,20 +53,17 @@ impl<'a> ConsumerRequests<'a> {
         request: &Request<'_>,
         interest: &mut dyn Interest,
     ) -> Result<Option<ConsumerJob>, ApiError> {
-        let kind = request.call.kind;
         let response_type = request.call.response_type;
-        let payload = match kind {
+        let payload = match request.call.kind {
             Kind::ConsumerCreate | Kind::DurableCreate => {
                 return self.create_consumer(request, interest);
             }
             Kind::ConsumerNames => {
                 let mut list = self.name_page(request, NAMES_PAGE_SIZE)?;
                 list.page = list.page.truncate(list.consumers.len());
-                self.core.respond_informational(
-                    request.reply,
-                    b"",
-                    &api::serialize_response(response_type, Ok(list)),
-                );
+                let payload = api::serialize_response(response_type, Ok(list));
+                self.core
+                    .respond_informational(request.reply, b"", &payload);
                 return Ok(None);
             }
             Kind::ConsumerList => return self.list_consumers(request, interest),
@@ -80,21 +77,13 @@ impl<'a> ConsumerRequests<'a> {
             }
             Kind::ConsumerPause => api::serialize_response(response_type, Ok(self.pause(request)?)),
             Kind::ConsumerUnpin => {
-                let unpin = request.parse_unpin(&self.core.server)?;
-                let consumer = self.core.consumers.get(request.call.consumer);
-                let consumer = consumer.ok_or(errors::CONSUMER_NOT_FOUND)?;
-                if !consumer.config().priority_groups.contains(&unpin.group) {
-                    return Err(errors::CONSUMER_INVALID_PRIORITY_GROUP);
-                }
-                let name = request.call.consumer;
-                let time = self.core.time;
-                self.core
-                    .with_consumer(name, time, |consumer, _, outputs| consumer.unpin(outputs));
+                self.unpin(request)?;
                 api::serialize_response(response_type, Ok(Success::default()))
             }
             // The only remaining kind is a consumer reset.
             _ => return self.reset_consumer(request),
         };
+
         let confirmation = PendingResponse::new(request.call.consumer, request.reply, payload);
         Ok(Some(ConsumerJob::Confirm(Box::new(confirmation))))
     }
@@ -109,6 +98,7 @@ impl<'a> ConsumerRequests<'a> {
         if self.core.consumers.get(name).is_none() {
             return consumer_info_response(self.core, name, false).map(|_| None);
         }
+
         self.check_client_interest(name, interest);
         let mut job = ConsumerInfoJob::new(name.to_owned(), ConsumerChange::Nothing, request);
         job.wants_status = wants_status;
@@ -157,6 +147,7 @@ impl<'a> ConsumerRequests<'a> {
         let options: NamesRequest = request.optional_body(&self.core.server)?;
         let total = self.core.consumers.listed_count();
         let offset = usize::try_from(options.offset).unwrap_or(0).min(total);
+
         let page = Page {
             total,
             offset,
@@ -167,10 +158,8 @@ impl<'a> ConsumerRequests<'a> {
             .consumers
             .iter()
             .filter(|consumer| !consumer.config().direct);
-        let page_consumers = listed.skip(offset).take(limit);
-        let consumers = page_consumers
-            .map(|consumer| consumer.name().to_owned())
-            .collect();
+        let names = listed.skip(offset).take(limit).map(Consumer::name);
+        let consumers = names.map(str::to_owned).collect();
         Ok(ConsumerList { page, consumers })
     }
 
@@ -186,12 +175,10 @@ impl<'a> ConsumerRequests<'a> {
             self.core.server.owners.check(&self.core.config, &config)?;
             self.adapt_feed_consumer(request, &mut config)?;
         }
+
+        // Complete the configuration, which may inherit from an existing consumer's.
         self.check_client_interest(&config.name, interest);
-        let existing = self
-            .core
-            .consumers
-            .get(&config.name)
-            .map(|old| old.config().clone());
+        let existing = self.config_of(&config.name).ok().cloned();
         if let Some(existing) = &existing {
             // Keep the existing `pause_until`, because only a pause request may change it.
             config.pause_until = existing.pause_until;
@@ -204,63 +191,73 @@ impl<'a> ConsumerRequests<'a> {
             config.is_durable() || config.inactive_threshold.max(stream_threshold) != Nanos::ZERO;
         self.complete_config(&mut config, options.pedantic)?;
 
-        let is_new = existing.is_none();
-        if !is_new
-            && options.action == Action::Create
-            && !has_threshold
-            && self.core.cluster.is_none()
-        {
-            // A standalone nats-server compares the configurations before it fills in the default
-            // inactive threshold, so it never finds them equal here.
+        // A standalone nats-server compares the configurations before it fills in the default
+        // inactive threshold, so it never finds them equal here.
+        let is_repeated_create = existing.is_some() && options.action == Action::Create;
+        if is_repeated_create && !has_threshold && self.core.cluster.is_none() {
             return Err(errors::CONSUMER_ALREADY_EXISTS);
         }
-        let warning = match &existing {
+
+        let (change, warning) = match existing {
             Some(old) => {
-                let is_change = !config::is_same(old, &config);
-                CONSUMER_EXTENSIONS.record_dropped(&old.metadata, &mut config.metadata, is_change);
-                CONSUMER_EXTENSIONS.new_warning(&old.metadata, &config.metadata)
-            }
-            None => CONSUMER_EXTENSIONS
-                .warning(&config.metadata)
-                .filter(|_| config.is_long_lived()),
-        };
-        match existing {
-            Some(existing) => {
-                self.check_change(&existing, &config, options.action)?;
-                self.definitions()
-                    .update_consumer(&existing.name, config.clone());
-                if config.sourcing {
-                    self.rewind_feed_consumer(&config.name);
-                }
+                let warning = self.update_existing(&old, &mut config, options.action)?;
+                (ConsumerChange::Updated, warning)
             }
             None if options.action == Action::Update => {
                 return Err(errors::CONSUMER_DOES_NOT_EXIST);
             }
-            None => {
-                self.check_new_consumer(&config)?;
-                if config.name.is_empty() {
-                    config.name = self.core.consumers.new_name(&mut self.core.random);
-                }
-                if config.name.len() > NAME_BYTES_MAX {
-                    return Err(errors::CONSUMER_NAME_TOO_LONG.with(NAME_BYTES_MAX));
-                }
-                self.definitions()
-                    .add_consumer(&config.name, config.clone());
-            }
-        }
-        let warning = warning.map(|it| format!("has a consumer {:?} that {it}", config.name));
-        self.core.warnings.extend(warning);
-        let time = self.core.time;
-        if let Some(consumer) = self.core.consumers.get_mut(&config.name) {
-            consumer.check_push_interest(time, interest);
-        }
-        let change = if is_new {
-            ConsumerChange::Created
-        } else {
-            ConsumerChange::Updated
+            None => (ConsumerChange::Created, self.add_new(&mut config)?),
         };
+        if let Some(warning) = warning {
+            let text = format!("has a consumer {:?} that {warning}", config.name);
+            self.core.warnings.push(text);
+        }
+
+        // The response reports whether a push consumer has a subscriber.
+        if let Some(consumer) = self.core.consumers.get_mut(&config.name) {
+            consumer.check_push_interest(self.core.time, interest);
+        }
         let job = ConsumerInfoJob::new(config.name, change, request);
         Ok(Some(ConsumerJob::Info(Box::new(job))))
+    }
+
+    /// Checks and applies an update. Returns a warning about the extensions in its metadata.
+    fn update_existing(
+        &mut self,
+        old: &ConsumerConfig,
+        new: &mut ConsumerConfig,
+        action: Action,
+    ) -> Result<Option<String>, ApiError> {
+        let is_change = !config::is_same(old, new);
+        CONSUMER_EXTENSIONS.record_dropped(&old.metadata, &mut new.metadata, is_change);
+        self.check_change(old, new, action)?;
+
+        self.definitions().update_consumer(&old.name, new.clone());
+        if new.sourcing {
+            self.rewind_feed_consumer(&new.name);
+        }
+        Ok(CONSUMER_EXTENSIONS.new_warning(&old.metadata, &new.metadata))
+    }
+
+    /// Checks and adds a consumer, and names it if necessary. Returns a warning about the
+    /// extensions in its metadata.
+    fn add_new(&mut self, config: &mut ConsumerConfig) -> Result<Option<String>, ApiError> {
+        let mut warning = None;
+        if config.is_long_lived() {
+            warning = CONSUMER_EXTENSIONS.warning(&config.metadata);
+        }
+
+        self.check_new_consumer(config)?;
+        if config.name.is_empty() {
+            config.name = self.core.consumers.new_name(&mut self.core.random);
+        }
+        if config.name.len() > NAME_BYTES_MAX {
+            return Err(errors::CONSUMER_NAME_TOO_LONG.with(NAME_BYTES_MAX));
+        }
+
+        self.definitions()
+            .add_consumer(&config.name, config.clone());
+        Ok(warning)
     }
 
     /// Fills in the defaults, and runs the checks that involve no other consumer.
@@ -283,7 +280,7 @@ impl<'a> ConsumerRequests<'a> {
         if config.name.is_empty() {
             config.name.clone_from(&config.durable);
         }
-        let existing = self.core.consumers.get(&config.name).map(Consumer::config);
+        let existing = self.config_of(&config.name).ok();
         if let Some(existing) = existing {
             config.pause_until = existing.pause_until;
         }
@@ -305,20 +302,18 @@ impl<'a> ConsumerRequests<'a> {
         if action == Action::Create && !config::is_same(old, new) {
             return Err(errors::CONSUMER_ALREADY_EXISTS);
         }
-        let counts = self
-            .core
-            .consumers
-            .get(&old.name)
-            .map(|consumer| consumer.counts(self.core.time));
+
         // A mirror or source unsubscribes before it repeats its request, but the unsubscription may
         // not have propagated here yet.
-        let has_subscriber = counts.is_some_and(|counts| counts.is_bound) && !old.sourcing;
+        let consumer = self.core.consumers.get(&old.name);
+        let is_bound = consumer.is_some_and(|consumer| consumer.counts(self.core.time).is_bound);
+        let has_subscriber = is_bound && !old.sourcing;
         config::update(old, new, has_subscriber)?;
         if self.core.config.retention == Retention::WorkQueue {
-            let configs = self.core.consumers.iter().map(|consumer| consumer.config());
-            let others = configs.filter(|other| other.name != new.name);
+            let others = self.configs().filter(|other| other.name != new.name);
             config::check_work_queue(new, others, &self.core.log.meter)?;
         }
+
         // With new filters, the consumer may rebuild its last-per-subject list, like a new
         // consumer.
         let old_bytes = if old.filters().eq(new.filters()) {
@@ -330,18 +325,18 @@ impl<'a> ConsumerRequests<'a> {
     }
 
     fn check_new_consumer(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
-        let configs = self.core.consumers.iter().map(|consumer| consumer.config());
-        let workers = configs.filter(|other| other.serves_clients());
         if self.is_consumer_limit_reached(new) {
             return Err(errors::MAXIMUM_CONSUMERS_LIMIT);
         }
         self.core.check_key_order(new)?;
         self.core.check_disk(new)?;
         self.core.check_growth(0, BASE_BYTES + new.memory_bytes())?;
-        match self.core.config.retention {
-            Retention::WorkQueue => config::check_work_queue(new, workers, &self.core.log.meter),
-            _ => Ok(()),
+
+        if self.core.config.retention == Retention::WorkQueue {
+            let workers = self.configs().filter(|other| other.serves_clients());
+            config::check_work_queue(new, workers, &self.core.log.meter)?;
         }
+        Ok(())
     }
 
     /// Whether a consumer limit is reached. A tier's limit applies to the consumers with that
@@ -362,7 +357,7 @@ impl<'a> ConsumerRequests<'a> {
         let replicas_of = |config: &ConsumerConfig| self.core.tier_replicas(config);
         let tier = account
             .for_replicas(replicas_of(new))
-            .filter(|it| it.is_tier);
+            .filter(|limits| limits.is_tier);
         let account_max = tier.as_ref().unwrap_or(account).max_consumers;
         let stream_max = match stream_config.max_consumers {
             // A NATS Streaming channel is limited by `max_subs` instead.
@@ -371,11 +366,11 @@ impl<'a> ConsumerRequests<'a> {
             }
             max => max,
         };
+
         let is_reached = |max: i64, is_tier_limit: bool| {
-            let configs = self.core.consumers.iter().map(|consumer| consumer.config());
-            let workers = configs.filter(|it| {
-                (is_feed || it.serves_clients())
-                    && (!is_tier_limit || replicas_of(it) == replicas_of(new))
+            let workers = self.configs().filter(|other| {
+                (is_feed || other.serves_clients())
+                    && (!is_tier_limit || replicas_of(other) == replicas_of(new))
             });
             let max = usize::try_from(max).unwrap_or(0);
             max > 0 && self.core.consumers.len() >= max && workers.count() >= max
@@ -386,20 +381,15 @@ impl<'a> ConsumerRequests<'a> {
     fn pause(&mut self, request: &Request<'_>) -> Result<PauseResponse, ApiError> {
         let options: PauseRequest = request.optional_body(&self.core.server)?;
         let name = request.call.consumer;
-        let time = self.core.time;
-        let consumer = self
-            .core
-            .consumers
-            .get(name)
-            .ok_or(errors::CONSUMER_NOT_FOUND)?;
-        let mut config = consumer.config().clone();
+        let now = Time::since_epoch(self.core.time.wall);
+
+        let mut config = self.config_of(name)?.clone();
         let until = options.pause_until;
         config.pause_until = (!until.is_zero()).then(|| until.into());
         config.record_required_level();
         self.definitions().update_consumer(name, config);
-        let remaining_ns = until
-            .nanos()
-            .saturating_sub(Time::since_epoch(time.wall).nanos());
+
+        let remaining_ns = until.nanos().saturating_sub(now.nanos());
         Ok(PauseResponse {
             paused: remaining_ns > 0,
             pause_until: until,
@@ -407,11 +397,33 @@ impl<'a> ConsumerRequests<'a> {
         })
     }
 
+    fn unpin(&mut self, request: &Request<'_>) -> Result<(), ApiError> {
+        let group = request.parse_unpin(&self.core.server)?.group;
+        let name = request.call.consumer;
+        if !self.config_of(name)?.priority_groups.contains(&group) {
+            return Err(errors::CONSUMER_INVALID_PRIORITY_GROUP);
+        }
+
+        let time = self.core.time;
+        self.core
+            .with_consumer(name, time, |consumer, _, outputs| consumer.unpin(outputs));
+        Ok(())
+    }
+
     fn reset_consumer(&self, request: &Request<'_>) -> Result<Option<ConsumerJob>, ApiError> {
         let options: ResetRequest = request.optional_body(&self.core.server)?;
         let from = (options.sequence > 0).then_some(options.sequence);
         let reset = ResetConsumer::new(from, request, self.core);
         Ok(Some(ConsumerJob::Reset(Box::new(reset))))
+    }
+
+    fn config_of(&self, name: &str) -> Result<&ConsumerConfig, ApiError> {
+        let config = self.core.consumers.get(name).map(Consumer::config);
+        config.ok_or(errors::CONSUMER_NOT_FOUND)
+    }
+
+    fn configs(&self) -> impl Iterator<Item = &ConsumerConfig> + Clone {
+        self.core.consumers.iter().map(Consumer::config)
     }
 
     fn definitions(&mut self) -> Definitions<'_> {

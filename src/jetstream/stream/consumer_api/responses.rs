@@ -7,6 +7,7 @@ use super::feeding::{expected_identity, identity_headers};
 use crate::api::{self, ConsumerInfo, ConsumerList, ConsumerStatus, Page, ResetResponse};
 use crate::config::extensions::CONSUMER_EXTENSIONS;
 use crate::config::{Retention, add_server_info};
+use crate::consumer::Consumer;
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::{self, ApiError};
 use crate::history::{Action, Changes, Event, FieldChange};
@@ -14,6 +15,7 @@ use crate::stream::admission::NotAccepted;
 use crate::stream::core::{Core, backlog};
 use crate::stream::sourcing::CopyMark;
 use crate::stream::{Request, SliceStatus};
+use serde::Serialize;
 use std::fmt::Debug;
 use trunkline_api::ledger::{Attempt, Cause};
 use trunkline_log::Sequence;
@@ -46,11 +48,8 @@ pub(super) enum ConsumerChange {
 impl ConsumerInfoJob {
     /// Notifies the client that the stream has lost leadership.
     pub(super) fn abort(&self, core: &mut Core) {
-        core.abort_request(
-            &self.reply,
-            self.response_type,
-            self.change != ConsumerChange::Nothing,
-        );
+        let is_change = self.change != ConsumerChange::Nothing;
+        core.abort_request(&self.reply, self.response_type, is_change);
     }
 
     pub(super) fn new(
@@ -69,54 +68,55 @@ impl ConsumerInfoJob {
         }
     }
 
-    pub(super) fn run(&self, stream: &mut Core, watch: Option<&DefinitionWatch>) -> SliceStatus {
-        let is_work_queue = stream.config.retention == Retention::WorkQueue;
-        if self.change == ConsumerChange::Created
-            && is_work_queue
-            && stream.has_change_in_progress()
+    pub(super) fn run(&self, core: &mut Core, watch: Option<&DefinitionWatch>) -> SliceStatus {
+        let is_work_queue = core.config.retention == Retention::WorkQueue;
+        if self.change == ConsumerChange::Created && is_work_queue && core.has_change_in_progress()
         {
             // The new consumer must not deliver messages that a previous consumer acknowledged, so
             // wait until their removal has finished.
-            return if stream.can_continue_change() {
+            return if core.can_continue_change() {
                 SliceStatus::More
             } else {
                 SliceStatus::Reading
             };
         }
+
         let is_defining = matches!(
             self.change,
             ConsumerChange::Created | ConsumerChange::Updated
         );
-        if is_defining && awaits_catalog(stream, watch, &self.name) {
+        if is_defining && awaits_catalog(core, watch, &self.name) {
             return SliceStatus::Reading;
         }
+
         let mut headers = if self.reports_identity {
-            identity_headers(stream.created)
+            identity_headers(core.created)
         } else {
             Vec::new()
         };
         if let Some(mark) = self.last_copied
-            && mark.report_reuse(stream, &mut headers).is_err()
+            && mark.report_reuse(core, &mut headers).is_err()
         {
             return SliceStatus::Reading;
         }
-        let info = match stream.consumers.prepare(&self.name, &stream.log) {
+
+        // The info needs the number of remaining messages.
+        let info = match core.consumers.prepare(&self.name, &core.log) {
             // A new consumer reports its counts from before its first delivery.
             SliceStatus::Idle => {
-                consumer_info_response(stream, &self.name, self.wants_status).map(Some)
+                consumer_info_response(core, &self.name, self.wants_status).map(Some)
             }
             SliceStatus::Reading
                 if self.change == ConsumerChange::Nothing
-                    && stream.log.files().has_unreadable_index() =>
+                    && core.log.files().has_unreadable_index() =>
             {
                 Err(NotAccepted::NeedsRead.into_error())
             }
             state => return state,
         };
-        stream
-            .ledger
-            .attempts
-            .record_success(Attempt::ConsumerRequest, info.is_ok().into());
+        let attempts = &mut core.ledger.attempts;
+        attempts.record_success(Attempt::ConsumerRequest, info.is_ok().into());
+
         let payload = match self.change {
             ConsumerChange::Reset(reset_seq) => api::serialize_response(
                 self.response_type,
@@ -125,11 +125,12 @@ impl ConsumerInfoJob {
             _ => api::serialize_response(self.response_type, info),
         };
         match self.change {
-            ConsumerChange::Nothing => stream.respond_informational(&self.reply, b"", &payload),
-            _ => stream.respond(&self.reply, &headers, &payload),
+            ConsumerChange::Nothing => core.respond_informational(&self.reply, b"", &payload),
+            _ => core.respond(&self.reply, &headers, &payload),
         }
+
         if self.change == ConsumerChange::Created {
-            stream.consumers.start(&self.name);
+            core.consumers.start(&self.name);
         }
         SliceStatus::Idle
     }
@@ -149,14 +150,10 @@ impl ResetConsumer {
         self.info_job.abort(core);
     }
 
-    pub(super) fn new(
-        from: Option<Sequence>,
-        request: &Request<'_>,
-        stream: &Core,
-    ) -> ResetConsumer {
+    pub(super) fn new(from: Option<Sequence>, request: &Request<'_>, core: &Core) -> ResetConsumer {
         let name = request.call.consumer.to_owned();
         let info_job = ConsumerInfoJob::new(name, ConsumerChange::Nothing, request);
-        let event = stream.consumer_event(Action::ConsumerReset, request.call.consumer);
+        let event = core.consumer_event(Action::ConsumerReset, request.call.consumer);
         ResetConsumer {
             from,
             info_job,
@@ -164,41 +161,32 @@ impl ResetConsumer {
         }
     }
 
-    pub(super) fn run(
-        &mut self,
-        stream: &mut Core,
-        watch: Option<&DefinitionWatch>,
-    ) -> SliceStatus {
+    pub(super) fn run(&mut self, core: &mut Core, watch: Option<&DefinitionWatch>) -> SliceStatus {
         if self.info_job.change == ConsumerChange::Nothing {
-            let ConsumerInfoJob {
-                reply,
-                response_type,
-                ..
-            } = &self.info_job;
-            let rejection =
-                |error| api::serialize_response(response_type, Err::<ResetResponse, _>(error));
-            match self.reset(stream) {
+            match self.reset(core) {
                 Ok(next) => self.info_job.change = ConsumerChange::Reset(next),
-                Err(NotAccepted::NeedsRead) if !stream.log.files().has_unreadable_index() => {
+                Err(NotAccepted::NeedsRead) if !core.log.files().has_unreadable_index() => {
                     return SliceStatus::Reading;
                 }
                 Err(not_accepted) => {
-                    stream.reject(reply, not_accepted.into_error(), rejection);
+                    let job = &self.info_job;
+                    reject::<ResetResponse>(core, &job.reply, job.response_type, not_accepted);
                     return SliceStatus::Idle;
                 }
             }
         }
-        self.info_job.run(stream, watch)
+        self.info_job.run(core, watch)
     }
 
     /// Resets the consumer, and returns the sequence at which it resumes.
-    fn reset(&self, stream: &mut Core) -> Result<Sequence, NotAccepted> {
+    fn reset(&self, core: &mut Core) -> Result<Sequence, NotAccepted> {
         let name = &self.info_job.name;
-        let time = stream.time;
-        let consumer = stream.consumers.get(name);
-        let consumer = consumer.ok_or(errors::CONSUMER_NOT_FOUND)?;
-        let next = consumer.position_after_reset(self.from, &stream.log)?;
-        let next = next.ok_or(NotAccepted::NeedsRead)?;
+        let time = core.time;
+        let consumer = (core.consumers.get(name)).ok_or(errors::CONSUMER_NOT_FOUND)?;
+        let position = consumer.position_after_reset(self.from, &core.log)?;
+        let next = position.ok_or(NotAccepted::NeedsRead)?;
+
+        // The history event describes the consumer as it was before the reset.
         let filter = consumer.filter().clone();
         let removal = self.event.clone().map(|event| {
             let event = Event {
@@ -210,16 +198,17 @@ impl ResetConsumer {
                 }]),
                 ..event
             };
-            stream.start_removal(event, Cause::Abandoned)
+            core.start_removal(event, Cause::Abandoned)
         });
-        stream.with_consumer(name, time, |consumer, log, outputs| {
+
+        core.with_consumer(name, time, |consumer, log, outputs| {
             consumer.reset(next, time);
             // Write the progress now, so that the response waits until it is durable.
             consumer.save_progress(log, outputs);
         });
-        stream.handle_interest_ended(filter, Cause::Abandoned);
+        core.handle_interest_ended(filter, Cause::Abandoned);
         if let Some(removal) = removal {
-            stream.record_removal(*removal);
+            core.record_removal(*removal);
         }
         Ok(next)
     }
@@ -252,48 +241,54 @@ impl ListConsumers {
         }
     }
 
-    pub(super) fn run(&mut self, stream: &mut Core) -> SliceStatus {
-        let slice_end = stream.log.slice_end();
+    pub(super) fn run(&mut self, core: &mut Core) -> SliceStatus {
+        let slice_end = core.log.slice_end();
         while let Some(name) = self.names.get(self.prepared_count) {
-            match stream.consumers.prepare(name, &stream.log) {
+            match core.consumers.prepare(name, &core.log) {
                 SliceStatus::Idle => self.prepared_count += 1,
-                SliceStatus::Reading if stream.log.files().has_unreadable_index() => {
-                    let error = NotAccepted::NeedsRead.into_error();
-                    let rejection = |error| {
-                        api::serialize_response(
-                            self.response_type,
-                            Err::<ConsumerList<String>, _>(error),
-                        )
-                    };
-                    stream.reject(&self.reply, error, rejection);
+                SliceStatus::Reading if core.log.files().has_unreadable_index() => {
+                    let reason = NotAccepted::NeedsRead;
+                    reject::<ConsumerList<String>>(core, &self.reply, self.response_type, reason);
                     return SliceStatus::Idle;
                 }
                 state => return state,
             }
-            if stream.log.meter.has_reached(slice_end) {
+            if core.log.meter.has_reached(slice_end) {
                 return SliceStatus::More;
             }
         }
-        let consumers_in_page = self
+
+        // Truncate the page to the consumers that fit into one response.
+        let listed = self
             .names
             .iter()
-            .filter_map(|name| stream.consumers.get(name));
-        let count = api::count_fitting(
-            consumers_in_page
-                .clone()
-                .map(|consumer| estimated_json_bytes(consumer.config())),
-        );
-        let fitting = consumers_in_page.take(count);
-        let infos = fitting.filter_map(|consumer| stream.consumer_info(consumer.name()));
-        let consumers: Vec<_> = infos
-            .map(|it| it.for_client(stream.server.is_strict))
+            .filter_map(|name| core.consumers.get(name));
+        let configs = listed.clone().map(Consumer::config);
+        let count = api::count_fitting(configs.map(estimated_json_bytes));
+        let consumers: Vec<_> = listed
+            .take(count)
+            .filter_map(|consumer| core.consumer_info(consumer.name()))
+            .map(|info| info.for_client(core.server.is_strict))
             .collect();
+
         let page = self.page.truncate(consumers.len());
         let payload =
             api::serialize_response(self.response_type, Ok(ConsumerList { page, consumers }));
-        stream.respond_informational(&self.reply, b"", &payload);
+        core.respond_informational(&self.reply, b"", &payload);
         SliceStatus::Idle
     }
+}
+
+/// Responds with an error, together with the default content of a response of type `T`.
+fn reject<T: Serialize + Default>(
+    core: &mut Core,
+    reply: &[u8],
+    response_type: &'static str,
+    reason: NotAccepted,
+) {
+    core.reject(reply, reason.into_error(), |error| {
+        api::serialize_response(response_type, Err::<T, _>(error))
+    });
 }
 
 /// Returns the approximate size of a configuration in a list.
@@ -308,17 +303,16 @@ fn estimated_json_bytes(config: &ConsumerConfig) -> usize {
 }
 
 pub(super) fn consumer_info_response(
-    stream: &Core,
+    core: &Core,
     name: &str,
     wants_status: bool,
 ) -> Result<ConsumerInfo, ApiError> {
-    if stream.damage.offline_consumers.contains(name) {
+    if core.damage.offline_consumers.contains(name) {
         return Err(errors::CONSUMER_OFFLINE.with("its records are damaged"));
     }
-    let mut info = stream
-        .consumer_info(name)
-        .ok_or(errors::CONSUMER_NOT_FOUND)?;
-    add_server_info(&mut info.config.metadata, &stream.server.version);
+    let mut info = core.consumer_info(name).ok_or(errors::CONSUMER_NOT_FOUND)?;
+    add_server_info(&mut info.config.metadata, &core.server.version);
+
     if wants_status {
         info.status = Some(Box::new(ConsumerStatus {
             num_deferred: info.num_deferred,
@@ -326,5 +320,5 @@ pub(super) fn consumer_info_response(
             warning: CONSUMER_EXTENSIONS.warning_sentence(&info.config.metadata),
         }));
     }
-    Ok(info.for_client(stream.server.is_strict))
+    Ok(info.for_client(core.server.is_strict))
 }

@@ -77,6 +77,7 @@ impl<'m> AppendNotifier<'_, 'm> {
         if !self.has_filters {
             return self.has_unfiltered;
         }
+
         if bytes_eq(subject, self.subject) {
             self.repeats += 1;
         } else {
@@ -101,6 +102,7 @@ impl<'m> AppendNotifier<'_, 'm> {
     #[inline]
     pub(in crate::stream) fn finish(mut self, end: Sequence, meter: &Meter) {
         self.notify_repeats(end, meter);
+
         let consumers = self.consumers;
         let first = self.first;
         if self.has_unfiltered && end > first {

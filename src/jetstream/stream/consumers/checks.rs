@@ -2,7 +2,6 @@
 
 use super::Consumers;
 use crate::config::ConsumerLimits;
-use crate::consumer::Consumer;
 use crate::errors::{self, ApiError};
 use crate::json::Nanos;
 use trunkline_base::secrets::Secrets;
@@ -25,23 +24,22 @@ impl Consumers {
         if !threshold_changed && !pending_changed {
             return Ok(());
         }
-        let exceeds_limits = |consumer: &&Consumer| {
+
+        let mut violators = Vec::new();
+        for consumer in self.iter() {
             let config = consumer.config();
-            let exceeds = (max_threshold > Nanos::ZERO
-                && config.inactive_threshold > max_threshold)
-                || (max_ack_pending > 0 && config.max_ack_pending > max_ack_pending);
+            let exceeds = max_threshold > Nanos::ZERO && config.inactive_threshold > max_threshold
+                || max_ack_pending > 0 && config.max_ack_pending > max_ack_pending;
             // The user did not create the consumer of a mirror or source, and cannot change it, so
             // it is exempt.
-            exceeds && config.serves_clients()
-        };
-        let violators: Vec<&str> = self
-            .iter()
-            .filter(exceeds_limits)
-            .map(Consumer::name)
-            .collect();
+            if exceeds && config.serves_clients() {
+                violators.push(consumer.name());
+            }
+        }
         if violators.is_empty() {
             return Ok(());
         }
+
         let names = violators.join(", ");
         let text = format_args!("change to limits violates consumers: {names}");
         Err(errors::STREAM_UPDATE.with(text))

@@ -50,19 +50,19 @@ impl Filters {
             self.unfiltered.retain(|other| *other != key);
         }
         for pattern in filter.patterns() {
-            let Some(keys) = self.by_literal.get_mut(pattern) else {
-                if let Some(wildcards) = &mut self.wildcards {
-                    wildcards.patterns.remove(pattern, key);
-                    // Free the search buffers, which grow with the number of patterns.
-                    wildcards.search.take();
+            if let Some(keys) = self.by_literal.get_mut(pattern) {
+                keys.retain(|other| *other != key);
+                if keys.is_empty() {
+                    self.by_literal.remove(pattern);
                 }
-                continue;
-            };
-            keys.retain(|other| *other != key);
-            if keys.is_empty() {
-                self.by_literal.remove(pattern);
+            } else if let Some(wildcards) = &mut self.wildcards {
+                wildcards.patterns.remove(pattern, key);
+                // Free the search buffers, which grow with the number of patterns.
+                wildcards.search.take();
             }
         }
+
+        // Release the memory that the remaining filters do not need.
         self.wildcards
             .take_if(|wildcards| wildcards.patterns.is_empty());
         if is_oversized(self.by_literal.len(), self.by_literal.capacity()) {
@@ -111,11 +111,8 @@ impl Filters {
         }
         if let Some(wildcards) = &self.wildcards {
             let mut search = wildcards.search.borrow_mut();
-            visit_all(
-                wildcards.patterns.search(subject, &mut search, meter),
-                meter,
-                visit,
-            );
+            let keys = wildcards.patterns.search(subject, &mut search, meter);
+            visit_all(keys, meter, visit);
         }
     }
 }

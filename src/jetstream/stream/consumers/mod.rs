@@ -162,6 +162,7 @@ impl Consumers {
         let name: Arc<str> = consumer.name().into();
         let is_refiltered = consumer.has_old_filter_messages();
         self.direct_count += usize::from(consumer.config().direct);
+
         let key = self.entries.insert(Box::new(ConsumerEntry {
             name: Arc::clone(&name),
             consumer,
@@ -172,21 +173,24 @@ impl Consumers {
             renew_at: MonoTime::NEVER,
             accounted_bytes: 0,
         }));
+
         self.names.insert(name, key);
         self.filters.insert(key, &filter);
-        self.refiltered.extend(is_refiltered.then_some(key));
+        if is_refiltered {
+            self.refiltered.insert(key);
+        }
         self.recount(key);
     }
 
     /// Removes a consumer, and notifies its waiting clients. Returns its filter.
     pub(super) fn remove(&mut self, name: &str, log: &Log) -> Option<Filter> {
         let key = self.names.remove(name)?;
-        let entry = &mut self.entries[key];
-        entry
-            .consumer
-            .confirm_acks(log.end(), &mut self.scratch_outputs);
-        (entry.consumer).end_requests(|_| Status::ConsumerDeleted, &mut self.scratch_outputs);
+        let consumer = &mut self.entries[key].consumer;
+        consumer.confirm_acks(log.end(), &mut self.scratch_outputs);
+        consumer.end_requests(|_| Status::ConsumerDeleted, &mut self.scratch_outputs);
         self.drain_consumer_outputs(key, log);
+
+        // Remove the key from every index, because the slab will reuse it.
         let entry = self.entries.remove(key).expect("a name has its entry");
         self.bytes -= entry.accounted_bytes;
         self.timers.remove(&(entry.wake_at, key));
@@ -195,6 +199,7 @@ impl Consumers {
         self.refiltered.remove(&key);
         let filter = entry.consumer.filter().clone();
         self.filters.remove(key, &filter);
+
         if entry.consumer.config().direct {
             self.direct_count -= 1;
         } else {
@@ -210,11 +215,14 @@ impl Consumers {
             let consumer = &mut self.entries[*key].consumer;
             consumer.end_requests(|_| Status::ConsumerDeleted, &mut outputs);
         }
-        let reply_subject = |output: Output| match output.action {
-            Action::Status { to, .. } => Some(to),
-            _ => None,
-        };
-        outputs.into_iter().filter_map(reply_subject).collect()
+
+        outputs
+            .into_iter()
+            .filter_map(|output| match output.action {
+                Action::Status { to, .. } => Some(to),
+                _ => None,
+            })
+            .collect()
     }
 
     /// Returns the approximate memory usage.
@@ -375,43 +383,34 @@ impl Consumers {
             scratch_outputs: _,
             subject_buffer: _,
         } = self;
+
         assert_eq!(names.len(), entries.len());
         for (key, entry) in entries.iter() {
             assert_eq!(names.get(&entry.name), Some(&key));
             entry.consumer.check_invariants();
         }
-        assert_eq!(
-            entries
-                .iter()
-                .map(|(_, it)| it.accounted_bytes)
-                .sum::<usize>(),
-            *bytes
-        );
 
-        let configs = entries.iter().map(|(_, entry)| entry.consumer.config());
-        assert_eq!(
-            configs.filter(|config| config.direct).count(),
-            *direct_count
-        );
+        let total_bytes: usize = entries.iter().map(|(_, entry)| entry.accounted_bytes).sum();
+        assert_eq!(total_bytes, *bytes);
+        let direct = self.iter().filter(|consumer| consumer.config().direct);
+        assert_eq!(direct.count(), *direct_count);
 
-        let has_entry = |key: &u32| entries.get(*key).is_some();
-        assert!(
-            awaiting_subscriber
-                .waiters_in_range(0..=u64::MAX)
-                .all(|key| has_entry(&key))
-        );
-        assert!(refiltered.iter().all(has_entry));
+        let awaiting = awaiting_subscriber.waiters_in_range(0..=u64::MAX);
+        for key in awaiting.chain(refiltered.iter().copied()) {
+            assert!(entries.get(key).is_some());
+        }
         assert!(ready.iter().all(|key| entries[*key].is_ready));
 
-        let waiting = entries.iter().map(|(key, entry)| (entry.wake_at, key));
-        let waiting = waiting.filter(|(wake, _)| *wake != MonoTime::NEVER);
+        let wake_times = entries.iter().map(|(key, entry)| (entry.wake_at, key));
+        let waiting = wake_times.filter(|(wake_at, _)| *wake_at != MonoTime::NEVER);
         assert_eq!(&waiting.collect::<BTreeSet<_>>(), timers);
     }
 }
 
 impl ConsumerEntry {
     fn make_ready(&mut self, key: u32, ready: &mut VecDeque<u32>) {
-        if !std::mem::replace(&mut self.is_ready, true) {
+        if !self.is_ready {
+            self.is_ready = true;
             ready.push_back(key);
         }
     }

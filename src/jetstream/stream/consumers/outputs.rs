@@ -64,6 +64,7 @@ impl Outputs {
                 }
             }
         }
+
         // A consumer's output must not overtake one of its own deliveries that is waiting for a
         // commit. The outputs of other consumers may.
         let must_wait = queued.output.waits_for > log.durable();
@@ -181,15 +182,12 @@ impl Outputs {
         outlet: &mut impl Outlet,
     ) -> Option<Undelivered> {
         let durable = log.durable();
-        while self
-            .held
-            .front()
-            .is_some_and(|held| held.output.waits_for <= durable)
-        {
-            self.ready.extend(self.held.pop_front());
+        while let Some(queued) = (self.held).pop_front_if(|held| held.output.waits_for <= durable) {
+            self.ready.push_back(queued);
         }
         self.holds_deliveries &= !self.held.is_empty();
         self.checked_up_to = durable;
+
         while let Some(ConsumerOutput { consumer, output }) = self.ready.front() {
             if let Action::Deliver(delivery) = &output.action {
                 let mut sender =
@@ -211,21 +209,16 @@ impl Outputs {
                     }
                 }
             } else {
-                if let Action::Status {
-                    to: subject,
-                    status,
-                    ..
-                } = &output.action
+                if let Action::Status { to, status, .. } = &output.action
                     && let Some(failure) = status.failure()
                 {
-                    outlet.count_failure(
-                        failure.with_stream("", consumer).with_message(b"", subject),
-                    );
+                    outlet.count_failure(failure.with_stream("", consumer).with_message(b"", to));
                 }
                 send_other(&output.action, outlet);
             }
             self.ready.pop_front();
         }
+
         self.has_deliveries = false;
         None
     }

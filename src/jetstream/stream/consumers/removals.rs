@@ -34,7 +34,9 @@ impl Consumers {
     #[inline]
     fn load_subject(&mut self, log: &Log, sequence: Sequence) -> bool {
         let subject = log.subject_of(sequence);
-        if let Some(subject) = subject.filter(|_| self.filters.needs_subjects()) {
+        if self.filters.needs_subjects()
+            && let Some(subject) = subject
+        {
             log.subject_name(subject, &mut self.subject_buffer);
         }
         subject.is_some()
@@ -52,6 +54,8 @@ impl Consumers {
         if !self.load_subject(log, sequence) {
             return;
         }
+
+        // Notify the consumers whose filters match.
         let may_copy = removal.is_displacement()
             && log
                 .time_of(sequence)
@@ -66,19 +70,22 @@ impl Consumers {
             }
             let has_held_deliveries = self.outputs.has_held_deliveries(entry.held_until);
             is_in_flight |= entry.consumer.has_in_flight(sequence, has_held_deliveries);
+
             entry.consumer.before_removal(sequence, removal, log, time);
-            entry
-                .consumer
-                .handle_removal(sequence, removal, time, &mut outputs);
+            (entry.consumer).handle_removal(sequence, removal, time, &mut outputs);
             entry.make_ready(key, &mut self.ready);
             keep_events(entry, &mut outputs, &mut self.events);
         });
+
+        // Copy the message for those that will still deliver or send it.
         if !keeping_up.is_empty() {
             self.copy_for(&keeping_up, log, sequence);
         }
         if is_in_flight {
             self.outputs.keep_copy_for_deliveries(sequence, log);
         }
+
+        // Other consumers may have delivered it under an earlier filter.
         if self.refiltered.is_empty() {
             return;
         }
@@ -118,10 +125,8 @@ impl Consumers {
         let may_copy = is_copied(removal, oldest.last_time, time);
         let mut pending_count = 0;
         let is_allowed = self.iter().all(|consumer| {
-            pending_count += consumer
-                .pending_up_to(oldest.last)
-                .take(max_pending + 1)
-                .count();
+            let pending = consumer.pending_up_to(oldest.last);
+            pending_count += pending.take(max_pending + 1).count();
             pending_count <= max_pending
                 && !consumer.needs_single_removals(oldest.last)
                 && !(may_copy && consumer.keeps_up_with(oldest.last))
@@ -142,10 +147,12 @@ impl Consumers {
         let meter = Meter::default();
         let mut matching = BTreeMap::<u32, u64>::new();
         let is_dropped = log.drop_leading_segment(|subject, messages| {
-            let add = |key| *matching.entry(key).or_default() += messages;
-            self.filters.visit_filtered(subject, &meter, add);
+            self.filters.visit_filtered(subject, &meter, |key| {
+                *matching.entry(key).or_default() += messages;
+            });
         });
         log.meter.count(meter.take());
+
         if is_dropped {
             self.handle_dropped(segment, removal, time, |key, filter| {
                 if filter.is_all() {
@@ -246,9 +253,10 @@ impl Consumers {
             claims.mark_all_unknown();
             return claims;
         }
+
         for consumer in self.iter() {
-            log.meter
-                .count(cost::NODE + consumer.claim(&mut claims, is_work_done));
+            let lookups = consumer.claim(&mut claims, is_work_done);
+            log.meter.count(cost::NODE + lookups);
             if claims.are_all_needed() {
                 break;
             }
@@ -259,12 +267,9 @@ impl Consumers {
     /// Whether all consumers are past the messages up to `last`, on any subject.
     pub(in crate::stream) fn all_past(&self, log: &Log, last: Sequence) -> bool {
         log.meter.count(self.len() * cost::NODE);
-        let has_unsent_delivery = self
-            .outputs
-            .release_after_send
-            .first()
-            .is_some_and(|at| at <= last);
-        !has_unsent_delivery && self.iter().all(|consumer| consumer.is_past(last))
+        let first_unsent = self.outputs.release_after_send.first();
+        first_unsent.is_none_or(|at| at > last)
+            && self.iter().all(|consumer| consumer.is_past(last))
     }
 
     /// Advances the affected consumers after a purge or rollup removed the messages matching
@@ -279,29 +284,28 @@ impl Consumers {
         if self.is_empty() {
             return;
         }
+
         let state = log.state();
         let first_remaining = match log.next(state.first.max(end), purge_filter) {
             SearchResult::Message(sequence) | SearchResult::More(sequence) => sequence,
             SearchResult::End => state.last + 1,
         };
+
         let mut keys = Vec::new();
         match purge_filter.literal() {
-            Some(subject) => self
-                .filters
-                .visit(subject, &log.meter, |key| keys.push(key)),
+            Some(subject) => (self.filters).visit(subject, &log.meter, |key| keys.push(key)),
             None => keys.extend(self.names.values().copied()),
         }
+
         for key in keys {
             let entry = &mut self.entries[key];
-            let consumer_filter = entry.consumer.filter();
-            log.meter
-                .count((1 + consumer_filter.patterns().len()) * cost::NODE);
-            let first = if is_subset(consumer_filter, purge_filter) {
+            let filter = entry.consumer.filter();
+            log.meter.count((1 + filter.patterns().len()) * cost::NODE);
+
+            // No message that the consumer wants is left before `first`.
+            let first = if is_subset(filter, purge_filter) {
                 first_remaining
-            } else if purge_filter
-                .patterns()
-                .any(|pattern| consumer_filter.matches(pattern))
-            {
+            } else if purge_filter.patterns().any(|purged| filter.matches(purged)) {
                 state.first
             } else {
                 continue;
@@ -334,6 +338,6 @@ fn is_subset(narrow: &Filter, wide: &Filter) -> bool {
     if wide.literal().is_some() {
         return narrow.literal() == wide.literal();
     }
-    let is_covered = |pattern| wide.patterns().any(|wide| covers(wide, pattern));
-    narrow.patterns().all(is_covered)
+    let mut patterns = narrow.patterns();
+    patterns.all(|pattern| wide.patterns().any(|wide| covers(wide, pattern)))
 }

@@ -83,12 +83,16 @@ impl DeliverySender<'_> {
                 _ => Ok(()),
             };
         }
+
+        // Skip the messages that an earlier call has sent.
         let mut left_to_skip = self.sent_count;
         let mut remaining = delivery.sequences.ranges().flat_map(|range| {
             let skip_count = left_to_skip.min(range.end - range.start);
             left_to_skip -= skip_count;
             range.start + skip_count..range.end
         });
+
+        // A log cursor yields the messages in runs. The message that ends a run is looked up.
         let mut next_sequence = remaining.next();
         while let Some(first) = next_sequence {
             let mut cursor = log.reread_from(first);
@@ -123,13 +127,11 @@ impl DeliverySender<'_> {
         outlet: &mut impl Outlet,
     ) -> Result<(), SendError> {
         let delivery = self.delivery;
-        if let Some((_, copy)) = delivery
-            .removed_copies
-            .iter()
-            .find(|(copy_seq, _)| *copy_seq == sequence)
-        {
+        let mut copies = delivery.removed_copies.iter();
+        if let Some((_, copy)) = copies.find(|(copy_seq, _)| *copy_seq == sequence) {
             return self.send(sequence, copy.time(), copy.parts(), None, outlet);
         }
+
         match log.get_uncounted(sequence) {
             Lookup::Ready(message) => return self.send_stored(&message, None, outlet),
             Lookup::Reading => return Err(SendError::Reading),
@@ -148,13 +150,8 @@ impl DeliverySender<'_> {
         outlet: &mut impl Outlet,
     ) -> Result<(), SendError> {
         let parts = [message.subject, message.headers(), message.payload()];
-        self.send(
-            message.sequence,
-            message.time,
-            parts,
-            shared_payload,
-            outlet,
-        )
+        let sequence = message.sequence;
+        self.send(sequence, message.time, parts, shared_payload, outlet)
     }
 
     #[inline]
@@ -172,15 +169,15 @@ impl DeliverySender<'_> {
         self.sent_count += 1;
         let recipient = delivery.recipients.at(index);
         let numbers = delivery.numbers.in_batch(index, sequence, time);
+
         if delivery.headers_only || delivery.is_tracked || delivery.pin.is_some() {
-            headers = self
-                .headers
-                .with_delivery_headers(delivery, headers, payload.len());
+            headers = (self.headers).with_delivery_headers(delivery, headers, payload.len());
             if delivery.headers_only {
                 payload = b"";
                 shared_payload = None;
             }
         }
+
         let message = Outgoing {
             to: recipient,
             display_subject: Some(subject),
@@ -191,13 +188,10 @@ impl DeliverySender<'_> {
             is_from_service: false,
         };
         if outlet.send(&message) {
-            Ok(())
-        } else {
-            Err(SendError::NoSubscriber(
-                ReplySubject::clone(recipient),
-                sequence,
-            ))
+            return Ok(());
         }
+        let recipient = ReplySubject::clone(recipient);
+        Err(SendError::NoSubscriber(recipient, sequence))
     }
 }
 
@@ -210,6 +204,7 @@ impl HeaderBuffers {
         payload_bytes: usize,
     ) -> &[u8] {
         const PIN_HEADER: &str = "Nats-Pin-Id";
+
         if delivery.headers_only {
             self.size.clear();
             write_decimal(payload_bytes as u64, &mut self.size);
@@ -224,6 +219,7 @@ impl HeaderBuffers {
             }
             None => {}
         }
+
         if delivery.is_tracked {
             let is_changed = delivery.headers_only || delivery.pin.is_some();
             self.block = with_tracking(if is_changed {
@@ -240,15 +236,11 @@ impl HeaderBuffers {
 pub(super) fn send_other(action: &Action, outlet: &mut impl Outlet) {
     let text;
     let [recipient, reply, headers, payload]: [&[u8]; 4] = match action {
-        Action::Status {
-            to: recipient,
-            reply,
-            status,
-        } => {
+        Action::Status { to, reply, status } => {
             text = status.to_string();
-            [recipient, reply, text.as_bytes(), b""]
+            [to, reply, text.as_bytes(), b""]
         }
-        Action::ConfirmAck { to: recipient } => [recipient, b"", b"", b""],
+        Action::ConfirmAck { to } => [to, b"", b"", b""],
         Action::DeadLetter(letter) => [
             &letter.subject,
             letter.reply.as_bytes(),
@@ -262,6 +254,7 @@ pub(super) fn send_other(action: &Action, outlet: &mut impl Outlet) {
         | Action::ReleaseIfMatching(_)
         | Action::DeleteInactive => unreachable!("it is a single message for a client"),
     };
+
     outlet.send(&Outgoing {
         to: recipient,
         display_subject: None,

@@ -73,6 +73,7 @@ impl Consumers {
         time: Moment,
         interest: &mut dyn Interest,
     ) -> SliceStatus {
+        // Wake the consumers whose timers have expired.
         while let Some((wake_at, key)) = self.timers.first().copied()
             && wake_at <= time.now
         {
@@ -80,9 +81,11 @@ impl Consumers {
             self.entries[key].wake_at = MonoTime::NEVER;
             self.wake(key);
         }
+
         if self.outputs.is_behind() {
             return SliceStatus::Reading;
         }
+
         self.wants_durable = false;
         let mut status = SliceStatus::Idle;
         let mut budget = LoopBudget::new(log, self.ready.len().min(CONSUMERS_PER_SLICE));
@@ -96,6 +99,7 @@ impl Consumers {
             if consumer.owner_authorization.is_none() {
                 consumer.owner_authorization = Some(check_owner(consumer.config()));
             }
+
             let consumer_state = self.run_one(key, log, time, interest);
             if consumer_state != consumer::RunState::Idle {
                 // A waiting consumer is polled again once the log has made progress.
@@ -104,12 +108,14 @@ impl Consumers {
             self.wants_durable |= consumer_state == consumer::RunState::AwaitingSync;
             status = status.or(consumer_state.into());
         }
-        match status {
-            SliceStatus::Idle if !self.ready.is_empty() => SliceStatus::More,
-            status => status,
+
+        if matches!(status, SliceStatus::Idle) && self.has_ready() {
+            return SliceStatus::More;
         }
+        status
     }
 
+    /// Runs one consumer, saves its progress if that is due, and sets its next timer.
     fn run_one(
         &mut self,
         key: u32,
@@ -120,46 +126,38 @@ impl Consumers {
         if self.entries[key].renew_at <= time.now {
             self.renew_ack_waits(key, log, time.now);
         }
-        let entry = &mut *self.entries[key];
-        let consumer = &mut entry.consumer;
-        entry.is_ready = false;
-        let mut check_at = MonoTime::NEVER;
-        if self.is_stopped {
-            consumer.set_listening(false, time);
-        } else if consumer.config().is_push() {
-            check_at = time.now.after(interest_check_interval(consumer.config()));
-            let lacks_subscriber = consumer.check_push_interest(time, interest);
-            let subject = consumer.config().deliver_subject.as_bytes();
-            let subject = lacks_subscriber.then(|| fnv_1a_64(subject));
-            self.set_awaited_subject(key, subject);
-        }
+        self.entries[key].is_ready = false;
+        let check_at = self.check_subscriber(key, time, interest);
+
         let entry = &mut *self.entries[key];
         let consumer = &mut entry.consumer;
         let state = consumer.run(time, log, interest, &mut self.scratch_outputs);
         // Charge the work budget only for a run without deliveries. Deliveries are charged when
         // they are sent, and charging them here too would let publishers outrun consumers.
-        let is_delivery = |output: &Output| matches!(output.action, Action::Deliver(_));
-        let has_delivered = self.scratch_outputs.iter().any(is_delivery);
+        let mut outputs = self.scratch_outputs.iter();
+        let has_delivered = outputs.any(|output| matches!(output.action, Action::Deliver(_)));
         if state == consumer::RunState::MoreWork && !has_delivered {
             log.meter.count(cost::SLICE / 2);
         }
+
         // A new leader must know of a delivery, or it would repeat it immediately.
         let must_record = has_delivered && consumer.logs_deliveries(log.is_replicated());
-        if consumer
-            .save_deadline()
-            .is_some_and(|due| must_record || due <= time.now)
+        if let Some(due) = consumer.save_deadline()
+            && (must_record || due <= time.now)
         {
             consumer.save_progress(log, &mut self.scratch_outputs);
         }
         if must_record && consumer.awaits_acks() {
-            self.scratch_outputs
-                .iter_mut()
-                .for_each(|output| output.waits_for = log.end());
+            for output in &mut self.scratch_outputs {
+                output.waits_for = log.end();
+            }
         } else if must_record {
             // Without acks, the delivery is sent while its record is still being committed. If the
             // delivery waited, a failover or a limit could lose the message.
             self.deliveries_recorded_at = log.end();
         }
+
+        // Set the timer. The ack waits of held deliveries must be renewed until they are sent.
         let may_be_held =
             must_record || has_delivered && self.outputs.has_held_deliveries(entry.held_until);
         if may_be_held && entry.renew_at == MonoTime::NEVER {
@@ -168,13 +166,39 @@ impl Consumers {
         let wake_at = consumer.next_deadline().min(check_at).min(entry.renew_at);
         if wake_at != entry.wake_at {
             self.timers.remove(&(entry.wake_at, key));
-            self.timers
-                .extend((wake_at < MonoTime::NEVER).then_some((wake_at, key)));
+            if wake_at < MonoTime::NEVER {
+                self.timers.insert((wake_at, key));
+            }
             entry.wake_at = wake_at;
         }
+
         self.drain_consumer_outputs(key, log);
         self.recount(key);
         state
+    }
+
+    /// Checks whether a push consumer has a subscriber. Returns when to check again.
+    #[inline]
+    fn check_subscriber(
+        &mut self,
+        key: u32,
+        time: Moment,
+        interest: &mut dyn Interest,
+    ) -> MonoTime {
+        let consumer = &mut self.entries[key].consumer;
+        if self.is_stopped {
+            consumer.set_listening(false, time);
+        }
+        if self.is_stopped || !consumer.config().is_push() {
+            return MonoTime::NEVER;
+        }
+
+        let interval = interest_check_interval(consumer.config());
+        let lacks_subscriber = consumer.check_push_interest(time, interest);
+        let subject = consumer.config().deliver_subject.as_bytes();
+        let awaited_hash = lacks_subscriber.then(|| fnv_1a_64(subject));
+        self.set_awaited_subject(key, awaited_hash);
+        time.now.after(interval)
     }
 
     /// Restarts the ack waits of held deliveries. No client can ack a delivery that waits for a
@@ -188,6 +212,7 @@ impl Consumers {
             entry.consumer.renew_ack_wait(sequence, now);
             renewed += 1;
         }
+
         log.meter.count(renewed * cost::OPERATION);
         entry.renew_at = match renewed {
             0 => MonoTime::NEVER,
@@ -201,6 +226,7 @@ impl Consumers {
         if self.scratch_outputs.is_empty() {
             return;
         }
+
         let entry = &mut *self.entries[key];
         for output in self.scratch_outputs.drain(..) {
             match output.action {
@@ -241,11 +267,8 @@ impl Consumers {
     /// Wakes the push consumers that are waiting for a subscriber to a subject in this range of
     /// hashes.
     pub(in crate::stream) fn recheck_push_interest(&mut self, subject_hashes: RangeInclusive<u64>) {
-        for key in self
-            .awaiting_subscriber
-            .waiters_in_range(subject_hashes)
-            .collect::<Vec<_>>()
-        {
+        let waiters = self.awaiting_subscriber.waiters_in_range(subject_hashes);
+        for key in waiters.collect::<Vec<_>>() {
             self.set_awaited_subject(key, None);
             self.wake(key);
         }
@@ -254,13 +277,17 @@ impl Consumers {
     /// Records the hash of the subject on which a consumer is waiting for a subscriber, if any.
     pub(super) fn set_awaited_subject(&mut self, key: u32, subject_hash: Option<u64>) {
         let previous = self.awaiting_subscriber.any_subject_of(key);
-        if previous != subject_hash {
+        if previous == subject_hash {
+            return;
+        }
+
+        if let Some(previous) = previous {
             self.awaiting_subscriber.remove(key);
-            subject_hash
-                .into_iter()
-                .for_each(|it| self.awaiting_subscriber.set(key, it, true));
-            self.unreported_subjects
-                .extend(previous.into_iter().chain(subject_hash));
+            self.unreported_subjects.push(previous);
+        }
+        if let Some(subject_hash) = subject_hash {
+            self.awaiting_subscriber.set(key, subject_hash, true);
+            self.unreported_subjects.push(subject_hash);
         }
     }
 
@@ -269,13 +296,8 @@ impl Consumers {
     #[inline]
     pub(in crate::stream) fn poll_awaited_subject(&mut self) -> Option<(u64, bool)> {
         let subject = self.unreported_subjects.pop()?;
-        Some((
-            subject,
-            self.awaiting_subscriber
-                .waiters_for(subject)
-                .next()
-                .is_some(),
-        ))
+        let mut waiters = self.awaiting_subscriber.waiters_for(subject);
+        Some((subject, waiters.next().is_some()))
     }
 
     /// Ends all waiting pull requests with a status, so that their clients retry elsewhere.
@@ -290,9 +312,8 @@ impl Consumers {
     /// Writes the progress of all consumers to the log.
     pub(in crate::stream) fn save_all_progress(&mut self, log: &mut Log) {
         for key in self.names.values().copied().collect::<Vec<_>>() {
-            self.entries[key]
-                .consumer
-                .save_progress(log, &mut self.scratch_outputs);
+            let consumer = &mut self.entries[key].consumer;
+            consumer.save_progress(log, &mut self.scratch_outputs);
             self.drain_consumer_outputs(key, log);
         }
     }

@@ -12,10 +12,9 @@ impl Consumers {
     /// includes the requests whose messages are held for a commit.
     pub fn visit_pulls(&self, mut visit: impl FnMut(&[u8])) {
         let mut held: BTreeSet<&[u8]> = BTreeSet::new();
-        for (consumer, delivery) in self.outputs.held_deliveries() {
-            if self
-                .get(consumer)
-                .is_some_and(|consumer| !consumer.config().is_push())
+        for (name, delivery) in self.outputs.held_deliveries() {
+            if let Some(consumer) = self.get(name)
+                && !consumer.config().is_push()
             {
                 held.extend(delivery.recipients.iter().map(|reply| &**reply));
             }
@@ -42,10 +41,10 @@ impl Consumers {
             confirmations.write(waits_for, reply, b"", |_| ());
             confirmations.set_kind(ResponseKind::Confirmation);
         };
+
         for queued in self.outputs.take_all() {
-            let is_push = self
-                .get(&queued.consumer)
-                .is_some_and(|it| it.config().is_push());
+            let consumer = self.get(&queued.consumer);
+            let is_push = consumer.is_some_and(|consumer| consumer.config().is_push());
             match queued.output.action {
                 Action::ConfirmAck { to: reply } => confirm(queued.output.waits_for, &reply),
                 Action::Status {
@@ -59,6 +58,8 @@ impl Consumers {
                 _ => {}
             }
         }
+
+        // Acks whose progress record is not written yet have no queued confirmation.
         let mut unrecorded_acks = Vec::new();
         for key in self.names.values() {
             let consumer = &mut self.entries[*key].consumer;

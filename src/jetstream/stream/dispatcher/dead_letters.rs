@@ -6,7 +6,6 @@
 
 use super::Dispatcher;
 use crate::consumer::{Action, DeadLetter, DeadLetterFailure, Moment};
-use crate::stream::consumers::ConsumerOutput;
 use crate::stream::{Publication, StreamEffect, StreamSubscription};
 use serde::Deserialize;
 use std::fmt::Debug;
@@ -55,19 +54,14 @@ impl Dispatcher<'_> {
             prefix
         });
         let prefix = prefix.clone();
-        for ConsumerOutput {
-            consumer,
-            mut output,
-        } in std::mem::take(&mut self.core.consumers.dead_letters)
-        {
-            if let Action::DeadLetter(letter) = &mut output.action {
-                letter.reply = format!("{prefix}.{consumer}.{}", letter.sequence);
-                self.report_unstored(&consumer, letter);
+
+        for mut queued in std::mem::take(&mut self.core.consumers.dead_letters) {
+            if let Action::DeadLetter(letter) = &mut queued.output.action {
+                letter.reply = format!("{prefix}.{}.{}", queued.consumer, letter.sequence);
+                self.report_unstored(&queued.consumer, letter);
             }
-            self.core
-                .consumers
-                .outputs
-                .push_unordered(ConsumerOutput { consumer, output }, &self.core.log);
+            let outputs = &mut self.core.consumers.outputs;
+            outputs.push_unordered(queued, &self.core.log);
         }
     }
 
@@ -76,9 +70,10 @@ impl Dispatcher<'_> {
     /// and the limit of a leaf node link.
     fn report_unstored(&mut self, name: &str, letter: &DeadLetter) {
         let consumer = self.core.consumers.get(name);
-        let Some(failure) = consumer.and_then(|it| it.dead_letter_failure()) else {
+        let Some(failure) = consumer.and_then(|consumer| consumer.dead_letter_failure()) else {
             return;
         };
+
         let mut reason = failure.text().to_owned();
         let time = self.core.time;
         let bytes = letter.headers.len() + letter.payload.len();
@@ -90,14 +85,11 @@ impl Dispatcher<'_> {
                  max_payload ({max_payload}) and may be too large for a leaf node link"
             );
             self.core.with_consumer(name, time, |consumer, _, outputs| {
-                consumer.handle_dead_letter_response(
-                    sequence,
-                    Some(reason.clone()),
-                    time.now,
-                    outputs,
-                );
+                let rejection = Some(reason.clone());
+                consumer.handle_dead_letter_response(sequence, rejection, time.now, outputs);
             });
         }
+
         let inbox = self
             .dead_letter_inbox
             .as_mut()
@@ -116,14 +108,14 @@ impl Dispatcher<'_> {
         else {
             return;
         };
+
         let payload = &message.payload[..message.payload.len().min(MAX_RESPONSE_BYTES)];
         self.core.log.meter.count(payload.len() * cost::JSON_BYTE);
         let Ok(Acknowledgement { stream, error }) = serde_json::from_slice(payload) else {
             return;
         };
-        let is_busy = error
-            .as_ref()
-            .is_some_and(|error| error.code == TOO_BUSY_CODE);
+
+        let is_busy = matches!(&error, Some(error) if error.code == TOO_BUSY_CODE);
         let rejection =
             error.map(|error| format!("stream {stream} rejected them: {}", error.description));
         self.core.with_consumer(name, time, |consumer, _, outputs| {
@@ -148,8 +140,9 @@ impl Dispatcher<'_> {
     pub(in crate::stream) fn poll_effect(&mut self) -> Option<StreamEffect> {
         let inbox = self.dead_letter_inbox.as_mut()?;
         let effect = (inbox.effect.take()).or_else(|| inbox.warning.take().map(StreamEffect::Warn));
-        self.dead_letter_inbox
-            .take_if(|inbox| inbox.prefix.is_none());
+        if inbox.prefix.is_none() {
+            *self.dead_letter_inbox = None;
+        }
         effect
     }
 }

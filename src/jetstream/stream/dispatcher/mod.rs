@@ -46,6 +46,7 @@ impl<'a> Dispatcher<'a> {
         if !self.core.is_active() {
             return SliceStatus::Idle;
         }
+
         self.core.time = time;
         let context = self.core.consumer_context();
         let core = &mut *self.core;
@@ -58,6 +59,8 @@ impl<'a> Dispatcher<'a> {
             checked.map_err(|error| error.description.into())
         };
         let status = (core.consumers).run(&mut core.log, context, check_owner, time, interest);
+
+        // Act on the outputs that are addressed to the stream.
         self.core.start_releases();
         if !self.core.consumers.dead_letters.is_empty() {
             self.queue_dead_letters();
@@ -65,11 +68,12 @@ impl<'a> Dispatcher<'a> {
         for name in std::mem::take(&mut self.core.consumers.inactive) {
             Definitions::new(self.core, self.watch).remove_inactive_consumer(&name);
         }
+
         // The removals above may have notified consumers, which makes them ready to run again.
-        match status {
-            SliceStatus::Idle if self.core.consumers.has_ready() => SliceStatus::More,
-            status => status,
+        if matches!(status, SliceStatus::Idle) && self.core.consumers.has_ready() {
+            return SliceStatus::More;
         }
+        status
     }
 
     /// Handles a pull request. Returns whether the consumer exists. If not, the client gets "no
@@ -80,20 +84,15 @@ impl<'a> Dispatcher<'a> {
         time: Moment,
         interest: &mut dyn Interest,
     ) -> bool {
-        self.core
-            .with_consumer(request.call.consumer, time, |consumer, _, outputs| {
-                if requires_higher_level(request.headers) {
-                    consumer.reject_api_level(request.reply, outputs)
-                } else {
-                    consumer.handle_pull_request(
-                        request.body,
-                        request.reply,
-                        time,
-                        interest,
-                        outputs,
-                    )
-                }
-            })
+        let Request { body, reply, .. } = *request;
+        let name = request.call.consumer;
+        self.core.with_consumer(name, time, |consumer, _, outputs| {
+            if requires_higher_level(request.headers) {
+                consumer.reject_api_level(reply, outputs);
+            } else {
+                consumer.handle_pull_request(body, reply, time, interest, outputs);
+            }
+        })
     }
 
     /// Passes an ack to a consumer. Returns whether the consumer exists and accepts acks. If not,

@@ -46,11 +46,8 @@ impl Digest {
             Ok(status) => return status,
             Err(error) => Err(error),
         };
-        reader.respond(
-            &self.reply,
-            b"",
-            &api::serialize_response(FILL_RESPONSE_TYPE, result),
-        );
+        let payload = api::serialize_response(FILL_RESPONSE_TYPE, result);
+        reader.respond(&self.reply, b"", &payload);
         SliceStatus::Idle
     }
 
@@ -60,6 +57,7 @@ impl Digest {
         let response = &mut self.response;
         let slice_end = log.slice_end();
         let last = self.options.last.min(log.state().last);
+
         while response.details.len() < DETAILS_MAX
             && response.messages < MESSAGES_MAX
             && self.bytes < BYTES_MAX
@@ -69,28 +67,31 @@ impl Digest {
                 response.next = self.options.last.saturating_add(1);
                 break;
             };
+
             let unreadable_error =
                 || STREAM_GENERAL.with(format_args!("message {sequence} cannot be read"));
             if log.meter.has_reached(slice_end) {
                 return Ok(SliceStatus::More);
-            } else if log.files().is_unreadable(sequence) {
+            }
+            if log.files().is_unreadable(sequence) {
                 return Err(unreadable_error());
             }
             let (digest, bytes) = match log.get(sequence) {
                 Lookup::Ready(stored) => {
                     let parts = [stored.subject, stored.headers(), stored.payload()];
-                    let bytes: usize = parts.iter().map(|stored| stored.len()).sum();
+                    let bytes: usize = parts.iter().map(|part| part.len()).sum();
                     (MessageDigest::compute(sequence, stored.time, parts), bytes)
                 }
                 Lookup::Reading => return Ok(SliceStatus::Reading),
                 Lookup::Damaged | Lookup::NotFound => return Err(unreadable_error()),
             };
+
             log.meter
                 .count(cost::OPERATION + bytes / cost::COPIED_BYTES_PER_STEP);
             response.add(digest);
-            response
-                .details
-                .extend(self.options.details.then_some(digest));
+            if self.options.details {
+                response.details.push(digest);
+            }
             response.next = sequence + 1;
             self.bytes += bytes;
         }

@@ -23,25 +23,27 @@ impl Expiry {
     /// Returns the stream's current rules. On a leader, they treat no message as expired.
     #[inline]
     pub(in crate::stream) fn for_stream(core: &Core) -> Expiry {
-        match core.role {
-            Role::Leading => Expiry::default(),
-            Role::SteppingDown | Role::Following => Expiry {
-                now: core.time.wall,
-                max_age: Limits::new(&core.config, &core.damage)
-                    .max_age()
-                    .filter(|_| !core.keeps_last),
-                allows_msg_ttl: core.config.allow_msg_ttl,
-            },
+        if core.role == Role::Leading {
+            return Expiry::default();
+        }
+
+        let max_age = Limits::new(&core.config, &core.damage).max_age();
+        Expiry {
+            now: core.time.wall,
+            max_age: if core.keeps_last { None } else { max_age },
+            allows_msg_ttl: core.config.allow_msg_ttl,
         }
     }
 
     #[inline]
     pub(in crate::stream) fn is_expired(self, stored: &Stored<'_>) -> bool {
         let age = self.now.saturating_sub(stored.time);
-        let headers = self
-            .allows_msg_ttl
-            .then(|| PublishHeaders::parse(stored.headers()));
-        let lifetime = headers.and_then(|it| it.get(HeaderName::Ttl).and_then(Lifetime::parse));
+        let mut lifetime = None;
+        if self.allows_msg_ttl {
+            let headers = PublishHeaders::parse(stored.headers());
+            lifetime = headers.get(HeaderName::Ttl).and_then(Lifetime::parse);
+        }
+
         match lifetime {
             Some(Lifetime::Never) => false,
             Some(Lifetime::Seconds(seconds)) if age / 1_000_000_000 >= seconds => true,

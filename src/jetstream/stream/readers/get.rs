@@ -35,24 +35,19 @@ pub(in crate::stream) enum Search {
 
 impl Search {
     pub(in crate::stream) fn new(request: &MessageRequest) -> Search {
-        let next_filter = match &*request.next {
-            "" => None,
-            next_filter => Some(filter(next_filter)),
+        let Some(next_filter) = filter_or_all(&request.next) else {
+            return Search::Invalid;
         };
-        match (next_filter, request.start_time) {
-            // A filter was given, but it is invalid.
-            (Some(None), _) => return Search::Invalid,
-            (next_filter, Some(time)) => {
-                return Search::Since(
-                    next_filter.flatten().unwrap_or_default(),
-                    to_timestamp(time),
-                );
-            }
-            (Some(Some(filter)), None) => return Search::Next(filter, request.sequence),
-            (None, None) if request.sequence > 0 => return Search::Exactly(request.sequence),
-            (None, None) => {}
+
+        if let Some(time) = request.start_time {
+            Search::Since(next_filter, to_timestamp(time))
+        } else if !request.next.is_empty() {
+            Search::Next(next_filter, request.sequence)
+        } else if request.sequence > 0 {
+            Search::Exactly(request.sequence)
+        } else {
+            filter(&request.last).map_or(Search::Invalid, Search::last)
         }
-        filter(&request.last).map_or(Search::Invalid, Search::last)
     }
 
     pub(super) fn last(filter: Filter) -> Search {
@@ -109,6 +104,8 @@ impl Search {
                     let last = log.subject(subject).map(|(_, state)| state.last);
                     return last.map_or(SearchResult::End, SearchResult::Message);
                 }
+
+                // Keep the subject with the newest message of each slice.
                 let last_of = |id: &SubjectId| log.subject_state(*id).map(|state| state.last);
                 let mut found = Vec::new();
                 let is_complete = log.subjects(filter, cursor, &mut found);
@@ -116,8 +113,13 @@ impl Search {
                 if !is_complete {
                     return SearchResult::More(0);
                 }
-                let last_of =
-                    |id: &SubjectId| last_of(id).filter(|_| still_matches(*id, filter, log));
+
+                // Since its slice, a candidate may have lost its messages, and its ID may have been
+                // given to another subject.
+                let last_of = |id: &SubjectId| {
+                    let last = last_of(id)?;
+                    still_matches(*id, filter, log).then_some(last)
+                };
                 if *restarts_left > 0 && subjects.iter().any(|id| last_of(id).is_none()) {
                     *cursor = ListingCursor::default();
                     *subjects = Vec::new();
@@ -136,6 +138,14 @@ impl Search {
 pub(in crate::stream) fn filter(pattern: &str) -> Option<Filter> {
     let pattern = Pattern::new(pattern.as_bytes())?;
     Some(Filter::new([pattern]))
+}
+
+/// Like [`filter`], but an empty pattern matches all subjects.
+pub(super) fn filter_or_all(pattern: &str) -> Option<Filter> {
+    match pattern {
+        "" => Some(Filter::all()),
+        pattern => filter(pattern),
+    }
 }
 
 /// Converts a time to a timestamp. Times before 1970 precede all messages.
@@ -174,6 +184,7 @@ impl MessageGet {
             }
             _ => true,
         };
+
         let unreadable = || STREAM_STORE_FAILED.with("the message cannot be read at the moment");
         let response = match found {
             SearchResult::More(_) if !self.search.is_in_index() => return SliceStatus::More,
@@ -197,6 +208,7 @@ impl MessageGet {
                 Lookup::Ready(stored) => Ok(MessageGetResponse::new(&stored, self.no_headers)),
             },
         };
+
         reader.replies.rejected_requests += u64::from(response.is_err());
         let payload = api::serialize_response(self.response_type, response);
         if is_durable {

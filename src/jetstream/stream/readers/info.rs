@@ -66,8 +66,10 @@ impl StreamInfoJob {
         response_type: &'static str,
         request: &InfoRequest,
     ) -> StreamInfoJob {
-        let subjects = &request.subjects_filter;
-        let filter = (!subjects.is_empty()).then(|| filter(subjects)).flatten();
+        let filter = match &*request.subjects_filter {
+            "" => None,
+            subjects => filter(subjects),
+        };
         StreamInfoJob {
             reply: reply.into(),
             kind,
@@ -106,27 +108,23 @@ impl StreamInfoJob {
         if !self.list_deleted(core) || !self.count_subjects(core) || !self.fill_page() {
             return SliceStatus::More;
         }
-        let payload = match self.kind {
-            Kind::StreamInfo => {
-                let info = if self.total > SUBJECTS_MAX {
-                    Err(STREAM_INFO_MAX_SUBJECTS)
-                } else {
-                    Ok(self.paged_info(core, sourcing))
-                };
-                api::serialize_response(self.response_type, info)
+
+        if self.kind == Kind::StreamInfo {
+            let info = if self.total > SUBJECTS_MAX {
+                Err(STREAM_INFO_MAX_SUBJECTS)
+            } else {
+                Ok(self.paged_info(core, sourcing))
+            };
+            let payload = api::serialize_response(self.response_type, info);
+            core.respond_informational(&self.reply, b"", &payload);
+        } else {
+            let mut info = self.full_info(core, sourcing);
+            if self.kind != Kind::StreamUpdate {
+                info.domain.clear();
             }
-            kind => {
-                let mut info = self.full_info(core, sourcing);
-                if kind != Kind::StreamUpdate {
-                    info.domain.clear();
-                }
-                info.did_create = self.did_create;
-                api::serialize_response(self.response_type, Ok(Some(info)))
-            }
-        };
-        match self.kind {
-            Kind::StreamInfo => core.respond_informational(&self.reply, b"", &payload),
-            _ => core.respond(&self.reply, b"", &payload),
+            info.did_create = self.did_create;
+            let payload = api::serialize_response(self.response_type, Ok(Some(info)));
+            core.respond(&self.reply, b"", &payload);
         }
         SliceStatus::Idle
     }
@@ -160,6 +158,7 @@ impl StreamInfoJob {
         info.alternates = std::mem::take(&mut cluster.alternates);
         info.state.deleted = std::mem::take(&mut self.deleted);
         info.state.subjects = std::mem::take(&mut self.page);
+
         let total = self.total;
         let page = Page {
             total,
@@ -178,6 +177,7 @@ impl StreamInfoJob {
         let Some(mut from) = self.deleted_cursor else {
             return true;
         };
+
         let state = core.state();
         from = from.max(state.first);
         for _ in 0..ITEMS_PER_SLICE {
@@ -188,6 +188,7 @@ impl StreamInfoJob {
                 self.deleted_cursor = None;
                 return true;
             }
+
             let next = match core.log.next(from, &Filter::all()) {
                 SearchResult::Message(next) => next,
                 SearchResult::More(_) => break,
@@ -206,6 +207,7 @@ impl StreamInfoJob {
         let Some(walk) = &mut self.walk else {
             return true;
         };
+
         let mut name = Vec::new();
         let slice_end = core.log.slice_end();
         while !core.log.meter.has_reached(slice_end) {
@@ -215,6 +217,7 @@ impl StreamInfoJob {
                 WalkStep::Searching => continue,
             };
             walk.advance();
+
             core.log.subject_name(id, &mut name);
             core.log.meter.count(cost::LOOKUP + name.len());
             let name = String::from_utf8_lossy(&name).into_owned();
@@ -253,6 +256,7 @@ pub(in crate::stream) fn stream_info(
     let (mirror, sources) = origins_info(core, sourcing, now);
     let losses = core.losses();
     let archived = core.log.tap().and_then(|tap| tap.archived);
+
     StreamInfo {
         mirror,
         sources,

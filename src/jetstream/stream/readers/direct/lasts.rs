@@ -8,7 +8,7 @@
 //! Invariant: unless the request specifies an earlier point, a response that ends with `EOB` omits
 //! no subject because of a concurrent write.
 
-use super::{SendOutcome, SendProgress, UNREADABLE, WAITING_BYTES_MAX};
+use super::{BatchPosition, SendOutcome, SendProgress, UNREADABLE, WAITING_BYTES_MAX};
 use crate::api::MessageRequest;
 use crate::stream::SliceStatus;
 use crate::stream::readers::Reader;
@@ -43,16 +43,23 @@ pub(super) struct MultiLast {
     up_to: Sequence,
     /// Set during the search, if the request specifies no point.
     live_search: Option<LiveSearch>,
-    remaining: u64,
-    /// Set if the walk's current subject has messages beyond `up_to`. Holds its newest message
-    /// found so far that is within `up_to` (or 0), and the sequence at which the search continues.
-    older_search: Option<(Sequence, Sequence)>,
+    /// Set if the walk's current subject has messages beyond `up_to`.
+    older_search: Option<OlderSearch>,
     /// The sequences to send. Sorted once all subjects have been examined.
     found: VecDeque<Sequence>,
     is_search_done: bool,
     /// Opened the first time that sending pauses.
     view: Option<ViewId>,
     sent: SendProgress,
+}
+
+/// The search for a subject's last message that is not beyond `up_to`.
+#[derive(Debug)]
+struct OlderSearch {
+    /// The newest such message found so far, or 0.
+    found: Sequence,
+    /// The sequence at which the search continues.
+    next: Sequence,
 }
 
 /// The subjects whose last messages are looked up when the search ends.
@@ -67,15 +74,11 @@ struct LiveSearch {
 }
 
 impl MultiLast {
-    pub(super) fn new(
-        request: &MessageRequest,
-        log: &Log,
-        batch: u64,
-        sent: SendProgress,
-    ) -> MultiLast {
-        let patterns = request.multi_last.iter().map(String::as_bytes);
-        let patterns: Vec<Pattern<'_>> = patterns.filter_map(Pattern::new).collect();
+    pub(super) fn new(request: &MessageRequest, log: &Log, sent: SendProgress) -> MultiLast {
+        let subjects = request.multi_last.iter().map(String::as_bytes);
+        let patterns: Vec<Pattern<'_>> = subjects.filter_map(Pattern::new).collect();
         let has_upper_bound = request.up_to_seq > 0 || request.up_to_time.is_some();
+
         MultiLast {
             live_search: (!has_upper_bound && !patterns.is_empty()).then(|| LiveSearch {
                 subjects: BTreeSet::new(),
@@ -92,7 +95,6 @@ impl MultiLast {
             from: request.sequence,
             before_time: request.up_to_time.map(to_timestamp),
             up_to: request.up_to_seq,
-            remaining: if batch == 0 { u64::MAX } else { batch },
             older_search: None,
             found: VecDeque::new(),
             is_search_done: false,
@@ -112,6 +114,8 @@ impl MultiLast {
         {
             return status;
         }
+
+        // While sending is paused, a view keeps the unsent messages readable.
         let status = self.send(reader, reply, no_headers);
         match (status, self.view) {
             (SliceStatus::Idle, Some(view)) => reader.log.views().close(view),
@@ -134,6 +138,7 @@ impl MultiLast {
             self.before_time = None;
             self.up_to = end - 1;
         }
+
         let mut budget = LoopBudget::new(reader.log, MAX_SUBJECTS);
         while budget.try_continue(reader.log) {
             let status = match self.walk.step(reader.log) {
@@ -149,7 +154,9 @@ impl MultiLast {
                     None => SliceStatus::Idle,
                 },
             };
-            let live_subjects = self.live_search.as_ref().map_or(0, |it| it.subjects.len());
+
+            let live_search = self.live_search.as_ref();
+            let live_subjects = live_search.map_or(0, |search| search.subjects.len());
             if self.found.len() + live_subjects > MAX_SUBJECTS {
                 reader.respond_informational(reply, TOO_MANY_RESULTS, b"");
                 return Some(SliceStatus::Idle);
@@ -177,22 +184,26 @@ impl MultiLast {
             let mut name = Vec::new();
             log.subject_name(subject, &mut name);
             let filter = Filter::exact(&name);
-            let (older, from) = self
-                .older_search
-                .take()
-                .unwrap_or_else(|| (0, state.first_lower_bound()));
-            match log.next(from, &filter) {
-                SearchResult::Message(sequence) if sequence <= self.up_to => {
-                    self.older_search = Some((sequence, sequence + 1));
+            let mut older = self.older_search.take().unwrap_or_else(|| OlderSearch {
+                found: 0,
+                next: state.first_lower_bound(),
+            });
+
+            match log.next(older.next, &filter) {
+                SearchResult::Message(found) if found <= self.up_to => {
+                    let next = found + 1;
+                    self.older_search = Some(OlderSearch { found, next });
                     return SliceStatus::More;
                 }
                 SearchResult::More(next) if next <= self.up_to => {
-                    self.older_search = Some((older, next));
+                    older.next = next;
+                    self.older_search = Some(older);
                     return SliceStatus::from_search(log);
                 }
-                _ => older,
+                _ => older.found,
             }
         };
+
         if last > 0 && last >= self.from {
             match &mut self.live_search {
                 Some(live_search) => drop(live_search.subjects.insert(subject)),
@@ -206,34 +217,46 @@ impl MultiLast {
     fn finish_search(&mut self, log: &Log) {
         if let Some(live_search) = self.live_search.take() {
             let is_unchanged = log.local_end() == live_search.start_position;
-            let last_of = |id: SubjectId| {
-                let last = log.subject_state(id)?.last;
-                let matches = || is_unchanged || still_matches(id, self.walk.filter(), log);
-                (last >= self.from && matches()).then_some(last)
-            };
-            self.found = live_search
-                .subjects
-                .into_iter()
-                .filter_map(last_of)
-                .collect();
+            debug_assert!(
+                self.found.is_empty(),
+                "a live search collects only subjects"
+            );
+            for id in live_search.subjects {
+                if let Some(state) = log.subject_state(id)
+                    && state.last >= self.from
+                    && (is_unchanged || still_matches(id, self.walk.filter(), log))
+                {
+                    self.found.push_back(state.last);
+                }
+            }
             self.up_to = log.state().last;
         }
+
         self.found.make_contiguous().sort_unstable();
         self.is_search_done = true;
     }
 
     /// Sends as many of the messages as it can without waiting.
     fn send(&mut self, reader: &mut Reader<'_>, reply: &[u8], no_headers: bool) -> SliceStatus {
-        if self.view.is_some_and(|it| reader.log.views().is_lost(it)) {
+        if self
+            .view
+            .is_some_and(|view| reader.log.views().is_lost(view))
+        {
             reader.respond(reply, TOO_MANY_REPLACED, b"");
             return SliceStatus::Idle;
         }
-        while let Some(sequence) = self.found.front().copied().filter(|_| self.remaining > 0) {
+
+        while !self.sent.is_complete()
+            && let Some(&sequence) = self.found.front()
+        {
             if reader.replies.bytes() > WAITING_BYTES_MAX {
                 return SliceStatus::More;
             }
-            let pending = self.found.len() as u64 - 1;
-            let batch = Some((pending, self.sent.last));
+
+            let batch = Some(BatchPosition {
+                pending: self.found.len() as u64 - 1,
+                previous: self.sent.last,
+            });
             match reader.send(reply, sequence, self.view, no_headers, batch) {
                 SendOutcome::Reading => return SliceStatus::Reading,
                 SendOutcome::Unreadable => {
@@ -241,18 +264,15 @@ impl MultiLast {
                     return SliceStatus::Idle;
                 }
                 SendOutcome::Gone | SendOutcome::Damaged => {}
-                SendOutcome::Sent(bytes) => {
-                    self.remaining -= 1;
-                    if self.sent.record(sequence, bytes) {
-                        self.remaining = 0;
-                    }
-                }
+                SendOutcome::Sent(bytes) => self.sent.record(sequence, bytes),
             }
+
             if let Some(view) = self.view {
                 reader.log.views().advance_past(view, sequence);
             }
             self.found.pop_front();
         }
+
         if self.sent.last == 0 {
             reader.respond_not_found(reply, NO_RESULTS);
             return SliceStatus::Idle;
@@ -276,6 +296,7 @@ impl LiveSearch {
         if self.new_messages == NEW_MESSAGES_MAX || self.next_unscanned >= log.next_sequence() {
             return SliceStatus::Idle;
         }
+
         match log.next(self.next_unscanned, filter) {
             SearchResult::End => SliceStatus::Idle,
             SearchResult::More(next) => {
@@ -286,7 +307,8 @@ impl LiveSearch {
             SearchResult::Message(sequence) => {
                 log.meter.count(cost::LOOKUP);
                 self.subjects.extend(log.subject_of(sequence));
-                (self.next_unscanned, self.new_messages) = (sequence + 1, self.new_messages + 1);
+                self.next_unscanned = sequence + 1;
+                self.new_messages += 1;
                 SliceStatus::More
             }
         }

@@ -4,7 +4,7 @@
 mod lasts;
 
 use super::Reader;
-use super::get::{Search, filter, to_timestamp};
+use super::get::{Search, filter_or_all, to_timestamp};
 use crate::api::MessageRequest;
 use crate::json::write_time;
 use crate::stream::SliceStatus;
@@ -36,7 +36,6 @@ struct BatchGet {
     /// The request's start time. Cleared once it has been resolved to the sequence `next`.
     since: Option<u64>,
     next: Sequence,
-    remaining: u64,
     count: CountCursor,
     /// The number of remaining messages, once they are counted.
     pending: Option<u64>,
@@ -50,8 +49,19 @@ struct BatchGet {
 /// Tracks what has been sent to the client.
 #[derive(Clone, Copy, Debug)]
 struct SendProgress {
+    messages_left: u64,
     bytes_left: u64,
+    /// The sequence of the last message sent, or 0.
     last: Sequence,
+}
+
+/// What the headers of a message in a batch report about that batch.
+#[derive(Clone, Copy)]
+struct BatchPosition {
+    /// The number of matching messages after this one.
+    pending: u64,
+    /// The sequence of the previous message, or 0.
+    previous: Sequence,
 }
 
 /// The default size limit of a batch, which is nats-server's `max_pending`.
@@ -68,41 +78,26 @@ const DAMAGED: &[u8] = b"NATS/1.0 500 Message Is Damaged\r\n\r\n";
 
 impl DirectGet {
     pub(in crate::stream) fn new(reply: &[u8], request: &MessageRequest, log: &Log) -> DirectGet {
-        let max_bytes = u64::try_from(request.max_bytes).unwrap_or(0);
-        let sent = SendProgress {
-            bytes_left: if max_bytes == 0 {
-                BATCH_BYTES_MAX
-            } else {
-                max_bytes
-            },
-            last: 0,
-        };
-        let batch = u64::try_from(request.batch).unwrap_or(0);
         let query = if !request.multi_last.is_empty() {
-            GetQuery::MultiLast(Box::new(MultiLast::new(request, log, batch, sent)))
-        } else if batch > 0 {
-            let from = request.sequence;
-            let filter = match &*request.next {
-                "" => Some(Filter::all()),
-                next => filter(next),
-            };
-            match filter {
-                None => GetQuery::One(Search::Invalid),
-                Some(filter) => GetQuery::BatchGet(BatchGet {
-                    filter,
-                    since: request.start_time.map(to_timestamp),
-                    next: from,
-                    remaining: batch,
-                    count: CountCursor::new(from),
-                    pending: None,
-                    last: log.state().last,
-                    has_recounted: false,
-                    sent,
-                }),
-            }
-        } else {
+            let sent = SendProgress::new(request);
+            GetQuery::MultiLast(Box::new(MultiLast::new(request, log, sent)))
+        } else if request.batch <= 0 {
             GetQuery::One(Search::new(request))
+        } else if let Some(filter) = filter_or_all(&request.next) {
+            GetQuery::BatchGet(BatchGet {
+                filter,
+                since: request.start_time.map(to_timestamp),
+                next: request.sequence,
+                count: CountCursor::new(request.sequence),
+                pending: None,
+                last: log.state().last,
+                has_recounted: false,
+                sent: SendProgress::new(request),
+            })
+        } else {
+            GetQuery::One(Search::Invalid)
         };
+
         DirectGet {
             reply: reply.into(),
             no_headers: request.no_headers,
@@ -120,12 +115,9 @@ impl DirectGet {
     }
 
     pub(in crate::stream) fn run(&mut self, reader: &mut Reader<'_>) -> SliceStatus {
-        let DirectGet {
-            reply,
-            no_headers,
-            query,
-        } = self;
-        match query {
+        let reply = &self.reply;
+        let no_headers = self.no_headers;
+        match &mut self.query {
             GetQuery::One(search) => {
                 let sequence = match search.run(reader.log) {
                     SearchResult::More(_) if search.is_in_index() => {
@@ -136,10 +128,10 @@ impl DirectGet {
                     SearchResult::Message(sequence) => sequence,
                 };
                 let may_skip = || sequence > 0 && search.skip(sequence);
-                reader.send_found(reply, sequence, *no_headers, may_skip)
+                reader.send_found(reply, sequence, no_headers, may_skip)
             }
-            GetQuery::BatchGet(batch) => batch.run(reader, reply, *no_headers),
-            GetQuery::MultiLast(multi_last) => multi_last.run(reader, reply, *no_headers),
+            GetQuery::BatchGet(batch) => batch.run(reader, reply, no_headers),
+            GetQuery::MultiLast(multi_last) => multi_last.run(reader, reply, no_headers),
         }
     }
 }
@@ -174,12 +166,11 @@ impl Reader<'_> {
         no_headers: bool,
         may_skip: impl FnOnce() -> bool,
     ) -> SliceStatus {
-        if self
-            .replies
-            .is_copy_limit_reached(self.log, self.required_sequence(sequence))
-        {
+        let required = self.required_sequence(sequence);
+        if self.replies.is_copy_limit_reached(self.log, required) {
             return SliceStatus::Reading;
         }
+
         match self.send(reply, sequence, None, no_headers, None) {
             SendOutcome::Reading => return SliceStatus::Reading,
             SendOutcome::Unreadable => self.respond_informational(reply, UNREADABLE, b""),
@@ -187,9 +178,8 @@ impl Reader<'_> {
             SendOutcome::Gone => {
                 if may_skip() {
                     return SliceStatus::More;
-                } else {
-                    self.respond_not_found(reply, NOT_FOUND)
                 }
+                self.respond_not_found(reply, NOT_FOUND);
             }
             SendOutcome::Sent(_) => {}
         }
@@ -223,27 +213,29 @@ impl Reader<'_> {
         })
     }
 
-    /// Sends a message, possibly a removed one that `view` keeps readable. Within a batch,
-    /// `batch_progress` holds the number of remaining messages and the previous sequence.
+    /// Sends a message, possibly a removed one that `view` keeps readable. `batch` is `None` for a
+    /// single message.
     fn send(
         &mut self,
         reply: &[u8],
         sequence: Sequence,
         view: Option<ViewId>,
         no_headers: bool,
-        batch_progress: Option<(u64, Sequence)>,
+        batch: Option<BatchPosition>,
     ) -> SendOutcome {
         if self.log.files().is_unreadable(sequence)
             || view.is_some_and(|view| self.log.views().is_unreadable(view, sequence))
         {
             return SendOutcome::Unreadable;
         }
+
         // A single message can be sent once it is durable. A message of a batch always waits for
         // the end of the log, because the batch must stay in order, and its end marker reports the
         // stream's state.
-        let can_send_now = batch_progress.is_none()
+        let can_send_now = batch.is_none()
             && self.log.position_of(self.required_sequence(sequence)) <= self.log.durable();
         let end = self.log.end();
+
         let found = match view {
             Some(view) => self.log.views().get(view, sequence),
             None => self.log.get(sequence),
@@ -258,10 +250,11 @@ impl Reader<'_> {
             self.log.meter.count(cost::LOOKUP);
             return SendOutcome::Gone;
         }
+
         let size = stored.subject.len() + stored.headers().len() + stored.payload().len();
         let append_headers = |bytes: &mut Vec<u8>| {
             if !no_headers {
-                write_headers(self.name, &stored, batch_progress, bytes);
+                write_headers(self.name, &stored, batch, bytes);
             }
         };
         if can_send_now && view.is_none() && stored.payload().len() >= SHARED_TAIL_BYTES {
@@ -272,7 +265,8 @@ impl Reader<'_> {
             self.replies
                 .push_copy(waits_for, reply, append_headers, stored.payload());
         }
-        if !can_send_now && batch_progress.is_none() {
+
+        if !can_send_now && batch.is_none() {
             self.replies.record_copy(size);
         }
         self.log
@@ -298,13 +292,14 @@ impl Reader<'_> {
 fn write_headers(
     stream: &str,
     stored: &Stored<'_>,
-    batch_progress: Option<(u64, Sequence)>,
+    batch: Option<BatchPosition>,
     out: &mut Vec<u8>,
 ) {
     match stored.headers().strip_suffix(b"\r\n") {
         Some(stored_headers) => out.extend_from_slice(stored_headers),
         None => out.extend_from_slice(b"NATS/1.0\r\n"),
     }
+
     out.extend_from_slice(b"Nats-Stream: ");
     out.extend_from_slice(stream.as_bytes());
     out.extend_from_slice(b"\r\nNats-Subject: ");
@@ -313,21 +308,35 @@ fn write_headers(
     write_decimal(stored.sequence, out);
     out.extend_from_slice(b"\r\nNats-Time-Stamp: ");
     write_time(stored.time, out);
-    if let Some((pending, last)) = batch_progress {
+    if let Some(batch) = batch {
         out.extend_from_slice(b"\r\nNats-Num-Pending: ");
-        write_decimal(pending, out);
+        write_decimal(batch.pending, out);
         out.extend_from_slice(b"\r\nNats-Last-Sequence: ");
-        write_decimal(last, out);
+        write_decimal(batch.previous, out);
     }
     out.extend_from_slice(b"\r\n\r\n");
 }
 
 impl SendProgress {
-    /// Records a sent message. Returns whether the client's byte limit is reached.
-    fn record(&mut self, sequence: Sequence, bytes: u64) -> bool {
+    fn new(request: &MessageRequest) -> SendProgress {
+        let positive = |limit: i64| u64::try_from(limit).ok().filter(|limit| *limit > 0);
+        SendProgress {
+            messages_left: positive(request.batch).unwrap_or(u64::MAX),
+            bytes_left: positive(request.max_bytes).unwrap_or(BATCH_BYTES_MAX),
+            last: 0,
+        }
+    }
+
+    /// Records a sent message.
+    fn record(&mut self, sequence: Sequence, bytes: u64) {
         self.last = sequence;
+        self.messages_left -= 1;
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
-        self.bytes_left == 0
+    }
+
+    /// Whether one of the client's limits is reached.
+    fn is_complete(&self) -> bool {
+        self.messages_left == 0 || self.bytes_left == 0
     }
 }
 
@@ -341,12 +350,15 @@ impl BatchGet {
             self.next = from;
             self.count = CountCursor::new(from);
         }
+
         let slice_end = reader.log.slice_end();
         loop {
             if reader.replies.bytes() > WAITING_BYTES_MAX || reader.log.meter.has_reached(slice_end)
             {
                 return SliceStatus::More;
             }
+
+            // Each message reports how many follow, so count them first.
             let Some(pending) = self.pending else {
                 self.pending = reader.log.count(&mut self.count, &self.filter);
                 if self.pending.is_none() {
@@ -354,9 +366,10 @@ impl BatchGet {
                 }
                 continue;
             };
-            if self.remaining == 0 {
+            if self.sent.is_complete() {
                 return self.finish(reader, reply, pending);
             }
+
             let sequence = match reader.log.next(self.next, &self.filter) {
                 SearchResult::Message(sequence) if sequence > self.last && self.sent.last > 0 => {
                     return self.finish(reader, reply, pending);
@@ -372,9 +385,11 @@ impl BatchGet {
                 }
                 SearchResult::End => return self.finish(reader, reply, pending),
             };
+
             self.next = sequence;
             let pending = pending.saturating_sub(1);
-            let batch = Some((pending, self.sent.last));
+            let previous = self.sent.last;
+            let batch = Some(BatchPosition { pending, previous });
             match reader.send(reply, sequence, None, no_headers, batch) {
                 SendOutcome::Reading => return SliceStatus::Reading,
                 SendOutcome::Unreadable => {
@@ -384,10 +399,7 @@ impl BatchGet {
                 SendOutcome::Gone | SendOutcome::Damaged => {}
                 SendOutcome::Sent(bytes) => {
                     self.pending = Some(pending);
-                    self.remaining -= 1;
-                    if self.sent.record(sequence, bytes) {
-                        self.remaining = 0;
-                    }
+                    self.sent.record(sequence, bytes);
                 }
             }
             self.next = sequence + 1;
@@ -399,11 +411,12 @@ impl BatchGet {
             // Messages have arrived in the meantime. More may arrive in every slice, so recount
             // only once.
             self.has_recounted = true;
-            self.remaining = 0;
+            self.sent.messages_left = 0;
             self.count = CountCursor::new(self.next);
             self.pending = None;
             return SliceStatus::More;
         }
+
         let headers = format!(
             "NATS/1.0 204 EOB\r\nNats-Num-Pending: {pending}\r\nNats-Last-Sequence: {}\r\n\r\n",
             self.sent.last
