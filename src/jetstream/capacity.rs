@@ -15,8 +15,7 @@
 use super::config::Storage;
 use super::free_space::{ClusterFreeSpace, to_signed};
 use std::cell::Cell;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use trunkline_consensus::{Budget, Liveness};
 use trunkline_log::{DiskSpace, Log};
@@ -60,8 +59,7 @@ pub struct DomainInfo {
 
 impl DomainInfo {
     pub fn record_stream(&self) {
-        self.has_streams
-            .store(true, std::sync::atomic::Ordering::Relaxed);
+        self.has_streams.store(true, Relaxed);
     }
 }
 
@@ -273,6 +271,7 @@ impl Pool {
                 bytes.min(free)
             }
         };
+
         let add = |used| Some(used + lease_size(used));
         let used_before = self.used.try_update(Relaxed, Relaxed, add);
         used_before.map_or(0, lease_size)
@@ -280,8 +279,7 @@ impl Pool {
 
     /// The bytes that are neither stored nor leased.
     pub fn free(&self) -> u64 {
-        let used = self.used.load(Relaxed);
-        self.max.load(Relaxed).saturating_sub(used)
+        self.max().saturating_sub(self.used.load(Relaxed))
     }
 
     pub fn max(&self) -> u64 {
@@ -304,8 +302,7 @@ impl Pool {
 
     /// The bytes that streams can still reserve.
     pub fn unreserved(&self) -> u64 {
-        let reserved = self.reserved.load(Relaxed);
-        self.max.load(Relaxed).saturating_sub(reserved)
+        self.max().saturating_sub(self.reserved.load(Relaxed))
     }
 
     /// Reserves `bytes`. Returns `false` if that would exceed the limit.
@@ -403,8 +400,11 @@ impl Share {
         if bytes == before {
             return;
         }
+
         // Wrapping arithmetic lets `fetch_add` also subtract.
         pool.used.fetch_add(bytes.wrapping_sub(before), Relaxed);
+
+        // The account is a holder while any of its hosts holds bytes.
         let (before, after) = self.account.update(before, bytes);
         let holders_change = u64::from(after > 0).wrapping_sub(u64::from(before > 0));
         if holders_change != 0 {
@@ -434,12 +434,10 @@ impl Share {
     /// The additional bytes that this host may use.
     pub fn allowance(&self) -> u64 {
         let (unreserved_size, fair_share) = self.fair_limits();
-        let from_reserve = fair_share
-            .saturating_sub(self.account.bytes())
-            .min(self.free_bytes());
-        unreserved_size
-            .saturating_sub(self.pool.used())
-            .max(from_reserve)
+        let below_share = fair_share.saturating_sub(self.account.bytes());
+        let from_reserve = below_share.min(self.free_bytes());
+        let unreserved_free = unreserved_size.saturating_sub(self.pool.used());
+        unreserved_free.max(from_reserve)
     }
 
     /// Whether half of the reserve is in use, counting `pending_bytes` additional bytes. Existing

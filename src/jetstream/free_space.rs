@@ -102,13 +102,21 @@ pub struct SpaceClaim {
     /// A hash of the leader and the members from which `peers` was built.
     membership_hash: u64,
     leader: LeaderLocation,
-    /// The slots of the other servers with members, and whether those members vote.
-    peers: Vec<(Option<usize>, bool)>,
+    /// The other servers with members.
+    peers: Vec<MemberServer>,
     /// The size of a majority. A learner counts its own vote, because an entry that it has not seen
     /// yet may promote it.
     majority: usize,
     /// The stream's member has stopped at this server's limit.
     pub(crate) has_stopped: bool,
+}
+
+/// Another server that has a member of a stream's group.
+#[derive(Debug)]
+struct MemberServer {
+    /// The server's slot in the table, or `None` if the table is full.
+    slot: Option<usize>,
+    is_voter: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -240,11 +248,16 @@ impl SpaceClaim {
 
     /// Updates the claim for the group's current leader and members.
     pub fn set_group(&mut self, me: Peer, leader: Option<Peer>, members: &Members) {
-        let ids = members.0.iter().map(|it| it.id ^ u64::from(it.is_voter));
-        let hash = ids.fold(leader.map_or(0, |it| it.0), |hash, id| mix(hash) ^ id);
-        if std::mem::replace(&mut self.membership_hash, hash) == hash {
+        let mut hash = leader.map_or(0, |leader| leader.0);
+        for member in &members.0 {
+            hash = mix(hash) ^ member.id ^ u64::from(member.is_voter);
+        }
+        if hash == self.membership_hash {
             return;
         }
+        self.membership_hash = hash;
+
+        // Take the stream out of the old group's sums, and add it to the new group's at the end.
         self.adjust_totals(-1);
         self.leader = match leader {
             Some(peer) if peer == me => LeaderLocation::Local,
@@ -252,17 +265,20 @@ impl SpaceClaim {
                 .map_or(LeaderLocation::Unknown, LeaderLocation::Remote),
             None => LeaderLocation::Unknown,
         };
+
         self.peers.clear();
-        for member in members.0.iter().filter(|it| it.peer != me) {
+        for member in members.0.iter().filter(|member| member.peer != me) {
             let slot = self.free_space.slot_of(member.peer);
-            let votes = member.is_voter && !member.is_placeholder();
+            let is_voter = member.is_voter && !member.is_placeholder();
             // A member that is being replaced shares its server with its successor.
-            match (self.peers.iter_mut()).find(|it| slot.is_some() && it.0 == slot) {
-                Some(existing) => existing.1 |= votes,
-                None => self.peers.push((slot, votes)),
+            let existing = self.peers.iter_mut().find(|server| server.slot == slot);
+            match existing {
+                Some(server) if slot.is_some() => server.is_voter |= is_voter,
+                _ => self.peers.push(MemberServer { slot, is_voter }),
             }
         }
-        let is_learner = members.voters().all(|it| it.peer != me);
+
+        let is_learner = members.voters().all(|voter| voter.peer != me);
         self.majority = majority(members.voters().count() + usize::from(is_learner));
         self.adjust_totals(1);
     }
@@ -274,18 +290,26 @@ impl SpaceClaim {
             LeaderLocation::Remote(slot) => {
                 visit(&self.free_space.table()[slot].followed[self.storage])
             }
-            LeaderLocation::Local => (self.peers.iter().filter_map(|(slot, _)| *slot))
-                .for_each(|slot| visit(&self.free_space.table()[slot].led[self.storage])),
+            LeaderLocation::Local => {
+                for server in self.member_servers() {
+                    visit(&server.led[self.storage]);
+                }
+            }
         }
+    }
+
+    /// The other servers with members, except those without a slot.
+    fn member_servers(&self) -> impl Iterator<Item = &PeerFreeSpace> {
+        let slots = self.peers.iter().filter_map(|server| server.slot);
+        slots.map(|slot| &self.free_space.table()[slot])
     }
 
     /// Adds the stream to its sums, or removes it if `sign` is -1.
     fn adjust_totals(&self, sign: i64) {
         let digest = self.digest.wrapping_mul(sign.cast_unsigned());
+        let bytes = sign * to_signed(self.bytes);
         self.for_each_total(|total| {
-            total
-                .initial_bytes
-                .fetch_add(sign * to_signed(self.bytes), Relaxed);
+            total.initial_bytes.fetch_add(bytes, Relaxed);
             total.digest.fetch_add(digest, Relaxed);
         });
     }
@@ -300,10 +324,13 @@ impl SpaceClaim {
     }
 
     fn report_size(&mut self, bytes: u64) -> bool {
-        let growth = to_signed(bytes) - to_signed(std::mem::replace(&mut self.bytes, bytes));
+        let growth = to_signed(bytes) - to_signed(self.bytes);
+        self.bytes = bytes;
         self.for_each_total(|total| {
             total.growth.fetch_add(growth, Relaxed);
         });
+
+        // Only the change that crosses the step requests a report.
         let step = self.free_space.report_step[self.storage].load(Relaxed);
         let previous = self.free_space.unreported[self.storage].fetch_add(growth, Relaxed);
         previous.unsigned_abs() < step && (previous + growth).unsigned_abs() >= step
@@ -311,8 +338,8 @@ impl SpaceClaim {
 
     /// The servers of the other voters. `None` represents a server without a slot.
     fn voters(&self) -> impl Iterator<Item = Option<&PeerFreeSpace>> + Clone {
-        let voters = self.peers.iter().filter(|(_, votes)| *votes);
-        voters.map(|(slot, _)| slot.map(|slot| &self.free_space.table()[slot]))
+        let voters = self.peers.iter().filter(|server| server.is_voter);
+        voters.map(|server| Some(&self.free_space.table()[server.slot?]))
     }
 
     /// For a leader of size `bytes`: the free space of the followers that complete its majority.
@@ -326,13 +353,13 @@ impl SpaceClaim {
     }
 
     fn find_majority_free_space(&self, unreported: i64) -> MajorityFreeSpace {
-        let live_voters =
-            (self.voters()).filter(|it| it.is_none_or(|it| !it.is_down.load(Relaxed)));
-        let spaces = live_voters.map(|it| {
-            it.map_or(MajorityFreeSpace::UNLIMITED, |it| {
-                it.space(self.storage, unreported)
-            })
+        let spaces = self.voters().filter_map(|server| match server {
+            Some(server) if server.is_down.load(Relaxed) => None,
+            Some(server) => Some(server.space(self.storage, unreported)),
+            None => Some(MajorityFreeSpace::UNLIMITED),
         });
+
+        // Find the most space that a majority has, counting the leader.
         let rank = |space: &MajorityFreeSpace| (space.store.min(space.disk), space.disk);
         let has_majority = |space: &MajorityFreeSpace| {
             let at_least_as_good = spaces.clone().filter(|other| rank(other) >= rank(space));
@@ -348,21 +375,17 @@ impl SpaceClaim {
     pub(crate) fn tightest_peers(&self, bytes: u64) -> impl Iterator<Item = Peer> {
         let space = self.majority_free_space(bytes);
         let unreported = to_signed(bytes) - to_signed(self.bytes);
-        let is_tight =
-            move |it: &&PeerFreeSpace| it.space(self.storage, unreported).store <= space.store;
         self.voters()
             .flatten()
-            .filter(is_tight)
+            .filter(move |server| server.space(self.storage, unreported).store <= space.store)
             .map(PeerFreeSpace::peer)
     }
 
     /// For a leader: the members' servers that cannot store everything that they should.
     pub(crate) fn full_peers(&self) -> impl Iterator<Item = Peer> {
         let applies = self.leader == LeaderLocation::Local && self.is_short();
-        let slots = self.peers.iter().filter(move |_| applies);
-        let peers = slots.filter_map(|(slot, _)| Some(&self.free_space.table()[(*slot)?]));
-        peers
-            .filter(|it| it.slack(self.storage) < -COMPARE_MARGIN)
+        self.member_servers()
+            .filter(move |server| applies && server.slack(self.storage) < -COMPARE_MARGIN)
             .map(PeerFreeSpace::peer)
     }
 
@@ -381,12 +404,15 @@ impl SpaceClaim {
         is_lost: impl Fn(Peer) -> bool,
     ) -> bool {
         let slack = self.free_space.slack[self.storage].load(Relaxed);
+        let LeaderLocation::Remote(leader_slot) = self.leader else {
+            return false;
+        };
         // A leader that sends no reports would not report a purge either.
-        let has_reported = |slot: usize| self.free_space.table()[slot].has_reported.load(Relaxed);
-        if slack >= 0 || !matches!(self.leader, LeaderLocation::Remote(slot) if has_reported(slot))
-        {
+        let leader = &self.free_space.table()[leader_slot];
+        if slack >= 0 || !leader.has_reported.load(Relaxed) {
             return false;
         }
+
         let is_within_reserve = -slack <= self.free_space.reserve[self.storage].load(Relaxed);
         let has_more_space = |other: &PeerFreeSpace| {
             other.slack(self.storage) > slack + COMPARE_MARGIN
@@ -394,15 +420,21 @@ impl SpaceClaim {
         };
         let can_continue = is_within_reserve
             || self.storage == FILES && self.free_space.disk_is_sufficient.load(Relaxed);
-        let is_counted = |other: &PeerFreeSpace| {
-            has_more_space(other) && !(can_continue && is_lost(other.peer()))
-        };
-        let peers = wanted.iter().filter(|it| **it != me);
-        let peers_with_more =
-            peers.filter(|it| self.free_space.for_peer(**it).is_none_or(has_more_space));
-        let will_be_needed =
-            wanted.contains(&me) && peers_with_more.count() < majority(wanted.len());
-        self.voters().filter(|it| it.is_none_or(is_counted)).count() >= self.majority
+
+        // Count the voters that can form a majority without this member.
+        let better_voters = self.voters().filter(|server| {
+            server.is_none_or(|other| {
+                has_more_space(other) && !(can_continue && is_lost(other.peer()))
+            })
+        });
+
+        // The group that `wanted` describes may need this member for its majority.
+        let better_wanted = wanted.iter().filter(|peer| {
+            **peer != me && self.free_space.for_peer(**peer).is_none_or(has_more_space)
+        });
+        let will_be_needed = wanted.contains(&me) && better_wanted.count() < majority(wanted.len());
+
+        better_voters.count() >= self.majority
             && !(can_continue && will_be_needed && wanted.len() <= self.voters().count())
     }
 }

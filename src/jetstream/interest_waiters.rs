@@ -49,9 +49,7 @@ impl InterestWaiters {
         &self,
         subjects: RangeInclusive<u64>,
     ) -> impl Iterator<Item = u32> {
-        let pairs = self
-            .by_subject
-            .range((*subjects.start(), 0)..=(*subjects.end(), u32::MAX));
-        pairs.map(|(_, key)| *key)
+        let pairs = (*subjects.start(), 0)..=(*subjects.end(), u32::MAX);
+        self.by_subject.range(pairs).map(|(_, key)| *key)
     }
 }

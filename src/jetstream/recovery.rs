@@ -87,6 +87,8 @@ pub fn recover_stream(
         Some(saved) if saved.matches_files(files) => CheckpointMatch::Exact,
         _ => CheckpointMatch::Behind,
     };
+
+    // Leave the stream unread, if its checkpoint allows that.
     if let Some(mut checkpoint) = checkpoint
         && let Some(unloaded) = UnloadedStream::at_startup(
             &checkpoint,
@@ -99,19 +101,16 @@ pub fn recover_stream(
         return Some(Restored::Unread(checkpoint, Box::new(unloaded)));
     }
 
-    let Some(opened) = read_log(stream, files.clone(), seed, |it| {
-        it.with_checkpoint_match(checkpoint_match)
-    }) else {
-        return Some(offline_result(
-            stream,
-            segments_bytes(files),
-            Outage::Unreadable,
-        ));
+    let configure = |opener: LogOpener| opener.with_checkpoint_match(checkpoint_match);
+    let Some(opened) = read_log(stream, files.clone(), seed, configure) else {
+        let bytes = segments_bytes(files);
+        return Some(offline_result(stream, bytes, Outage::Unreadable));
     };
     let is_damaged = listing.has_other_files || opened.report != DamageReport::default();
     if Entry::read(&opened.states).is_none() {
         return recover_without_config(stream, opened, files, is_damaged);
     }
+
     if !is_damaged
         && checkpoint_match != CheckpointMatch::Exact
         && !opened.log.files().has_erasures()
@@ -152,6 +151,7 @@ pub fn read_log(
     let retries =
         (1..MAX_OPEN_ATTEMPTS).map(|_| LogOpener::from_directory(Arc::clone(&directory), seed));
     let mut attempts = std::iter::once(first_attempt).chain(retries);
+
     let opened = attempts.find_map(|opening| stream.open(configure(opening)))?;
     log_damage(&opened, |level, text| stream.log(level, text));
     Some(opened)
@@ -185,13 +185,13 @@ fn recover_without_config(
         && !is_damaged
         && stream.list().is_some_and(is_empty)
         && last_known_entry(stream).is_none();
+
     if is_unfinished && files.is_empty() {
-        stream.log(
-            Level::Info,
-            "its creation was not completed, so it is removed",
-        );
+        let text = "its creation was not completed, so it is removed";
+        stream.log(Level::Info, text);
         return Some(Restored::Read(opened));
     }
+
     // Corruption can leave empty files, and in earlier releases so could a crash during creation.
     if is_unfinished && let Some(path) = stream.set_aside() {
         let text = format!(
@@ -201,19 +201,20 @@ fn recover_without_config(
         stream.log(Level::Error, &text);
         return None;
     }
-    Some(offline_result(
-        stream,
-        segments_bytes(files),
-        Outage::LostConfig,
-    ))
+
+    let bytes = segments_bytes(files);
+    Some(offline_result(stream, bytes, Outage::LostConfig))
 }
 
 /// Writes a small stream's checkpoint, so that the next startup need not read the stream.
 fn write_checkpoint(stream: &mut impl StreamFiles, opened: &OpenedLog) {
-    let Some(Listing { mut files, .. }) = stream.list().filter(|it| !stream.is_large(&it.files))
-    else {
+    let Some(Listing { mut files, .. }) = stream.list() else {
         return;
     };
+    if stream.is_large(&files) {
+        return;
+    }
+
     files.retain(|(file, _)| file.is_segment());
     let checkpoint = Checkpoint::new(files, opened.log.state(), &opened.states);
     stream.write_checkpoint(checkpoint.to_bytes(stream.directory().number));
@@ -227,6 +228,7 @@ fn log_damage(opened: &OpenedLog, log: impl Fn(Level, &str)) {
     } else {
         "and lost"
     };
+
     for range in &report.lost {
         let first = range.start();
         let last = range.end();
@@ -237,6 +239,7 @@ fn log_damage(opened: &OpenedLog, log: impl Fn(Level, &str)) {
         };
         log(Level::Error, &text);
     }
+
     for (file, bytes) in &report.damaged {
         let text = format!("{} has {bytes} damaged bytes", file.name());
         log(Level::Error, &text);
@@ -248,16 +251,15 @@ fn log_damage(opened: &OpenedLog, log: impl Fn(Level, &str)) {
     if report.may_lack_removals() && !is_replica {
         log(Level::Error, DamageReport::LOST_REMOVAL_TEXT);
     }
+
     for file in &report.unexpected {
         let name = file.name();
         let text = format!("the stream continued without {name}, which is set aside as *.damaged");
         log(Level::Warn, &text);
     }
     for file in &report.quarantined {
-        let text = format!(
-            "{} is not part of the stream, and was renamed to *.damaged",
-            file.name()
-        );
+        let name = file.name();
+        let text = format!("{name} is not part of the stream, and was renamed to *.damaged");
         log(Level::Warn, &text);
     }
 }

@@ -50,28 +50,32 @@ impl ResponseQueue {
     #[inline]
     pub(super) fn pop_from_batch(&mut self) -> Option<HeldResponse<'_>> {
         let batch = self.entries.front_mut()?;
-        let entry_bytes =
-            &mut self.bytes[self.sent_len..self.sent_len + batch.subject_len + batch.payload_len];
+        let entry_bytes = &mut self.bytes[self.sent_len..self.sent_len + batch.len()];
         let (subjects, payload) = entry_bytes.split_at_mut(batch.subject_len);
         let (length, subjects) = subjects
             .split_first_chunk()
             .expect("a queued batch has at least one subject");
         let subject = &subjects[..u32::from_ne_bytes(*length) as usize];
+
         // The first acknowledgement uses the stored payload as it is. Each later one increments it.
-        if std::mem::replace(&mut batch.form, EntryForm::PartialBatch) == EntryForm::PartialBatch {
+        if batch.form == EntryForm::PartialBatch {
             increment_sequence(payload);
         }
+        batch.form = EntryForm::PartialBatch;
         let entry = QueueEntry {
             subject_len: subject.len(),
             form: EntryForm::Single,
             ..*batch
         };
+
+        // Drop the subject from the batch. The payload goes with the last one.
         batch.subject_len -= LENGTH_BYTES + subject.len();
         self.sent_len += LENGTH_BYTES + subject.len();
         if batch.subject_len == 0 {
             self.sent_len += payload.len();
             self.entries.pop_front();
         }
+
         Some(HeldResponse {
             shared_payload: None,
             response: Response {
@@ -111,8 +115,10 @@ impl AckWriter<'_> {
         if self.first == self.end || sequence != self.end || gains_digit() {
             self.close_batch(log_end());
             self.queue.prepare_buffer();
-            (self.first, self.batch_offset) = (sequence, self.queue.bytes.len());
+            self.first = sequence;
+            self.batch_offset = self.queue.bytes.len();
         }
+
         self.end = sequence + 1;
         let length = u32::try_from(subject.len()).expect("a reply subject is shorter than 4 GiB");
         self.queue.bytes.extend_from_slice(&length.to_ne_bytes());
@@ -141,11 +147,13 @@ impl AckWriter<'_> {
         if self.first == self.end {
             return;
         }
+
         let bytes = &mut self.queue.bytes;
         let payload_offset = bytes.len();
         bytes.extend_from_slice(self.prefix);
         write_decimal(self.first, bytes);
         bytes.push(b'}');
+
         self.queue.entries.push_back(QueueEntry {
             subject_len: payload_offset - self.batch_offset,
             payload_len: bytes.len() - payload_offset,

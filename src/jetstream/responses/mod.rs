@@ -142,6 +142,12 @@ impl QueueEntry {
             form: EntryForm::Single,
         }
     }
+
+    /// The number of bytes that the entry occupies in the buffer.
+    #[inline]
+    fn len(&self) -> usize {
+        self.subject_len + self.headers_len + self.payload_len + self.reply_len as usize
+    }
 }
 
 impl ResponseQueue {
@@ -154,10 +160,7 @@ impl ResponseQueue {
 
     /// Marks the last response as a service's message, and sets its reply subject.
     pub fn mark_as_service_message(&mut self, reply: &[u8]) {
-        let last = self
-            .entries
-            .back_mut()
-            .expect("the caller has just queued a response");
+        let last = self.last_entry();
         last.reply_len = u32::try_from(reply.len()).expect("a reply subject is shorter than 4 GiB");
         last.kind = ResponseKind::Service;
         last.checks_left = 0;
@@ -167,11 +170,13 @@ impl ResponseQueue {
     /// Sets the kind of the last response. The default is [`ResponseKind::Reply`].
     #[inline]
     pub fn set_kind(&mut self, kind: ResponseKind) {
-        let last = self
-            .entries
-            .back_mut()
-            .expect("the caller has just queued a response");
-        last.kind = kind;
+        self.last_entry().kind = kind;
+    }
+
+    #[inline]
+    fn last_entry(&mut self) -> &mut QueueEntry {
+        let last = self.entries.back_mut();
+        last.expect("the caller has just queued a response")
     }
 
     /// Removes the responses that are not durable yet and for which `should_remove` returns `true`.
@@ -185,17 +190,14 @@ impl ResponseQueue {
             self.shared.is_empty(),
             "shared payloads are not in a queue that waits"
         );
+
         let mut old_queue = std::mem::take(self);
         while let Some(held) = old_queue.pop_held() {
             if held.entry.durable_at <= durable || !should_remove(&held) {
-                let Response {
-                    subject,
-                    headers,
-                    payload,
-                } = held.response;
-                for part in [subject, headers, payload, held.reply] {
-                    self.bytes.extend_from_slice(part);
-                }
+                self.bytes.extend_from_slice(held.response.subject);
+                self.bytes.extend_from_slice(held.response.headers);
+                self.bytes.extend_from_slice(held.response.payload);
+                self.bytes.extend_from_slice(held.reply);
                 self.entries.push_back(held.entry);
             }
         }
@@ -203,10 +205,7 @@ impl ResponseQueue {
 
     /// Limits the wait of the last response to `checks` calls of [`ResponseQueue::expire_waits`].
     pub fn limit_wait(&mut self, checks: u8, is_report: bool) {
-        let last = self
-            .entries
-            .back_mut()
-            .expect("the caller has just queued a response");
+        let last = self.last_entry();
         last.checks_left = checks;
         last.is_report = is_report;
     }
@@ -223,27 +222,23 @@ impl ResponseQueue {
         let mut read_offset = self.sent_len;
         let mut write_offset = self.sent_len;
         self.entries.retain_mut(|entry| {
-            let range = read_offset
-                ..read_offset
-                    + entry.subject_len
-                    + entry.headers_len
-                    + entry.payload_len
-                    + entry.reply_len as usize;
+            let range = read_offset..read_offset + entry.len();
             read_offset = range.end;
+
             if entry.checks_left == 1 && entry.durable_at > durable {
                 let (subject, rest) = bytes[range].split_at(entry.subject_len);
                 let (headers, payload) = rest.split_at(entry.headers_len);
-                on_timeout(
-                    Response {
-                        subject,
-                        headers,
-                        payload,
-                    },
-                    entry.is_report,
-                );
+                let response = Response {
+                    subject,
+                    headers,
+                    payload,
+                };
+                on_timeout(response, entry.is_report);
                 return false;
             }
             entry.checks_left = entry.checks_left.saturating_sub(1);
+
+            // Close the gap that the removed responses have left.
             let start = write_offset;
             write_offset += range.len();
             if start < range.start {
@@ -268,6 +263,7 @@ impl ResponseQueue {
         if !headers.is_empty() {
             self.bytes.extend_from_slice(headers);
         }
+
         let payload_start = self.bytes.len();
         write(&mut self.bytes);
         self.entries.push_back(QueueEntry {
@@ -303,10 +299,7 @@ impl ResponseQueue {
     /// Gives the last response, which has no payload yet and waits for nothing, a payload that is
     /// not copied.
     pub(crate) fn share_payload(&mut self, payload: Bytes) {
-        let last = self
-            .entries
-            .back_mut()
-            .expect("the caller has just queued a response");
+        let last = self.last_entry();
         assert!(last.payload_len == 0 && last.durable_at == Position::default());
 
         last.form = EntryForm::Shared;
@@ -363,11 +356,11 @@ impl ResponseQueue {
 
         let next = self.entries.pop_front()?;
         let start = self.sent_len;
-        self.sent_len +=
-            next.subject_len + next.headers_len + next.payload_len + next.reply_len as usize;
+        self.sent_len += next.len();
         let (subject, rest) = self.bytes[start..self.sent_len].split_at(next.subject_len);
         let (headers, rest) = rest.split_at(next.headers_len);
         let (payload, reply) = rest.split_at(next.payload_len);
+
         let response = Response {
             subject,
             headers,
@@ -388,19 +381,22 @@ impl ResponseQueue {
 
     /// Releases memory if the queue is empty.
     pub fn shrink(&mut self) {
-        if self.entries.is_empty() {
-            if !self.bytes.is_empty() {
-                self.reserve_hint = self.bytes.len().min(RESERVED_BYTES_MAX);
-            }
-            self.sent_len = 0;
-            self.bytes.clear();
-            if self.bytes.capacity() > IDLE_CAPACITY_BYTES {
-                self.bytes = Vec::new();
-            }
-            shrink(&mut self.entries);
-            shrink(&mut self.shared);
-            self.popped_shared = None;
+        if !self.entries.is_empty() {
+            return;
         }
+
+        if !self.bytes.is_empty() {
+            self.reserve_hint = self.bytes.len().min(RESERVED_BYTES_MAX);
+        }
+        self.sent_len = 0;
+        self.bytes.clear();
+        if self.bytes.capacity() > IDLE_CAPACITY_BYTES {
+            self.bytes = Vec::new();
+        }
+
+        shrink(&mut self.entries);
+        shrink(&mut self.shared);
+        self.popped_shared = None;
     }
 
     /// Compacts the buffer once the sent bytes outnumber the queued ones, so that each byte is
