@@ -135,13 +135,9 @@ impl StreamInfoJob {
         add_server_info(&mut info.config.metadata, &core.server.version);
 
         if self.wants_status {
-            let all_servers_support = core
-                .cluster
-                .as_ref()
-                .is_none_or(|cluster| cluster.earlier_release.is_none());
             info.status = Some(Box::new(StreamStatus {
                 durability: info.durability,
-                consistent_reads: core.has_consistent_reads && all_servers_support,
+                consistent_reads: core.has_consistent_reads,
                 archived: info.archived,
                 warning: STREAM_EXTENSIONS.warning_sentence(&info.config.metadata),
             }));
