@@ -79,12 +79,10 @@ pub(crate) struct DeferredStream<O> {
     next_oldest_needed: Option<u64>,
     /// The deferred commit batch that is not complete yet.
     open_commit: Option<OpenCommit<O>>,
-    /// Set while pending bytes are being written to the segment: their number, and the first batch
-    /// with later bytes.
-    settling: Option<(usize, u64)>,
-    /// The segment write of `settling`, while it is held back. It waits for the given batch to be
-    /// durable. `None` means the next batch that has all pending bytes.
-    held_write: Option<(WalJob, Option<u64>)>,
+    /// Set while pending bytes are being written to the segment.
+    settling: Option<Settling>,
+    /// The segment write of `settling`, while it is held back.
+    held_write: Option<HeldWrite>,
     /// The first early log batch with bytes that are in no WAL batch.
     pub(crate) first_early_only: Option<u64>,
     /// The WAL batch that contains the early log's bytes from before `first_early_only`.
@@ -93,8 +91,7 @@ pub(crate) struct DeferredStream<O> {
     error: Option<FileError>,
     /// The deadline for settling the stream, or for retrying that.
     pub(crate) settle_at: MonoTime,
-    /// The first and last file that a replay would write to, and the batch with the last record.
-    replay_span: Option<(FileNumber, FileNumber, u64)>,
+    replay_span: Option<ReplaySpan>,
     /// Whether a replay would write bytes that no longer belong to the stream's log.
     has_stale_records: bool,
     forget: ForgetState,
@@ -103,12 +100,37 @@ pub(crate) struct DeferredStream<O> {
     pub(crate) clean_after: u64,
     /// The file that a compaction is filling. Any other write into a segment erases a message.
     compaction_file: Option<FileNumber>,
+    /// The chains of linked operations that are waiting for their preconditions, with their owners.
     held_chains: Vec<(O, Vec<FileOp>)>,
     pub(crate) detaching: Option<O>,
     is_being_removed: bool,
     pub(crate) is_removed: bool,
     /// Whether the stream is in the queue of streams with data for a batch.
     pub(crate) is_queued: bool,
+}
+
+/// A write of pending bytes to the segment.
+#[derive(Clone, Copy, Debug)]
+struct Settling {
+    bytes: usize,
+    /// The first batch with later bytes.
+    next_batch: u64,
+}
+
+#[derive(Debug)]
+struct HeldWrite {
+    job: WalJob,
+    /// The batch that must be durable first. `None` means the next one that has all pending bytes.
+    awaited_batch: Option<u64>,
+}
+
+/// The stream's files that a replay would write to.
+#[derive(Clone, Copy, Debug)]
+struct ReplaySpan {
+    first: FileNumber,
+    last: FileNumber,
+    /// The batch with the stream's last record.
+    batch: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -192,7 +214,9 @@ impl<O: Copy + Ord> DeferredStream<O> {
     /// Whether nothing is waiting for the fsync of this stream's records.
     pub(crate) fn can_delay_sync(&self) -> bool {
         self.first_early_only.is_some()
-            && self.open_commit.is_none_or(|it| it.early_batch.is_some())
+            && self
+                .open_commit
+                .is_none_or(|open| open.early_batch.is_some())
             && self.held_write.is_none()
             && !self.is_waiting()
     }
@@ -211,7 +235,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
     }
 
     pub(crate) fn has_records(&self) -> bool {
-        self.tail.logged_bytes < self.tail.pending_bytes() || self.forget == ForgetState::Due
+        !self.tail.is_logged() || self.forget == ForgetState::Due
     }
 
     pub(crate) fn needs_batch_before(&self, batch: u64) -> bool {
@@ -233,18 +257,20 @@ impl<O: Copy + Ord> DeferredStream<O> {
     /// Defers a small commit batch that has no other linked operations, if possible. Returns
     /// whether it did.
     pub(crate) fn defer(&mut self, owner: O, chain: &[FileOp], view: &WalView) -> bool {
-        let (Some((file, offset, chunks)), [write, sync]) = (commit_write(chain), chain) else {
+        let (Some(commit), [write, sync]) = (commit_write(chain), chain) else {
             return false;
         };
+
         let is_idle =
             !self.is_waiting() && self.open_commit.is_none() && self.forget == ForgetState::Idle;
         let pending_before = self.tail.pending_bytes();
         let has_capacity =
-            pending_before + total_len(chunks) <= PENDING_BYTES_MAX && self.error.is_none();
-        if !(is_idle && has_capacity && self.tail.is_open && self.tail.ends_at(file, offset)) {
+            pending_before + total_len(commit.chunks) <= PENDING_BYTES_MAX && self.error.is_none();
+        if !(is_idle && has_capacity && self.tail.is_open && self.tail.is_continued_by(commit)) {
             return false;
         }
-        self.tail.add(chunks);
+
+        self.tail.add(commit.chunks);
         if pending_before == 0 {
             self.oldest_needed = view.next_batch;
             self.next_oldest_needed = None;
@@ -277,8 +303,9 @@ impl<O: Copy + Ord> DeferredStream<O> {
     /// Records that a replay that includes `batch` would write to the stream's last segment.
     fn extend_replay_span(&mut self, batch: u64, view: &WalView) {
         let file = self.tail.file;
-        let (first, last, _) = self.replay_span.unwrap_or((file, file, 0));
-        self.replay_span = Some((first.min(file), last.max(file), batch));
+        let first = self.replay_span.map_or(file, |span| span.first.min(file));
+        let last = self.replay_span.map_or(file, |span| span.last.max(file));
+        self.replay_span = Some(ReplaySpan { first, last, batch });
         self.clean_after = view.erasures_started + 1;
     }
 
@@ -297,12 +324,19 @@ impl<O: Copy + Ord> DeferredStream<O> {
     }
 
     fn precondition_of(&self, request: &FileOp) -> Precondition {
+        if request.is_append && self.has_stale_records {
+            return Precondition::Forgotten;
+        }
+        if request.is_append {
+            return Precondition::Settled;
+        }
+
         let is_tail_file = request.file == self.tail.file;
-        let is_recorded = |(first, last, _)| (first..=last).contains(&request.file);
-        let is_replay_target = is_tail_file || self.replay_span.is_some_and(is_recorded);
+        let is_replay_target = is_tail_file
+            || self
+                .replay_span
+                .is_some_and(|span| (span.first..=span.last).contains(&request.file));
         match request.kind {
-            _ if request.is_append && self.has_stale_records => Precondition::Forgotten,
-            _ if request.is_append => Precondition::Settled,
             FileOpKind::Read { offset, bytes } if is_tail_file => {
                 if offset.saturating_add(bytes) > self.tail.offset {
                     Precondition::Settled
@@ -356,29 +390,31 @@ impl<O: Copy + Ord> DeferredStream<O> {
         if needs_flush && view.write_error.is_none() {
             return Ok(false);
         }
+
+        // If the WAL cannot write, the segment is the only way to make the bytes durable.
         if needs_flush || precondition >= Precondition::Settled && !self.is_settled() {
-            return match self.error.filter(|_| self.settling.is_none()) {
-                Some(error) => Err(error),
-                None => {
-                    self.settle(view, effects.outputs);
-                    Ok(false)
-                }
-            };
+            if self.settling.is_none()
+                && let Some(error) = self.error
+            {
+                return Err(error);
+            }
+            self.settle(view, effects.outputs);
+            return Ok(false);
         }
+
         if precondition >= Precondition::Forgotten && !self.is_forgotten() {
             if self.forget == ForgetState::Idle {
                 self.forget = ForgetState::Due;
             }
             return view.write_error.map_or(Ok(false), Err);
         }
+
         if precondition == Precondition::Erased && view.erasures_done < self.clean_after {
             if view.erasures_started < self.clean_after {
                 *effects.erase_at = MonoTime::ZERO;
             }
-            return view
-                .write_error
-                .or(view.erasure_error)
-                .map_or(Ok(false), Err);
+            let error = view.write_error.or(view.erasure_error);
+            return error.map_or(Ok(false), Err);
         }
         Ok(true)
     }
@@ -388,7 +424,8 @@ impl<O: Copy + Ord> DeferredStream<O> {
         if self.settling.is_some() || self.is_being_removed {
             return;
         }
-        self.settling = Some((self.tail.pending_bytes(), view.next_batch));
+
+        self.start_settling(view);
         self.settle_at = MonoTime::NEVER;
         let job = WalJob::Append {
             directory: Arc::clone(&self.directory),
@@ -396,31 +433,39 @@ impl<O: Copy + Ord> DeferredStream<O> {
             offset: self.tail.offset,
             chunks: vec![self.tail.copy_pending()],
         };
-        let batch = self.first_early_only.is_none().then_some(self.flushed_by);
-        self.held_write = Some((job, batch));
+        let awaited_batch = self.first_early_only.is_none().then_some(self.flushed_by);
+        self.held_write = Some(HeldWrite { job, awaited_batch });
         self.release_write(view, outputs);
+    }
+
+    fn start_settling(&mut self, view: &WalView) {
+        self.settling = Some(Settling {
+            bytes: self.tail.pending_bytes(),
+            next_batch: view.next_batch,
+        });
     }
 
     /// Submits the deferred write once the WAL has its bytes. A power loss may tear that write
     /// anywhere, and only the WAL can fill the holes. If the WAL cannot write, the segment is still
     /// the safer place.
     fn release_write(&mut self, view: &WalView, outputs: &mut OutputQueue<O>) {
-        let is_due = |(_, batch): &mut (WalJob, Option<u64>)| {
-            batch.is_some_and(|it| it <= view.durable_batch) || view.write_error.is_some()
-        };
-        if let Some((job, _)) = self.held_write.take_if(is_due) {
-            outputs.push_job(JobPurpose::Append(self.directory.number), job);
+        let due = self.held_write.take_if(|write| {
+            let awaited = write.awaited_batch;
+            awaited.is_some_and(|batch| batch <= view.durable_batch) || view.write_error.is_some()
+        });
+        if let Some(write) = due {
+            outputs.push_job(JobPurpose::Append(self.directory.number), write.job);
         }
     }
 
     /// Handles the result of the deferred write to the segment.
     pub(crate) fn handle_settle_result(&mut self, result: Result<(), FileError>) {
-        let (bytes, oldest_batch) = self.settling.take().expect("a segment write is in flight");
+        let settling = self.settling.take().expect("a segment write is in flight");
         self.error = result.err();
         match result {
             Ok(()) => {
-                self.tail.settle(bytes);
-                self.oldest_needed = self.oldest_needed.max(oldest_batch);
+                self.tail.settle(settling.bytes);
+                self.oldest_needed = self.oldest_needed.max(settling.next_batch);
                 self.advance_oldest_needed();
             }
             Err(_) => self.tail.is_open = false,
@@ -429,22 +474,25 @@ impl<O: Copy + Ord> DeferredStream<O> {
 
     /// Prepends the pending bytes to a commit batch that continues them, which saves an fsync.
     fn try_prepend_pending(&mut self, chain: &mut [FileOp], view: &WalView) -> bool {
-        let continues = |(file, offset, _)| self.tail.ends_at(file, offset);
         let is_idle = self.settling.is_none() && self.open_commit.is_none() && self.error.is_none();
-        let is_idle = is_idle && self.is_flushed(view);
-        if self.is_settled() || !is_idle || !commit_write(chain).is_some_and(continues) {
+        if self.is_settled() || !is_idle || !self.is_flushed(view) {
             return false;
         }
+        if !commit_write(chain).is_some_and(|write| self.tail.is_continued_by(write)) {
+            return false;
+        }
+
         for request in chain {
             if let FileOpKind::Write { offset, chunks } = &mut request.kind {
                 *offset = self.tail.offset;
                 chunks.insert(0, self.tail.copy_pending());
             }
         }
-        self.settling = Some((self.tail.pending_bytes(), view.next_batch));
+        self.start_settling(view);
         true
     }
 
+    /// Passes a chain on to the store. `settles` says that it also writes the pending bytes.
     fn submit_chain(
         &mut self,
         owner: O,
@@ -452,6 +500,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         settles: bool,
         effects: &mut Effects<'_, O>,
     ) {
+        let stream = self.directory.number;
         let last = chain.last().expect("a chain has at least one operation");
         let watched = match last.kind {
             FileOpKind::RemoveStream => Some(WatchedOp::Removal),
@@ -463,29 +512,36 @@ impl<O: Copy + Ord> DeferredStream<O> {
         };
         self.is_being_removed |= matches!(watched, Some(WatchedOp::Removal));
         self.is_removed &= !last.is_append;
-        let watched = watched.map(|it| ((owner, last.ticket), (self.directory.number, it)));
-        effects.watched.extend(watched);
+        if let Some(op) = watched {
+            effects.watched.insert((owner, last.ticket), (stream, op));
+        }
+
         for request in chain {
             if let FileOpKind::Write { chunks, .. } = &request.kind
                 && request.reports_early
             {
                 let unsynced_bytes = (!request.is_linked).then(|| total_len(chunks));
-                let watched = (
-                    self.directory.number,
-                    WatchedOp::EarlyWrite { unsynced_bytes },
-                );
-                effects.watched.insert((owner, request.ticket), watched);
+                let op = WatchedOp::EarlyWrite { unsynced_bytes };
+                effects
+                    .watched
+                    .insert((owner, request.ticket), (stream, op));
             }
+
+            // After an operation that may change the last segment, nothing is deferred until a
+            // commit batch has been written there directly.
             let leaves_segment_unchanged = matches!(
                 request.kind,
                 FileOpKind::Read { .. }
                     | FileOpKind::ReadIndex { .. }
                     | FileOpKind::WriteIndex { .. }
             );
-            let ends_segment = request.is_append || self.is_being_removed;
-            self.tail.is_open &=
-                !(ends_segment || request.file == self.tail.file && !leaves_segment_unchanged);
-            if matches!(request.kind, FileOpKind::Replace { source } if Some(source) == self.compaction_file)
+            let changes_tail = request.file == self.tail.file && !leaves_segment_unchanged;
+            if request.is_append || self.is_being_removed || changes_tail {
+                self.tail.is_open = false;
+            }
+
+            if let FileOpKind::Replace { source } = request.kind
+                && self.compaction_file == Some(source)
             {
                 self.compaction_file = None;
             }
@@ -507,9 +563,13 @@ impl<O: Copy + Ord> DeferredStream<O> {
                     // their own before that counts as an error.
                     self.error = None;
                 }
-                let identity = result.ok().and_then(|bytes| bytes.try_into().ok());
-                if let Some((end, identity)) = end.zip(identity).filter(|_| self.is_settled()) {
-                    let identity = u32::from_le_bytes(identity);
+
+                // The sync returns the segment's identity if later batches may be deferred.
+                if self.is_settled()
+                    && let Some(end) = end
+                    && let Ok(bytes) = result
+                    && let Ok(identity) = bytes.try_into().map(u32::from_le_bytes)
+                {
                     self.tail.open(&self.directory, end, identity);
                 }
             }
@@ -519,7 +579,8 @@ impl<O: Copy + Ord> DeferredStream<O> {
                 self.is_removed = result.is_ok();
                 if self.is_removed {
                     self.tail.truncate(0);
-                    (self.error, self.has_stale_records) = (None, self.replay_span.is_some());
+                    self.error = None;
+                    self.has_stale_records = self.replay_span.is_some();
                 }
             }
         }
@@ -527,21 +588,22 @@ impl<O: Copy + Ord> DeferredStream<O> {
 
     /// Does everything that has become possible.
     pub(crate) fn step(&mut self, view: &WalView, effects: &mut Effects<'_, O>) {
+        // A replay ignores the stream's records after a durable `Forget`, or in retired batches.
         let is_forgotten =
             matches!(self.forget, ForgetState::InBatch(batch) if batch <= view.durable_batch);
-        if is_forgotten
-            || self
-                .replay_span
-                .is_some_and(|(.., batch)| batch < view.oldest_batch)
-        {
+        let is_retired = matches!(self.replay_span, Some(span) if span.batch < view.oldest_batch);
+        if is_forgotten || is_retired {
             self.replay_span = None;
             self.has_stale_records = false;
             self.forget = ForgetState::Idle;
         }
+
         self.complete_commit_batch(view, effects.outputs);
-        if self.tail.logged_bytes == self.tail.pending_bytes() {
+        if self.tail.is_logged() {
             self.first_early_only = None;
         }
+
+        // Move the pending bytes on to the segment.
         self.release_write(view, effects.outputs);
         let is_urgent = self.tail.pending_bytes() >= SETTLE_BYTES
             || self.needs_batch_before(view.retire_before)
@@ -551,6 +613,8 @@ impl<O: Copy + Ord> DeferredStream<O> {
         if is_due && !self.is_settled() {
             self.settle(view, effects.outputs);
         }
+
+        // Retry whatever is waiting.
         for (owner, chain) in std::mem::take(&mut self.held_chains) {
             self.try_submit(owner, chain, view, effects);
         }
@@ -558,32 +622,42 @@ impl<O: Copy + Ord> DeferredStream<O> {
             // After a failure, keep waiting, because the deferred write and the batch are retried.
             let _ = self.try_satisfy(Precondition::Forgotten, view, effects);
         }
+
         self.set_timer(view.now);
     }
 
+    /// Reports the result of the open commit batch, once there is one.
     fn complete_commit_batch(&mut self, view: &WalView, outputs: &mut OutputQueue<O>) {
         let Some(open) = self.open_commit else { return };
         let is_durable = open.batch.is_some_and(|batch| batch <= view.durable_batch);
-        let is_written = open
-            .early_batch
-            .is_some_and(|batch| batch <= view.early_written_batch);
-        let result = match view.write_error.and(self.error) {
-            _ if is_durable || is_written || self.is_settled() => Ok(()),
-            Some(error) if self.settling.is_none() => {
-                self.tail.truncate(self.tail.pending_bytes() - open.bytes);
-                self.has_stale_records = self.replay_span.is_some();
-                self.error = self.error.filter(|_| !self.is_settled());
-                self.advance_oldest_needed();
-                Err(error)
+        let is_written =
+            matches!(open.early_batch, Some(batch) if batch <= view.early_written_batch);
+
+        let result = if is_durable || is_written || self.is_settled() {
+            Ok(())
+        } else if view.write_error.is_some()
+            && self.settling.is_none()
+            && let Some(error) = self.error
+        {
+            // Neither the WAL nor the segment can be written, so drop the commit batch.
+            self.tail.truncate(self.tail.pending_bytes() - open.bytes);
+            self.has_stale_records = self.replay_span.is_some();
+            if self.is_settled() {
+                self.error = None;
             }
-            _ => return,
+            self.advance_oldest_needed();
+            Err(error)
+        } else {
+            return;
         };
+
         for ticket in open.tickets {
             outputs.push(Output::FileDone(open.owner, ticket, result));
         }
         self.open_commit = None;
     }
 
+    /// Submits a chain if its precondition holds, fails it if that is impossible, or holds it back.
     fn try_submit(
         &mut self,
         owner: O,
@@ -597,9 +671,10 @@ impl<O: Copy + Ord> DeferredStream<O> {
             // `true`: this chain also writes the pending bytes to the segment.
             return self.submit_chain(owner, chain, true, effects);
         }
+
         let is_removal = chain
             .iter()
-            .any(|it| matches!(it.kind, FileOpKind::RemoveStream));
+            .any(|op| matches!(op.kind, FileOpKind::RemoveStream));
         match self.try_satisfy(precondition, view, effects) {
             Ok(false) => self.held_chains.push((owner, chain)),
             // A stream can be deleted regardless of what has failed.
@@ -620,30 +695,34 @@ impl<O: Copy + Ord> DeferredStream<O> {
             batch.add_forget(stream);
             self.forget = ForgetState::InBatch(batch.number);
         }
-        if self.tail.logged_bytes == self.tail.pending_bytes() || !self.tail.write(stream, batch) {
+
+        if self.tail.is_logged() || !self.tail.write(stream, batch) {
             return;
         }
         self.extend_replay_span(batch.number, view);
         self.advance_oldest_needed();
-        if self.tail.logged_bytes < self.tail.pending_bytes() {
+        if !self.tail.is_logged() {
             return;
         }
+
+        // This batch has the last of the pending bytes.
         if self.first_early_only.take().is_some() {
             self.flushed_by = batch.number;
         }
         if let Some(open) = &mut self.open_commit {
             open.batch.get_or_insert(batch.number);
         }
-        if let Some((_, awaited)) = &mut self.held_write {
-            awaited.get_or_insert(batch.number);
+        if let Some(write) = &mut self.held_write {
+            write.awaited_batch.get_or_insert(batch.number);
         }
     }
 
+    /// Releases the older batches, once a rewrite of the pending bytes is complete.
     fn advance_oldest_needed(&mut self) {
-        if self.tail.logged_bytes == self.tail.pending_bytes() {
-            self.oldest_needed = self
-                .oldest_needed
-                .max(self.next_oldest_needed.take().unwrap_or(0));
+        if self.tail.is_logged()
+            && let Some(batch) = self.next_oldest_needed.take()
+        {
+            self.oldest_needed = self.oldest_needed.max(batch);
         }
     }
 
@@ -681,6 +760,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
             is_removed: _,
             is_queued: _,
         } = self;
+
         assert!(tail.logged_bytes <= tail.pending_bytes());
         assert!(
             !self.needs_batch_before(view.oldest_batch),

@@ -56,7 +56,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 /// After a failed write, owners wait for their fsyncs for this long.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(10);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct EarlyLog {
     file: FileName,
     page_cache_id: u64,
@@ -97,8 +97,9 @@ struct StreamMark {
 }
 
 /// Which files may exist.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum FilesState {
+    #[default]
     None,
     Log,
     LogAndMarks,
@@ -123,24 +124,10 @@ impl EarlyLog {
         EarlyLog {
             file,
             page_cache_id: settings.page_cache,
-            marks: BTreeMap::new(),
-            marks_version: 0,
-            durable_version: 0,
-            files: FilesState::None,
-            has_job_in_flight: false,
             retry_at: MonoTime::NEVER,
             sweep_at: MonoTime::NEVER,
-            is_closing: false,
-            paused_until: MonoTime::ZERO,
-            open_batch: None,
-            in_flight: None,
-            buffer: Vec::new(),
-            offset: 0,
             half_end: file.half_bytes(),
-            other_half_last: 0,
-            written_batch: 0,
-            flushed_batch: 0,
-            unflushed: VecDeque::new(),
+            ..EarlyLog::default()
         }
     }
 
@@ -168,11 +155,12 @@ impl EarlyLog {
     /// Whether a stream may currently be acknowledged before its fsync. If the stream has no mark,
     /// one is created, and the result is `false` until that mark is durable.
     pub(crate) fn admits(&mut self, stream: u64, now: MonoTime) -> bool {
-        let is_behind = |oldest: &MonoTime| now.since(*oldest) >= UNFLUSHED_AGE_MAX;
-        let is_paused = self.is_closing || now < self.paused_until;
-        if is_paused || self.unflushed.front().is_some_and(is_behind) {
+        let oldest = self.unflushed.front();
+        let is_behind = oldest.is_some_and(|oldest| now.since(*oldest) >= UNFLUSHED_AGE_MAX);
+        if self.is_closing || now < self.paused_until || is_behind {
             return false;
         }
+
         let Some(mark) = self.marks.get_mut(&stream) else {
             self.add_mark(stream, now);
             return false;
@@ -192,32 +180,38 @@ impl EarlyLog {
         if self.is_writing() || !self.admits(stream, now) {
             return None;
         }
+
         let number = self.last_batch() + 1;
         if self.open_batch.is_none() {
-            let half_bytes = self.file.half_bytes();
-            let needed = EMPTY_BATCH_BYTES + RECORD_BYTES_MAX + bytes;
-            // Switch halves early if possible, so that the rest of the turn has enough space.
-            let remaining = self.half_end - self.offset;
-            let is_due = remaining < needed
-                || half_bytes - remaining > (half_bytes / 2).min(NORMAL_HALF_BYTES / 2);
-            if is_due && self.other_half_last <= self.flushed_batch {
-                self.offset = self.half_end % (2 * half_bytes);
-                self.half_end = self.offset + half_bytes;
-                self.other_half_last = number - 1;
-            }
-            let capacity =
-                Some(self.half_end - self.offset).filter(|capacity| *capacity >= needed)?;
-            let capacity = capacity.min(BATCH_BYTES_MAX.max(needed));
-            self.open_batch = Some(Batch::new(
-                number,
-                capacity,
-                &[],
-                std::mem::take(&mut self.buffer),
-            ));
+            self.open_batch = Some(self.start_batch(number, bytes)?);
         }
         self.marks.get_mut(&stream)?.last_batch = number;
+
         let batch = self.open_batch.as_mut()?;
         batch.fits_record(bytes).then_some(batch)
+    }
+
+    /// Starts this turn's batch, unless there is no space for a first record with `bytes`.
+    fn start_batch(&mut self, number: u64, bytes: usize) -> Option<Batch> {
+        let half_bytes = self.file.half_bytes();
+        let needed = EMPTY_BATCH_BYTES + RECORD_BYTES_MAX + bytes;
+
+        // Switch halves early if possible, so that the rest of the turn has enough space.
+        let remaining = self.half_end - self.offset;
+        let is_due = remaining < needed
+            || half_bytes - remaining > (half_bytes / 2).min(NORMAL_HALF_BYTES / 2);
+        if is_due && self.other_half_last <= self.flushed_batch {
+            self.offset = self.half_end % (2 * half_bytes);
+            self.half_end = self.offset + half_bytes;
+            self.other_half_last = number - 1;
+        }
+
+        let capacity = (self.half_end - self.offset).min(BATCH_BYTES_MAX.max(needed));
+        if capacity < needed {
+            return None;
+        }
+        let buffer = std::mem::take(&mut self.buffer);
+        Some(Batch::new(number, capacity, &[], buffer))
     }
 
     fn add_mark(&mut self, stream: u64, now: MonoTime) {
@@ -245,29 +239,24 @@ impl EarlyLog {
         let Some(mut batch) = self.open_batch.take() else {
             return;
         };
+
         let header = BatchHeader {
             number: batch.number,
             oldest: self.flushed_batch + 1,
             stamp: next_wal_batch,
             ..BatchHeader::default()
         };
+        batch.finish_unpadded(early_id(settings.id), header, settings.cipher.as_deref());
         self.in_flight = Some(std::mem::take(&mut batch.keys));
         self.unflushed.push_back(now);
-        let (buffer, start) =
-            batch.finish_unpadded(early_id(settings.id), header, settings.cipher.as_deref());
-        let file = self.file;
+
         let offset = self.offset as u64;
-        self.offset += buffer.len() - start;
+        self.offset += batch.bytes();
         assert!(
             self.offset <= self.half_end,
             "a batch stays within its half"
         );
-        outputs.push(Output::BatchWrite(BatchWrite {
-            file,
-            offset,
-            buffer,
-            start,
-        }));
+        outputs.push(Output::BatchWrite(batch.into_write(self.file, offset)));
     }
 
     /// Handles a completed write. Returns the keys whose records have now reached the kernel.
@@ -313,88 +302,102 @@ impl EarlyLog {
         outputs: &mut OutputQueue<O>,
     ) {
         if self.sweep_at <= now {
-            let old_len = self.marks.len();
-            let flushed = self.flushed_batch;
-            self.marks.retain(|stream, mark| {
-                let is_needed = mark.last_batch > flushed || streams.contains(*stream);
-                std::mem::take(&mut mark.is_used) || is_needed
-            });
-            self.marks_version += u64::from(self.marks.len() < old_len);
-            self.sweep_at = now.after(SWEEP_INTERVAL);
-            self.is_closing |= self.marks.is_empty();
+            self.sweep_marks(streams, now);
         }
+
         let has_failed = streams.error().is_some();
         self.is_closing |= has_failed;
+
         if self.retry_at <= now {
             self.retry_at = MonoTime::NEVER;
         }
         if self.has_job_in_flight || self.retry_at != MonoTime::NEVER {
             return;
         }
+
         let next = if !self.is_closing {
             self.next_creation()
         } else if has_failed {
-            self.next_truncation()
+            let is_idle = self.open_batch.is_none() && !self.is_writing();
+            (is_idle && self.files == FilesState::LogAndMarks).then_some(EarlyJob::Truncate)
         } else if streams.is_empty() {
             self.next_removal()
         } else {
             None
         };
-        if let Some((purpose, job)) = next {
+        if let Some(job) = next {
             self.has_job_in_flight = true;
-            outputs.push_job(JobPurpose::Early(purpose), job);
+            outputs.push_job(JobPurpose::Early(job), self.disk_work(job));
         }
     }
 
-    fn next_creation(&mut self) -> Option<(EarlyJob, WalJob)> {
-        let file = self.file;
+    /// Drops the marks of streams that were idle since the last sweep, and have nothing unsynced.
+    fn sweep_marks(&mut self, streams: &UnflushedStreams, now: MonoTime) {
+        let old_len = self.marks.len();
+        self.marks.retain(|stream, mark| {
+            let is_needed = mark.last_batch > self.flushed_batch || streams.contains(*stream);
+            std::mem::take(&mut mark.is_used) || is_needed
+        });
+
+        self.marks_version += u64::from(self.marks.len() < old_len);
+        self.sweep_at = now.after(SWEEP_INTERVAL);
+        self.is_closing |= self.marks.is_empty();
+    }
+
+    /// The next step towards making the current marks durable.
+    fn next_creation(&mut self) -> Option<EarlyJob> {
         let version = self.marks_version;
         if self.marks.is_empty() || version == self.durable_version {
             return None;
         }
         if self.files == FilesState::None {
-            return Some((
-                EarlyJob::Create,
-                WalJob::Create {
-                    file,
-                    is_needed: false,
-                    is_prewritten: true,
-                },
-            ));
+            return Some(EarlyJob::Create);
         }
+
         self.files = FilesState::LogAndMarks;
-        let marks = Marks {
-            page_cache_id: self.page_cache_id,
-            streams: self.marks.keys().copied().collect(),
-        };
-        let file = file.marks_file();
-        let bytes = marks.to_bytes();
-        Some((EarlyJob::PutMarks { version }, WalJob::Put { file, bytes }))
+        Some(EarlyJob::PutMarks { version })
     }
 
-    fn next_truncation(&self) -> Option<(EarlyJob, WalJob)> {
-        let is_due = self.files == FilesState::LogAndMarks
-            && self.open_batch.is_none()
-            && !self.is_writing();
-        is_due.then_some((EarlyJob::Truncate, WalJob::TruncateEarlyLog(self.file)))
-    }
-
-    fn next_removal(&mut self) -> Option<(EarlyJob, WalJob)> {
+    /// The next step towards removing the files. Resets the early log once all records are synced.
+    fn next_removal(&mut self) -> Option<EarlyJob> {
         if self.has_unflushed() || self.is_writing() {
             return None;
         }
+
         self.marks = BTreeMap::new();
         self.sweep_at = MonoTime::NEVER;
-        (self.buffer, self.unflushed) = Default::default();
-        (self.offset, self.half_end) = (0, self.file.half_bytes());
+        self.buffer = Vec::new();
+        self.unflushed = VecDeque::new();
+        self.offset = 0;
+        self.half_end = self.file.half_bytes();
         self.is_closing = self.files != FilesState::None;
+
         match self.files {
-            FilesState::LogAndMarks | FilesState::ShortLogAndMarks => Some((
-                EarlyJob::RemoveMarks,
-                WalJob::Remove(self.file.marks_file()),
-            )),
-            FilesState::Log => Some((EarlyJob::Remove, WalJob::Remove(self.file))),
+            FilesState::LogAndMarks | FilesState::ShortLogAndMarks => Some(EarlyJob::RemoveMarks),
+            FilesState::Log => Some(EarlyJob::Remove),
             FilesState::None => None,
+        }
+    }
+
+    fn disk_work(&self, job: EarlyJob) -> WalJob {
+        match job {
+            EarlyJob::Create => WalJob::Create {
+                file: self.file,
+                is_needed: false,
+                is_prewritten: true,
+            },
+            EarlyJob::PutMarks { .. } => {
+                let marks = Marks {
+                    page_cache_id: self.page_cache_id,
+                    streams: self.marks.keys().copied().collect(),
+                };
+                let file = self.file.marks_file();
+                let bytes = marks.to_bytes();
+                WalJob::Put { file, bytes }
+            }
+            EarlyJob::Truncate => WalJob::TruncateEarlyLog(self.file),
+            EarlyJob::RemoveMarks => WalJob::Remove(self.file.marks_file()),
+            EarlyJob::Remove => WalJob::Remove(self.file),
         }
     }
 
@@ -436,12 +439,14 @@ impl EarlyLog {
             other_half_last: _,
             unflushed: _,
         } = self;
+
         assert!(*written_batch <= self.last_batch());
         let has_marks = matches!(
             files,
             FilesState::LogAndMarks | FilesState::ShortLogAndMarks
         );
         assert!(has_marks || !self.has_unflushed() && streams.is_empty());
+
         let in_log = marks
             .values()
             .filter(|mark| mark.last_batch > *flushed_batch);

@@ -15,7 +15,7 @@ const MARKS_SLOT: u8 = SLOTS + 1;
 pub(crate) const MARKS_KIB: u32 = 256;
 
 /// The name of a WAL file, formatted as `RUN-ID-SLOT-KIB`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileName {
     /// The server run that created the file, counted from 1.
     pub run: u64,
@@ -83,10 +83,12 @@ impl FileName {
 
 impl fmt::Display for FileName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let run = self.run;
-        let wal = self.wal_id;
-        let slot = self.slot;
-        let kib = self.kib;
-        write!(f, "{run}-{wal:016x}-{slot}-{kib}")
+        let Self {
+            run,
+            wal_id,
+            slot,
+            kib,
+        } = self;
+        write!(f, "{run}-{wal_id:016x}-{slot}-{kib}")
     }
 }

@@ -53,7 +53,7 @@ const LAZY_RETRY_FACTOR: u32 = 30;
 const ZEROED_BYTES_PER_SECOND: u64 = 2 << 20;
 const ERASURE_COOLDOWN_MAX: Duration = Duration::from_secs(60);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct FileRing {
     /// The template for file names. Only the slot and the length vary.
     name_template: FileName,
@@ -70,8 +70,9 @@ pub(crate) struct FileRing {
     creating: Option<FileName>,
     /// Whether the WAL could not continue without the last file that it requested.
     last_create_was_required: bool,
-    /// Why the last attempt to create a file failed, and when.
-    create_error: Option<(FileError, MonoTime)>,
+    /// Why the last attempt to create a file failed, and when that attempt ended.
+    create_error: Option<FileError>,
+    create_finished_at: MonoTime,
     /// Bit masks of the spares listed in the newest durable batch, and in the batch in flight.
     listed_spares: u64,
     listed_spares_in_flight: u64,
@@ -91,7 +92,7 @@ pub(crate) struct FileRing {
     pub(crate) erasure_cooldown_end: MonoTime,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct WalFile {
     name: FileName,
     /// The number of the file's first batch, and the offset of the next batch.
@@ -121,6 +122,14 @@ pub(crate) struct FileDemand {
     pub(crate) is_writing: bool,
 }
 
+/// The batches that should be retired now.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RetirementTarget {
+    pub(crate) first_kept: u64,
+    /// The WAL must not wait for the streams and members to release their data.
+    pub(crate) is_urgent: bool,
+}
+
 impl WalFile {
     fn bit(&self) -> u64 {
         1 << self.name.slot
@@ -135,8 +144,11 @@ impl WalFile {
 
 impl FileRing {
     pub(crate) fn new(settings: &WalSettings) -> FileRing {
-        let file_bytes_min = settings.file_bytes_min.next_multiple_of(BLOCK_BYTES);
-        let file_bytes_min = file_bytes_min.max(5 * BLOCK_BYTES);
+        let file_bytes_min = settings
+            .file_bytes_min
+            .next_multiple_of(BLOCK_BYTES)
+            .max(5 * BLOCK_BYTES);
+
         FileRing {
             name_template: FileName {
                 run: settings.run,
@@ -147,24 +159,9 @@ impl FileRing {
             bytes_max: settings.bytes_max,
             file_bytes_min,
             target_file_bytes: file_bytes_min,
-            avg_batch_bytes: 0,
-            used: VecDeque::new(),
-            spares: Vec::new(),
-            removing: Vec::new(),
-            creating: None,
-            last_create_was_required: false,
-            create_error: None,
-            listed_spares: 0,
-            listed_spares_in_flight: 0,
-            head_since: MonoTime::ZERO,
             shrink_at: MonoTime::NEVER,
             retry_at: MonoTime::NEVER,
-            blocked_record_bytes: 0,
-            forced_streams: 0,
-            idle_rotations: 0,
-            erasures_started: 0,
-            erasures_done: 0,
-            erasure_cooldown_end: MonoTime::ZERO,
+            ..FileRing::default()
         }
     }
 
@@ -207,10 +204,13 @@ impl FileRing {
         file.name.bytes() > self.target_file_bytes.max(live_bytes / 2)
     }
 
+    /// Whether the file has had a failed write, or is too large to keep.
+    fn is_unsuitable(&self, file: &WalFile, live_bytes: u64) -> bool {
+        file.has_failed || self.is_oversize(file, live_bytes)
+    }
+
     fn is_well_sized(&self, file: &WalFile, live_bytes: u64) -> bool {
-        file.name.bytes() >= self.target_file_bytes
-            && !self.is_oversize(file, live_bytes)
-            && !file.has_failed
+        file.name.bytes() >= self.target_file_bytes && !self.is_unsuitable(file, live_bytes)
     }
 
     fn is_too_large(&self, live_bytes: u64) -> bool {
@@ -226,6 +226,17 @@ impl FileRing {
     /// the batch that lists a spare, and for an end block.
     fn needed_bytes(&self) -> u64 {
         self.blocked_record_bytes.next_multiple_of(BLOCK_BYTES) + 3 * BLOCK_BYTES
+    }
+
+    /// Whether any spare is large enough for the waiting record.
+    fn has_fitting_spare(&self) -> bool {
+        let needed = self.needed_bytes();
+        self.spares.iter().any(|file| file.name.bytes() >= needed)
+    }
+
+    /// Raises the target file length to at least `bytes`.
+    fn grow_target(&mut self, bytes: u64) {
+        self.target_file_bytes = self.target_file_bytes.max(bytes);
     }
 
     /// The best spare that can accept `bytes` now.
@@ -250,6 +261,7 @@ impl FileRing {
         file.first_batch = number;
         file.end = 0;
         self.used.push_back(file);
+
         self.head_since = now;
         self.idle_rotations += 1;
         if self.target_file_bytes > self.file_bytes_min {
@@ -275,14 +287,14 @@ impl FileRing {
         if !(is_filled || is_tainted || is_oversize) {
             return;
         }
+
         let can_list_spare = head.is_some_and(|head| head.capacity() > 0);
         let Some(spare) = self.find_usable_spare(needed, live_bytes, can_list_spare) else {
             return;
         };
+
         if is_filled && head.is_some_and(|head| self.fills_too_fast(head, now)) {
-            self.target_file_bytes = self
-                .target_file_bytes
-                .max(self.target_file_bytes_max().min(self.target_file_bytes * 4));
+            self.grow_target(self.target_file_bytes_max().min(self.target_file_bytes * 4));
         }
         if is_filled || is_tainted || self.is_well_sized(&self.spares[spare], live_bytes) {
             self.rotate_to(spare, number, now);
@@ -309,8 +321,13 @@ impl FileRing {
 
     /// Whether a batch that lists `spares` would make another file available for writing.
     pub(crate) fn would_free_file(&self, spares: u64, oldest: u64) -> bool {
-        spares & !self.listed_spares != 0
-            || self.used.get(1).is_some_and(|it| it.first_batch <= oldest)
+        spares & !self.listed_spares != 0 || self.is_first_file_retired(oldest)
+    }
+
+    /// Whether the first used file is not the head, and has only batches before `oldest`.
+    fn is_first_file_retired(&self, oldest: u64) -> bool {
+        let second = self.used.get(1);
+        second.is_some_and(|file| file.first_batch <= oldest)
     }
 
     /// Whether a file's removal is waiting for a batch that does not list it.
@@ -333,6 +350,7 @@ impl FileRing {
             bytes.is_multiple_of(BLOCK_BYTES),
             "a batch shares no block with the next one"
         );
+
         head.end += bytes;
         self.avg_batch_bytes = (3 * self.avg_batch_bytes + bytes) / 4;
         head.dirty_end = head.dirty_end.max(head.end + BLOCK_BYTES);
@@ -350,6 +368,7 @@ impl FileRing {
         let head = self.used.back_mut()?;
         head.has_failed = true;
         let is_tainted = head.is_tainted;
+
         let spare = self.find_usable_spare(bytes + BLOCK_BYTES, 0, false)?;
         self.rotate_to(spare, number, now);
         self.used.back_mut()?.is_tainted = is_tainted;
@@ -359,46 +378,54 @@ impl FileRing {
     /// Records that the batch in flight is durable.
     pub(crate) fn handle_batch_durable(&mut self, oldest: u64) {
         self.listed_spares = std::mem::take(&mut self.listed_spares_in_flight);
-        while self
-            .used
-            .get(1)
-            .is_some_and(|next| next.first_batch <= oldest)
-        {
+        while self.is_first_file_retired(oldest) {
             self.spares.extend(self.used.pop_front());
         }
     }
 
-    /// Returns the number of a batch before which everything should be retired now. The flag says
-    /// whether this is urgent, so that the WAL must not wait for the streams and members to release
-    /// their data.
-    pub(crate) fn retirement_target(&self, demand: FileDemand) -> Option<(u64, bool)> {
+    /// Decides which of the used files should be retired now.
+    pub(crate) fn retirement_target(&self, demand: FileDemand) -> Option<RetirementTarget> {
         let head = self.used.back()?;
-        let before_head = self.used.len() - 1;
-        let after_last_matching = |is_due: &dyn Fn(&WalFile) -> bool| {
-            let index = self.used.iter().take(before_head).rposition(is_due)?;
-            Some(self.used[index + 1].first_batch)
+        let target = |first_kept, is_urgent| {
+            Some(RetirementTarget {
+                first_kept,
+                is_urgent,
+            })
         };
-        if let Some(first) = after_last_matching(&|file| file.is_tainted || demand.is_closing) {
-            return Some((first, true));
+
+        // An erasure or a shutdown is waiting for these files.
+        if let Some(first) = self.first_batch_after(|file| file.is_tainted || demand.is_closing) {
+            return target(first, true);
         }
         if self.is_cycling() && !head.is_tainted {
             return None;
         }
+
+        // The head needs a successor. Creating a large file may take longer than filling a small
+        // one.
         let second_file_start = self.used.get(1)?.first_batch;
         let is_half_full = head.end >= head.name.bytes() / 2;
-        // Creating a large file may take longer than filling a small one.
         let is_late = is_half_full && 2 * demand.live_bytes <= self.active_bytes();
         let awaits_file =
             self.creating.is_some() && self.used.len() <= TARGET_USED_FILES && !is_late;
         if self.spares.is_empty() && !awaits_file {
             let is_urgent = is_half_full || self.create_error.is_some() || demand.is_blocked;
-            return Some((second_file_start, is_urgent || head.is_tainted));
+            return target(second_file_start, is_urgent || head.is_tainted);
         }
+
+        // Without urgency, shrink the ring, and replace unsuitable files.
         if self.used.len() > 2 && self.is_too_large(demand.live_bytes) {
-            return Some((second_file_start, false));
+            return target(second_file_start, false);
         }
-        after_last_matching(&|file| file.has_failed || self.is_oversize(file, demand.live_bytes))
-            .map(|it| (it, false))
+        let first = self.first_batch_after(|file| self.is_unsuitable(file, demand.live_bytes))?;
+        target(first, false)
+    }
+
+    /// The first batch after the last used file that matches. The head, which must exist, is
+    /// skipped.
+    fn first_batch_after(&self, matches: impl Fn(&WalFile) -> bool) -> Option<u64> {
+        let index = self.used.range(..self.used.len() - 1).rposition(matches)?;
+        Some(self.used[index + 1].first_batch)
     }
 
     pub(crate) fn is_erasing(&self) -> bool {
@@ -409,6 +436,7 @@ impl FileRing {
         let bytes_to_zero: u64 = self.all_files().map(|file| file.dirty_end).sum();
         let cooldown = Duration::from_secs(bytes_to_zero / ZEROED_BYTES_PER_SECOND);
         self.erasure_cooldown_end = now.after(cooldown.min(ERASURE_COOLDOWN_MAX));
+
         self.erasures_started += 1;
         let files = self.used.iter_mut().chain(&mut self.spares);
         for file in files.chain(&mut self.removing) {
@@ -424,26 +452,9 @@ impl FileRing {
         outputs: &mut OutputQueue<O>,
     ) {
         self.retry_at = MonoTime::NEVER;
-        if self.shrink_at <= now {
-            // If rewriting all live data filled a file, the files would grow again immediately.
-            let sufficient_bytes = (2 * demand.live_bytes)
-                .next_power_of_two()
-                .max(self.file_bytes_min);
-            (self.shrink_at, self.target_file_bytes) = (
-                MonoTime::NEVER,
-                self.target_file_bytes.min(sufficient_bytes),
-            );
-        }
-        let bytes_for_live = (demand.live_bytes / 8).next_power_of_two();
-        self.target_file_bytes = self
-            .target_file_bytes
-            .max(bytes_for_live.min(self.target_file_bytes_max()));
-        if self.needed_bytes() > self.target_file_bytes / 2 {
-            self.target_file_bytes = self
-                .target_file_bytes
-                .max((2 * self.needed_bytes()).next_power_of_two());
-        }
+        let new_file_bytes = self.adjust_target(demand.live_bytes, now);
         self.drop_surplus(demand);
+
         // Only one file is zeroed at a time, because batches queue in the disk behind the zeros.
         if !self.spares.iter().any(|file| file.is_busy)
             && let Some(file) = self.spares.iter_mut().find(|file| file.is_tainted)
@@ -453,6 +464,8 @@ impl FileRing {
             let file = file.name;
             outputs.push_job(JobPurpose::Zero(file), WalJob::Zero { file, bytes });
         }
+
+        // A file is removed only once neither the newest batch nor the one in flight lists it.
         let listed = self.listed_spares | self.listed_spares_in_flight;
         for file in &mut self.removing {
             if file.retry_at > now {
@@ -461,17 +474,34 @@ impl FileRing {
                 outputs.push_job(JobPurpose::Remove(file.name), WalJob::Remove(file.name));
             }
         }
+
         if self.creating.is_none() && !demand.is_closing && self.needs_new_file(demand) {
-            self.create_file(
-                self.target_file_bytes.max(bytes_for_live),
-                demand,
-                now,
-                outputs,
-            );
+            self.create_file(new_file_bytes, demand, now, outputs);
         }
+
         if self.is_erasing() && !self.all_files().any(|file| file.is_tainted) {
             self.erasures_done = self.erasures_started;
         }
+    }
+
+    /// Adapts the target file length to the live data and the waiting record. Returns the length
+    /// for a new file, which exceeds the target if there is much live data.
+    fn adjust_target(&mut self, live_bytes: u64, now: MonoTime) -> u64 {
+        if self.shrink_at <= now {
+            // If rewriting all live data filled a file, the files would grow again immediately.
+            let sufficient = (2 * live_bytes)
+                .next_power_of_two()
+                .max(self.file_bytes_min);
+            self.target_file_bytes = self.target_file_bytes.min(sufficient);
+            self.shrink_at = MonoTime::NEVER;
+        }
+
+        let bytes_for_live = (live_bytes / 8).next_power_of_two();
+        self.grow_target(bytes_for_live.min(self.target_file_bytes_max()));
+        if self.needed_bytes() > self.target_file_bytes / 2 {
+            self.grow_target((2 * self.needed_bytes()).next_power_of_two());
+        }
+        self.target_file_bytes.max(bytes_for_live)
     }
 
     /// Schedules the removal of files that are not needed.
@@ -486,46 +516,58 @@ impl FileRing {
             }
             return;
         }
-        while self.spares.len() > 1 {
-            let is_well_sized = |file: &WalFile| self.is_well_sized(file, demand.live_bytes);
-            let is_surplus = |file: &WalFile| {
-                let mut others = self.spares.iter().filter(|it| it.name != file.name);
-                let has_better = others.any(|it| is_well_sized(it) || it.name.kib >= file.name.kib);
-                let is_unwanted = !is_well_sized(file) || self.is_too_large(demand.live_bytes);
-                !file.is_busy && has_better && is_unwanted
-            };
-            let surplus = self.spares.iter().enumerate().filter(|it| is_surplus(it.1));
-            let Some((index, _)) = surplus.min_by_key(|(_, file)| is_well_sized(file)) else {
-                return;
-            };
+
+        while self.spares.len() > 1
+            && let Some(index) = self.find_surplus_spare(demand.live_bytes)
+        {
             self.removing.push(self.spares.swap_remove(index));
         }
+    }
+
+    /// An unwanted spare for which another one can stand in. Prefers one that is badly sized.
+    fn find_surplus_spare(&self, live_bytes: u64) -> Option<usize> {
+        let is_well_sized = |file: &WalFile| self.is_well_sized(file, live_bytes);
+        let surplus = self.spares.iter().enumerate().filter(|(_, file)| {
+            let mut others = self.spares.iter().filter(|other| other.name != file.name);
+            let has_better =
+                others.any(|other| is_well_sized(other) || other.name.kib >= file.name.kib);
+            let is_unwanted = !is_well_sized(file) || self.is_too_large(live_bytes);
+            !file.is_busy && has_better && is_unwanted
+        });
+        let (index, _) = surplus.min_by_key(|(_, file)| is_well_sized(file))?;
+        Some(index)
     }
 
     fn needs_new_file(&self, demand: FileDemand) -> bool {
         if self.used.is_empty() && !demand.needs_files {
             return false;
         }
-        let fits = |file: &WalFile| file.name.bytes() >= self.needed_bytes();
-        if demand.is_blocked && !self.spares.iter().any(fits) {
+        if demand.is_blocked && !self.has_fitting_spare() {
             return true;
         }
         if !self.can_rotate() {
             return !demand.is_stopping || self.is_erasing();
         }
+
+        // Writing can continue without a new file, so one is only created to improve the ring.
+        let live_bytes = demand.live_bytes;
+        let mut spares = self.spares.iter();
+        if demand.is_stopping || spares.any(|file| self.is_well_sized(file, live_bytes)) {
+            return false;
+        }
+
         let bytes = self.active_bytes();
         let is_allowed = bytes + self.target_file_bytes <= self.bytes_max;
-        let is_well_sized = |file: &WalFile| self.is_well_sized(file, demand.live_bytes);
-        let is_unsuitable =
-            |file: &WalFile| file.has_failed || self.is_oversize(file, demand.live_bytes);
-        if demand.is_stopping || self.spares.iter().any(is_well_sized) {
-            false
-        } else if self.spares.is_empty() {
-            2 * demand.live_bytes > bytes
+        if self.spares.is_empty() {
+            2 * live_bytes > bytes
                 || self.is_cycling()
                 || (self.used.len() < TARGET_USED_FILES && is_allowed)
         } else {
-            is_allowed || self.spares.iter().all(is_unsuitable)
+            is_allowed
+                || self
+                    .spares
+                    .iter()
+                    .all(|file| self.is_unsuitable(file, live_bytes))
         }
     }
 
@@ -542,22 +584,30 @@ impl FileRing {
             // A full disk may still have space for the smallest useful file.
             bytes = bytes.min(self.needed_bytes().max(self.file_bytes_min));
             // Retry immediately if the failed attempt was not allowed to use the disk's reserve.
-            self.create_error = self.create_error.filter(|_| self.last_create_was_required);
+            if !self.last_create_was_required {
+                self.create_error = None;
+            }
         }
-        if let Some((_, at)) = self.create_error {
-            let due = at.after(RETRY_AFTER * if is_urgent { 1 } else { LAZY_RETRY_FACTOR });
+
+        // Back off after a failure.
+        if self.create_error.is_some() {
+            let delay = RETRY_AFTER * if is_urgent { 1 } else { LAZY_RETRY_FACTOR };
+            let due = self.create_finished_at.after(delay);
             if due > now {
                 self.retry_at = self.retry_at.min(due);
                 return;
             }
         }
+
         self.last_create_was_required = is_needed;
         let used_slots = self.all_files().fold(0, |mask, file| mask | file.bit());
         let Some(slot) = (0..SLOTS).find(|slot| used_slots & (1 << slot) == 0) else {
-            self.create_error = Some((FileError::Full, now));
+            self.create_error = Some(FileError::Full);
+            self.create_finished_at = now;
             self.retry_at = self.retry_at.min(now.after(RETRY_AFTER));
             return;
         };
+
         let kib = u32::try_from(bytes >> 10).expect("a file is far smaller than 4 TiB");
         let file = FileName {
             slot,
@@ -565,24 +615,18 @@ impl FileRing {
             ..self.name_template
         };
         self.creating = Some(file);
-        let is_prewritten = self.avg_batch_bytes < LARGE_BATCH_BYTES;
-        outputs.push_job(
-            JobPurpose::Create(file),
-            WalJob::Create {
-                file,
-                is_needed,
-                is_prewritten,
-            },
-        );
+        let job = WalJob::Create {
+            file,
+            is_needed,
+            is_prewritten: self.avg_batch_bytes < LARGE_BATCH_BYTES,
+        };
+        outputs.push_job(JobPurpose::Create(file), job);
     }
 
     /// Why no file is available for a record that is waiting for one.
     pub(crate) fn allocation_error(&self) -> Option<FileError> {
-        let fits = |file: &WalFile| file.name.bytes() >= self.needed_bytes();
-        let (error, _) = self
-            .create_error
-            .filter(|_| !self.spares.iter().any(fits))?;
-        Some(error)
+        let error = self.create_error?;
+        (!self.has_fitting_spare()).then_some(error)
     }
 
     pub(crate) fn handle_created(
@@ -592,22 +636,17 @@ impl FileRing {
         now: MonoTime,
     ) {
         self.creating = None;
-        self.create_error = result.err().map(|error| (error, now));
-        self.idle_rotations = if result.is_ok() {
-            0
-        } else {
-            self.idle_rotations
-        };
-        self.spares.extend(result.ok().map(|()| WalFile {
+        self.create_error = result.err();
+        self.create_finished_at = now;
+        if result.is_err() {
+            return;
+        }
+
+        self.idle_rotations = 0;
+        self.spares.push(WalFile {
             name,
-            first_batch: 0,
-            end: 0,
-            dirty_end: 0,
-            is_tainted: false,
-            has_failed: false,
-            is_busy: false,
-            retry_at: MonoTime::ZERO,
-        }));
+            ..WalFile::default()
+        });
     }
 
     /// Allows another attempt to create a file, because other files have been removed from the
@@ -659,6 +698,7 @@ impl FileRing {
             spares: _,
             last_create_was_required: _,
             create_error: _,
+            create_finished_at: _,
             listed_spares_in_flight: _,
             head_since: _,
             shrink_at: _,
@@ -670,6 +710,7 @@ impl FileRing {
             erasures_done: _,
             erasure_cooldown_end: _,
         } = self;
+
         let slots = self.all_files().fold(0_u64, |mask, file| mask | file.bit());
         assert_eq!(
             slots.count_ones() as usize,
@@ -677,11 +718,13 @@ impl FileRing {
             "each file has a slot of its own"
         );
         assert!(creating.is_none_or(|name| slots & 1 << name.slot == 0));
+
         assert!(used.iter().is_sorted_by_key(|file| file.first_batch));
         assert!(
             oldest == 0 || self.first_batch() <= oldest || self.first_batch() + 1 >= next,
             "the needed batches are in files"
         );
+
         for file in used {
             assert!(file.first_batch <= next && file.end <= file.dirty_end.min(file.name.bytes()));
             assert!(!file.is_busy, "a file in use is neither zeroed nor removed");
@@ -693,6 +736,7 @@ impl FileRing {
                 "the newest batch names no file that is removed"
             );
         }
+
         assert!(
             self.is_erasing() || self.all_files().all(|file| !file.is_tainted),
             "an erasure leaves no file tainted"

@@ -26,9 +26,9 @@
 //! marks:   crc u32 of all that follows | page cache u64 | streams u64
 //! ```
 
-use crate::file_name::MARKS_KIB;
-use crate::outputs::BLOCK;
-use crate::raft_update::{MemberState, Suspicion};
+use crate::file_name::{FileName, MARKS_KIB};
+use crate::outputs::{BLOCK, BatchWrite};
+use crate::raft_update::{EntryId, MemberState, Suspicion};
 use crate::settings::{Cipher, WalSettings};
 use bytes::Bytes;
 use trunkline_base::codec::{Decode, Encode};
@@ -51,10 +51,15 @@ pub(crate) const RECORD_BYTES_MAX: usize = 128;
 /// Maximum size of an entry, excluding its data.
 pub(crate) const ENTRY_BYTES_MAX: usize = 16;
 
+/// The number of segment bytes before an extent that its anchor's checksum covers.
+pub const ANCHOR_BYTES: u32 = 40;
+
+// The flags in a batch's head. The upper 32 bits are `BatchHeader::page_cache`.
 const ENCRYPTED: u64 = 1;
 const SUPERSEDES: u64 = 2;
 const HAS_END_BLOCK: u64 = 4;
 
+// The kinds of records.
 const ENTRIES: u8 = 1;
 const STATE: u8 = 2;
 const END: u8 = 3;
@@ -98,7 +103,10 @@ impl Marks {
 
     pub(crate) fn from_bytes(mut rest: &[u8]) -> Option<Marks> {
         let crc = u32::from_le_bytes(take_array(&mut rest)?);
-        (crc == crc32c::crc32c(rest)).then_some(())?;
+        if crc != crc32c::crc32c(rest) {
+            return None;
+        }
+
         let mut numbers = std::iter::from_fn(|| take_array(&mut rest).map(u64::from_le_bytes));
         Some(Marks {
             page_cache_id: numbers.next()?,
@@ -146,32 +154,59 @@ pub(crate) struct Key {
 
 #[derive(Debug)]
 pub(crate) enum Record<'a> {
-    /// Entries with their terms, following the entry whose index and term are `after`. They take
-    /// effect only once a state follows.
-    Entries {
-        member: u64,
-        after: (u64, u64),
-        entries: Vec<(u64, &'a [u8])>,
-    },
+    Entries(EntryRun<'a>),
     State {
         stamp: u64,
         state: MemberState,
-        last: (u64, u64),
+        last: EntryId,
     },
     End {
         stamp: u64,
     },
-    /// Bytes of a segment. The label contains the names of the account, the stream and the file.
-    Commits {
-        label: &'a [u8],
-        offset: u32,
-        identity: u32,
-        checksum: u32,
-        data: &'a [u8],
-    },
+    Commits(Chunk<'a>),
     /// Invalidates the stream's earlier `Commits`.
     Forget,
 }
+
+/// Consecutive entries of a member. They take effect only once a state follows.
+#[derive(Debug)]
+pub(crate) struct EntryRun<'a> {
+    pub(crate) member: u64,
+    /// The entry before the first one.
+    pub(crate) after: EntryId,
+    /// The term and data of each entry.
+    pub(crate) entries: Vec<(u64, &'a [u8])>,
+}
+
+/// Bytes of a segment.
+#[derive(Debug)]
+pub(crate) struct Chunk<'a> {
+    /// The names of the account, the stream and the file.
+    pub(crate) label: &'a [u8],
+    pub(crate) offset: u32,
+    pub(crate) anchor: Anchor,
+    pub(crate) data: &'a [u8],
+}
+
+/// Distinguishes an extent's segment from a file with which an operator has replaced it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Anchor {
+    /// The number that was passed to `eligible_sync_result`.
+    pub identity: u32,
+    /// The CRC-32C of the [`ANCHOR_BYTES`] before the extent, as `FileOpKind::Read` returns them.
+    pub checksum: u32,
+}
+
+impl Anchor {
+    /// Whether `before` equals the bytes that preceded the extent when it was written.
+    pub fn matches(self, before: &[u8]) -> bool {
+        before.len() == ANCHOR_BYTES as usize && crc32c::crc32c(before) == self.checksum
+    }
+}
+
+/// A batch is encrypted, and the cipher is missing or has the wrong key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WrongKey;
 
 /// A batch that is being built.
 #[derive(Debug)]
@@ -181,6 +216,7 @@ pub(crate) struct Batch {
     /// The size of the largest record that did not fit.
     pub(crate) rejected_bytes: usize,
     buffer: Vec<u8>,
+    /// The offsets in `buffer` at which the batch starts, and at which its records must end.
     start: usize,
     limit: usize,
 }
@@ -205,10 +241,12 @@ impl Batch {
         buffer.clear();
         // The buffer never grows afterwards, so the batch stays aligned.
         buffer.reserve_exact(capacity.max(BLOCK) + 2 * BLOCK);
+
         // The offset of the first block-aligned address in the buffer.
         let start = buffer.as_ptr().addr().wrapping_neg() % BLOCK;
         buffer.resize(start, 0);
         start_body(&mut buffer, previous);
+
         Batch {
             number,
             keys: Vec::new(),
@@ -244,6 +282,7 @@ impl Batch {
         if self.keys.last() != Some(&Key { stream, is_member }) {
             self.keys.push(Key { stream, is_member });
         }
+
         self.buffer.push(kind);
         self.buffer.extend(stream.to_le_bytes());
     }
@@ -252,12 +291,13 @@ impl Batch {
         &mut self,
         stream: u64,
         member: u64,
-        after: (u64, u64),
+        after: EntryId,
         entries: impl ExactSizeIterator<Item = (u64, &'a [u8])>,
     ) {
         self.start_record(ENTRIES, stream);
         let count = entries.len() as u64;
-        self.buffer.put_varints(&[member, after.0, after.1, count]);
+        self.buffer
+            .put_varints(&[member, after.index, after.term, count]);
         for (term, data) in entries {
             self.buffer.put_varint(term);
             self.buffer.put_string(data);
@@ -269,21 +309,23 @@ impl Batch {
         stream: u64,
         stamp: u64,
         state: &MemberState,
-        last: (u64, u64),
+        last: EntryId,
     ) {
         // Release 0.5 skips this record, and treats the member as `Unflushed`.
         if state.suspicion == Suspicion::Torn {
-            self.add_entries(stream, TORN_MEMBER, (0, 0), std::iter::empty());
+            self.add_entries(stream, TORN_MEMBER, EntryId::default(), std::iter::empty());
         }
+
         let kind = match state.suspicion {
             // Replay finds an interrupted write again, until this run supersedes its WAL.
             Suspicion::None | Suspicion::Interrupted => STATE,
             Suspicion::Torn | Suspicion::Unflushed => SUSPECT_STATE,
         };
+
         self.start_record(kind, stream);
         let buffer = &mut self.buffer;
         buffer.put_varints(&[stamp, state.member, state.term, state.vote, state.commit]);
-        buffer.put_varints(&[state.base.0, state.base.1, last.0, last.1]);
+        buffer.put_varints(&[state.base.0, state.base.1, last.index, last.term]);
         buffer.put_string(&state.head);
     }
 
@@ -292,18 +334,12 @@ impl Batch {
         self.buffer.put_varint(stamp);
     }
 
-    /// Adds a [`Record::Commits`]. `numbers` are its `offset`, `identity` and `checksum`.
-    pub(crate) fn add_commits(
-        &mut self,
-        stream: u64,
-        label: &[u8],
-        numbers: [u32; 3],
-        data: &[u8],
-    ) {
+    pub(crate) fn add_commits(&mut self, stream: u64, chunk: Chunk<'_>) {
+        let numbers = [chunk.offset, chunk.anchor.identity, chunk.anchor.checksum];
         self.start_record(COMMITS, stream);
-        self.buffer.put_string(label);
+        self.buffer.put_string(chunk.label);
         self.buffer.put_varints(&numbers.map(u64::from));
-        self.buffer.put_string(data);
+        self.buffer.put_string(chunk.data);
     }
 
     pub(crate) fn add_forget(&mut self, stream: u64) {
@@ -314,34 +350,47 @@ impl Batch {
         self.buffer
     }
 
-    /// Returns the buffer with the batch and its end block, and the batch's offset in that buffer.
-    pub(crate) fn finish(mut self, head: BatchHeader, settings: &WalSettings) -> (Vec<u8>, usize) {
+    /// The current length of the batch, including any padding and end block.
+    pub(crate) fn bytes(&self) -> usize {
+        self.buffer.len() - self.start
+    }
+
+    /// Seals the batch, pads it to whole blocks, and appends its end block.
+    pub(crate) fn finish(&mut self, head: BatchHeader, settings: &WalSettings) {
         assert!(head.has_end_block);
-        let keys = std::mem::take(&mut self.keys);
-        let cipher = settings.cipher.as_deref();
-        let (mut buffer, start) = self.finish_unpadded(settings.id, head, cipher);
-        let end = start + (buffer.len() - start).next_multiple_of(BLOCK);
-        buffer.resize(end, 0);
-        start_body(&mut buffer, &keys);
+        self.finish_unpadded(settings.id, head, settings.cipher.as_deref());
+        let end = self.start + self.bytes().next_multiple_of(BLOCK);
+        self.buffer.resize(end, 0);
+
         let end_header = BatchHeader {
             spares: settings.page_cache,
             ..head
         };
+        let buffer = &mut self.buffer;
+        start_body(buffer, &self.keys);
         seal(&mut buffer[end..], end_id(settings.id), end_header, None);
         buffer.resize(end + BLOCK, 0);
-        (buffer, start)
     }
 
     pub(crate) fn finish_unpadded(
-        mut self,
+        &mut self,
         wal: u64,
         head: BatchHeader,
         cipher: Option<&dyn Cipher>,
-    ) -> (Vec<u8>, usize) {
+    ) {
         let end = self.limit.max(self.start + BLOCK);
         assert!(self.buffer.len() <= end, "a batch stays within its room");
         seal(&mut self.buffer[self.start..], wal, head, cipher);
-        (self.buffer, self.start)
+    }
+
+    /// Turns a finished batch into its write.
+    pub(crate) fn into_write(self, file: FileName, offset: u64) -> BatchWrite {
+        BatchWrite {
+            file,
+            offset,
+            buffer: self.buffer,
+            start: self.start,
+        }
     }
 }
 
@@ -360,6 +409,7 @@ fn start_body(buffer: &mut Vec<u8>, keys: &[Key]) {
 fn seal(bytes: &mut [u8], wal: u64, head: BatchHeader, cipher: Option<&dyn Cipher>) {
     let body = &mut bytes[HEAD_BYTES..];
     let length = u32::try_from(body.len()).expect("a batch is far smaller than 4 GiB");
+
     let mut flags = if head.supersedes { SUPERSEDES } else { 0 };
     flags |= u64::from(head.page_cache) << 32;
     if head.has_end_block {
@@ -369,6 +419,7 @@ fn seal(bytes: &mut [u8], wal: u64, head: BatchHeader, cipher: Option<&dyn Ciphe
         cipher.apply(wal, head.number, body);
         flags |= ENCRYPTED;
     }
+
     bytes[..8].copy_from_slice(&MAGIC);
     bytes[8..16].copy_from_slice(&wal.to_le_bytes());
     bytes[CRC_START..24].copy_from_slice(&length.to_le_bytes());
@@ -377,6 +428,7 @@ fn seal(bytes: &mut [u8], wal: u64, head: BatchHeader, cipher: Option<&dyn Ciphe
     for (field, number) in fields.iter_mut().zip(numbers) {
         *field = number.to_le_bytes();
     }
+
     let crc = crc32c::crc32c(&bytes[CRC_START..]);
     bytes[16..CRC_START].copy_from_slice(&crc.to_le_bytes());
 }
@@ -421,9 +473,14 @@ impl ParsedBatch {
         let spares = take_u64()?;
         let stamp = take_u64()?;
         let flags = take_u64()?;
+
         let body = rest.get(..length)?;
         let is_valid = crc == crc32c::crc32c(&bytes[CRC_START..HEAD_BYTES + length]);
-        (is_valid && oldest <= number && number < u64::MAX).then(|| ParsedBatch {
+        if !is_valid || oldest > number || number == u64::MAX {
+            return None;
+        }
+
+        Some(ParsedBatch {
             header: BatchHeader {
                 number,
                 oldest,
@@ -446,12 +503,23 @@ impl ParsedBatch {
         self.bytes().div_ceil(BLOCK)
     }
 
-    /// Decrypts the body. Returns whether the key is correct.
-    pub(crate) fn decrypt(&mut self, wal: u64, cipher: Option<&dyn Cipher>) -> bool {
-        if let Some(cipher) = cipher.filter(|_| self.is_encrypted) {
+    /// Decrypts the body, if it is encrypted.
+    pub(crate) fn decrypt(
+        &mut self,
+        wal: u64,
+        cipher: Option<&dyn Cipher>,
+    ) -> Result<(), WrongKey> {
+        if !self.is_encrypted {
+            return Ok(());
+        }
+
+        if let Some(cipher) = cipher {
             cipher.apply(wal, self.header.number, &mut self.body);
         }
-        !self.is_encrypted || self.body.starts_with(&KEY_CHECK)
+        if !self.body.starts_with(&KEY_CHECK) {
+            return Err(WrongKey);
+        }
+        Ok(())
     }
 
     /// Parses the previous batch's keys, and the records with their streams.
@@ -463,13 +531,17 @@ impl ParsedBatch {
             let is_member = rest.take_byte()? == 1;
             content.previous_keys.push(Key { stream, is_member });
         }
+
         while let Some(kind) = rest.take_byte() {
             let stream = u64::from_le_bytes(take_array(&mut rest)?);
             let mut record = Record::read(kind, &mut rest)?;
-            let is_torn_marker = |(_, it): &mut (u64, Record<'_>)| matches!(it, Record::Entries { member, .. } if *member == TORN_MEMBER);
+
+            // A marker before a state record is not a record of its own.
             if let Record::State { state, .. } = &mut record
-                && content.records.pop_if(is_torn_marker).is_some()
+                && let Some((_, Record::Entries(previous))) = content.records.last()
+                && previous.member == TORN_MEMBER
             {
+                content.records.pop();
                 state.suspicion = Suspicion::Torn;
             }
             content.records.push((stream, record));
@@ -489,18 +561,21 @@ impl<'a> Record<'a> {
         Some(match kind {
             ENTRIES => {
                 let [member, index, term, count] = rest.take_varints()?;
+                // The index of the last entry must not overflow.
                 index.checked_add(count)?;
                 let entries = (0..count).map(|_| Some((rest.take_varint()?, rest.take_string()?)));
-                Record::Entries {
+                Record::Entries(EntryRun {
                     member,
-                    after: (index, term),
+                    after: EntryId { index, term },
                     entries: entries.collect::<Option<_>>()?,
-                }
+                })
             }
             STATE | SUSPECT_STATE => {
                 let [stamp, member, term, vote, commit] = rest.take_varints()?;
                 let base = rest.take_varints::<2>()?.into();
-                let last = rest.take_varints::<2>()?.into();
+                let last = rest
+                    .take_varints()
+                    .map(|[index, term]| EntryId { index, term })?;
                 let head = Bytes::copy_from_slice(rest.take_string()?);
                 let state = MemberState {
                     member,
@@ -521,15 +596,16 @@ impl<'a> Record<'a> {
             },
             COMMITS => {
                 let label = rest.take_string()?;
-                let [offset, identity, checksum] =
-                    rest.take_varints()?.map(|it| it.try_into().ok());
-                Record::Commits {
+                let [offset, identity, checksum] = rest.take_varints()?;
+                Record::Commits(Chunk {
                     label,
-                    offset: offset?,
-                    identity: identity?,
-                    checksum: checksum?,
+                    offset: offset.try_into().ok()?,
+                    anchor: Anchor {
+                        identity: identity.try_into().ok()?,
+                        checksum: checksum.try_into().ok()?,
+                    },
                     data: rest.take_string()?,
-                }
+                })
             }
             FORGET => Record::Forget,
             _ => return None,

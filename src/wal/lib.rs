@@ -55,14 +55,12 @@ mod write_behind;
 pub use deferred_stream::DEFERRED_MESSAGES_MAX;
 pub use early_log::NORMAL_HALF_BYTES as EARLY_LOG_NORMAL_HALF_BYTES;
 pub use file_name::{DIRECTORY, FileName};
-pub use format::BLANK_FILE_HEAD;
+pub use format::{ANCHOR_BYTES, Anchor, BLANK_FILE_HEAD, WrongKey};
 pub use outputs::{
     BLOCK, BatchWrite, MemberEvent, Output, WalJob, WalJobId, WalMessage, eligible_sync_result,
 };
 pub use raft_update::{Entry, Member, MemberChange, MemberState, MemberUpdate, Receipt, Suspicion};
-pub use replay::{
-    ANCHOR_BYTES, Anchor, Damage, Extent, RecoveredState, Replay, ReplayReader, WrongKey,
-};
+pub use replay::{Damage, Extent, RecoveredState, Replay, ReplayReader};
 pub use settings::{Cipher, WalMetrics, WalSettings};
 pub use wal::Wal;
 pub use write_behind::Deferral;

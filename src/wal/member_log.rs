@@ -7,9 +7,10 @@
 
 use crate::early_log::EarlyLog;
 use crate::format::{Batch, ENTRY_BYTES_MAX, RECORD_BYTES_MAX};
-use crate::raft_update::{Entry, Member, MemberState};
+use crate::raft_update::{Entry, EntryId, Member, MemberState};
 use bytes::Bytes;
 use std::collections::VecDeque;
+use std::ops::Range;
 use trunkline_base::clock::MonoTime;
 
 #[derive(Debug, Default)]
@@ -33,6 +34,7 @@ pub(crate) struct MemberLog {
 #[derive(Debug)]
 struct LoggedEntry {
     entry: Entry,
+    /// The batch that has the newest copy of the entry, or 0 before it is written.
     batch: u64,
 }
 
@@ -50,17 +52,14 @@ impl MemberLog {
         self.entry_bytes + (overhead + RECORD_BYTES_MAX) as u64
     }
 
-    /// The index and term of the entry before `entries[position]`. For position 0, that is the
-    /// base.
-    fn entry_before(&self, position: usize) -> (u64, u64) {
-        let (index, term) = self.state.base;
-        let entry = position
-            .checked_sub(1)
-            .map(|position| &self.entries[position].entry);
-        (
-            index + position as u64,
-            entry.map_or(term, |entry| entry.term),
-        )
+    /// The entry before `entries[position]`. For position 0, that is the base.
+    fn entry_before(&self, position: usize) -> EntryId {
+        let mut id = self.state.base_id();
+        if position > 0 {
+            id.index += position as u64;
+            id.term = self.entries[position - 1].entry.term;
+        }
+        id
     }
 
     /// Replaces the member. `None` ends it.
@@ -93,11 +92,14 @@ impl MemberLog {
         now: MonoTime,
     ) -> Option<u64> {
         let last = self.entry_before(self.entries.len());
-        (after == last.0 && entries.last()?.term == self.state.term).then_some(())?;
-        let bytes = entries
+        if after != last.index || entries.last()?.term != self.state.term {
+            return None;
+        }
+
+        let sizes = entries
             .iter()
             .map(|entry| ENTRY_BYTES_MAX + entry.data.len());
-        let batch = early.batch_for(stream, bytes.sum(), now)?;
+        let batch = early.batch_for(stream, sizes.sum(), now)?;
         let entries = entries.iter().map(|entry| (entry.term, &entry.data[..]));
         batch.add_entries(stream, self.state.member, last, entries);
         Some(batch.number)
@@ -107,11 +109,13 @@ impl MemberLog {
         (self.state.term, self.state.vote) == (state.term, state.vote)
     }
 
+    /// Replaces the entries after index `after` with `entries`, and adopts `state`.
     pub(crate) fn append(&mut self, state: MemberState, after: u64, entries: Vec<Entry>) {
-        let base = self.state.base.0;
-        let last = self.entry_before(self.entries.len()).0;
+        let base = self.state.base_id().index;
+        let last = self.entry_before(self.entries.len()).index;
         assert!(!self.is_ended && state.member == self.state.member);
         assert!((base..=last).contains(&after), "entries leave no gap");
+
         for _ in after..last {
             let dropped = self
                 .entries
@@ -121,17 +125,17 @@ impl MemberLog {
         }
         self.written_count = self.written_count.min(self.entries.len());
         self.extend(entries);
-        let current_state = &mut self.state;
-        current_state.term = state.term;
-        current_state.vote = state.vote;
-        current_state.commit = state.commit;
-        current_state.suspicion = state.suspicion;
-        self.advance_base(state.base.0, state.head);
+
+        self.state.term = state.term;
+        self.state.vote = state.vote;
+        self.state.commit = state.commit;
+        self.state.suspicion = state.suspicion;
+        self.advance_base(state.base_id().index, state.head);
     }
 
     /// Drops the entries up to `index`. Does nothing if that is before the current base.
     pub(crate) fn advance_base(&mut self, index: u64, head: Bytes) {
-        let count = index.checked_sub(self.state.base.0);
+        let count = index.checked_sub(self.state.base_id().index);
         let Some(count) = count.and_then(|count| usize::try_from(count).ok()) else {
             return;
         };
@@ -139,12 +143,17 @@ impl MemberLog {
             count <= self.entries.len(),
             "the base is not behind the end"
         );
-        self.state.base = self.entry_before(count);
+
+        let base = self.entry_before(count);
+        self.state.base = (base.index, base.term);
         self.state.head = head;
+
         for dropped in self.entries.drain(..count) {
             self.entry_bytes -= dropped.entry.data.len() as u64;
         }
         self.written_count = self.written_count.saturating_sub(count);
+
+        // An idle member keeps no memory for entries.
         if self.entries.is_empty() {
             self.entries = VecDeque::new();
         }
@@ -164,41 +173,24 @@ impl MemberLog {
     /// Adds everything that the files lack to `batch`, and returns whether all of it fit. Adds the
     /// bytes of rewritten entries to `rewritten`.
     pub(crate) fn write(&mut self, stream: u64, batch: &mut Batch, rewritten: &mut u64) -> bool {
-        let mut position = if self.rewrite_before > 0 {
-            0
-        } else {
-            self.written_count
-        };
-        while position < self.written_count {
-            let remaining_written = self.entries.range(position..self.written_count);
-            let count = remaining_written
-                .take_while(|entry| entry.batch < self.rewrite_before)
-                .count();
-            let (added, bytes) = self.write_entries(stream, position, count, batch);
-            *rewritten += bytes;
-            if added < count {
-                return false;
-            }
-            // Also skip the entry that ended the run, which needs no rewrite.
-            position += count + 1;
+        if self.rewrite_before > 0 && !self.rewrite_old_entries(stream, batch, rewritten) {
+            return false;
         }
-        let count = self.entries.len() - self.written_count;
-        self.written_count += self
-            .write_entries(stream, self.written_count, count, batch)
-            .0;
+
+        // The new entries come first, because the state record makes them take effect.
+        self.written_count =
+            self.write_entries(stream, self.written_count..self.entries.len(), batch);
         if self.written_count < self.entries.len() || !batch.fits_record(self.state.head.len()) {
             return false;
         }
+
         if self.is_ended {
-            batch.add_end(stream, self.stamp)
+            batch.add_end(stream, self.stamp);
         } else {
-            batch.add_state(
-                stream,
-                self.stamp,
-                &self.state,
-                self.entry_before(self.written_count),
-            )
+            let last = self.entry_before(self.written_count);
+            batch.add_state(stream, self.stamp, &self.state, last);
         }
+
         // Recompute `oldest_needed` only when it matters, because that scans all entries.
         if std::mem::take(&mut self.rewrite_before) > 0 || self.oldest_needed == 0 {
             let batches = self.entries.iter().map(|logged| logged.batch);
@@ -207,32 +199,52 @@ impl MemberLog {
         true
     }
 
-    /// Adds as many of `count` entries as fit. Returns their number and their bytes.
-    fn write_entries(
-        &mut self,
-        stream: u64,
-        from: usize,
-        count: usize,
-        batch: &mut Batch,
-    ) -> (usize, u64) {
-        let mut added = 0;
+    /// Rewrites the entries that are in batches before `rewrite_before`, and returns whether all of
+    /// them fit. Adds their bytes to `rewritten`.
+    fn rewrite_old_entries(&mut self, stream: u64, batch: &mut Batch, rewritten: &mut u64) -> bool {
+        let mut start = 0;
+        while start < self.written_count {
+            let remaining = self.entries.range(start..self.written_count);
+            let old = remaining.take_while(|logged| logged.batch < self.rewrite_before);
+            let end = start + old.count();
+
+            let reached = self.write_entries(stream, start..end, batch);
+            for logged in self.entries.range(start..reached) {
+                *rewritten += logged.entry.data.len() as u64;
+            }
+            if reached < end {
+                return false;
+            }
+
+            // Also skip the entry that ended the run, which needs no rewrite.
+            start = end + 1;
+        }
+        true
+    }
+
+    /// Adds as many of the entries at `positions` as fit. Returns the position after the last one
+    /// that was added.
+    fn write_entries(&mut self, stream: u64, positions: Range<usize>, batch: &mut Batch) -> usize {
+        let start = positions.start;
+        let mut end = start;
         let mut bytes = 0;
-        for logged in self.entries.range_mut(from..from + count) {
+        for logged in self.entries.range_mut(positions) {
             let entry_bytes = ENTRY_BYTES_MAX + logged.entry.data.len();
             if RECORD_BYTES_MAX + bytes + entry_bytes > batch.remaining_capacity() {
                 batch.rejected_bytes = batch.rejected_bytes.max(RECORD_BYTES_MAX + entry_bytes);
                 break;
             }
-            added += 1;
+            end += 1;
             bytes += entry_bytes;
             logged.batch = batch.number;
         }
-        if added > 0 {
-            let entries = self.entries.range(from..from + added);
-            let entries = entries.map(|logged| (logged.entry.term, &logged.entry.data[..]));
-            batch.add_entries(stream, self.state.member, self.entry_before(from), entries);
+
+        if end > start {
+            let added = self.entries.range(start..end);
+            let entries = added.map(|logged| (logged.entry.term, &logged.entry.data[..]));
+            batch.add_entries(stream, self.state.member, self.entry_before(start), entries);
         }
-        (added, (bytes - added * ENTRY_BYTES_MAX) as u64)
+        end
     }
 
     pub(crate) fn check_invariants(&self, oldest: u64) {
@@ -247,6 +259,7 @@ impl MemberLog {
             oldest_needed: _,
             rewrite_before: _,
         } = self;
+
         let sizes = entries.iter().map(|logged| logged.entry.data.len() as u64);
         assert_eq!(*entry_bytes, sizes.sum::<u64>());
         assert!(!*is_ended || entries.is_empty());

@@ -88,6 +88,14 @@ pub(crate) struct WriterStatus {
     pub(crate) write_error: Option<FileError>,
 }
 
+/// The members and streams that keep old batches from being retired.
+#[derive(Debug, Default)]
+pub(crate) struct Blockers {
+    pub(crate) keys: Vec<Key>,
+    /// How many of them have entries or pending bytes in those batches.
+    pub(crate) with_data: usize,
+}
+
 impl<O: Copy> MemberSlot<O> {
     fn new(oldest_needed: u64) -> MemberSlot<O> {
         MemberSlot {
@@ -113,6 +121,7 @@ impl<O: Copy> MemberSlot<O> {
         }
     }
 
+    /// Queues the member to rewrite everything that depends on the batches before `batch`.
     fn release_batches_before(&mut self, stream: u64, batch: u64, urgent: &mut VecDeque<u64>) {
         self.log.rewrite_before_batch(batch);
         self.store_requested_before = 0;
@@ -152,10 +161,12 @@ impl<O: Copy> MemberTable<O> {
             live_bytes: 0,
             rewritten_bytes: 0,
         };
+
         for (stream, member) in recovered {
             let mut slot = MemberSlot::new(0);
             slot.log.replace(Some(member));
-            (slot.log.stamp, slot.has_had_entries) = (members.last_stamp, slot.log.entry_bytes > 0);
+            slot.log.stamp = members.last_stamp;
+            slot.has_had_entries = slot.log.entry_bytes > 0;
             members.live_bytes += slot.log.live_bytes();
             slot.enqueue(stream, &mut members.queue);
             members.slots.insert(stream, slot);
@@ -183,11 +194,11 @@ impl<O: Copy> MemberTable<O> {
         self.urgent_queue.is_empty()
             && self
                 .queued()
-                .all(|it| it.first_early_only.is_some() && it.awaited_stamp.is_none())
+                .all(|slot| slot.first_early_only.is_some() && slot.awaited_stamp.is_none())
     }
 
     pub(crate) fn first_early_only(&self) -> Option<u64> {
-        self.queued().filter_map(|it| it.first_early_only).min()
+        self.queued().filter_map(|slot| slot.first_early_only).min()
     }
 
     /// Handles an early log batch with these keys that has reached the kernel.
@@ -212,40 +223,35 @@ impl<O: Copy> MemberTable<O> {
         now: MonoTime,
         outputs: &mut OutputQueue<O>,
     ) {
-        let WriterStatus {
-            next_batch,
-            write_error,
-        } = writer;
         let stream = update.stream;
-        let live_bytes = &mut self.live_bytes;
         // A `Stored` update causes no write of its own.
         let is_lazy = matches!(update.change, MemberChange::Stored { .. });
         let slot = match &update.change {
             MemberChange::Replace { .. } | MemberChange::End { .. } => {
                 self.slots.entry(stream).or_insert_with(|| {
-                    let slot = MemberSlot::new(next_batch);
-                    *live_bytes += slot.log.live_bytes();
+                    let slot = MemberSlot::new(writer.next_batch);
+                    self.live_bytes += slot.log.live_bytes();
                     slot
                 })
             }
-            _ => match self.slots.get_mut(&stream).filter(|it| !it.log.is_ended) {
-                Some(slot) => slot,
-                None => return assert!(is_lazy, "the first update of a member is whole"),
+            _ => match self.slots.get_mut(&stream) {
+                Some(slot) if !slot.log.is_ended => slot,
+                _ => return assert!(is_lazy, "the first update of a member is whole"),
             },
         };
+
+        // Apply the change in memory, and schedule the erasure of deleted data.
         self.live_bytes -= slot.log.live_bytes();
         let mut receipt = None;
-        let mut erase_after = None;
         let mut early_batch = None;
         match update.change {
-            MemberChange::Replace {
-                member,
-                previous: previous_stamp,
-            } => {
+            MemberChange::Replace { member, previous } => {
                 // The replaced entries may contain an erased message.
-                erase_after = slot.has_had_entries.then_some(STREAM_ERASE_DELAY);
+                if slot.has_had_entries {
+                    self.erase_at = self.erase_at.min(now.after(STREAM_ERASE_DELAY));
+                }
                 slot.log.replace(Some(member));
-                receipt = previous_stamp;
+                receipt = previous;
             }
             MemberChange::Append {
                 state,
@@ -253,47 +259,48 @@ impl<O: Copy> MemberTable<O> {
                 entries,
                 is_early,
             } => {
-                if let Some(early) =
-                    early.filter(|_| is_early && slot.log.has_term_and_vote_of(&state))
+                if is_early
+                    && slot.log.has_term_and_vote_of(&state)
+                    && let Some(early) = early
                 {
                     early_batch = slot.log.write_early(stream, after, &entries, early, now);
                 }
                 slot.log.append(state, after, entries);
             }
-            MemberChange::Stored { base, head, erases } => {
-                slot.log.advance_base(base.0, head);
-                slot.has_stale_base = true;
-                erase_after = erases.then_some(MESSAGE_ERASE_DELAY);
-            }
-            MemberChange::End {
-                previous: previous_stamp,
+            MemberChange::Stored {
+                base: (index, _),
+                head,
+                erases,
             } => {
+                slot.log.advance_base(index, head);
+                slot.has_stale_base = true;
+                if erases {
+                    self.erase_at = self.erase_at.min(now.after(MESSAGE_ERASE_DELAY));
+                }
+            }
+            MemberChange::End { previous } => {
                 if std::mem::take(&mut slot.has_had_entries) {
                     let at = now.after(STREAM_ERASE_DELAY);
                     self.erase_deleted_at = self.erase_deleted_at.min(at);
                 }
                 slot.log.replace(None);
-                receipt = previous_stamp;
+                receipt = previous;
             }
         }
         self.live_bytes += slot.log.live_bytes();
         slot.has_had_entries |= slot.log.entry_bytes > 0;
         slot.owner = Some(owner);
-        if let Some(after) = erase_after {
-            self.erase_at = self.erase_at.min(now.after(after));
-        }
-        if slot.store_requested_before > 0
-            && !slot.log.has_entries_before(slot.store_requested_before)
-        {
-            slot.release_batches_before(
-                stream,
-                slot.store_requested_before,
-                &mut self.urgent_queue,
-            );
+
+        // Once the owner has stored the entries that it was asked to, their file can be retired.
+        let requested = slot.store_requested_before;
+        if requested > 0 && !slot.log.has_entries_before(requested) {
+            slot.release_batches_before(stream, requested, &mut self.urgent_queue);
         }
         if is_lazy {
             return;
         }
+
+        // The new stamp exceeds all of the member's stamps, including those on its previous shard.
         let previous_stamp = receipt.map_or(0, |receipt| receipt.stamp);
         self.last_stamp = (self.last_stamp.max(previous_stamp) + 1).max(now.nanos());
         slot.log.stamp = self.last_stamp;
@@ -303,7 +310,11 @@ impl<O: Copy> MemberTable<O> {
         if early_batch.is_none() {
             slot.awaited_stamp = Some(self.last_stamp);
         }
-        if let Some(receipt) = receipt.filter(|receipt| receipt.shard != self.shard) {
+
+        // Ask the WAL of the previous shard to end the member, once this update is durable.
+        if let Some(receipt) = receipt
+            && receipt.shard != self.shard
+        {
             let message = WalMessage {
                 from: self.shard,
                 stream,
@@ -313,12 +324,15 @@ impl<O: Copy> MemberTable<O> {
             slot.outgoing.push((receipt.shard, message));
             slot.pending_replies += 1;
         }
+
         slot.enqueue(stream, &mut self.queue);
-        if let Some(error) = write_error {
+        if let Some(error) = writer.write_error {
             slot.report_write_error(stream, error, outputs);
         }
     }
 
+    /// Handles another WAL's request to end a member that has moved there, or its response to such
+    /// a request.
     pub(crate) fn handle_message(
         &mut self,
         message: WalMessage,
@@ -331,16 +345,19 @@ impl<O: Copy> MemberTable<O> {
             ..message
         };
         self.last_stamp = self.last_stamp.max(message.stamp);
+
         let Some(slot) = self.slots.get_mut(&message.stream) else {
             if !message.is_response {
                 outputs.push(Output::Message(message.from, response));
             }
             return;
         };
+
         if message.is_response {
             slot.pending_replies = slot.pending_replies.saturating_sub(1);
             return self.drop_if_done(message.stream);
         }
+
         // End the member, unless its stamp shows that it has moved back here in the meantime.
         if slot.log.stamp < message.stamp {
             self.live_bytes -= slot.log.live_bytes();
@@ -352,23 +369,22 @@ impl<O: Copy> MemberTable<O> {
                 self.erase_at = self.erase_at.min(now.after(STREAM_ERASE_DELAY));
             }
         }
+
         slot.outgoing.push((message.from, response));
         slot.enqueue(message.stream, &mut self.queue);
     }
 
+    /// Forgets a member that has ended, unless its `End` record is still needed.
     fn drop_if_done(&mut self, stream: u64) {
-        let is_done = |slot: &MemberSlot<O>| {
-            slot.log.is_ended && !slot.is_queued && slot.pending_replies == 0
-        };
         if !self.keep_end_records
-            && self.slots.get(&stream).is_some_and(is_done)
-            && !self
-                .in_flight
-                .iter()
-                .any(|written_state| written_state.stream == stream)
-            && let Some(slot) = self.slots.remove(&stream)
+            && let Some(slot) = self.slots.get(&stream)
+            && slot.log.is_ended
+            && !slot.is_queued
+            && slot.pending_replies == 0
+            && !self.in_flight.iter().any(|state| state.stream == stream)
         {
             self.live_bytes -= slot.log.live_bytes();
+            self.slots.remove(&stream);
         }
     }
 
@@ -389,10 +405,12 @@ impl<O: Copy> MemberTable<O> {
         } else {
             &mut self.queue
         };
+
         for _ in 0..queue.len() {
             if batch.is_full() {
                 return;
             }
+
             let stream = queue
                 .pop_front()
                 .expect("the loop runs once per queued member");
@@ -403,6 +421,7 @@ impl<O: Copy> MemberTable<O> {
                 queue.push_back(stream);
                 continue;
             }
+
             slot.is_queued = false;
             slot.has_stale_base = false;
             slot.first_early_only = None;
@@ -418,31 +437,29 @@ impl<O: Copy> MemberTable<O> {
     /// Handles the batch in flight becoming durable.
     pub(crate) fn handle_batch_durable(&mut self, outputs: &mut OutputQueue<O>) {
         let mut in_flight = std::mem::take(&mut self.in_flight);
-        for written_state in in_flight.drain(..) {
+        for state in in_flight.drain(..) {
+            let StateInFlight { stream, stamp, .. } = state;
             let slot = self
                 .slots
-                .get_mut(&written_state.stream)
+                .get_mut(&stream)
                 .expect("a member is kept while its state is in flight");
-            slot.awaited_stamp
-                .take_if(|stamp| *stamp <= written_state.stamp);
-            slot.early_update
-                .take_if(|number| Some(*number) == written_state.update_number);
-            if let Some(number) = written_state.update_number {
+            slot.awaited_stamp.take_if(|awaited| *awaited <= stamp);
+            if slot.early_update == state.update_number {
+                slot.early_update = None;
+            }
+
+            if let Some(number) = state.update_number {
                 let shard = self.shard;
-                let stamp = written_state.stamp;
                 let receipt = Receipt { shard, stamp };
                 slot.is_error_reported = false;
-                slot.notify(
-                    written_state.stream,
-                    MemberEvent::Durable { number, receipt },
-                    outputs,
-                );
+                slot.notify(stream, MemberEvent::Durable { number, receipt }, outputs);
             }
-            for (shard, message) in written_state.outgoing {
+            for (shard, message) in state.outgoing {
                 outputs.push(Output::Message(shard, message));
             }
+
             if slot.log.is_ended {
-                self.drop_if_done(written_state.stream);
+                self.drop_if_done(stream);
             }
         }
         self.in_flight = in_flight;
@@ -450,18 +467,18 @@ impl<O: Copy> MemberTable<O> {
 
     /// Reports a write error to the owners with pending updates.
     pub(crate) fn report_write_error(&mut self, error: FileError, outputs: &mut OutputQueue<O>) {
-        let written_state = self
-            .in_flight
-            .iter()
-            .map(|it| (it.stream, it.update_number.is_some()));
-        let queued = self
-            .urgent_queue
-            .iter()
-            .chain(&self.queue)
-            .map(|it| (*it, false));
-        for (stream, is_sent) in written_state.chain(queued) {
-            let is_waiting = |slot: &&mut MemberSlot<O>| is_sent || slot.pending_update.is_some();
-            if let Some(slot) = self.slots.get_mut(&stream).filter(is_waiting) {
+        for state in &self.in_flight {
+            if let Some(slot) = self.slots.get_mut(&state.stream)
+                && (state.update_number.is_some() || slot.pending_update.is_some())
+            {
+                slot.report_write_error(state.stream, error, outputs);
+            }
+        }
+
+        for &stream in self.urgent_queue.iter().chain(&self.queue) {
+            if let Some(slot) = self.slots.get_mut(&stream)
+                && slot.pending_update.is_some()
+            {
                 slot.report_write_error(stream, error, outputs);
             }
         }
@@ -474,24 +491,26 @@ impl<O: Copy> MemberTable<O> {
     }
 
     /// Starts making all members independent of the batches before `batch`. Returns the members
-    /// that still depend on them, and how many of those have entries in them. If `is_urgent`, those
-    /// entries are rewritten.
+    /// that still depend on them. If `is_urgent`, their entries in those batches are rewritten.
     pub(crate) fn release_batches_before(
         &mut self,
         batch: u64,
         is_urgent: bool,
         outputs: &mut OutputQueue<O>,
-    ) -> (Vec<u64>, usize) {
-        let mut blocking = Vec::new();
-        let mut with_entries = 0;
-        for (&stream, slot) in self
-            .slots
-            .iter_mut()
-            .filter(|it| it.1.log.oldest_needed < batch)
-        {
-            blocking.push(stream);
+    ) -> Blockers {
+        let mut blockers = Blockers::default();
+        for (&stream, slot) in &mut self.slots {
+            if slot.log.oldest_needed >= batch {
+                continue;
+            }
             let has_entries = slot.log.has_entries_before(batch);
-            with_entries += usize::from(has_entries);
+            blockers.keys.push(Key {
+                stream,
+                is_member: true,
+            });
+            blockers.with_data += usize::from(has_entries);
+
+            // Entries that the owner stores in its segments need no rewrite.
             if has_entries && slot.store_requested_before != batch {
                 slot.store_requested_before = batch;
                 slot.notify(stream, MemberEvent::StoreRequested, outputs);
@@ -500,17 +519,15 @@ impl<O: Copy> MemberTable<O> {
                 slot.release_batches_before(stream, batch, &mut self.urgent_queue);
             }
         }
-        (blocking, with_entries)
+        blockers
     }
 
     /// Queues the members whose base in the files is outdated.
     pub(crate) fn enqueue_stale(&mut self) {
-        for (stream, slot) in self
-            .slots
-            .iter_mut()
-            .filter(|(_, slot)| slot.has_stale_base)
-        {
-            slot.enqueue(*stream, &mut self.queue);
+        for (&stream, slot) in &mut self.slots {
+            if slot.has_stale_base {
+                slot.enqueue(stream, &mut self.queue);
+            }
         }
     }
 
@@ -535,6 +552,7 @@ impl<O: Copy> MemberTable<O> {
             erase_deleted_at: _,
             rewritten_bytes: _,
         } = self;
+
         assert!(is_writing || in_flight.is_empty());
         for (stream, slot) in slots {
             slot.log.check_invariants(oldest);

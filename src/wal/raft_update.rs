@@ -10,6 +10,13 @@ pub struct Entry {
     pub data: Bytes,
 }
 
+/// Identifies an entry. Ids sort by index first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct EntryId {
+    pub(crate) index: u64,
+    pub(crate) term: u64,
+}
+
 /// A member's persistent state, apart from its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberState {
@@ -117,14 +124,21 @@ impl Entry {
     }
 }
 
+impl MemberState {
+    pub(crate) fn base_id(&self) -> EntryId {
+        let (index, term) = self.base;
+        EntryId { index, term }
+    }
+}
+
 impl Member {
-    /// The index and term of the last entry.
-    pub(crate) fn last(&self) -> (u64, u64) {
-        let (index, term) = self.state.base;
-        (
-            index + self.entries.len() as u64,
-            self.entries.last().map_or(term, |entry| entry.term),
-        )
+    /// The last entry, or the base if there is none.
+    pub(crate) fn last(&self) -> EntryId {
+        let base = self.state.base_id();
+        EntryId {
+            index: base.index + self.entries.len() as u64,
+            term: self.entries.last().map_or(base.term, |entry| entry.term),
+        }
     }
 }
 

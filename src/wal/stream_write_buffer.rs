@@ -3,8 +3,7 @@
 //! checksum to verify that it writes to the right file. *Hot path.*
 
 use crate::early_log::EarlyLog;
-use crate::format::{Batch, RECORD_BYTES_MAX};
-use crate::replay::ANCHOR_BYTES;
+use crate::format::{ANCHOR_BYTES, Anchor, Batch, Chunk, RECORD_BYTES_MAX};
 use bytes::Bytes;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::codec::Encode;
@@ -39,14 +38,27 @@ pub(crate) fn to_u32(bytes: usize) -> u32 {
     u32::try_from(bytes).expect("a segment is smaller than 4 GiB")
 }
 
-/// The file, offset and data of a commit batch's write.
-pub(crate) fn commit_write(chain: &[FileOp]) -> Option<(FileNumber, u32, &[Bytes])> {
+/// The write of a commit batch to its segment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CommitWrite<'a> {
+    file: FileNumber,
+    offset: u32,
+    pub(crate) chunks: &'a [Bytes],
+}
+
+/// Returns the write of a chain that ends with an append and its sync.
+pub(crate) fn commit_write(chain: &[FileOp]) -> Option<CommitWrite<'_>> {
     let [.., write, sync] = chain else {
         return None;
     };
     match (&write.kind, &sync.kind) {
-        (FileOpKind::Write { offset, chunks }, FileOpKind::Sync) if write.is_append => {
-            Some((write.file, *offset, chunks))
+        (&FileOpKind::Write { offset, ref chunks }, FileOpKind::Sync) if write.is_append => {
+            let file = write.file;
+            Some(CommitWrite {
+                file,
+                offset,
+                chunks,
+            })
         }
         _ => None,
     }
@@ -57,17 +69,18 @@ pub(crate) fn total_len(chunks: &[Bytes]) -> usize {
 }
 
 impl CommitEnd {
+    /// Returns `None` unless `chain` is a commit batch that is at least as long as an anchor.
     pub(crate) fn from_chain(chain: &[FileOp]) -> Option<CommitEnd> {
-        let (file, offset, chunks) = commit_write(chain)?;
-        let mut backwards = chunks.iter().rev().flat_map(|chunk| chunk.iter().rev());
+        let write = commit_write(chain)?;
+        let mut backwards = write.chunks.iter().flat_map(|chunk| chunk.iter()).rev();
         let mut anchor_bytes = [0; ANCHOR_LEN];
         for byte in anchor_bytes.iter_mut().rev() {
             *byte = *backwards.next()?;
         }
-        let offset = offset + to_u32(total_len(chunks));
+
         Some(CommitEnd {
-            file,
-            offset,
+            file: write.file,
+            offset: write.offset + to_u32(total_len(write.chunks)),
             anchor_bytes,
         })
     }
@@ -79,19 +92,27 @@ impl StreamWriteBuffer {
         self.data.len().saturating_sub(ANCHOR_LEN)
     }
 
-    pub(crate) fn ends_at(&self, file: FileNumber, offset: u32) -> bool {
-        (file, offset) == (self.file, self.offset + to_u32(self.pending_bytes()))
+    /// Whether `write` starts where the pending bytes end.
+    pub(crate) fn is_continued_by(&self, write: CommitWrite<'_>) -> bool {
+        (write.file, write.offset) == (self.file, self.offset + to_u32(self.pending_bytes()))
+    }
+
+    /// Whether all pending bytes are in WAL batches.
+    pub(crate) fn is_logged(&self) -> bool {
+        self.logged_bytes == self.pending_bytes()
     }
 
     /// Starts buffering after a commit batch that is durable in its segment.
     pub(crate) fn open(&mut self, directory: &StreamDirectory, end: CommitEnd, identity: u32) {
         assert_eq!(self.pending_bytes(), 0, "the segment has all");
+
         if self.label.is_empty() || self.file != end.file {
             self.label.clear();
             for name in [&directory.account, &directory.stream, &end.file.name()] {
                 self.label.put_string(name.as_bytes());
             }
         }
+
         self.file = end.file;
         self.offset = end.offset;
         self.identity = identity;
@@ -134,6 +155,7 @@ impl StreamWriteBuffer {
         if !batch.fits_record(self.label.len() + unlogged.min(1024)) {
             return false;
         }
+
         let bytes = unlogged.min(batch.remaining_capacity() - RECORD_BYTES_MAX - self.label.len());
         self.add_record(stream, self.logged_bytes, bytes, batch);
         self.logged_bytes += bytes;
@@ -155,11 +177,15 @@ impl StreamWriteBuffer {
 
     fn add_record(&self, stream: u64, from: usize, bytes: usize, batch: &mut Batch) {
         let (anchor_bytes, rest) = self.data[from..].split_at(ANCHOR_LEN);
-        let numbers = [
-            self.offset + to_u32(from),
-            self.identity,
-            crc32c::crc32c(anchor_bytes),
-        ];
-        batch.add_commits(stream, &self.label, numbers, &rest[..bytes]);
+        let chunk = Chunk {
+            label: &self.label,
+            offset: self.offset + to_u32(from),
+            anchor: Anchor {
+                identity: self.identity,
+                checksum: crc32c::crc32c(anchor_bytes),
+            },
+            data: &rest[..bytes],
+        };
+        batch.add_commits(stream, chunk);
     }
 }

@@ -2,8 +2,9 @@
 //! writes.
 
 use crate::file_name::FileName;
+use crate::format::WrongKey;
 use crate::outputs::{BLOCK, BatchWrite, WalJob, WalJobId};
-use crate::replay::{Replay, ReplayReader, WrongKey};
+use crate::replay::{Replay, ReplayReader};
 use crate::settings::Cipher;
 use crate::wal::Wal;
 use std::collections::{BTreeMap, VecDeque};
@@ -80,11 +81,6 @@ impl DiskCompletion {
 impl Disk {
     pub fn submit(&mut self, shard: ShardId, job: DiskJob) {
         self.jobs.push_back((shard, job));
-    }
-
-    /// The number of pending jobs.
-    pub fn pending_jobs(&self) -> usize {
-        self.jobs.len()
     }
 
     pub fn bytes(&self) -> u64 {

@@ -65,6 +65,7 @@ pub(crate) struct WriteBehind<O> {
     pub(crate) has_bursts: bool,
     /// Linked operations whose last one has not arrived yet.
     chain: Vec<FileOp>,
+    /// The submitted operations whose results matter, each with its stream.
     watched: BTreeMap<(O, Ticket), (u64, WatchedOp)>,
     /// The streams that have data for the next batch.
     queue: VecDeque<u64>,
@@ -74,7 +75,9 @@ pub(crate) struct WriteBehind<O> {
     timers: BTreeSet<(MonoTime, u64)>,
     /// The number of small commit batches within [`BUSY_WINDOW`] at which the shard counts as busy.
     busy_threshold: Option<u32>,
-    small_batches: RateWindow,
+    /// The number of small commit batches in the current window, and when that window started.
+    small_batches: u32,
+    window_started_at: MonoTime,
     busy_until: MonoTime,
     /// When an erasure is due, and when an erasure for deleted streams is due. The latter may be
     /// postponed.
@@ -84,31 +87,15 @@ pub(crate) struct WriteBehind<O> {
     pub(crate) commit_batches: u64,
 }
 
-#[derive(Debug)]
-struct RateWindow {
-    count: u32,
-    started_at: MonoTime,
-}
-
-impl RateWindow {
-    fn starting_at(started_at: MonoTime) -> RateWindow {
-        RateWindow {
-            count: 0,
-            started_at,
-        }
-    }
-}
-
 /// Returns the write with which `chain` appends a commit batch to an existing segment. A chain that
 /// creates its segment does not count, because startup might not find that file.
 fn find_segment_append(chain: &mut [FileOp]) -> Option<&mut FileOp> {
-    if chain.iter().any(|it| matches!(it.kind, FileOpKind::Create)) {
+    if chain.iter().any(|op| matches!(op.kind, FileOpKind::Create)) {
         return None;
     }
-    let is_append = |request: &&mut FileOp| {
-        request.is_append && matches!(request.kind, FileOpKind::Write { .. })
-    };
-    chain.iter_mut().find(is_append)
+    chain
+        .iter_mut()
+        .find(|op| op.is_append && matches!(op.kind, FileOpKind::Write { .. }))
 }
 
 impl<O: Copy + Ord> WriteBehind<O> {
@@ -123,7 +110,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
             waiting_streams: BTreeSet::new(),
             timers: BTreeSet::new(),
             busy_threshold,
-            small_batches: RateWindow::starting_at(MonoTime::ZERO),
+            small_batches: 0,
+            window_started_at: MonoTime::ZERO,
             busy_until: MonoTime::ZERO,
             erase_at: MonoTime::NEVER,
             erase_deleted_at: MonoTime::NEVER,
@@ -152,7 +140,9 @@ impl<O: Copy + Ord> WriteBehind<O> {
     }
 
     pub(crate) fn first_early_only(&self) -> Option<u64> {
-        self.queued().filter_map(|it| it.first_early_only).min()
+        self.queued()
+            .filter_map(|deferred| deferred.first_early_only)
+            .min()
     }
 
     /// Whether no segment and no file operation depends on the WAL.
@@ -167,16 +157,19 @@ impl<O: Copy + Ord> WriteBehind<O> {
         self.timers.first().map_or(MonoTime::NEVER, |(at, _)| *at)
     }
 
+    /// Counts a commit batch towards the threshold. With `written`, one makes the shard busy.
     fn count_small_batch(&mut self, deferral: Deferral, now: MonoTime) {
-        if now.since(self.small_batches.started_at) >= BUSY_WINDOW {
-            self.small_batches = RateWindow::starting_at(now);
+        if now.since(self.window_started_at) >= BUSY_WINDOW {
+            self.small_batches = 0;
+            self.window_started_at = now;
         }
-        self.small_batches.count += 1;
-        if self
-            .busy_threshold
-            .is_some_and(|busy| self.small_batches.count >= busy || deferral == Deferral::Written)
+        self.small_batches += 1;
+
+        if let Some(threshold) = self.busy_threshold
+            && (self.small_batches >= threshold || deferral == Deferral::Written)
         {
-            self.small_batches = RateWindow::starting_at(now);
+            self.small_batches = 0;
+            self.window_started_at = now;
             self.busy_until = now.after(BUSY_WINDOW);
         }
     }
@@ -191,6 +184,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         view: &WalView,
         outputs: &mut OutputQueue<O>,
     ) -> bool {
+        // Linked operations are handled together, when the last one arrives.
         let stream = request.directory.number;
         let is_linked = request.is_linked;
         self.chain.push(request);
@@ -198,45 +192,61 @@ impl<O: Copy + Ord> WriteBehind<O> {
             return false;
         }
         let mut chain = std::mem::take(&mut self.chain);
+
+        // Classify the chain as a small commit batch, a burst, or neither.
         let mut is_small = false;
-        if let Some((.., chunks)) = commit_write(&chain) {
+        if let Some(write) = commit_write(&chain) {
             // A short write whose fsync also covers a burst does not count as small.
             let covered_bytes = self.unflushed.start_sync(stream);
-            is_small = deferral.accepts(total_len(chunks) + covered_bytes);
+            is_small = deferral.accepts(total_len(write.chunks) + covered_bytes);
         }
-        let burst =
-            find_segment_append(&mut chain).filter(|_| !is_small && deferral == Deferral::Written);
-        let is_burst = burst.is_some();
-        if is_small || is_burst {
+        let mut burst = None;
+        if !is_small && deferral == Deferral::Written {
+            burst = find_segment_append(&mut chain);
+        }
+
+        // Either kind starts the tracking of its stream, if the shard is busy.
+        let mut should_track = false;
+        if is_small || burst.is_some() {
             self.count_small_batch(deferral, view.now);
-        }
-        let should_track = (is_small || is_burst) && self.is_busy(view.now) && !view.is_stopping;
-        self.has_bursts |= is_burst && should_track;
-        if let Some(write) = burst.filter(|_| should_track) {
-            write.reports_early = self.may_ack_early(stream, early.as_deref_mut(), view.now);
+            should_track = self.is_busy(view.now) && !view.is_stopping;
         }
         if should_track {
-            let new_stream = || DeferredStream::new(Arc::clone(&chain[0].directory));
-            self.streams.entry(stream).or_insert_with(new_stream);
+            if let Some(write) = burst {
+                self.has_bursts = true;
+                write.reports_early = self.may_ack_early(stream, early.as_deref_mut(), view.now);
+            }
+            let directory = &chain[0].directory;
+            self.streams
+                .entry(stream)
+                .or_insert_with(|| DeferredStream::new(Arc::clone(directory)));
         }
+
+        // A tracked stream takes the chain, and either defers it or submits it when it may.
         let may_defer = is_small
             && should_track
             && view.can_defer
             && self.pending_bytes < TOTAL_PENDING_BYTES_MAX;
         let mut is_deferred = false;
         let is_known = self.update_stream(stream, view, outputs, |deferred| {
-            deferred.detaching = deferred.detaching.filter(|_| !chain[0].is_append);
-            is_deferred = may_defer && deferred.defer(owner, &chain, view);
-            if let Some(early) = early.filter(|_| is_deferred && deferral == Deferral::Written) {
-                deferred.write_early(early, view);
+            if chain[0].is_append {
+                deferred.detaching = None;
             }
-            if is_deferred {
-                chain.clear()
-            } else {
-                deferred.enqueue(owner, std::mem::take(&mut chain))
+            is_deferred = may_defer && deferred.defer(owner, &chain, view);
+            if !is_deferred {
+                return deferred.enqueue(owner, std::mem::take(&mut chain));
+            }
+
+            chain.clear();
+            if deferral == Deferral::Written
+                && let Some(early) = early
+            {
+                deferred.write_early(early, view);
             }
         });
         self.commit_batches += u64::from(is_deferred);
+
+        // The operations of any other stream pass through.
         let forwarded = chain.drain(..).map(|request| Output::File(owner, request));
         outputs.outputs.extend(forwarded);
         self.chain = chain;
@@ -244,7 +254,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
     }
 
     fn may_ack_early(&self, stream: u64, early: Option<&mut EarlyLog>, now: MonoTime) -> bool {
-        !self.unflushed.is_overdue(stream, now) && early.is_some_and(|it| it.admits(stream, now))
+        !self.unflushed.is_overdue(stream, now) && early.is_some_and(|log| log.admits(stream, now))
     }
 
     /// Applies `change` to a stream, lets the stream make progress, and records what it is waiting
@@ -262,6 +272,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         let pending_before = deferred.tail.pending_bytes();
         let settle_at_before = deferred.settle_at;
         let was_waiting = deferred.is_waiting();
+
         change(deferred);
         let mut effects = Effects {
             outputs,
@@ -269,6 +280,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
             erase_at: &mut self.erase_at,
         };
         deferred.step(view, &mut effects);
+
+        // Bring the total, the timer and the queue in line with the stream's new state.
         self.pending_bytes =
             self.pending_bytes + deferred.tail.pending_bytes() as u64 - pending_before as u64;
         if deferred.settle_at != settle_at_before {
@@ -280,6 +293,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
         if deferred.has_records() && !std::mem::replace(&mut deferred.is_queued, true) {
             self.queue.push_back(stream);
         }
+
+        // A stream that moves or was removed is dropped once nothing depends on its state.
         let is_needed = deferred.has_held_requests() || self.unflushed.contains(stream);
         if deferred.is_waiting() && deferred.is_forgotten() && !is_needed {
             if view.erasures_started < deferred.clean_after {
@@ -292,10 +307,9 @@ impl<O: Copy + Ord> WriteBehind<O> {
                 };
                 *at = view.now.after(STREAM_ERASE_DELAY).min(*at);
             }
-            let detached = deferred
-                .detaching
-                .map(|owner| Output::Detached(owner, stream));
-            outputs.outputs.extend(detached);
+            if let Some(owner) = deferred.detaching {
+                outputs.push(Output::Detached(owner, stream));
+            }
             self.streams.remove(&stream);
             self.waiting_streams.remove(&stream);
         } else if deferred.is_waiting() {
@@ -319,6 +333,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         let Some((stream, watched)) = self.watched.remove(&key) else {
             return false;
         };
+
         match (watched, &mut *result) {
             (WatchedOp::EarlyWrite { unsynced_bytes }, Ok(output)) => {
                 if self.may_ack_early(stream, early, view.now) {
@@ -336,6 +351,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
             (WatchedOp::Removal, Ok(_)) => self.unflushed.remove(stream),
             (WatchedOp::EarlyWrite { .. } | WatchedOp::Removal, Err(_)) => {}
         }
+
         let result = result.as_deref().map_err(|error| *error);
         self.update_stream(stream, view, outputs, |deferred| {
             deferred.handle_watched_result(watched, result)
@@ -365,6 +381,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         self.update_stream(stream, view, outputs, |deferred| {
             deferred.detaching = Some(owner)
         });
+
         let is_detached = !self.streams.contains_key(&stream);
         if is_detached {
             // The caller learns this from the return value.
@@ -382,6 +399,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
             if batch.is_full() {
                 return;
             }
+
             let stream = self
                 .queue
                 .pop_front()
@@ -389,7 +407,9 @@ impl<O: Copy + Ord> WriteBehind<O> {
             if let Some(deferred) = self.streams.get_mut(&stream) {
                 deferred.write_records(batch, view);
                 deferred.is_queued = deferred.has_records();
-                self.queue.extend(deferred.is_queued.then_some(stream));
+                if deferred.is_queued {
+                    self.queue.push_back(stream);
+                }
             }
         }
     }
@@ -421,10 +441,13 @@ impl<O: Copy + Ord> WriteBehind<O> {
         outputs: &mut OutputQueue<O>,
         mut change: impl FnMut(u64, &mut DeferredStream<O>),
     ) {
-        let all = self.streams.iter();
-        let active =
-            all.filter(|(_, deferred)| deferred.tail.pending_bytes() > 0 || deferred.is_waiting());
-        for stream in active.map(|(stream, _)| *stream).collect::<Vec<u64>>() {
+        let active: Vec<u64> = self
+            .streams
+            .iter()
+            .filter(|(_, deferred)| deferred.tail.pending_bytes() > 0 || deferred.is_waiting())
+            .map(|(stream, _)| *stream)
+            .collect();
+        for stream in active {
             self.update_stream(stream, view, outputs, |deferred| change(stream, deferred));
         }
     }
@@ -458,11 +481,13 @@ impl<O: Copy + Ord> WriteBehind<O> {
             watched: _,
             busy_threshold: _,
             small_batches: _,
+            window_started_at: _,
             busy_until: _,
             erase_at: _,
             erase_deleted_at: _,
             commit_batches: _,
         } = self;
+
         for (stream, deferred) in streams {
             deferred.check_invariants(view);
             assert!(
@@ -476,8 +501,11 @@ impl<O: Copy + Ord> WriteBehind<O> {
                 "a late write has its timer"
             );
         }
+
         assert!(
-            unflushed.streams().all(|it| streams.contains_key(&it)),
+            unflushed
+                .streams()
+                .all(|stream| streams.contains_key(&stream)),
             "the flush of an answered commit batch is watched"
         );
         let waiting = streams

@@ -4,9 +4,8 @@
 //! Invariant: the early log batches that a replay uses continue the WAL without a gap, whatever a
 //! power loss has left behind.
 
-use super::WrongKey;
 use crate::file_name::FileName;
-use crate::format::{Marks, ParsedBatch, Record, early_id};
+use crate::format::{Marks, ParsedBatch, Record, WrongKey, early_id};
 use crate::raft_update::{Entry, Member};
 use crate::settings::Cipher;
 use bytes::Bytes;
@@ -35,10 +34,12 @@ impl EarlyFiles {
         cipher: Option<&dyn Cipher>,
     ) -> Result<(), WrongKey> {
         self.has_complete_log = bytes.len() as u64 >= name.bytes();
+
+        // Each half is filled from its start, with no padding between the batches.
         let id = early_id(name.wal_id);
         for mut rest in bytes.chunks(name.half_bytes().max(1)) {
             while let Some(mut batch) = ParsedBatch::parse(rest, id) {
-                batch.decrypt(id, cipher).then_some(()).ok_or(WrongKey)?;
+                batch.decrypt(id, cipher)?;
                 rest = &rest[batch.bytes()..];
                 self.batches.insert(batch.header.number, batch);
             }
@@ -56,49 +57,41 @@ impl EarlyFiles {
         }
     }
 
-    /// The valid records, in order. Each comes with the number of the WAL's next batch at the time
-    /// of writing, and with its stream.
-    pub(super) fn records(&self) -> impl Iterator<Item = (u64, u64, Record<'_>)> {
+    /// The batches that continue the WAL without a gap, in order. The stamp of each is the number
+    /// of the WAL's next batch at the time of writing.
+    pub(super) fn valid_batches(&self) -> impl Iterator<Item = &ParsedBatch> {
         let mut consecutive = 0..0;
         let mut valid = 0..0;
         for (&number, batch) in &self.batches {
-            consecutive = if number == consecutive.end {
-                consecutive.start
-            } else {
-                number
-            }..number + 1;
+            if number != consecutive.end {
+                consecutive.start = number;
+            }
+            consecutive.end = number + 1;
+
             // A batch is usable only if all batches from its oldest needed one on are present.
             if consecutive.contains(&batch.header.oldest) {
                 valid = batch.header.oldest..number + 1;
             }
         }
-        self.batches.range(valid).flat_map(|(_, batch)| {
-            let records = batch.content().unwrap_or_default().records.into_iter();
-            records.map(|(stream, record)| (batch.header.stamp, stream, record))
-        })
+
+        self.batches.range(valid).map(|(_, batch)| batch)
     }
 
     /// Appends to each member the entries of its own term that directly follow its last entry. To
     /// Raft, this is the same as a delayed append from the leader, so a stale record is harmless.
     pub(super) fn extend_members(&self, members: &mut BTreeMap<u64, Member>) {
-        for (_, stream, record) in self.records() {
-            if let Record::Entries {
-                member: id,
-                after,
-                entries,
-            } = record
+        let contents = self.valid_batches().filter_map(ParsedBatch::content);
+        for (stream, record) in contents.flat_map(|content| content.records) {
+            if let Record::Entries(run) = record
                 && let Some(member) = members.get_mut(&stream)
-                && (member.state.member, member.last()) == (id, after)
-                && entries
-                    .last()
-                    .is_some_and(|(term, _)| *term == member.state.term)
+                && (run.member, run.after) == (member.state.member, member.last())
+                && let Some(&(last_term, _)) = run.entries.last()
+                && last_term == member.state.term
             {
-                member
-                    .entries
-                    .extend(entries.into_iter().map(|(term, data)| Entry {
-                        term,
-                        data: Bytes::copy_from_slice(data),
-                    }));
+                for (term, data) in run.entries {
+                    let data = Bytes::copy_from_slice(data);
+                    member.entries.push(Entry { term, data });
+                }
             }
         }
     }

@@ -19,7 +19,7 @@
 //! Killing the process never cuts a direct write between its batch and its end block. If it
 //! interrupts the next write, that write has left its batch header behind.
 
-use super::{FileInfo, WalFiles};
+use super::WalFiles;
 use crate::format::{BatchHeader, EndBlock, lower_half};
 
 /// The verdict on the end of a WAL. The end block, if present, lists the streams of the one
@@ -35,9 +35,10 @@ pub(super) enum TailStatus<'a> {
 impl WalFiles {
     /// `page_cache` is the id of the page cache through which the files are read, or 0 if unknown.
     pub(super) fn tail_status(&self, page_cache: u64, are_writes_direct: bool) -> TailStatus<'_> {
-        let Some(newest) = self.batches.values().next_back().map(|batch| batch.header) else {
+        let Some(newest) = self.newest_header() else {
             return TailStatus::Intact;
         };
+
         // A batch is never started before the previous one is durable. So the header of a batch two
         // or more ahead proves that a durable batch is missing.
         if !self.has_complete_files(newest)
@@ -45,9 +46,10 @@ impl WalFiles {
         {
             return TailStatus::Damaged(None);
         }
-        let Some(end_block) =
-            (self.end_block.as_ref()).filter(|end_block| end_block.number >= newest.number)
-        else {
+
+        // No end block has survived from the newest batch or a later one.
+        let end_block = self.end_block.as_ref();
+        let Some(end_block) = end_block.filter(|block| block.number >= newest.number) else {
             let is_same_boot = page_cache != 0 && newest.page_cache == lower_half(page_cache);
             let is_end_block_destroyed =
                 is_same_boot && are_writes_direct && self.highest_invalid <= newest.number;
@@ -59,6 +61,7 @@ impl WalFiles {
                 TailStatus::Interrupted(None)
             };
         };
+
         match end_block.number - newest.number {
             0 => TailStatus::Intact,
             1 if page_cache != 0 && end_block.page_cache == page_cache => {
@@ -77,14 +80,17 @@ impl WalFiles {
         // If a file has lost its leading magic bytes, its end block still shows what it contained.
         let has_later_end_block =
             (self.end_block.as_ref()).is_some_and(|end| end.number > newest.number);
-        let has_head =
-            |file: &&FileInfo| file.has_head || has_later_end_block || !newest.has_end_block;
-        let complete = self.files.iter().filter(|file| file.is_complete);
-        let slots = complete.filter(has_head).fold(0, |slots, file| {
-            slots | 1_u64.wrapping_shl(file.name.slot.into())
-        });
-        let is_truncated =
-            |file: &FileInfo| file.newest_batch == newest.number && !file.is_complete;
-        newest.spares & !slots == 0 && !self.files.iter().any(is_truncated)
+        let needs_head = newest.has_end_block && !has_later_end_block;
+
+        let mut complete_slots = 0;
+        for file in &self.files {
+            if !file.is_complete && file.newest_batch == newest.number {
+                return false;
+            }
+            if file.is_complete && (file.has_head || !needs_head) {
+                complete_slots |= 1_u64.wrapping_shl(file.name.slot.into());
+            }
+        }
+        newest.spares & !complete_slots == 0
     }
 }

@@ -3,16 +3,40 @@
 //! A member's newest state record identifies the last entry, and each entry gives the term of the
 //! previous one. In Raft, an index and a term identify an entry uniquely, so the order of the entry
 //! records hardly matters.
+//!
+//! A member that has moved between shards has records in several WALs. Batch numbers only order the
+//! records of one WAL, so each state record also has a *stamp*, which rises with each update of the
+//! member within a run, on whichever shard.
+//!
+//! | what is missing | outcome for the member |
+//! |---|---|
+//! | batches before its newest state, without any of its live entries | intact |
+//! | some of its entries | lost, with holes in their place |
+//! | durable batches that may have had a newer state | lost, with a hole at the end of its log |
+//! | a last batch that may never have been durable | suspect |
 
-use super::Replay;
-use crate::format::{Key, Record};
-use crate::raft_update::{Entry, Member, MemberState, Suspicion};
+use super::{Replay, WalKey};
+use crate::format::{EntryRun, Key, Record};
+use crate::raft_update::{Entry, EntryId, Member, MemberState, Suspicion};
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
 
-/// A record's server run, stamp (which orders a member's records across WALs) and batch number.
-/// Records with equal stamps are in the same WAL.
-type RecordOrder = (u64, u64, u64);
+/// A member with more missing entries than this is treated as entirely lost. No WAL has ever held
+/// that many.
+const HOLES_MAX: usize = 1 << 20;
+
+/// Raft logs in an earlier format are treated as a WAL that precedes the first run.
+const LEGACY_WAL: WalKey = WalKey { run: 0, id: 0 };
+
+/// Orders a member's state and end records across all WALs. Fields compare from top to bottom.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RecordOrder {
+    run: u64,
+    stamp: u64,
+    /// Orders the rewrites of a record, which keep its stamp and are all in the same WAL.
+    batch: u64,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct MemberHistories<'a> {
@@ -24,95 +48,110 @@ pub(super) struct MemberHistories<'a> {
 /// A range of missing batches.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MissingBatches {
-    pub(super) wal: u64,
-    /// The next batch that is present.
+    pub(super) wal: WalKey,
+    /// The next batch that is present, or `u64::MAX` if there is none.
     pub(super) next_present: u64,
-    /// An upper bound on the run and stamp of the missing records.
-    pub(super) run_and_stamp: (u64, u64),
+    /// An upper bound on the stamps of the missing records.
+    pub(super) stamp_max: u64,
     /// Set if the missing batch is the last one, and may never have been durable. It then makes
     /// its members suspect instead of lost.
     pub(super) incomplete: Option<Suspicion>,
 }
 
+/// All records of one stream's member.
 #[derive(Debug, Default)]
 struct MemberHistory<'a> {
-    newest: Option<NewestState>,
+    /// The order of the newest state or end record.
+    newest_order: Option<RecordOrder>,
+    /// The contents of that record. `None` for a member that has ended.
+    newest_state: Option<StateRecord>,
     /// Entries that have taken effect, each with the order of the state that followed them.
     entries: Vec<(RecordOrder, EntryRun<'a>)>,
-    /// The id of the current WAL, and the entries in it that are still waiting for a state record.
-    pending: (u64, Vec<EntryRun<'a>>),
-    /// For each WAL, the last batch with a state or an end record.
+    /// Entries that are still waiting for a state record, and the id of their WAL.
+    pending: Vec<EntryRun<'a>>,
+    pending_wal: u64,
+    /// For each WAL id, the last batch with a state or an end record.
     last_batches: BTreeMap<u64, u64>,
+    /// Damage that is known to have affected this member.
     gaps: Vec<MissingBatches>,
 }
 
 #[derive(Debug)]
-struct NewestState {
-    order: RecordOrder,
-    /// The state, with the index and term of the last entry. `None` for a member that has ended.
-    state: Option<(MemberState, (u64, u64))>,
+struct StateRecord {
+    state: MemberState,
+    last: EntryId,
 }
 
+/// An entry that was found in a WAL, and the link to its predecessor.
 #[derive(Debug)]
-struct EntryRun<'a> {
-    member: u64,
-    after: (u64, u64),
-    entries: Vec<(u64, &'a [u8])>,
+struct FoundEntry<'a> {
+    previous: EntryId,
+    data: &'a [u8],
+}
+
+impl MissingBatches {
+    /// Any number of durable batches at the end of `wal`, about which nothing is known.
+    pub(super) fn at_end(wal: WalKey) -> MissingBatches {
+        MissingBatches {
+            wal,
+            next_present: u64::MAX,
+            stamp_max: u64::MAX,
+            incomplete: None,
+        }
+    }
 }
 
 impl<'a> MemberHistories<'a> {
-    /// Adds a Raft log in an earlier format, which is treated as a WAL of run 0.
+    /// Adds a Raft log in an earlier format, or `None` for a damaged one.
     pub(super) fn add_legacy(&mut self, stream: u64, member: Option<&'a Member>) {
-        let Some(member @ Member { state, entries }) = member else {
-            let gap = MissingBatches {
-                wal: 0,
-                next_present: u64::MAX,
-                run_and_stamp: (0, u64::MAX),
-                incomplete: None,
-            };
-            return self.by_stream.entry(stream).or_default().gaps.push(gap);
+        let Some(member) = member else {
+            let history = self.by_stream.entry(stream).or_default();
+            history.gaps.push(MissingBatches::at_end(LEGACY_WAL));
+            return;
         };
-        let last = member.last();
-        let entries = Record::Entries {
-            member: state.member,
-            after: state.base,
-            entries: entries.iter().map(|it| (it.term, &it.data[..])).collect(),
+
+        let entries = member.entries.iter();
+        let run = EntryRun {
+            member: member.state.member,
+            after: member.state.base_id(),
+            entries: entries.map(|entry| (entry.term, &entry.data[..])).collect(),
         };
-        let stamp = 0;
-        let state = state.clone();
-        for record in [entries, Record::State { stamp, state, last }] {
-            self.add(stream, (0, 0, 0), record);
-        }
+        self.add(stream, LEGACY_WAL, 0, Record::Entries(run));
+
+        let state = Record::State {
+            stamp: 0,
+            state: member.state.clone(),
+            last: member.last(),
+        };
+        self.add(stream, LEGACY_WAL, 0, state);
     }
 
-    /// Adds a record. WALs must be added one after another, each with its records in order.
-    pub(super) fn add(&mut self, stream: u64, (run, wal, batch): RecordOrder, record: Record<'a>) {
+    /// Adds a record from batch number `batch` of `wal`. WALs must be added one after another, each
+    /// with its records in order.
+    pub(super) fn add(&mut self, stream: u64, wal: WalKey, batch: u64, record: Record<'a>) {
+        // Entries that their own WAL does not follow with a state record never take effect.
         let history = self.by_stream.entry(stream).or_default();
-        if history.pending.0 != wal {
-            history.pending = (wal, Vec::new());
+        if history.pending_wal != wal.id {
+            history.pending_wal = wal.id;
+            history.pending.clear();
         }
+
         let (stamp, state) = match record {
-            Record::Entries {
-                member,
-                after,
-                entries,
-            } => {
-                return history.pending.1.push(EntryRun {
-                    member,
-                    after,
-                    entries,
-                });
-            }
-            Record::State { stamp, state, last } => (stamp, Some((state, last))),
+            Record::Entries(entries) => return history.pending.push(entries),
+            Record::State { stamp, state, last } => (stamp, Some(StateRecord { state, last })),
             Record::End { stamp } => (stamp, None),
-            Record::Commits { .. } | Record::Forget => return,
+            Record::Commits(_) | Record::Forget => return,
         };
-        let order = (run, stamp, batch);
-        let committed = history.pending.1.drain(..).map(|entries| (order, entries));
-        history.entries.extend(committed);
-        history.last_batches.insert(wal, batch);
-        if history.newest.as_ref().is_none_or(|it| it.order <= order) {
-            history.newest = Some(NewestState { order, state });
+        let run = wal.run;
+        let order = RecordOrder { run, stamp, batch };
+
+        for entries in history.pending.drain(..) {
+            history.entries.push((order, entries));
+        }
+        history.last_batches.insert(wal.id, batch);
+        if history.newest_order.is_none_or(|newest| newest <= order) {
+            history.newest_order = Some(order);
+            history.newest_state = state;
         }
     }
 
@@ -130,87 +169,119 @@ impl<'a> MemberHistories<'a> {
     /// Adds the members to `replay`. Returns those whose newest state may be missing.
     pub(super) fn finish(self, replay: &mut Replay) -> Vec<u64> {
         replay.has_members = !self.by_stream.is_empty();
-        let mut may_lack_state = Vec::new();
-        for (stream, mut history) in self.by_stream {
-            let gaps = history.gaps.iter().chain(&self.gaps);
-            let gaps: Vec<_> = gaps.filter(|gap| !history.has_later_state(gap)).collect();
-            let suspicion = gaps.iter().filter_map(|gap| gap.incomplete).max();
-            let may_lack_newest_state = gaps.iter().any(|gap| gap.incomplete.is_none());
-            replay.lost.extend(may_lack_newest_state.then_some(stream));
-            let Some((mut state, last)) = history.newest.take().and_then(|it| it.state) else {
+
+        let mut open_ended = Vec::new();
+        for (stream, history) in self.by_stream {
+            // A gap can only hide a state if no later one has survived.
+            let mut suspicion = Suspicion::None;
+            let mut may_lack_state = false;
+            for gap in history.gaps.iter().chain(&self.gaps) {
+                if history.has_later_state(gap) {
+                    continue;
+                }
+                match gap.incomplete {
+                    Some(cause) => suspicion = suspicion.max(cause),
+                    None => may_lack_state = true,
+                }
+            }
+            if may_lack_state {
+                replay.lost.insert(stream);
+            }
+
+            let Some(StateRecord { mut state, last }) = history.newest_state else {
                 continue;
             };
-            if let Some(suspicion) = suspicion {
-                state.suspicion = state.suspicion.max(suspicion);
+            state.suspicion = state.suspicion.max(suspicion);
+
+            let found = index_entries(history.entries, &state);
+            let Some(entries) = rebuild_log(&found, state.base_id(), last) else {
+                replay.lost.insert(stream);
+                continue;
+            };
+            if entries.iter().any(|entry| entry.data == Entry::HOLE) {
+                replay.lost.insert(stream);
             }
-            let entries = history.rebuild_entries(&state, last);
-            let has_holes = |list: &Vec<Entry>| list.iter().any(|it| it.data == Entry::HOLE);
-            replay
-                .lost
-                .extend(entries.as_ref().is_none_or(has_holes).then_some(stream));
-            if let Some(entries) = entries {
-                replay.members.insert(stream, Member { state, entries });
-                may_lack_state.extend(may_lack_newest_state.then_some(stream));
+
+            replay.members.insert(stream, Member { state, entries });
+            if may_lack_state {
+                open_ended.push(stream);
             }
         }
-        may_lack_state
+        open_ended
     }
 }
 
-/// A member with more missing entries than this is treated as entirely lost. No WAL has ever held
-/// that many.
-const HOLES_MAX: usize = 1 << 20;
-
 impl MemberHistory<'_> {
-    /// Whether the member has a state that is newer than any that may be missing.
+    /// Whether the member has a state that is newer than any that may be missing in `gap`: either
+    /// further on in the same WAL, or with a higher run or stamp in any WAL.
     fn has_later_state(&self, gap: &MissingBatches) -> bool {
-        let is_later = |newest: &NewestState| (newest.order.0, newest.order.1) > gap.run_and_stamp;
-        let last_batch = self.last_batches.get(&gap.wal);
+        let last_batch = self.last_batches.get(&gap.wal.id);
         last_batch.is_some_and(|batch| *batch >= gap.next_present)
-            || self.newest.as_ref().is_some_and(is_later)
+            || self
+                .newest_order
+                .is_some_and(|newest| (newest.run, newest.stamp) > (gap.wal.run, gap.stamp_max))
+    }
+}
+
+/// Indexes the entries after the base that were written under the member id in `state`. If an entry
+/// was written more than once, the newest copy counts.
+fn index_entries<'a>(
+    mut runs: Vec<(RecordOrder, EntryRun<'a>)>,
+    state: &MemberState,
+) -> BTreeMap<EntryId, FoundEntry<'a>> {
+    runs.sort_cold_by_key(|(order, _)| *order);
+
+    let mut found = BTreeMap::new();
+    for (_, run) in runs.iter().filter(|(_, run)| run.member == state.member) {
+        let mut previous = run.after;
+        for &(term, data) in &run.entries {
+            let index = previous.index + 1;
+            let id = EntryId { index, term };
+            if index > state.base_id().index {
+                found.insert(id, FoundEntry { previous, data });
+            }
+            previous = id;
+        }
+    }
+    found
+}
+
+/// Walks from the last entry back to the base, and puts holes in place of missing entries. Returns
+/// `None` if the entries do not lead there.
+fn rebuild_log(
+    found: &BTreeMap<EntryId, FoundEntry<'_>>,
+    base: EntryId,
+    last: EntryId,
+) -> Option<Vec<Entry>> {
+    let mut entries = Vec::new();
+    let mut holes = 0;
+    let mut cursor = last;
+    while cursor.index > base.index {
+        let term = cursor.term;
+        if let Some(entry) = found.get(&cursor) {
+            let data = Bytes::copy_from_slice(entry.data);
+            entries.push(Entry { term, data });
+            cursor = entry.previous;
+            continue;
+        }
+
+        holes += 1;
+        if holes > HOLES_MAX {
+            return None;
+        }
+        entries.push(Entry::hole(term));
+
+        // A hole has no link to its predecessor. Choose the newest entry that is possible there.
+        let index = cursor.index - 1;
+        let highest = EntryId { index, term };
+        cursor = if index == base.index {
+            base
+        } else {
+            let mut candidates = found.range(EntryId { index, term: 0 }..=highest);
+            candidates.next_back().map_or(highest, |(id, _)| *id)
+        };
     }
 
-    /// Walks from the last entry back to the base. Returns `None` if the entries do not lead there.
-    fn rebuild_entries(&mut self, state: &MemberState, last: (u64, u64)) -> Option<Vec<Entry>> {
-        self.entries.sort_cold_by_key(|(order, _)| *order);
-        let mut by_index_and_term = BTreeMap::new();
-        for (_, run) in self.entries.iter().filter(|it| it.1.member == state.member) {
-            let (mut index, mut previous_term) = run.after;
-            for &(term, data) in &run.entries {
-                index += 1;
-                if index > state.base.0 {
-                    by_index_and_term.insert((index, term), (previous_term, data));
-                }
-                previous_term = term;
-            }
-        }
-        let mut cursor = last;
-        let mut entries = Vec::new();
-        let mut holes = 0;
-        while cursor.0 > state.base.0 {
-            let (index, term) = cursor;
-            if let Some((previous_term, data)) = by_index_and_term.get(&cursor) {
-                let data = bytes::Bytes::copy_from_slice(data);
-                entries.push(Entry { term, data });
-                cursor = (index - 1, *previous_term);
-                continue;
-            }
-            holes += 1;
-            if holes > HOLES_MAX {
-                return None;
-            }
-            entries.push(Entry::hole(term));
-            // For the entry before a hole, choose the newest one that is possible there.
-            let previous_term = by_index_and_term
-                .range((index - 1, 0)..=(index - 1, term))
-                .next_back();
-            cursor = match previous_term {
-                _ if index - 1 == state.base.0 => state.base,
-                Some((previous_term, _)) => *previous_term,
-                None => (index - 1, term),
-            };
-        }
-        entries.reverse();
-        (cursor == state.base).then_some(entries)
-    }
+    entries.reverse();
+    (cursor == base).then_some(entries)
 }

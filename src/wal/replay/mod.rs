@@ -13,34 +13,39 @@
 mod early_log;
 mod ending;
 mod members;
+mod records;
 mod stream_extents;
 
 use crate::file_name::FileName;
-use crate::format::{BLANK_FILE_HEAD, EndBlock, Key, ParsedBatch, Record, number_at};
+use crate::format::{
+    Anchor, BLANK_FILE_HEAD, BatchHeader, EndBlock, ParsedBatch, WrongKey, number_at,
+};
 use crate::outputs::BLOCK;
 use crate::raft_update::{Entry, Member, Suspicion};
 use crate::settings::Cipher;
 use early_log::EarlyFiles;
 use ending::TailStatus;
-use members::{MemberHistories, MissingBatches};
+use members::MemberHistories;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use stream_extents::ExtentCollector;
 use trunkline_log::{FileNumber, StreamDirectory};
 
-/// The number of segment bytes before an extent that its anchor's checksum covers.
-pub const ANCHOR_BYTES: u32 = 40;
-
 /// Reads the files of [`crate::DIRECTORY`] one by one, in any order.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ReplayReader {
     applied_run: u64,
     cipher: Option<Arc<dyn Cipher>>,
     page_cache: u64,
     are_writes_direct: bool,
-    /// Keyed by run and id.
-    wals: BTreeMap<(u64, u64), WalFiles>,
+    wals: BTreeMap<WalKey, WalFiles>,
     legacy_logs: Vec<(u64, Option<Member>)>,
+}
+
+/// Identifies a WAL. WALs sort by run, so they are replayed from the oldest run to the newest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct WalKey {
+    run: u64,
+    id: u64,
 }
 
 /// The files of one WAL.
@@ -71,10 +76,6 @@ struct FileInfo {
     /// The highest batch number in the file, or 0.
     newest_batch: u64,
 }
-
-/// A batch is encrypted, and the cipher is missing or has the wrong key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WrongKey;
 
 /// The recovered contents of all WALs.
 #[derive(Debug, Default)]
@@ -115,15 +116,6 @@ pub struct Extent {
     pub data: Vec<u8>,
 }
 
-/// Distinguishes an extent's segment from a file with which an operator has replaced it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Anchor {
-    /// The number that was passed to `eligible_sync_result`.
-    pub identity: u32,
-    /// The CRC-32C of the [`ANCHOR_BYTES`] before the extent, as `FileOpKind::Read` returns them.
-    pub checksum: u32,
-}
-
 /// Data missing from a WAL that no crash can explain. Displays as a sentence for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
@@ -151,10 +143,7 @@ impl ReplayReader {
         ReplayReader {
             applied_run,
             cipher,
-            page_cache: 0,
-            are_writes_direct: false,
-            wals: BTreeMap::new(),
-            legacy_logs: Vec::new(),
+            ..ReplayReader::default()
         }
     }
 
@@ -173,57 +162,32 @@ impl ReplayReader {
 
     /// Adds the contents of a file. Pass zeros for blocks that cannot be read.
     pub fn add_file(&mut self, name: FileName, bytes: &[u8]) -> Result<(), WrongKey> {
-        let wal_files = self.wals.entry((name.run, name.wal_id)).or_default();
+        let key = WalKey {
+            run: name.run,
+            id: name.wal_id,
+        };
+        let wal_files = self.wals.entry(key).or_default();
+        let cipher = self.cipher.as_deref();
+
         if name.is_early_log() {
-            return wal_files.early.add_log(name, bytes, self.cipher.as_deref());
-        }
-        if name.is_marks() {
+            wal_files.early.add_log(name, bytes, cipher)
+        } else if name.is_marks() {
             wal_files.early.add_marks(bytes);
-            return Ok(());
+            Ok(())
+        } else {
+            wal_files.add_file(name, bytes, cipher)
         }
-        let mut offset = 0;
-        let mut newest_batch = 0;
-        let mut previous_end = None;
-        let is_complete = bytes.len() as u64 >= name.bytes();
-        let has_head = name.kib == 0 || bytes.starts_with(&BLANK_FILE_HEAD);
-        let bytes = if name.kib == 0 { &[] } else { bytes };
-        while offset < bytes.len() {
-            let Some(mut batch) = ParsedBatch::parse(&bytes[offset..], name.wal_id) else {
-                if let Some(end_block) = EndBlock::parse(&bytes[offset..], name.wal_id) {
-                    let number = end_block.number;
-                    wal_files.add_end_block(end_block, previous_end);
-                    previous_end = Some(number);
-                }
-                wal_files.highest_invalid = wal_files
-                    .highest_invalid
-                    .max(number_at(&bytes[offset..], name.wal_id).unwrap_or(0));
-                offset += BLOCK;
-                continue;
-            };
-            if !batch.decrypt(name.wal_id, self.cipher.as_deref()) {
-                return Err(WrongKey);
-            }
-            offset += batch.blocks() * BLOCK;
-            newest_batch = newest_batch.max(batch.header.number);
-            wal_files.batches.insert(batch.header.number, batch);
-        }
-        wal_files.files.push(FileInfo {
-            name,
-            is_complete,
-            has_head,
-            newest_batch,
-        });
-        Ok(())
     }
 
     /// Declares that this WAL has had a durable batch. If its files contain none, they are damaged.
-    pub fn expect_wal(&mut self, run: u64, wal: u64) {
-        self.wals.entry((run, wal)).or_default().is_expected = true;
+    pub fn expect_wal(&mut self, run: u64, id: u64) {
+        self.wals.entry(WalKey { run, id }).or_default().is_expected = true;
     }
 
     /// Declares that this WAL's last write may have failed. An incomplete one is then no damage.
-    pub fn expect_failed_write(&mut self, run: u64, wal: u64) {
-        self.wals.entry((run, wal)).or_default().has_failed_write = true;
+    pub fn expect_failed_write(&mut self, run: u64, id: u64) {
+        let wal_files = self.wals.entry(WalKey { run, id }).or_default();
+        wal_files.has_failed_write = true;
     }
 
     /// Adds a Raft log in an earlier format, or `None` for a damaged one. It is used unless a WAL
@@ -232,69 +196,39 @@ impl ReplayReader {
         self.legacy_logs.push((stream, member));
     }
 
+    /// Combines the files that were added.
     pub fn finish(self) -> Replay {
-        let runs = || {
-            self.wals
-                .iter()
-                .map(|((run, _), wal_files)| (*run, wal_files))
-        };
-        let supersedes =
-            |wal_files: &WalFiles| wal_files.batches.values().any(|it| it.header.supersedes);
-        let superseding = runs().filter(|(_, wal_files)| supersedes(wal_files));
-        let first_run = superseding.map(|(run, _)| run).max().unwrap_or(0);
-        let last_run = runs().map(|(run, _)| run).fold(self.applied_run, u64::max);
+        let last_run = self.wals.keys().next_back().map_or(0, |wal| wal.run);
         let mut replay = Replay {
-            run: last_run.saturating_add(1),
+            run: last_run.max(self.applied_run).saturating_add(1),
             has_files: !(self.wals.is_empty() && self.legacy_logs.is_empty()),
             ..Replay::default()
         };
+
+        // Everything before the newest run that has rewritten all members is obsolete.
+        let superseding = self.wals.iter().rfind(|(_, files)| files.supersedes());
+        let first_run = superseding.map_or(0, |(wal, _)| wal.run);
+
         let mut histories = MemberHistories::default();
         if first_run == 0 {
             for (stream, member) in &self.legacy_logs {
                 histories.add_legacy(*stream, member.as_ref());
             }
         }
-        for (&(run, wal), wal_files) in &self.wals {
-            if run < first_run {
-                replay
-                    .unneeded_files
-                    .extend(wal_files.files.iter().map(|file| file.name));
-                continue;
-            }
-            let mut extents = ExtentCollector::default();
-            // A failed write leaves the same gaps as a power cut.
-            let page_cache = if wal_files.has_failed_write {
-                0
+        for (&wal, wal_files) in &self.wals {
+            if wal.run < first_run {
+                let names = wal_files.files.iter().map(|file| file.name);
+                replay.unneeded_files.extend(names);
             } else {
-                self.page_cache
-            };
-            let tail_status = wal_files.tail_status(page_cache, self.are_writes_direct);
-            let damage = wal_files.replay(run, wal, tail_status, &mut histories, &mut extents);
-            // Vacating a file of a damaged or torn WAL could hide that from the next startup.
-            if damage.is_empty() && matches!(tail_status, TailStatus::Intact) {
-                let oldest = wal_files
-                    .batches
-                    .values()
-                    .next_back()
-                    .map_or(1, |it| it.header.oldest);
-                let unneeded = wal_files
-                    .files
-                    .iter()
-                    .filter(|file| file.newest_batch < oldest);
-                replay.unneeded_files.extend(unneeded.map(|file| file.name));
-            }
-            // The startup that stored the applied run has already handled the earlier runs.
-            if run >= self.applied_run {
-                replay.damage.extend(damage);
-                replay
-                    .suspect
-                    .extend(wal_files.early.suspect_streams(self.page_cache));
-                extents.finish(&mut replay.extents);
+                self.replay_wal(wal, wal_files, &mut histories, &mut replay);
             }
         }
+        // A file whose name has a length of 0 is already vacated.
         replay.unneeded_files.retain(|name| name.kib > 0);
+
+        // Rebuild the members, then append the entries that only the early logs have.
         let open_ended = histories.finish(&mut replay);
-        for (_, wal_files) in runs().filter(|(run, _)| *run >= first_run) {
+        for (_, wal_files) in self.wals.iter().filter(|(wal, _)| wal.run >= first_run) {
             wal_files.early.extend_members(&mut replay.members);
             for stream in wal_files.early.suspect_streams(self.page_cache) {
                 if let Some(member) = replay.members.get_mut(stream) {
@@ -302,24 +236,113 @@ impl ReplayReader {
                 }
             }
         }
+
+        // A hole at the end of a log says that a vote and any number of entries may be missing.
         for stream in open_ended {
             let member = replay
                 .members
                 .get_mut(&stream)
                 .expect("the member was reconstructed");
-            if member
-                .entries
-                .last()
-                .is_none_or(|it| it.data != Entry::HOLE)
-            {
-                member.entries.push(Entry::hole(member.last().1));
+            let last = member.entries.last();
+            if last.is_none_or(|entry| entry.data != Entry::HOLE) {
+                member.entries.push(Entry::hole(member.last().term));
             }
         }
         replay
     }
+
+    /// Adds the member records of one WAL to `histories`, and its other contents to `replay`.
+    fn replay_wal<'a>(
+        &self,
+        wal: WalKey,
+        wal_files: &'a WalFiles,
+        histories: &mut MemberHistories<'a>,
+        replay: &mut Replay,
+    ) {
+        // A failed write leaves the same gaps as a power cut.
+        let page_cache = if wal_files.has_failed_write {
+            0
+        } else {
+            self.page_cache
+        };
+        let tail_status = wal_files.tail_status(page_cache, self.are_writes_direct);
+        let findings = wal_files.read_records(wal, tail_status, histories);
+
+        // Vacating a file of a damaged or torn WAL could hide that from the next startup.
+        if findings.damage.is_empty() && matches!(tail_status, TailStatus::Intact) {
+            let oldest = wal_files.newest_header().map_or(1, |header| header.oldest);
+            for file in &wal_files.files {
+                if file.newest_batch < oldest {
+                    replay.unneeded_files.push(file.name);
+                }
+            }
+        }
+
+        // The startup that stored the applied run has already handled the earlier runs.
+        if wal.run >= self.applied_run {
+            let suspects = wal_files.early.suspect_streams(self.page_cache);
+            replay.suspect.extend(suspects);
+            replay.damage.extend(findings.damage);
+            findings.extents.finish(&mut replay.extents);
+        }
+    }
 }
 
 impl WalFiles {
+    /// The header of the newest valid batch.
+    fn newest_header(&self) -> Option<BatchHeader> {
+        self.batches.values().next_back().map(|batch| batch.header)
+    }
+
+    /// Whether this WAL replaces the member records of all earlier runs.
+    fn supersedes(&self) -> bool {
+        self.batches.values().any(|batch| batch.header.supersedes)
+    }
+
+    /// Collects the batches and end blocks of one file of the ring.
+    fn add_file(
+        &mut self,
+        name: FileName,
+        bytes: &[u8],
+        cipher: Option<&dyn Cipher>,
+    ) -> Result<(), WrongKey> {
+        // A vacated file may still have its old contents, which are ignored.
+        let is_vacated = name.kib == 0;
+        let mut file = FileInfo {
+            name,
+            is_complete: bytes.len() as u64 >= name.bytes(),
+            has_head: is_vacated || bytes.starts_with(&BLANK_FILE_HEAD),
+            newest_batch: 0,
+        };
+
+        let mut offset = 0;
+        let mut previous_end = None;
+        while !is_vacated && offset < bytes.len() {
+            let rest = &bytes[offset..];
+            if let Some(mut batch) = ParsedBatch::parse(rest, name.wal_id) {
+                batch.decrypt(name.wal_id, cipher)?;
+                offset += batch.blocks() * BLOCK;
+                file.newest_batch = file.newest_batch.max(batch.header.number);
+                self.batches.insert(batch.header.number, batch);
+                continue;
+            }
+
+            // Any other block may be evidence of how the WAL ended.
+            if let Some(end_block) = EndBlock::parse(rest, name.wal_id) {
+                let number = end_block.number;
+                self.add_end_block(end_block, previous_end);
+                previous_end = Some(number);
+            }
+            if let Some(number) = number_at(rest, name.wal_id) {
+                self.highest_invalid = self.highest_invalid.max(number);
+            }
+            offset += BLOCK;
+        }
+
+        self.files.push(file);
+        Ok(())
+    }
+
     /// `previous_end` is the number of the preceding end block in the same file.
     fn add_end_block(&mut self, end_block: EndBlock, previous_end: Option<u64>) {
         let number = end_block.number;
@@ -331,118 +354,16 @@ impl WalFiles {
             self.end_block = Some(end_block);
         }
     }
-
-    /// Passes the valid records to `histories` and `extents`, and returns the damage.
-    fn replay<'a>(
-        &'a self,
-        run: u64,
-        wal: u64,
-        tail_status: TailStatus<'_>,
-        histories: &mut MemberHistories<'a>,
-        extents: &mut ExtentCollector<'a>,
-    ) -> Vec<Damage> {
-        let missing_batches = |next_present, stamp_of, incomplete| MissingBatches {
-            wal,
-            next_present,
-            run_and_stamp: (run, stamp_of),
-            incomplete,
-        };
-        let report_gap =
-            |histories: &mut MemberHistories<'a>, next_present, stamp_of, keys: Option<&[Key]>| {
-                histories.add_gap(missing_batches(next_present, stamp_of, None), keys);
-                let streams =
-                    keys.map(|keys| keys.iter().map(|key| key.stream).collect::<Vec<_>>());
-                let has_streams = streams.as_ref().is_none_or(|streams| !streams.is_empty());
-                let continued_streams = BTreeSet::new();
-                has_streams.then_some(Damage {
-                    run,
-                    wal,
-                    streams,
-                    continued_streams,
-                })
-            };
-        let mut damage = Vec::new();
-        let Some(newest) = self.batches.values().next_back().map(|batch| batch.header) else {
-            // A file only gets its name once it is complete, so a short file is damage.
-            if self.is_expected || self.files.iter().any(|file| !file.is_complete) {
-                damage.extend(report_gap(histories, u64::MAX, u64::MAX, None));
-            }
-            return damage;
-        };
-        let mut expected_number = newest.oldest;
-        let mut forgotten_in = BTreeMap::new();
-        for (&number, batch) in self.batches.range(newest.oldest..) {
-            let Some(content) = batch.content() else {
-                continue;
-            };
-            if number > expected_number {
-                let keys = (number == expected_number + 1).then_some(&content.previous_keys[..]);
-                damage.extend(report_gap(histories, number, batch.header.stamp, keys));
-            }
-            expected_number = number + 1;
-            for (stream, record) in content.records {
-                match record {
-                    Record::Commits { .. } | Record::Forget => {
-                        for earlier in &mut damage {
-                            earlier.continued_streams.insert(stream);
-                        }
-                        if matches!(record, Record::Forget) {
-                            forgotten_in.insert(stream, number);
-                        }
-                        extents.add(stream, record);
-                    }
-                    _ => histories.add(stream, (run, wal, number), record),
-                }
-            }
-        }
-        // An early log record is treated as if it were at the start of the following WAL batch.
-        for (next, stream, record) in self.early.records() {
-            let is_valid = next >= newest.oldest && forgotten_in.get(&stream) < Some(&next);
-            if is_valid && matches!(record, Record::Commits { .. }) {
-                extents.add(stream, record);
-            }
-        }
-        let tail_status = if expected_number <= newest.number || self.early.has_damaged_marks {
-            TailStatus::Damaged(None)
-        } else {
-            tail_status
-        };
-        let stamp_of = |last: Option<&EndBlock>| last.map_or(u64::MAX, |it| it.stamp);
-        match tail_status {
-            TailStatus::Intact => {}
-            TailStatus::Interrupted(last) => {
-                let gap = missing_batches(u64::MAX, stamp_of(last), Some(Suspicion::Interrupted));
-                histories.add_gap(gap, last.map(|end_block| &end_block.keys[..]));
-            }
-            TailStatus::Torn(last) => {
-                let gap = missing_batches(u64::MAX, last.stamp, Some(Suspicion::Torn));
-                histories.add_gap(gap, Some(&last.keys));
-            }
-            TailStatus::Damaged(last) => {
-                let keys = last.map(|it| &it.keys[..]);
-                damage.extend(report_gap(histories, u64::MAX, stamp_of(last), keys));
-            }
-        }
-        damage
-    }
 }
 
 impl Replay {
     /// The argument to [`crate::Wal::new`] for shard 0. It shares the entries' data with `self`.
     pub fn recovered_state(&self) -> RecoveredState {
-        let members = self.members.iter();
         RecoveredState {
-            members: members.map(|(stream, it)| (*stream, it.clone())).collect(),
+            members: self.members.clone().into_iter().collect(),
             has_files: self.has_files,
             has_members: self.has_members || !self.members.is_empty(),
         }
-    }
-}
-
-impl Anchor {
-    /// Whether `before` equals the bytes that preceded the extent when it was written.
-    pub fn matches(self, before: &[u8]) -> bool {
-        before.len() == ANCHOR_BYTES as usize && crc32c::crc32c(before) == self.checksum
     }
 }
 
@@ -450,7 +371,8 @@ impl Damage {
     /// Whether a stream's last commit batches may be lost. Its log cannot detect that itself,
     /// whereas it does detect a gap before later batches.
     pub fn may_have_truncated(&self, stream: u64) -> bool {
-        let is_affected = self.streams.as_ref().is_none_or(|it| it.contains(&stream));
+        let streams = self.streams.as_ref();
+        let is_affected = streams.is_none_or(|streams| streams.contains(&stream));
         is_affected && !self.continued_streams.contains(&stream)
     }
 }

@@ -1,8 +1,8 @@
 //! Merges the commit batches found in one WAL into extents: contiguous byte ranges that may be
 //! missing from their segment files.
 
-use super::{Anchor, Extent};
-use crate::format::Record;
+use super::Extent;
+use crate::format::Chunk;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::codec::Decode;
@@ -13,33 +13,14 @@ use trunkline_log::{FileNumber, StreamDirectory};
 #[derive(Debug, Default)]
 pub(super) struct ExtentCollector<'a>(BTreeMap<u64, Vec<Chunk<'a>>>);
 
-#[derive(Debug)]
-struct Chunk<'a> {
-    label: &'a [u8],
-    offset: u32,
-    anchor: Anchor,
-    data: &'a [u8],
-}
-
 impl<'a> ExtentCollector<'a> {
-    pub(super) fn add(&mut self, stream: u64, record: Record<'a>) {
-        let chunks = self.0.entry(stream).or_default();
-        match record {
-            Record::Commits {
-                label,
-                offset,
-                identity,
-                checksum,
-                data,
-            } => chunks.push(Chunk {
-                label,
-                offset,
-                anchor: Anchor { identity, checksum },
-                data,
-            }),
-            // A `Forget` record invalidates the stream's earlier chunks.
-            _ => chunks.clear(),
-        }
+    pub(super) fn add(&mut self, stream: u64, chunk: Chunk<'a>) {
+        self.0.entry(stream).or_default().push(chunk);
+    }
+
+    /// Invalidates the stream's earlier chunks.
+    pub(super) fn forget(&mut self, stream: u64) {
+        self.0.remove(&stream);
     }
 
     pub(super) fn finish(self, extents: &mut Vec<Extent>) {
@@ -64,16 +45,16 @@ fn merge_into_extents(
 ) {
     let first_new = extents.len();
     for chunk in chunks {
+        // `start` is the chunk's position in the segment's last extent.
         if let Some(last) = extents[first_new..].last_mut()
-            && let Some(overlap) = last
-                .data
-                .len()
-                .checked_sub((chunk.offset - last.offset) as usize)
+            && let start = (chunk.offset - last.offset) as usize
+            && let Some(overlap) = last.data.len().checked_sub(start)
         {
-            last.data
-                .extend(chunk.data.get(overlap..).unwrap_or_default());
+            let new_bytes = chunk.data.get(overlap..).unwrap_or_default();
+            last.data.extend(new_bytes);
             continue;
         }
+
         extents.push(Extent {
             directory: Arc::clone(directory),
             file,

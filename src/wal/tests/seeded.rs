@@ -156,7 +156,8 @@ fn damage_of_a_block_loses_only_the_members_in_its_batch() {
             let mut batch = (0..0, Vec::new());
             for at in (0..bytes.len()).step_by(BLOCK) {
                 if let Some(mut found) = ParsedBatch::parse(&bytes[at..], name.wal_id) {
-                    assert!(found.decrypt(name.wal_id, world.settings.cipher.as_deref()));
+                    let cipher = world.settings.cipher.as_deref();
+                    found.decrypt(name.wal_id, cipher).unwrap();
                     let streams = found.content().unwrap().records.into_iter().map(|it| it.0);
                     batch = (at..at + found.blocks() * BLOCK, streams.collect());
                 }

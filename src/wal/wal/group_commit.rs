@@ -1,9 +1,9 @@
 //! The WAL's work at the end of a turn (a pass of the shard's event loop): zeroing deleted data
 //! (erasure), retiring old files, writing the next batch, and handling its result. *Hot path.*
 
-use super::{BatchInFlight, EarlierRuns, Retirement, Wal};
+use super::{BatchInFlight, EarlierRuns, Wal};
 use crate::file_ring::{FileDemand, RETRY_AFTER};
-use crate::format::{Batch, BatchHeader, Key};
+use crate::format::{Batch, BatchHeader, Key, lower_half};
 use crate::output_queue::JobPurpose;
 use crate::outputs::{BLOCK, BatchWrite, Output, WalJob};
 use std::time::Duration;
@@ -22,13 +22,17 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(5);
 
 impl<O: Copy + Ord> Wal<O> {
     pub(super) fn next_deadline(&self) -> MonoTime {
-        let retry = self.in_flight.as_ref().and_then(|it| it.retry.as_ref());
+        let retry = match &self.in_flight {
+            Some(batch) if batch.failed_write.is_some() => batch.retry_at,
+            _ => MonoTime::NEVER,
+        };
         let removal = match self.earlier_runs {
             EarlierRuns::RemoveAt(at) => at,
             _ => MonoTime::NEVER,
         };
+
         let times = [
-            retry.map_or(MonoTime::NEVER, |(_, at)| *at),
+            retry,
             removal,
             self.erase_at(),
             self.idle_at,
@@ -43,19 +47,21 @@ impl<O: Copy + Ord> Wal<O> {
 
     /// When the next erasure starts.
     fn erase_at(&self) -> MonoTime {
-        let members = &self.members;
-        let write_behind = &self.write_behind;
-        let deleted_streams_at = members.erase_deleted_at.min(write_behind.erase_deleted_at);
-        let deleted_streams_at = deleted_streams_at.max(self.ring.erasure_cooldown_end);
-        match members
-            .erase_at
-            .min(write_behind.erase_at)
-            .min(deleted_streams_at)
-        {
-            _ if self.is_erasing() => MonoTime::NEVER,
-            at if at != MonoTime::NEVER && self.is_stopping => MonoTime::ZERO,
-            at => at,
+        if self.is_erasing() {
+            return MonoTime::NEVER;
         }
+
+        // Only the erasure of deleted streams waits for the cooldown.
+        let members = &self.members;
+        let streams = &self.write_behind;
+        let deleted_at = members.erase_deleted_at.min(streams.erase_deleted_at);
+        let postponed_at = deleted_at.max(self.ring.erasure_cooldown_end);
+        let at = members.erase_at.min(streams.erase_at).min(postponed_at);
+
+        if at != MonoTime::NEVER && self.is_stopping {
+            return MonoTime::ZERO;
+        }
+        at
     }
 
     fn has_records(&self) -> bool {
@@ -78,56 +84,60 @@ impl<O: Copy + Ord> Wal<O> {
 
     /// Does everything that is possible now.
     pub(super) fn advance(&mut self) {
-        self.early_log.write(
-            self.next_batch_number(),
-            &self.settings,
-            self.now,
-            &mut self.outputs,
-        );
-        self.flush_at = MonoTime::NEVER;
+        let next_batch = self.next_batch_number();
+        self.early_log
+            .write(next_batch, &self.settings, self.now, &mut self.outputs);
+
+        // Submit the segment writes, the removal and the retry whose time has come.
         self.write_behind.tick(&self.view(), &mut self.outputs);
         if matches!(self.earlier_runs, EarlierRuns::RemoveAt(at) if at <= self.now) {
             let run = self.settings.run;
-            let outputs = &mut self.outputs;
-            outputs.push_job(JobPurpose::RemoveEarlier, WalJob::RemoveEarlier { run });
+            self.outputs
+                .push_job(JobPurpose::RemoveEarlier, WalJob::RemoveEarlier { run });
             self.earlier_runs = EarlierRuns::BeingRemoved;
         }
-        if let Some(in_flight) = &mut self.in_flight
-            && let Some((write, _)) = in_flight.retry.take_if(|(_, at)| *at <= self.now)
+        if let Some(batch) = &mut self.in_flight
+            && batch.retry_at <= self.now
+            && let Some(write) = batch.failed_write.take()
         {
             self.outputs.push(Output::BatchWrite(write));
         }
+
+        self.try_write_batch();
+        self.update_write_error();
+    }
+
+    /// Maintains the files, and starts the next batch if it is due and possible.
+    fn try_write_batch(&mut self) {
+        self.flush_at = MonoTime::NEVER;
+
         // A pass that writes nothing may have discovered that it needs a file, or may have emptied
         // a queue. The next pass acts on that.
-        let mut attempts_left = 3;
-        while attempts_left > 0 {
+        let backlog = |wal: &Self| {
+            (
+                wal.is_blocked,
+                wal.ring.blocked_record_bytes,
+                wal.has_records(),
+            )
+        };
+        for _ in 0..3 {
             self.maintain_files();
             if self.in_flight.is_some() {
-                break;
+                return;
             }
-            if self.now < self.batch_started_at.after(FLUSH_INTERVAL) && self.can_delay_sync() {
-                self.flush_at = self.batch_started_at.after(FLUSH_INTERVAL);
-                break;
+
+            let flush_at = self.batch_started_at.after(FLUSH_INTERVAL);
+            if self.now < flush_at && self.can_delay_sync() {
+                self.flush_at = flush_at;
+                return;
             }
-            let state_before = (
-                self.is_blocked,
-                self.ring.blocked_record_bytes,
-                self.has_records(),
-            );
+
+            let backlog_before = backlog(self);
             self.write_batch();
-            let is_same = state_before
-                == (
-                    self.is_blocked,
-                    self.ring.blocked_record_bytes,
-                    self.has_records(),
-                );
-            attempts_left = if is_same || self.in_flight.is_some() {
-                0
-            } else {
-                attempts_left - 1
-            };
+            if self.in_flight.is_some() || backlog(self) == backlog_before {
+                return;
+            }
         }
-        self.update_write_error();
     }
 
     /// Whether the early log has all records that are waiting for a batch.
@@ -140,40 +150,36 @@ impl<O: Copy + Ord> Wal<O> {
 
     /// The last early log batch whose records are all in WAL batches.
     fn last_early_in_batches(&self) -> u64 {
-        let mut last = self.early_log.last_batch();
-        if self.early_log.has_unflushed() {
-            let first_batches = [
-                self.members.first_early_only(),
-                self.write_behind.first_early_only(),
-            ];
-            last = first_batches
-                .into_iter()
-                .flatten()
-                .fold(last, |last, first| last.min(first - 1));
+        let last = self.early_log.last_batch();
+        if !self.early_log.has_unflushed() {
+            return last;
         }
-        last
+
+        let of_members = self.members.first_early_only();
+        let of_streams = self.write_behind.first_early_only();
+        let first_missing = of_members.into_iter().chain(of_streams).min();
+        first_missing.map_or(last, |first| last.min(first - 1))
     }
 
+    /// Advances erasures, the early log's files, and the rotation and retirement of the ring.
     fn maintain_files(&mut self) {
         if self.in_flight.is_none() && !self.has_records() {
             self.early_log.mark_flushed(self.early_log.last_batch());
         }
+
+        // When an erasure completes, the operations that waited for it may request the next one.
         loop {
             if self.erase_at() <= self.now {
-                self.members.erase_at = MonoTime::NEVER;
-                self.write_behind.erase_at = MonoTime::NEVER;
-                self.members.erase_deleted_at = MonoTime::NEVER;
-                self.write_behind.erase_deleted_at = MonoTime::NEVER;
-                self.ring.start_erasure(self.now);
-                self.early_log.close();
-                self.is_erasing_early_log = true;
+                self.start_erasure();
             }
+
             let demand = self.demand();
             let was_erasing = self.is_erasing();
             let unflushed = &self.write_behind.unflushed;
             self.early_log
                 .maintain(unflushed, self.now, &mut self.outputs);
             self.is_erasing_early_log &= self.early_log.is_closing();
+
             let is_in_use = demand.needs_files || self.ring.first_batch() > 0;
             let is_finishing = demand.is_closing && self.ring.capacity().is_some();
             if self.in_flight.is_none() && is_in_use && !is_finishing {
@@ -182,6 +188,7 @@ impl<O: Copy + Ord> Wal<O> {
             }
             self.ring.maintain(demand, self.now, &mut self.outputs);
             self.retire(demand);
+
             if !was_erasing || self.is_erasing() {
                 return;
             }
@@ -191,70 +198,81 @@ impl<O: Copy + Ord> Wal<O> {
         }
     }
 
+    /// Starts one erasure for all requests, including those that are not due yet.
+    fn start_erasure(&mut self) {
+        self.members.erase_at = MonoTime::NEVER;
+        self.members.erase_deleted_at = MonoTime::NEVER;
+        self.write_behind.erase_at = MonoTime::NEVER;
+        self.write_behind.erase_deleted_at = MonoTime::NEVER;
+
+        self.ring.start_erasure(self.now);
+        self.early_log.close();
+        self.is_erasing_early_log = true;
+    }
+
     /// Starts or escalates the retirement of old files, by asking members and streams to stop
     /// depending on their batches.
     fn retire(&mut self, demand: FileDemand) {
-        let (first_kept, is_urgent) = self.ring.retirement_target(demand).unwrap_or((0, false));
-        let is_new = first_kept > self.retirement.first_kept;
+        let target = self.ring.retirement_target(demand).unwrap_or_default();
+        let is_new = target.first_kept > self.retirement.first_kept;
         let is_in_grace_period = self.retirement.urgent_at != MonoTime::NEVER;
-        let is_urgent = is_urgent || self.is_stopping || self.retirement.urgent_at <= self.now;
+        let is_urgent =
+            target.is_urgent || self.is_stopping || self.retirement.urgent_at <= self.now;
         if !(is_new || is_in_grace_period && is_urgent) {
             return;
         }
-        let first_kept = first_kept.max(self.retirement.first_kept);
+
+        let first_kept = target.first_kept.max(self.retirement.first_kept);
         self.retirement.first_kept = first_kept;
-        let (blocking_members, mut forced_streams) =
+        let mut blockers =
             self.members
                 .release_batches_before(first_kept, is_urgent, &mut self.outputs);
-        let make_key = |is_member| move |stream| Key { stream, is_member };
-        let mut blocking: Vec<Key> = blocking_members.into_iter().map(make_key(true)).collect();
+
+        // Streams see `first_kept` in the view, and start writing to their segments.
         let view = self.view();
         self.write_behind
             .update_active(&view, &mut self.outputs, |stream, deferred| {
                 if deferred.needs_batch_before(first_kept) {
-                    blocking.push(make_key(false)(stream));
-                    forced_streams += 1;
+                    blockers.keys.push(Key {
+                        stream,
+                        is_member: false,
+                    });
+                    blockers.with_data += 1;
                     if is_urgent {
                         deferred.relog_pending(&view);
                     }
                 }
             });
+
         if is_new {
-            self.ring.forced_streams = forced_streams;
+            self.ring.forced_streams = blockers.with_data;
         }
-        let should_wait = !is_urgent && !blocking.is_empty();
-        self.retirement = Retirement {
-            first_kept,
-            blocking,
-            urgent_at: if should_wait {
-                self.now.after(RETIRE_GRACE_PERIOD)
-            } else {
-                MonoTime::NEVER
-            },
+        self.retirement.urgent_at = if is_urgent || blockers.keys.is_empty() {
+            MonoTime::NEVER
+        } else {
+            self.now.after(RETIRE_GRACE_PERIOD)
         };
+        self.retirement.blocking = blockers.keys;
     }
 
     /// The oldest batch that is still needed, apart from those being written or filled.
     fn oldest_needed(&mut self) -> u64 {
-        let Retirement {
-            first_kept,
-            blocking,
-            ..
-        } = &mut self.retirement;
-        while let Some(key) = blocking.last() {
+        let first_kept = self.retirement.first_kept;
+        while let Some(key) = self.retirement.blocking.last() {
             let is_needed = if key.is_member {
-                self.members.needs_batch_before(key.stream, *first_kept)
+                self.members.needs_batch_before(key.stream, first_kept)
             } else {
-                self.write_behind
-                    .needs_batch_before(key.stream, *first_kept)
+                self.write_behind.needs_batch_before(key.stream, first_kept)
             };
             if is_needed {
                 return self.durable_header.oldest.max(self.ring.first_batch());
             }
-            blocking.pop();
+            self.retirement.blocking.pop();
         }
+
+        // Nothing blocks the retirement.
         self.retirement.urgent_at = MonoTime::NEVER;
-        self.retirement.first_kept.max(self.ring.first_batch())
+        first_kept.max(self.ring.first_batch())
     }
 
     /// Whether all members of earlier runs are in durable batches.
@@ -267,12 +285,14 @@ impl<O: Copy + Ord> Wal<O> {
         unwritten.is_empty()
     }
 
+    /// Fills a batch, and submits it if there is a reason to write and space to do so.
     fn write_batch(&mut self) {
         let supersedes = self.supersedes();
         let is_idle = self.idle_at <= self.now || self.is_stopping;
         if self.idle_at <= self.now {
             self.idle_at = MonoTime::NEVER;
         }
+
         let number = self.next_batch_number();
         let capacity = self.ring.capacity();
         let batch = self.has_records().then(|| self.fill(number, capacity));
@@ -280,25 +300,30 @@ impl<O: Copy + Ord> Wal<O> {
             .as_ref()
             .map_or(0, |batch| batch.rejected_bytes as u64);
         let has_records = batch.as_ref().is_some_and(|batch| !batch.keys.is_empty());
+
         let oldest = self.oldest_needed();
         let spares = if self.demand().is_closing {
             0
         } else {
             self.ring.spares_mask(oldest)
         };
+
+        // Some batches are needed even without records. An additional batch proves that the last
+        // one was durable, even after a power loss. Early acknowledgements require that the WAL has
+        // a first batch, which large commit batches (bursts) never cause because they bypass it.
         let must_supersede = supersedes != self.durable_header.supersedes;
-        // An additional batch proves that the last one was durable, even after a power loss.
-        let is_needed = must_supersede || is_idle && !self.keys.is_empty();
-        // Early acknowledgements require that the WAL has a first batch. Large commit batches
-        // (bursts) bypass the WAL, so they would never cause one.
-        let is_needed = is_needed || number == 1 && self.write_behind.has_bursts;
+        let is_needed = must_supersede
+            || is_idle && !self.keys.is_empty()
+            || number == 1 && self.write_behind.has_bursts;
         let is_due = match capacity {
             None => false,
             Some(_) if has_records || self.ring.would_free_file(spares, oldest) => true,
+            // The last block is reserved for the batch that lists a spare.
             Some(0) if !self.is_stopping => false,
             Some(_) => is_needed || self.ring.has_blocked_removal(),
         };
         self.is_blocked = !is_due && (self.has_records() || must_supersede);
+
         if !is_due {
             if let Some(batch) = batch {
                 self.buffer = batch.into_buffer();
@@ -309,8 +334,8 @@ impl<O: Copy + Ord> Wal<O> {
             }
             return;
         }
+
         let batch = batch.unwrap_or_else(|| self.start_batch(number, 0));
-        self.keys.clone_from(&batch.keys);
         assert!(
             (self.durable_header.oldest..=number).contains(&oldest),
             "a batch needs no retired one"
@@ -322,45 +347,47 @@ impl<O: Copy + Ord> Wal<O> {
             stamp: self.members.last_stamp,
             supersedes,
             has_end_block: true,
-            page_cache: crate::format::lower_half(self.settings.page_cache),
+            page_cache: lower_half(self.settings.page_cache),
         };
-        let (buffer, start) = batch.finish(header, &self.settings);
-        let (file, offset) = self.ring.allocate((buffer.len() - start) as u64, spares);
-        self.outputs.push(Output::BatchWrite(BatchWrite {
-            file,
-            offset,
-            buffer,
-            start,
-        }));
+        self.submit_batch(batch, header);
+    }
+
+    fn submit_batch(&mut self, mut batch: Batch, header: BatchHeader) {
+        self.keys.clone_from(&batch.keys);
+        batch.finish(header, &self.settings);
+        let (file, offset) = self.ring.allocate(batch.bytes() as u64, header.spares);
+        self.outputs
+            .push(Output::BatchWrite(batch.into_write(file, offset)));
+
         self.idle_at = MonoTime::NEVER;
         self.batch_started_at = self.now;
         self.in_flight = Some(BatchInFlight {
             header,
             early_batch_covered: self.last_early_in_batches(),
             error: None,
-            retry: None,
+            failed_write: None,
+            retry_at: MonoTime::NEVER,
         });
     }
 
     fn start_batch(&mut self, number: u64, capacity: u64) -> Batch {
         let capacity = usize::try_from(capacity).expect("a batch fits into memory");
-        Batch::new(
-            number,
-            capacity,
-            &self.keys,
-            std::mem::take(&mut self.buffer),
-        )
+        let buffer = std::mem::take(&mut self.buffer);
+        Batch::new(number, capacity, &self.keys, buffer)
     }
 
     fn fill(&mut self, number: u64, capacity: Option<u64>) -> Batch {
+        // A single record may exceed the usual limit.
         let blocked_record_capacity =
             (self.ring.blocked_record_bytes + BLOCK as u64).next_multiple_of(BLOCK as u64);
         let capacity = capacity
             .unwrap_or(0)
             .min(BATCH_BYTES_MAX.max(blocked_record_capacity));
         let mut batch = self.start_batch(number, capacity);
+
         // `true` selects the urgent members, which keep an old file from being retired.
         self.members.fill(&mut batch, true);
+
         // Alternate the order, so that neither members nor streams starve when batches are full.
         if number.is_multiple_of(2) {
             self.members.fill(&mut batch, false);
@@ -381,6 +408,7 @@ impl<O: Copy + Ord> Wal<O> {
         self.buffer = write.buffer;
         self.write_error = None;
         self.idle_at = self.now.after(IDLE_TIMEOUT);
+
         self.ring.handle_batch_durable(self.durable_header.oldest);
         self.members.handle_batch_durable(&mut self.outputs);
         if self.durable_header.supersedes
@@ -389,6 +417,7 @@ impl<O: Copy + Ord> Wal<O> {
             self.earlier_runs = EarlierRuns::RemoveAt(MonoTime::ZERO);
             self.members.drop_end_records();
         }
+
         let view = self.view();
         self.write_behind
             .handle_batch_written(&self.keys, &view, &mut self.outputs);
@@ -404,20 +433,26 @@ impl<O: Copy + Ord> Wal<O> {
         if let Some(location) = self.ring.reallocate(number, bytes, self.now) {
             (write.file, write.offset) = location;
         }
-        match in_flight.error.replace(error) {
-            None => self.outputs.push(Output::BatchWrite(write)),
-            Some(_) => in_flight.retry = Some((write, self.now.after(RETRY_AFTER))),
+
+        if in_flight.error.replace(error).is_none() {
+            self.outputs.push(Output::BatchWrite(write));
+        } else {
+            in_flight.failed_write = Some(write);
+            in_flight.retry_at = self.now.after(RETRY_AFTER);
         }
     }
 
+    /// Determines whether the WAL can write, and notifies the owners when it stops being able to.
     fn update_write_error(&mut self) {
-        let write_error = match &self.in_flight {
-            Some(in_flight) if in_flight.retry.is_some() => in_flight.error,
+        let had_error = self.write_error.is_some();
+        self.write_error = match &self.in_flight {
+            Some(batch) if batch.failed_write.is_some() => batch.error,
             Some(_) => self.write_error,
-            None => self.ring.allocation_error().filter(|_| self.is_blocked),
+            None if self.is_blocked => self.ring.allocation_error(),
+            None => None,
         };
-        let is_new = std::mem::replace(&mut self.write_error, write_error).is_none();
-        if let Some(error) = write_error.filter(|_| is_new) {
+
+        if !had_error && let Some(error) = self.write_error {
             self.members.report_write_error(error, &mut self.outputs);
             self.write_behind
                 .update_active(&self.view(), &mut self.outputs, |_, _| {});

@@ -63,8 +63,9 @@ struct BatchInFlight {
     early_batch_covered: u64,
     /// The error of its last failed write.
     error: Option<FileError>,
-    /// The write and the time of its next attempt, while it is waiting to be retried.
-    retry: Option<(BatchWrite, MonoTime)>,
+    /// The write, while it is waiting for `retry_at`.
+    failed_write: Option<BatchWrite>,
+    retry_at: MonoTime,
 }
 
 /// The work of making all data independent of the oldest files.
@@ -105,6 +106,7 @@ impl<O: Copy + Ord> Wal<O> {
             (false, true) => EarlierRuns::RemoveAt(MonoTime::ZERO),
             (false, false) => EarlierRuns::Removed,
         };
+
         Wal {
             ring: FileRing::new(&settings),
             members: MemberTable::new(settings.shard, members, has_members),
@@ -141,6 +143,7 @@ impl<O: Copy + Ord> Wal<O> {
     pub fn update(&mut self, owner: O, update: MemberUpdate, now: MonoTime) {
         self.mark_dirty(now);
         self.ring.idle_rotations = 0;
+
         let writer = WriterStatus {
             next_batch: self.next_batch_number(),
             write_error: self.write_error,
@@ -154,6 +157,7 @@ impl<O: Copy + Ord> Wal<O> {
     pub fn submit(&mut self, owner: O, request: FileOp, deferral: Deferral, now: MonoTime) {
         self.set_time(now);
         self.ring.idle_rotations = 0;
+
         let view = self.view();
         let early = self.may_write_early().then_some(&mut self.early_log);
         self.is_dirty |=
@@ -181,16 +185,14 @@ impl<O: Copy + Ord> Wal<O> {
         now: MonoTime,
     ) {
         self.set_time(now);
+
         let view = self.view();
         let early = self.may_write_early().then_some(&mut self.early_log);
-        let write_behind = &mut self.write_behind;
-        self.is_dirty |= write_behind.handle_file_result(
-            (owner, ticket),
-            result,
-            early,
-            &view,
-            &mut self.outputs,
-        );
+        let key = (owner, ticket);
+        self.is_dirty |=
+            self.write_behind
+                .handle_file_result(key, result, early, &view, &mut self.outputs);
+
         // An erasure waits for the removal of the early log's files, which in turn waits for this
         // fsync. Pass the failure on to the operations that wait for the erasure.
         if result.is_err() && self.is_erasing_early_log {
@@ -206,15 +208,18 @@ impl<O: Copy + Ord> Wal<O> {
         now: MonoTime,
     ) {
         self.mark_dirty(now);
+
+        if write.file.is_early_log() {
+            let keys = self
+                .early_log
+                .handle_write_done(write, result.is_ok(), self.now);
+            self.members.handle_early_written(&keys, &mut self.outputs);
+            self.write_behind
+                .handle_batch_written(&keys, &self.view(), &mut self.outputs);
+            return;
+        }
+
         match result {
-            _ if write.file.is_early_log() => {
-                let keys = self
-                    .early_log
-                    .handle_write_done(write, result.is_ok(), self.now);
-                self.members.handle_early_written(&keys, &mut self.outputs);
-                self.write_behind
-                    .handle_batch_written(&keys, &self.view(), &mut self.outputs);
-            }
             Ok(()) => self.handle_batch_durable(write),
             Err(error) => self.handle_batch_failed(write, error),
         }
@@ -227,6 +232,7 @@ impl<O: Copy + Ord> Wal<O> {
         now: MonoTime,
     ) {
         self.mark_dirty(now);
+
         let purpose = self.outputs.jobs.remove(&id).expect("the job is in flight");
         match purpose {
             JobPurpose::Create(name) => self.ring.handle_created(name, result, self.now),
@@ -248,12 +254,13 @@ impl<O: Copy + Ord> Wal<O> {
                     .handle_append_result(stream, result, &view, &mut self.outputs);
             }
         }
+
+        // If an erasure depends on a job that has failed, so do the operations that wait for it.
         let is_for_erasure = match purpose {
             JobPurpose::Create(_) => !self.ring.can_rotate(),
-            JobPurpose::Early(job) => {
-                matches!(job, EarlyJob::RemoveMarks | EarlyJob::Remove)
-            }
-            _ => matches!(purpose, JobPurpose::Remove(_)),
+            JobPurpose::Early(job) => matches!(job, EarlyJob::RemoveMarks | EarlyJob::Remove),
+            JobPurpose::Remove(_) => true,
+            _ => false,
         };
         if result.is_err() && is_for_erasure && self.is_erasing() {
             self.erasure_error = result.err();
@@ -297,7 +304,7 @@ impl<O: Copy + Ord> Wal<O> {
     /// Whether the shutdown is complete, or was abandoned after a failure. It never waits for a
     /// timer or for another shard.
     pub fn is_stopped(&self) -> bool {
-        let is_writing = self.in_flight.as_ref().is_some_and(|it| it.retry.is_none());
+        let is_writing = matches!(&self.in_flight, Some(batch) if batch.failed_write.is_none());
         let has_work =
             self.is_dirty || self.early_log.is_writing() || !self.outputs.outputs.is_empty();
         self.is_stopping && !has_work && !is_writing && self.outputs.jobs.is_empty()
@@ -415,6 +422,7 @@ impl<O: Copy + Ord> Wal<O> {
             now: _,
             metrics: _,
         } = self;
+
         let next = self.next_batch_number();
         ring.check_invariants(durable_header.oldest, next);
         members.check_invariants(durable_header.oldest, in_flight.is_some());
