@@ -9,7 +9,7 @@
 //!
 //! Invariant: a commit index is sent at most [`MAX_DELAY`] after the leader learns it.
 
-use super::{Body, Group};
+use super::{Body, Frame, Group, Peer};
 use raft::eraftpb::MessageType;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
@@ -41,46 +41,51 @@ impl Group {
             self.commit_notice = CommitNotice::default();
             return MonoTime::NEVER;
         }
-        let last = self.node.raft.raft_log.last_index();
+
+        let last = self.last_index();
         let committed = self.committed();
         let notice = &mut self.commit_notice;
-        if std::mem::replace(&mut notice.committed, committed) < committed {
+        if committed > notice.committed {
             notice.committed_at = Some(now);
         }
-        if std::mem::replace(&mut notice.last_index, last) < last {
-            notice.is_busy = notice
-                .committed_at
-                .is_some_and(|at| now.since(at) < MAX_DELAY);
-            let sent_commit = self
-                .outbox
-                .iter()
-                .filter_map(|(_, message)| match &message.body {
-                    Body::Raft(message) if message.msg_type == MessageType::MsgAppend => {
-                        Some(message.commit)
-                    }
-                    _ => None,
-                });
-            if let Some(sent_commit) = sent_commit
-                .min()
-                .filter(|sent_commit| *sent_commit > notice.announced)
+
+        // The appends of a new proposal may already carry the commit index.
+        if last > notice.last_index {
+            notice.is_busy = matches!(notice.committed_at, Some(at) if now.since(at) < MAX_DELAY);
+            if let Some(sent) = lowest_commit_in(&self.outbox)
+                && sent > notice.announced
             {
-                notice.announced = sent_commit;
+                notice.announced = sent;
                 notice.due_at = None;
             }
         }
+        notice.committed = committed;
+        notice.last_index = last;
         if notice.announced >= committed {
             return MonoTime::NEVER;
         }
+
+        // A busy leader waits for its next proposal.
         let due_at = *notice.due_at.get_or_insert_with(|| now.after(MAX_DELAY));
         if notice.is_busy && now < due_at {
             return due_at;
         }
+
         notice.announced = committed;
         notice.due_at = None;
         self.node.raft.bcast_append();
         self.advance(now);
         MonoTime::NEVER
     }
+}
+
+/// The lowest commit index among the appends in `outbox`.
+fn lowest_commit_in(outbox: &[(Peer, Frame)]) -> Option<u64> {
+    let commits = outbox.iter().filter_map(|(_, frame)| match &frame.body {
+        Body::Raft(message) if message.msg_type == MessageType::MsgAppend => Some(message.commit),
+        _ => None,
+    });
+    commits.min()
 }
 
 #[cfg(test)]

@@ -1,16 +1,16 @@
 //! Tracks the members from which frames (messages within the Raft group) were received, and pending
 //! join requests. *Hot path.*
 
-use super::{Members, Peer};
+use super::members::MemberAddress;
+use super::{Members, Peer, is_unique_by};
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 
 #[derive(Debug, Default)]
 pub(super) struct Contacts {
     contacts: Vec<Contact>,
-    /// Pending join requests, as `(server, member id)`. There is at most one per server. Only a
-    /// leader has any.
-    join_requests: Vec<(Peer, u64)>,
+    /// The members that have asked to join, at most one per server. Only a leader has any.
+    pub(super) join_requests: Vec<MemberAddress>,
 }
 
 #[derive(Debug)]
@@ -36,15 +36,12 @@ impl Contacts {
         members: &Members,
         now: MonoTime,
     ) {
-        if let Some(contact) = self
-            .contacts
-            .iter_mut()
-            .find(|entry| entry.member == member)
-        {
+        if let Some(contact) = self.get_mut(member) {
             contact.server = server;
             contact.last_frame_at = now;
             return;
         }
+
         if self.contacts.len() >= members.0.len() + NON_MEMBERS_MAX {
             self.contacts
                 .retain(|entry| members.get(entry.member).is_some());
@@ -59,14 +56,20 @@ impl Contacts {
 
     /// Records that the member has asked to join, and is not replacing existing files.
     pub(super) fn record_joined_empty(&mut self, member: u64) {
-        let mut iter = self.contacts.iter_mut();
-        if let Some(contact) = iter.find(|entry| entry.member == member) {
+        if let Some(contact) = self.get_mut(member) {
             contact.has_joined_empty = true;
         }
     }
 
     fn get(&self, member: u64) -> Option<&Contact> {
         self.contacts.iter().find(|entry| entry.member == member)
+    }
+
+    #[inline]
+    fn get_mut(&mut self, member: u64) -> Option<&mut Contact> {
+        self.contacts
+            .iter_mut()
+            .find(|entry| entry.member == member)
     }
 
     pub(super) fn server_of(&self, member: u64) -> Option<Peer> {
@@ -82,19 +85,11 @@ impl Contacts {
         self.get(member).is_some_and(|entry| entry.has_joined_empty)
     }
 
-    pub(super) fn add_join_request(&mut self, server: Peer, member: u64, members: &Members) {
-        self.join_requests.retain(|(other, _)| *other != server);
-        if self.join_requests.len() < members.0.len() + EXTRA_JOIN_REQUESTS_MAX {
-            self.join_requests.push((server, member));
+    pub(super) fn add_join_request(&mut self, joiner: MemberAddress, member_count: usize) {
+        self.join_requests.retain(|other| other.peer != joiner.peer);
+        if self.join_requests.len() < member_count + EXTRA_JOIN_REQUESTS_MAX {
+            self.join_requests.push(joiner);
         }
-    }
-
-    pub(super) fn join_requests(&self) -> &[(Peer, u64)] {
-        &self.join_requests
-    }
-
-    pub(super) fn retain_join_requests(&mut self, keep: impl FnMut(&(Peer, u64)) -> bool) {
-        self.join_requests.retain(keep);
     }
 
     pub(super) fn check_invariants(&self) {
@@ -102,19 +97,7 @@ impl Contacts {
             contacts,
             join_requests,
         } = self;
-        for (index, contact) in contacts.iter().enumerate() {
-            assert!(
-                contacts[..index]
-                    .iter()
-                    .all(|entry| entry.member != contact.member)
-            );
-        }
-        for (index, (server, _)) in join_requests.iter().enumerate() {
-            assert!(
-                join_requests[..index]
-                    .iter()
-                    .all(|(other, _)| other != server)
-            );
-        }
+        assert!(is_unique_by(contacts, |contact| contact.member));
+        assert!(is_unique_by(join_requests, |joiner| joiner.peer));
     }
 }

@@ -106,6 +106,7 @@ impl Group {
         if !self.debug_log.has_lines.load(Ordering::Relaxed) {
             return;
         }
+
         for Line { text, member } in self.debug_log.take() {
             emit(match member.and_then(|id| self.peer_of(id)) {
                 Some(peer) => format!("{text} (server {:?})", known_peers.name(peer)),

@@ -9,7 +9,7 @@
 //! Invariant: no member waits for one election longer than the limits in the `timeouts` module.
 
 use super::timeouts::WaitTime;
-use super::{Group, Member, Peers, majority};
+use super::{Group, Peers, majority};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 use std::time::Duration;
@@ -46,40 +46,36 @@ impl Group {
 
     /// Ends the election, because a leader is known.
     pub(super) fn close_election(&mut self) {
-        (self.election, self.ballot) = Default::default();
+        self.election = Default::default();
+        self.ballot = Default::default();
     }
 
     /// Re-evaluates and returns whether the election in which this member voted can still be won.
     pub(super) fn update_election(&mut self, known_peers: &Peers) -> bool {
-        let local_id = self.identity().member;
-        let is_candidate = self.node.raft.state == StateRole::Candidate;
-        if is_candidate {
-            self.record_vote(local_id);
+        if self.node.raft.state == StateRole::Candidate {
+            self.record_vote(self.identity().member);
         }
+
+        self.election.is_open = self.election.is_open
+            && self.election.term == self.term()
+            && !self.election.waited.has_expired(known_peers)
+            && self.can_election_be_won(known_peers);
+        self.election.is_open
+    }
+
+    fn can_election_be_won(&self, known_peers: &Peers) -> bool {
+        // A voter only knows whether its candidate is up.
         let raft = &self.node.raft;
-        let election = self.election;
-        let can_be_won = || {
-            if is_candidate {
-                let voters = || self.members().voters();
-                let live_voters = voters()
-                    .filter(|voter| known_peers.is_up(voter.peer))
-                    .count();
-                let rejections = raft.prs().tally_votes().1;
-                live_voters >= majority(voters().count()) + rejections
-                    && (rejections == 0 || !self.has_suspect_votes())
-            } else {
-                raft.vote != local_id
-                    && self
-                        .voted_for()
-                        .is_some_and(|voter| known_peers.is_up(voter))
-            }
-        };
-        let is_open = election.is_open
-            && election.term == raft.term
-            && !election.waited.has_expired(known_peers)
-            && can_be_won();
-        self.election.is_open = is_open;
-        is_open
+        if raft.state != StateRole::Candidate {
+            let candidate = self.voted_for();
+            return raft.vote != raft.id && candidate.is_some_and(|peer| known_peers.is_up(peer));
+        }
+
+        let voters = self.members().voters();
+        let live = voters.clone().filter(|voter| known_peers.is_up(voter.peer));
+        let (_, rejections, _) = raft.prs().tally_votes();
+        live.count() >= majority(voters.count()) + rejections
+            && (rejections == 0 || !self.has_suspect_votes())
     }
 
     /// Keeps waiting for the open election instead of campaigning again. `waited` is the time since
@@ -87,33 +83,30 @@ impl Group {
     pub(super) fn await_election(&mut self, waited: Duration, known_peers: &Peers, now: MonoTime) {
         let is_writing = self.unwritten_since().is_some();
         let is_slow = is_writing
-            || self
-                .members()
-                .voters()
-                .any(|voter| known_peers.is_up(voter.peer) && known_peers.is_slow(voter.peer, now));
+            || (self.members().voters()).any(|voter| known_peers.is_up_but_slow(voter.peer, now));
         self.election.waited.add(waited, is_slow);
         if self.node.raft.state != StateRole::Candidate || is_writing || waited.is_zero() {
             return;
         }
+
         // A request or its response may have been lost. Resending is safe: a voter repeats its
         // response.
-        let local_id = self.identity().member;
-        let term = self.term();
+        let from = self.identity().member;
         let (index, log_term) = self.last();
         let (commit, commit_term) = self.node.raft.raft_log.commit_info();
-        let request_for = |voter: Member| Message {
+        let others = self.members().voters().filter(|voter| voter.id != from);
+        let requests = others.map(|voter| Message {
             msg_type: MessageType::MsgRequestVote,
-            from: local_id,
+            from,
             to: voter.id,
-            term,
+            term: self.term(),
             index,
             log_term,
             commit,
             commit_term,
             ..Message::default()
-        };
-        let others = || self.members().voters().filter(|voter| voter.id != local_id);
-        let requests: Vec<Message> = others().map(request_for).collect();
+        });
+        let requests: Vec<Message> = requests.collect();
         self.node.raft.msgs.extend(requests);
     }
 
@@ -124,18 +117,20 @@ impl Group {
         if request.term <= raft.term {
             return true;
         }
+
         // While an election is open, support only the candidate that already has this member's
         // vote.
         if election.is_open && election.term == raft.term {
             return request.from == raft.vote;
         }
+
         // Yield to a candidate of higher priority whose log is up to date.
         if raft.leader_id == raft::INVALID_ID
             && self.election_priority_of(request.from) < self.election_priority_of(raft.id)
             && raft.raft_log.is_up_to_date(request.index, request.log_term)
         {
             let term = raft.term;
-            self.node.raft.become_follower(term, raft::INVALID_ID);
+            self.become_leaderless(term);
             self.timers.yield_to_candidate(term, now);
         }
         true

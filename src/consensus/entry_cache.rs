@@ -28,6 +28,23 @@ const TERM_STARTS_MAX: usize = 8;
 /// Memory overhead of an entry, excluding its data.
 const ENTRY_OVERHEAD_BYTES: usize = size_of::<Entry>();
 
+/// Identifies an entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct EntryId {
+    pub(super) index: u64,
+    pub(super) term: u64,
+}
+
+impl EntryId {
+    pub(super) const fn new(index: u64, term: u64) -> EntryId {
+        EntryId { index, term }
+    }
+
+    pub(super) fn of(entry: &Entry) -> EntryId {
+        EntryId::new(entry.index, entry.term)
+    }
+}
+
 /// A running digest of the log up to some index: the sum of the checksums of the entries after
 /// `since`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,9 +60,8 @@ pub(super) struct EntryCache {
     /// Whether, and why, this member may have lost the tail of its log (see `suspects`). Persisted
     /// together with the vote.
     pub(super) suspicion: trunkline_wal::Suspicion,
-    /// The *base*: the index and term of the entry before the first cached one. `members` is the
-    /// membership at that index.
-    pub(super) base: (u64, u64),
+    /// The *base*: the entry before the first cached one. `members` is the membership there.
+    pub(super) base: EntryId,
     pub(super) members: Members,
     entries: VecDeque<Entry>,
     bytes: usize,
@@ -54,8 +70,8 @@ pub(super) struct EntryCache {
     /// The digest at the base, and the digest's sum at each entry.
     digest: Digest,
     digest_sums: VecDeque<u64>,
-    /// The index and term of the first entry of each recent term, among the dropped entries.
-    term_starts: Vec<(u64, u64)>,
+    /// The first entry of each recent term, among the dropped entries.
+    term_starts: Vec<EntryId>,
     /// The members that need entries from before the base.
     pub(super) needs_snapshot: RefCell<BTreeSet<u64>>,
 }
@@ -81,40 +97,45 @@ pub(super) fn write_entries<'a>(entries: impl Iterator<Item = &'a Entry>, out: &
     }
 }
 
-/// Decodes the output of `write_entries`. `previous` is the index and term of the preceding entry.
-pub(super) fn read_entries(rest: &[u8], previous: (u64, u64)) -> Option<Vec<Entry>> {
-    read_entries_with(rest, previous, Bytes::copy_from_slice)
-}
-
-/// Like [`read_entries`], but `to_bytes` decides whether an entry's data is copied or shared.
-pub(super) fn read_entries_with(
+/// Decodes the output of `write_entries`, which follows the entry `previous`. `to_bytes` decides
+/// whether an entry's data is copied or shared.
+pub(super) fn read_entries(
     mut rest: &[u8],
-    previous: (u64, u64),
+    mut previous: EntryId,
     to_bytes: impl Fn(&[u8]) -> Bytes,
 ) -> Option<Vec<Entry>> {
-    let (mut index, mut term) = previous;
     let mut entries = Vec::new();
     while !rest.is_empty() {
-        term = rest
-            .take_varint()
-            .filter(|next| (term.max(1)..NUMBER_MAX).contains(next))?;
-        index += 1;
-        let data = to_bytes(rest.take_string()?);
-        let mut entry = Entry {
-            term,
-            index,
-            data,
-            ..Entry::default()
-        };
-        match entry.data.first() {
-            None | Some(&(LAST_PART | PART)) => {}
-            Some(_) => {
-                entry.entry_type = parse_members(&entry).map(|_| EntryType::EntryConfChangeV2)?
-            }
+        let term = rest.take_varint()?;
+        let entry = validate_entry(previous, term, to_bytes(rest.take_string()?))?;
+        // Holes only arise in this server's own write-ahead log.
+        if is_hole(&entry) {
+            return None;
         }
+        previous = EntryId::of(&entry);
         entries.push(entry);
     }
     Some(entries)
+}
+
+/// Builds the entry after `previous`. Returns `None` if its term or its data is invalid there.
+#[inline]
+pub(super) fn validate_entry(previous: EntryId, term: u64, data: Bytes) -> Option<Entry> {
+    if !(previous.term.max(1)..NUMBER_MAX).contains(&term) {
+        return None;
+    }
+
+    let mut entry = Entry {
+        term,
+        index: previous.index + 1,
+        data,
+        ..Entry::default()
+    };
+    if !matches!(entry.data.first(), None | Some(&(LAST_PART | PART))) && !is_hole(&entry) {
+        parse_members(&entry)?;
+        entry.entry_type = EntryType::EntryConfChangeV2;
+    }
+    Some(entry)
 }
 
 /// Whether this entry is a *hole*: one that was lost to corruption in the write-ahead log.
@@ -123,11 +144,16 @@ pub(super) fn is_hole(entry: &Entry) -> bool {
     entry.data == trunkline_wal::Entry::HOLE
 }
 
+/// Whether this entry is a part of a proposal that continues in the next entry.
+#[inline]
+pub(super) fn is_continued(entry: &Entry) -> bool {
+    entry.data.first() == Some(&PART)
+}
+
 impl EntryCache {
-    pub(super) fn last(&self) -> (u64, u64) {
-        self.entries
-            .back()
-            .map_or(self.base, |entry| (entry.index, entry.term))
+    /// The last entry, or the base if there is none.
+    pub(super) fn last(&self) -> EntryId {
+        self.entries.back().map_or(self.base, EntryId::of)
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -136,88 +162,94 @@ impl EntryCache {
 
     /// Total size of the entries after `index`.
     pub(super) fn bytes_after(&self, index: u64) -> usize {
-        let offset = usize::try_from(index.saturating_sub(self.base.0)).unwrap_or(usize::MAX);
+        let offset = usize::try_from(index.saturating_sub(self.base.index)).unwrap_or(usize::MAX);
         let start_and_first = self.offsets.get(offset).zip(self.offsets.front());
         start_and_first.map_or(0, |(start, first)| self.bytes - start.wrapping_sub(*first))
     }
 
     pub(super) fn get(&self, index: u64) -> Option<&Entry> {
-        let offset = index.checked_sub(self.base.0 + 1)?;
+        let offset = index.checked_sub(self.base.index + 1)?;
         self.entries.get(usize::try_from(offset).ok()?)
     }
 
     /// The entries after `index`, which must not be before the base.
     pub(super) fn entries_after(&self, index: u64) -> impl Iterator<Item = &Entry> {
-        let offset = usize::try_from(index - self.base.0).unwrap_or(usize::MAX);
+        let offset = usize::try_from(index - self.base.index).unwrap_or(usize::MAX);
         self.entries.range(offset.min(self.entries.len())..)
     }
 
     /// Returns the next complete proposal after `index`, considering entries up to `end`.
     pub(super) fn next_after(&self, index: u64, end: u64) -> Next {
-        assert!(index >= self.base.0, "entries stay until they are stored");
+        assert!(
+            index >= self.base.index,
+            "entries stay until they are stored"
+        );
+
         let mut term = None;
-        for entry in self
-            .entries_after(index)
-            .take_while(|entry| entry.index <= end)
-        {
-            if is_hole(entry) {
+        for entry in self.entries_after(index) {
+            if entry.index > end || is_hole(entry) {
                 break;
             }
             if *term.get_or_insert(entry.term) != entry.term {
                 // A new term started in the middle of a proposal, so skip the parts so far.
                 return Next::Entry(entry.index - 1, Proposal::default());
             }
-            match entry.data.split_first() {
-                Some((&LAST_PART, _)) => {
-                    let parts = self
-                        .entries_after(index)
-                        .take_while(|it| it.index <= entry.index);
-                    let mut parts = parts.map(|part| part.data.slice(1..));
-                    let part = parts.next().unwrap_or_default();
-                    let mut remaining: Vec<Bytes> = parts.collect();
-                    remaining.reverse();
-                    return Next::Entry(entry.index, Proposal { part, remaining });
+
+            match entry.data.first() {
+                Some(&PART) => {}
+                Some(&LAST_PART) => {
+                    return Next::Entry(entry.index, self.proposal(index, entry.index));
                 }
-                Some((&PART, _)) => {}
                 _ => return Next::Entry(entry.index, Proposal::default()),
             }
         }
         Next::None
     }
 
+    /// The proposal whose parts are the entries after `index`, up to `last`.
+    fn proposal(&self, index: u64, last: u64) -> Proposal {
+        let mut parts = self
+            .entries_after(index)
+            .take_while(|entry| entry.index <= last)
+            .map(|entry| entry.data.slice(1..));
+        let part = parts.next().unwrap_or_default();
+        let mut remaining: Vec<Bytes> = parts.collect();
+        remaining.reverse();
+        Proposal { part, remaining }
+    }
+
     /// The index of the first hole after `index`, which must not be before the base.
     pub(super) fn hole_after(&self, index: u64) -> Option<u64> {
-        self.entries_after(index)
-            .find(|it| is_hole(it))
-            .map(|it| it.index)
+        let hole = self.entries_after(index).find(|entry| is_hole(entry))?;
+        Some(hole.index)
     }
 
     /// The term and index of the last entry before the first hole after `applied`. If `applied` is
     /// beyond all entries, returns the last term and `applied`.
     pub(super) fn last_intact(&self, applied: u64) -> (u64, u64) {
-        let last = self.last().0;
-        let index = self
-            .hole_after(applied.min(last))
-            .map_or(last, |hole| hole - 1);
-        (self.term_and_members_at(index).0, index.max(applied))
+        let last = self.last().index;
+        let first_hole = self.hole_after(applied.min(last));
+        let index = first_hole.map_or(last, |hole| hole - 1);
+        (self.term_at(index), index.max(applied))
     }
 
-    /// The term and the membership at `index`, which must not be before the base.
-    pub(super) fn term_and_members_at(&self, index: u64) -> (u64, Members) {
-        let earlier_entries = self
-            .entries
-            .iter()
-            .rev()
-            .skip_while(|entry| entry.index > index);
-        let members = earlier_entries.filter_map(parse_members).next();
-        let term = self.get(index).map_or(self.base.1, |entry| entry.term);
-        (term, members.unwrap_or_else(|| self.members.clone()))
+    /// The term at `index`, which must not be before the base.
+    pub(super) fn term_at(&self, index: u64) -> u64 {
+        self.get(index).map_or(self.base.term, |entry| entry.term)
+    }
+
+    /// The membership at `index`, which must not be before the base.
+    pub(super) fn members_at(&self, index: u64) -> Members {
+        let backwards = self.entries.iter().rev();
+        let mut earlier = backwards.skip_while(|entry| entry.index > index);
+        let last_change = earlier.find_map(parse_members);
+        last_change.unwrap_or_else(|| self.members.clone())
     }
 
     /// The digest of the log up to `index`. Returns `None` if `index` is before the base or after
     /// the last entry.
     pub(super) fn digest_at(&self, index: u64) -> Option<Digest> {
-        let sum = match usize::try_from(index.checked_sub(self.base.0)?).ok()? {
+        let sum = match usize::try_from(index.checked_sub(self.base.index)?).ok()? {
             0 => self.digest.sum,
             count => *self.digest_sums.get(count - 1)?,
         };
@@ -225,8 +257,9 @@ impl EntryCache {
     }
 
     /// The last dropped entry at or before `index` that is known to start a term.
-    pub(super) fn term_start(&self, index: u64) -> Option<(u64, u64)> {
-        self.term_starts.iter().copied().rfind(|it| it.0 <= index)
+    pub(super) fn term_start(&self, index: u64) -> Option<EntryId> {
+        let mut starts = self.term_starts.iter().copied();
+        starts.rfind(|start| start.index <= index)
     }
 
     /// Sets the digest at `index`, which must have one, and shifts all other digests by the same
@@ -244,8 +277,8 @@ impl EntryCache {
     /// Appends entries, first truncating any with the same or a higher index.
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         for entry in entries {
-            assert!(entry.index > self.base.0, "committed entries stay");
-            while self.last().0 >= entry.index {
+            assert!(entry.index > self.base.index, "committed entries stay");
+            while self.last().index >= entry.index {
                 let truncated = self
                     .entries
                     .pop_back()
@@ -254,7 +287,8 @@ impl EntryCache {
                 self.offsets.pop_back();
                 self.digest_sums.pop_back();
             }
-            assert_eq!(entry.index, self.last().0 + 1, "entries leave no gap");
+
+            assert_eq!(entry.index, self.last().index + 1, "entries leave no gap");
             let first = self.offsets.front().copied().unwrap_or(0);
             self.offsets.push_back(first.wrapping_add(self.bytes));
             self.bytes += ENTRY_OVERHEAD_BYTES + entry.data.len();
@@ -269,18 +303,20 @@ impl EntryCache {
     /// of a proposal is dropped, so are the rest.
     pub(super) fn trim(&mut self, index: u64, bytes_max: usize) {
         let mut is_mid_proposal = false;
-        while self.base.0 < index
+        while self.base.index < index
             && (self.bytes > bytes_max || is_mid_proposal)
             && let Some(entry) = self.entries.pop_front()
         {
-            is_mid_proposal = entry.data.first() == Some(&PART);
-            if entry.term > self.base.1 {
+            is_mid_proposal = is_continued(&entry);
+            if entry.term > self.base.term {
                 if self.term_starts.len() == TERM_STARTS_MAX {
                     self.term_starts.remove(0);
                 }
-                self.term_starts.push((entry.index, entry.term));
+                self.term_starts.push(EntryId::of(&entry));
             }
-            self.base = (entry.index, entry.term);
+
+            // The entry becomes the base.
+            self.base = EntryId::of(&entry);
             self.offsets.pop_front();
             self.digest.sum = self.digest_sums.pop_front().expect("each entry has a sum");
             self.bytes -= ENTRY_OVERHEAD_BYTES + entry.data.len();
@@ -288,6 +324,7 @@ impl EntryCache {
                 self.members = members;
             }
         }
+
         if self.entries.is_empty() {
             (self.entries, self.offsets, self.digest_sums) = Default::default();
         }
@@ -301,12 +338,12 @@ impl EntryCache {
     }
 
     /// Clears the cache and restarts it after the entry `base`.
-    pub(super) fn reset(&mut self, base: (u64, u64), members: Members) {
+    pub(super) fn reset(&mut self, base: EntryId, members: Members) {
         self.base = base;
         self.members = members;
         (self.entries, self.offsets, self.digest_sums, self.bytes) = Default::default();
         self.digest = Digest {
-            since: base.0,
+            since: base.index,
             sum: 0,
         };
     }
@@ -326,22 +363,22 @@ impl EntryCache {
             term_starts: _,
             needs_snapshot: _,
         } = self;
-        assert_eq!(
-            (offsets.len(), digest_sums.len()),
-            (entries.len(), entries.len())
-        );
+
+        assert_eq!(offsets.len(), entries.len());
+        assert_eq!(digest_sums.len(), entries.len());
+
         let mut previous = *base;
         let mut bytes = 0;
         for (entry, start) in entries.iter().zip(offsets) {
-            assert_eq!(entry.index, previous.0 + 1, "entries leave no gap");
-            assert!(entry.term >= previous.1, "terms do not fall");
+            assert_eq!(entry.index, previous.index + 1, "entries leave no gap");
+            assert!(entry.term >= previous.term, "terms do not fall");
             assert_eq!(start.wrapping_sub(offsets[0]), bytes);
-            previous = (entry.index, entry.term);
-            bytes = bytes + ENTRY_OVERHEAD_BYTES + entry.data.len();
+            previous = EntryId::of(entry);
+            bytes += ENTRY_OVERHEAD_BYTES + entry.data.len();
         }
         assert_eq!(*tracked_bytes, bytes);
         assert!(
-            (base.0..=previous.0).contains(&hard_state.commit),
+            (base.index..=previous.index).contains(&hard_state.commit),
             "only committed entries are dropped"
         );
     }
@@ -349,10 +386,8 @@ impl EntryCache {
 
 impl Storage for EntryCache {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState::new(
-            self.hard_state.clone(),
-            self.members.conf_state(),
-        ))
+        let conf_state = self.members.conf_state();
+        Ok(RaftState::new(self.hard_state.clone(), conf_state))
     }
 
     fn entries(
@@ -362,37 +397,35 @@ impl Storage for EntryCache {
         max_size: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low <= self.base.0 {
+        if low <= self.base.index {
             return Err(Error::Store(StorageError::Compacted));
         }
+
+        // The first entry is returned even if it exceeds the limit.
         let max = max_size.into().unwrap_or(u64::MAX);
         let mut bytes = 0;
-        let fits = |entry: &&Entry| {
+        let fitting = self.entries_after(low - 1).take_while(|entry| {
             bytes += (ENTRY_OVERHEAD_BYTES + entry.data.len()) as u64;
             entry.index < high && (entry.index == low || bytes <= max)
-        };
-        Ok(self
-            .entries_after(low - 1)
-            .take_while(fits)
-            .cloned()
-            .collect())
+        });
+        Ok(fitting.cloned().collect())
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
         match self.get(index) {
             Some(entry) => Ok(entry.term),
-            None if index == self.base.0 => Ok(self.base.1),
-            None if index < self.base.0 => Err(Error::Store(StorageError::Compacted)),
+            None if index == self.base.index => Ok(self.base.term),
+            None if index < self.base.index => Err(Error::Store(StorageError::Compacted)),
             None => Err(Error::Store(StorageError::Unavailable)),
         }
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.base.0 + 1)
+        Ok(self.base.index + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.last().0)
+        Ok(self.last().index)
     }
 
     /// Only records that the member needs a snapshot. The group's owner sends the snapshot itself,

@@ -28,7 +28,8 @@
 //! | `log_term` | set by raft-rs | the term at `commit` |
 //! | `index` | set by raft-rs | 1 if the leader has committed an entry of its term |
 
-use super::entry_cache::Digest;
+use super::entry_cache::{Digest, EntryId};
+use super::raft_node::Leader;
 use super::{Body, Frame, Group, SnapshotStep};
 use raft::Storage;
 use raft::eraftpb::MessageType::{
@@ -42,40 +43,28 @@ use trunkline_base::clock::MonoTime;
 #[derive(Debug, Default)]
 pub(super) struct Integrity {
     /// The member has lost entries that it had acknowledged, or has received invalid ones.
-    is_broken: bool,
+    pub(super) is_broken: bool,
     /// The member has committed entries that its leader does not have.
-    has_forked: bool,
+    pub(super) has_forked: bool,
     rejected: Vec<RejectedLeader>,
 }
 
 impl Integrity {
-    #[inline]
-    pub(super) fn is_broken(&self) -> bool {
-        self.is_broken || self.has_forked
-    }
-
-    pub(super) fn has_forked(&self) -> bool {
-        self.has_forked
-    }
-
-    pub(super) fn set_broken(&mut self) {
-        self.is_broken = true;
-    }
-
-    pub(super) fn set_forked(&mut self) {
-        self.has_forked = true;
-    }
-
     /// Whether the leader of `term` was rejected for having a different history.
     pub(super) fn rejects_leader_of(&self, term: u64) -> bool {
-        self.rejected.iter().any(|entry| entry.leader.1 == term)
+        self.rejected.iter().any(|entry| entry.leader.term == term)
+    }
+
+    fn rejection_of(&self, member: u64) -> Option<RejectedLeader> {
+        let mut rejected = self.rejected.iter().copied();
+        rejected.find(|entry| entry.leader.id == member)
     }
 }
 
-/// The id and term of a leader with a different history.
+/// A leader with a different history.
 #[derive(Clone, Copy, Debug)]
 struct RejectedLeader {
-    leader: (u64, u64),
+    leader: Leader,
     since: MonoTime,
 }
 
@@ -109,55 +98,57 @@ impl Group {
     fn digest_for(&self, message: &Message) -> Option<Digest> {
         let cache = self.node.store();
         let index = referenced_index(message)?;
-        let has_entry = message.log_term > 0 && cache.term(index).ok()? == message.log_term;
-        cache.digest_at(index).filter(|_| has_entry)
+        if message.log_term == 0 || cache.term(index).ok()? != message.log_term {
+            return None;
+        }
+        cache.digest_at(index)
     }
 
     /// Whether `frame` comes from the other side of a fork. If so, the caller must drop it.
     pub(super) fn is_across_fork(&mut self, frame: &Frame, now: MonoTime) -> bool {
-        let rejected = self
-            .integrity
-            .rejected
-            .iter()
-            .find(|entry| entry.leader.0 == frame.from)
-            .copied();
+        let rejected = self.integrity.rejection_of(frame.from);
         let message = match &frame.body {
             Body::Raft(message) | Body::Quiesce(message) if message.term >= self.term() => message,
             Body::Snapshot(_, SnapshotStep::Offer { term, .. }) => {
-                return rejected.is_some_and(|entry| entry.leader.1 == *term);
+                return rejected.is_some_and(|entry| entry.leader.term == *term);
             }
             _ => return false,
         };
+
         if self.has_second_leader(message) {
-            self.debug_log
-                .add(message.from, "has a second leader in one term".to_owned());
-            self.node
-                .raft
-                .become_follower(message.term + 1, raft::INVALID_ID);
+            self.log_debug(message.from, "has a second leader in one term".to_owned());
+            self.become_leaderless(message.term + 1);
             self.wake(now);
             return true;
         }
+
         self.record_later_term(message);
         if self.has_more_than_survivor(message) {
-            self.integrity.set_forked();
+            self.integrity.has_forked = true;
             return true;
         }
-        match (message.msg_type, rejected) {
-            (MsgRequestPreVote | MsgRequestVote, Some(_)) => {}
-            (kind @ (MsgAppend | MsgHeartbeat), Some(entry)) if entry.leader.1 == message.term => {
-                // `index == 1` means that the rejected leader has committed without this member, so
-                // give up.
-                if kind == MsgHeartbeat
-                    && message.index == 1
-                    && now.since(entry.since) >= REJECTION_TIMEOUT
-                {
-                    self.integrity.set_forked();
-                }
+
+        // A rejected leader gets no vote, and is ignored for the rest of its term.
+        if let Some(RejectedLeader { leader, since }) = rejected {
+            let kind = message.msg_type;
+            if matches!(kind, MsgRequestPreVote | MsgRequestVote) {
+                return true;
             }
-            _ if self.shows_fork(message) => self.reject_leader((message.from, message.term), now),
-            _ => return false,
+            if matches!(kind, MsgAppend | MsgHeartbeat) && leader.term == message.term {
+                // Give up if that leader has committed without this member.
+                let has_committed = kind == MsgHeartbeat && message.index == 1;
+                if has_committed && now.since(since) >= REJECTION_TIMEOUT {
+                    self.integrity.has_forked = true;
+                }
+                return true;
+            }
         }
-        true
+
+        let shows_fork = self.shows_fork(message);
+        if shows_fork {
+            self.reject_leader(Leader::new(message.from, message.term), now);
+        }
+        shows_fork
     }
 
     /// Whether `message` shows a second leader in the current term. Only a new term can resolve
@@ -168,72 +159,83 @@ impl Group {
             && match message.msg_type {
                 MsgAppend | MsgHeartbeat => ![raft::INVALID_ID, message.from].contains(&leader_id),
                 MsgAppendResponse => {
-                    self.is_leader() && !message.reject && message.index > self.last().0
+                    self.is_leader() && !message.reject && message.index > self.last_index()
                 }
                 _ => false,
             }
     }
 
-    /// Rejects the leader with this id and term, because its history differs.
-    pub(super) fn reject_leader(&mut self, leader: (u64, u64), now: MonoTime) {
+    /// Rejects a leader, because its history differs.
+    pub(super) fn reject_leader(&mut self, leader: Leader, now: MonoTime) {
+        // Keep at most one rejection per member.
         let members = self.members().clone();
-        self.integrity
-            .rejected
-            .retain(|entry| entry.leader.0 != leader.0 && members.get(entry.leader.0).is_some());
-        self.integrity
-            .rejected
-            .push(RejectedLeader { leader, since: now });
-        self.debug_log.add(
-            leader.0,
-            "rejected a leader with a divergent history".to_owned(),
-        );
-        self.node
-            .raft
-            .become_follower(leader.1.max(self.term()), raft::INVALID_ID);
+        let rejected = &mut self.integrity.rejected;
+        rejected.retain(|old| old.leader.id != leader.id && members.get(old.leader.id).is_some());
+        rejected.push(RejectedLeader { leader, since: now });
+
+        let text = "rejected a leader with a divergent history".to_owned();
+        self.log_debug(leader.id, text);
+        self.become_leaderless(leader.term.max(self.term()));
         self.wake(now);
     }
 
     /// Whether a leader's append or heartbeat proves that its history differs from this member's.
     /// May adopt the leader's digest.
     fn shows_fork(&mut self, message: &Message) -> bool {
-        let Some(index) = referenced_index(message).filter(|_| message.log_term > 0) else {
+        let Some(index) = referenced_index(message) else {
             return false;
         };
-        let differs = |entry: &Entry| {
-            let local = self.node.store().get(entry.index);
-            self.contradicts((entry.index, entry.term))
-                || local.is_some_and(|local| local.term == entry.term && local.data != entry.data)
-        };
-        if self.contradicts((index, message.log_term)) || message.entries.iter().any(differs) {
+        if message.log_term == 0 {
+            return false;
+        }
+
+        // Compare the entries that the message refers to or contains.
+        if self.contradicts(EntryId::new(index, message.log_term))
+            || message.entries.iter().any(|entry| self.differs_from(entry))
+        {
             return true;
         }
-        let since = message.commit_term;
-        let sum = message.reject_hint;
-        match self.digest_for(message).filter(|_| since > 0) {
-            Some(local) if local.since == since => return local.sum != sum,
-            // After a snapshot or an upgrade, the member adopts its leader's digest.
-            Some(_) => {
-                let identity = self.identity();
-                let cache = self.node.mut_store();
-                cache.set_digest(index, Digest { since, sum });
-                if let Some(log) = &mut self.raft_log {
-                    log.rebuild_head(identity, cache);
-                }
+
+        // Compare the digests, if the leader has sent one and this member has that entry.
+        let digest = Digest {
+            since: message.commit_term,
+            sum: message.reject_hint,
+        };
+        if digest.since > 0
+            && let Some(local) = self.digest_for(message)
+        {
+            if local.since == digest.since {
+                return local.sum != digest.sum;
             }
-            None => {}
+
+            // After a snapshot or an upgrade, the member adopts its leader's digest.
+            let identity = self.identity();
+            let cache = self.node.mut_store();
+            cache.set_digest(index, digest);
+            if let Some(log) = &mut self.raft_log {
+                log.rebuild_head(identity, cache);
+            }
         }
         false
     }
 
+    /// Whether a leader's entry contradicts the committed ones, or has other data than the local
+    /// entry with its index and term.
+    fn differs_from(&self, entry: &Entry) -> bool {
+        let local = self.node.store().get(entry.index);
+        self.contradicts(EntryId::of(entry))
+            || local.is_some_and(|local| local.term == entry.term && local.data != entry.data)
+    }
+
     /// Whether this entry cannot be in the same log as the member's committed entries, given that
     /// terms never decrease.
-    pub(super) fn contradicts(&self, entry_id: (u64, u64)) -> bool {
-        let (index, term) = entry_id;
+    pub(super) fn contradicts(&self, entry: EntryId) -> bool {
+        let EntryId { index, term } = entry;
         let log = &self.node.raft.raft_log;
         let base = self.node.store().base;
         // raft-rs returns term 0 for an entry that it does not have.
         match log.term(index.min(log.committed)).unwrap_or(0) {
-            0 => index < base.0 && term > base.1,
+            0 => index < base.index && term > base.term,
             local if index <= log.committed => term != local,
             local => term < local,
         }

@@ -4,7 +4,7 @@
 //! version | kind | group | sender's server | sender | receiver | body (depends on kind)
 //! ```
 
-use super::entry_cache::{NUMBER_MAX, read_entries_with};
+use super::entry_cache::{EntryId, NUMBER_MAX, read_entries};
 use super::{Peer, ReadIndex};
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
@@ -168,12 +168,10 @@ impl Frame {
         mut write_payload: impl FnMut(&mut Vec<u8>, &Bytes),
     ) -> Option<()> {
         let kind = match &self.body {
-            Body::Raft(message) => u8::try_from(
-                MESSAGE_TYPES
-                    .iter()
-                    .position(|kind| *kind == message.msg_type)?,
-            )
-            .ok()?,
+            Body::Raft(message) => {
+                let mut types = MESSAGE_TYPES.iter();
+                u8::try_from(types.position(|kind| *kind == message.msg_type)?).ok()?
+            }
             Body::Quiesce(_) => QUIESCE,
             Body::Join { .. } => JOIN,
             Body::Repair(..) => REPAIR,
@@ -186,17 +184,14 @@ impl Frame {
             Body::ReadIndexResponse { .. } => READ_INDEX_RESPONSE,
             Body::Written { .. } => WRITTEN,
         };
+
         out.extend([VERSION, kind]);
         out.put_varints(&[self.group, self.peer.0, self.from, self.to]);
+
         match self.body {
             Body::Raft(ref message) | Body::Quiesce(ref message) => {
-                out.put_varints(&[
-                    message.term,
-                    message.log_term,
-                    message.index,
-                    message.commit,
-                    message.commit_term,
-                ]);
+                out.put_varints(&[message.term, message.log_term, message.index]);
+                out.put_varints(&[message.commit, message.commit_term]);
                 out.put_varints(&[message.reject.into(), message.reject_hint]);
                 out.put_string(&message.context);
                 for entry in message.entries.iter() {
@@ -204,8 +199,8 @@ impl Frame {
                     write_payload(out, &entry.data);
                 }
             }
-            Body::Join { is_empty } => out.extend(is_empty.then_some(1)),
-            Body::Invite => {}
+            Body::Join { is_empty: true } => out.push(1),
+            Body::Join { is_empty: false } | Body::Invite => {}
             Body::Repair(sequence, ref step) => {
                 out.put_varint(sequence);
                 out.put_varints(&step.to_numbers());
@@ -213,34 +208,12 @@ impl Frame {
                     write_payload(out, bytes);
                 }
             }
-            Body::Snapshot(snapshot, SnapshotStep::Offer { term, ref gaps }) => {
-                out.put_varints(&[snapshot, term]);
-                gaps.iter().for_each(|gap| out.put_varints(&[gap.0, gap.1]));
-            }
-            Body::Snapshot(
-                snapshot,
-                SnapshotStep::Accept {
-                    next,
-                    applied,
-                    supports_checks,
-                },
-            ) => {
-                out.put_varints(&[snapshot, next, applied]);
-                out.extend(supports_checks.then_some(1));
-            }
-            Body::Snapshot(
-                snapshot,
-                SnapshotStep::Chunk {
-                    number,
-                    is_last,
-                    ref bytes,
-                },
-            ) => {
-                out.put_varints(&[snapshot, number, is_last.into()]);
-                write_payload(out, bytes);
-            }
-            Body::Snapshot(snapshot, SnapshotStep::Ack(chunks)) => {
-                out.put_varints(&[snapshot, chunks])
+            Body::Snapshot(snapshot, ref step) => {
+                out.put_varint(snapshot);
+                step.write_fields(out);
+                if let SnapshotStep::Chunk { bytes, .. } = step {
+                    write_payload(out, bytes);
+                }
             }
             Body::ReadIndexRequest { round, term } => out.put_varints(&[round, term]),
             Body::Written { term, index } => out.put_varints(&[term, index]),
@@ -280,60 +253,31 @@ impl Frame {
     }
 
     fn read_with(mut rest: &[u8], to_bytes: impl Fn(&[u8]) -> Bytes) -> Option<Frame> {
-        rest.take_byte().filter(|version| *version == VERSION)?;
+        if rest.take_byte()? != VERSION {
+            return None;
+        }
         let kind = rest.take_byte()?;
         let [group, peer, from, to] = rest.take_varints()?;
+        if from == 0 || from == to {
+            return None;
+        }
+
         let body = match kind {
-            QUIESCE => Body::Quiesce(message(
-                MessageType::MsgHeartbeat,
-                from,
-                to,
-                rest,
-                to_bytes,
-            )?),
+            QUIESCE => {
+                let msg_type = MessageType::MsgHeartbeat;
+                Body::Quiesce(read_message(msg_type, from, to, rest, to_bytes)?)
+            }
             JOIN => Body::Join {
                 is_empty: rest.take_varint() == Some(1),
             },
             REPAIR => {
-                let sequence = rest.take_varint().filter(|it| *it < u64::MAX)?;
+                let sequence = rest.take_varint().filter(|sequence| *sequence < u64::MAX)?;
                 Body::Repair(sequence, RepairStep::read(rest, to_bytes)?)
             }
             INVITE => Body::Invite,
-            OFFER => {
-                let [snapshot, term] = rest.take_varints()?;
-                (1..NUMBER_MAX).contains(&term).then_some(())?;
-                let mut gaps = Vec::new();
-                while !rest.is_empty() {
-                    gaps.push(rest.take_varints::<2>()?.into());
-                }
-                Body::Snapshot(snapshot, SnapshotStep::Offer { term, gaps })
-            }
-            ACCEPT => {
-                let [snapshot, next, applied] = rest.take_varints()?;
-                let supports_checks = rest.take_varint() == Some(1);
-                Body::Snapshot(
-                    snapshot,
-                    SnapshotStep::Accept {
-                        next,
-                        applied,
-                        supports_checks,
-                    },
-                )
-            }
-            CHUNK => {
-                let [snapshot, number, is_last] = rest.take_varints()?;
-                Body::Snapshot(
-                    snapshot,
-                    SnapshotStep::Chunk {
-                        number,
-                        is_last: is_last != 0,
-                        bytes: to_bytes(rest),
-                    },
-                )
-            }
-            SNAPSHOT_ACK => {
-                let [snapshot, chunks] = rest.take_varints()?;
-                Body::Snapshot(snapshot, SnapshotStep::Ack(chunks))
+            OFFER | ACCEPT | CHUNK | SNAPSHOT_ACK => {
+                let snapshot = rest.take_varint()?;
+                Body::Snapshot(snapshot, SnapshotStep::read(kind, rest, to_bytes)?)
             }
             READ_INDEX_REQUEST => {
                 let [round, term] = rest.take_varints()?;
@@ -344,26 +288,77 @@ impl Frame {
                 Body::Written { term, index }
             }
             READ_INDEX_RESPONSE => {
-                let [round, index, term] = rest.take_varints()?;
                 // raft-rs uses term 0 for any entry that it does not have.
-                (term > 0).then_some(())?;
+                let [round, index, term @ 1..=u64::MAX] = rest.take_varints()? else {
+                    return None;
+                };
                 let read_index = ReadIndex { round, index };
                 Body::ReadIndexResponse { read_index, term }
             }
-            kind => Body::Raft(message(
-                *MESSAGE_TYPES.get(usize::from(kind))?,
-                from,
-                to,
-                rest,
-                to_bytes,
-            )?),
+            kind => {
+                let msg_type = *MESSAGE_TYPES.get(usize::from(kind))?;
+                Body::Raft(read_message(msg_type, from, to, rest, to_bytes)?)
+            }
         };
-        (from != 0 && from != to).then_some(Frame {
+
+        Some(Frame {
             group,
             peer: Peer(peer),
             from,
             to,
             body,
+        })
+    }
+}
+
+impl SnapshotStep {
+    /// Encodes everything except a chunk's data.
+    fn write_fields(&self, out: &mut Vec<u8>) {
+        match *self {
+            SnapshotStep::Offer { term, ref gaps } => {
+                out.put_varint(term);
+                for &(first, last) in gaps {
+                    out.put_varints(&[first, last]);
+                }
+            }
+            SnapshotStep::Accept {
+                next,
+                applied,
+                supports_checks,
+            } => {
+                out.put_varints(&[next, applied]);
+                if supports_checks {
+                    out.push(1);
+                }
+            }
+            SnapshotStep::Chunk {
+                number, is_last, ..
+            } => out.put_varints(&[number, is_last.into()]),
+            SnapshotStep::Ack(chunks) => out.put_varint(chunks),
+        }
+    }
+
+    fn read(kind: u8, mut rest: &[u8], to_bytes: impl Fn(&[u8]) -> Bytes) -> Option<SnapshotStep> {
+        Some(match (kind, rest.take_varint()?) {
+            (OFFER, term @ 1..NUMBER_MAX) => {
+                let mut gaps = Vec::new();
+                while !rest.is_empty() {
+                    gaps.push(rest.take_varints::<2>()?.into());
+                }
+                SnapshotStep::Offer { term, gaps }
+            }
+            (ACCEPT, next) => SnapshotStep::Accept {
+                next,
+                applied: rest.take_varint()?,
+                supports_checks: rest.take_varint() == Some(1),
+            },
+            (CHUNK, number) => SnapshotStep::Chunk {
+                number,
+                is_last: rest.take_varint()? != 0,
+                bytes: to_bytes(rest),
+            },
+            (SNAPSHOT_ACK, chunks) => SnapshotStep::Ack(chunks),
+            _ => return None,
         })
     }
 }
@@ -417,29 +412,22 @@ impl RepairStep {
 }
 
 /// Decodes and validates the body of a frame that carries a raft-rs message.
-fn message(
+fn read_message(
     msg_type: MessageType,
     from: u64,
     to: u64,
     mut rest: &[u8],
     to_bytes: impl Fn(&[u8]) -> Bytes,
 ) -> Option<Message> {
-    let fields @ [
-        term,
-        log_term,
-        index,
-        commit,
-        commit_term,
-        reject,
-        reject_hint,
-    ] = rest.take_varints()?;
-    let context = rest
-        .take_string()
-        .filter(|bytes| bytes.len() <= CONTEXT_BYTES_MAX)?;
-    if term == 0 || fields.iter().any(|number| *number >= NUMBER_MAX) {
+    let fields = rest.take_varints()?;
+    let [term, log_term, index, commit, commit_term, reject, hint] = fields;
+    let context = rest.take_string()?;
+    let is_in_range = term > 0 && fields.iter().all(|number| *number < NUMBER_MAX);
+    if !is_in_range || context.len() > CONTEXT_BYTES_MAX {
         return None;
     }
-    let entries = read_entries_with(rest, (index, log_term), to_bytes)?;
+
+    let entries = read_entries(rest, EntryId::new(index, log_term), to_bytes)?;
     let is_valid = match msg_type {
         // raft-rs uses term 0 for any entry that it does not have.
         MessageType::MsgAppend => {
@@ -447,6 +435,7 @@ fn message(
         }
         _ => entries.is_empty(),
     };
+
     is_valid.then(|| Message {
         msg_type,
         to,
@@ -456,7 +445,7 @@ fn message(
         index,
         commit,
         commit_term,
-        reject_hint,
+        reject_hint: hint,
         reject: reject != 0,
         context: Bytes::copy_from_slice(context),
         entries: entries.into(),

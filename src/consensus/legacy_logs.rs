@@ -11,8 +11,9 @@
 //!
 //! The entries of a change replace any entries with the same or a higher index.
 
-use super::entry_cache::{EntryCache, NUMBER_MAX, read_entries, write_entries};
+use super::entry_cache::{EntryCache, EntryId, NUMBER_MAX, read_entries, write_entries};
 use super::{Identity, Members, SavedMember};
+use bytes::Bytes;
 use std::sync::Arc;
 use trunkline_base::codec::{Decode, Encode};
 use trunkline_base::ids::RAFT_ACCOUNT;
@@ -33,26 +34,31 @@ pub fn directory_for(stream: &str, number: u64) -> Arc<StreamDirectory> {
 
 /// Reads the member from a Raft log. Returns `None` if the log is corrupt or holds no member.
 pub fn read(opened: &OpenedLog) -> Option<Member> {
-    let state = opened.states.get(STATE);
-    let state = state.filter(|_| opened.report.is_clean())?;
+    if !opened.report.is_clean() {
+        return None;
+    }
+    let state = opened.states.get(STATE)?;
     read_state(&state.value, &state.changes)
 }
 
 fn read_state(mut rest: &[u8], changes: &[Vec<u8>]) -> Option<Member> {
     let [cluster, group, member, base_index, term] = rest.take_varints()?;
     let mut cache = EntryCache::default();
-    cache.reset((base_index, term), Members::read(&mut rest)?);
+    cache.reset(EntryId::new(base_index, term), Members::read(&mut rest)?);
+
+    // The rest of the value has the format of a change.
     for mut rest in std::iter::once(rest).chain(changes.iter().map(Vec::as_slice)) {
-        let [term, vote, commit, prev_index] = rest.take_varints()?;
-        if !(base_index..=cache.last().0).contains(&prev_index) || prev_index.max(term) > NUMBER_MAX
-        {
+        let [term, vote, commit, after] = rest.take_varints()?;
+        if !(base_index..=cache.last().index).contains(&after) || after.max(term) > NUMBER_MAX {
             return None;
         }
-        cache.append(read_entries(rest, (prev_index, 0))?);
+        let previous = EntryId::new(after, 0);
+        cache.append(read_entries(rest, previous, Bytes::copy_from_slice)?);
         cache.hard_state.term = term;
         cache.hard_state.vote = vote;
-        cache.hard_state.commit = commit.clamp(base_index, cache.last().0);
+        cache.hard_state.commit = commit.clamp(base_index, cache.last().index);
     }
+
     let identity = Identity {
         cluster,
         group,
@@ -64,30 +70,24 @@ fn read_state(mut rest: &[u8], changes: &[Vec<u8>]) -> Option<Member> {
 /// Writes `member` to a new log, whose directory comes from [`directory_for`]. The caller must
 /// flush the log. Returns `false` if the member is invalid.
 pub fn write(member: &Member, log: &mut Log) -> bool {
-    let value = encode_state(member);
-    value.map(|value| log.put_state(STATE, &value)).is_some()
+    let Some(value) = encode_state(member) else {
+        return false;
+    };
+    log.put_state(STATE, &value);
+    true
 }
 
 fn encode_state(member: &Member) -> Option<Vec<u8>> {
     let SavedMember { identity, cache } = SavedMember::decode(member)?;
-    let (base_index, term) = cache.base;
-    let hard_state = &cache.hard_state;
+    let base = cache.base;
+    let hard = &cache.hard_state;
+
     let mut value = Vec::new();
-    value.put_varints(&[
-        identity.cluster,
-        identity.group,
-        identity.member,
-        base_index,
-        term,
-    ]);
+    value.put_varints(&[identity.cluster, identity.group, identity.member]);
+    value.put_varints(&[base.index, base.term]);
     cache.members.write(&mut value);
-    value.put_varints(&[
-        hard_state.term,
-        hard_state.vote,
-        hard_state.commit,
-        base_index,
-    ]);
-    write_entries(cache.entries_after(base_index), &mut value);
+    value.put_varints(&[hard.term, hard.vote, hard.commit, base.index]);
+    write_entries(cache.entries_after(base.index), &mut value);
     Some(value)
 }
 

@@ -87,5 +87,11 @@ pub fn majority(count: usize) -> usize {
     count / 2 + 1
 }
 
+/// Whether no two of `items` have the same key. For checks of invariants.
+fn is_unique_by<T, K: PartialEq>(items: &[T], key: impl Fn(&T) -> K) -> bool {
+    let mut items_by_position = items.iter().enumerate();
+    items_by_position.all(|(end, item)| items[..end].iter().all(|other| key(other) != key(item)))
+}
+
 #[cfg(test)]
 mod tests;

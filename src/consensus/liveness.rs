@@ -83,9 +83,13 @@ impl PeerLiveness {
     }
 
     pub(super) fn backlog_acked_at(&self) -> MonoTime {
-        self.0
-            .as_ref()
-            .map_or(MonoTime::ZERO, |seen| load_time(&seen.backlog_acked_at))
+        self.time(|seen| &seen.backlog_acked_at)
+    }
+
+    /// One of the recorded times, or zero if this handle records nothing.
+    fn time(&self, field: impl Fn(&LastSeen) -> &AtomicU64) -> MonoTime {
+        let seen = self.0.as_deref();
+        seen.map_or(MonoTime::ZERO, |seen| load_time(field(seen)))
     }
 
     /// Records the kernel's view of one link: the time since the last incoming packet, and whether
@@ -114,53 +118,47 @@ impl PeerLiveness {
     }
 
     pub fn is_watched(&self) -> bool {
-        self.0
-            .as_ref()
-            .is_some_and(|seen| seen.is_watched.load(Relaxed))
+        matches!(&self.0, Some(seen) if seen.is_watched.load(Relaxed))
     }
 
     /// When data was last received from the server's process.
     pub fn last_received_at(&self) -> MonoTime {
-        let last =
-            |seen: &Arc<LastSeen>| load_time(&seen.bytes_at).max(load_time(&seen.heartbeat_at));
-        self.0.as_ref().map_or(MonoTime::ZERO, last)
+        let bytes_at = self.time(|seen| &seen.bytes_at);
+        bytes_at.max(self.time(|seen| &seen.heartbeat_at))
     }
 
     /// How long the server's machine is known to have been unresponsive on all links, counting from
     /// `since` at the earliest.
     pub fn unreachable_for(&self, since: MonoTime) -> Duration {
-        self.0.as_ref().map_or(Duration::ZERO, |seen| {
-            let last = self
-                .last_received_at()
-                .max(load_time(&seen.packet_at))
-                .max(since);
-            load_time(&seen.unanswered_at).max(last).since(last)
-        })
+        let packet_at = self.time(|seen| &seen.packet_at);
+        let last = self.last_received_at().max(packet_at).max(since);
+        self.time(|seen| &seen.unanswered_at).max(last).since(last)
     }
 
     /// Whether the server's heartbeats are late, because it is paused or starved of CPU, or because
     /// a link is congested.
     pub fn is_late(&self, now: MonoTime) -> bool {
-        let is_late = |seen: &Arc<LastSeen>| {
-            load_time(&seen.heartbeat_at).after(PeerLiveness::LATE_AFTER) <= now
-        };
-        self.0.as_ref().is_some_and(is_late)
+        self.is_overdue(self.time(|seen| &seen.heartbeat_at), now)
     }
 
     /// Whether the server's heartbeats are late or its disk is stalled. Either delays its
     /// responses.
     pub fn is_slow(&self, now: MonoTime) -> bool {
-        let is_stalled = |seen: &Arc<LastSeen>| seen.is_disk_stalled.load(Relaxed);
-        self.is_late(now) || self.0.as_ref().is_some_and(is_stalled)
+        self.is_late(now) || self.is_disk_stalled()
     }
 
     /// Whether the server's process or disk is stalled. A server that is merely busy still sends
     /// bytes.
     pub fn is_stalled(&self, now: MonoTime) -> bool {
-        self.0.as_ref().is_some_and(|seen| {
-            seen.is_disk_stalled.load(Relaxed)
-                || self.last_received_at().after(PeerLiveness::LATE_AFTER) <= now
-        })
+        self.is_disk_stalled() || self.is_overdue(self.last_received_at(), now)
+    }
+
+    fn is_disk_stalled(&self) -> bool {
+        matches!(&self.0, Some(seen) if seen.is_disk_stalled.load(Relaxed))
+    }
+
+    fn is_overdue(&self, last_at: MonoTime, now: MonoTime) -> bool {
+        self.0.is_some() && last_at.after(PeerLiveness::LATE_AFTER) <= now
     }
 }
 

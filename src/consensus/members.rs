@@ -33,21 +33,40 @@ impl Member {
     }
 }
 
+/// A member id with its server. That member may not belong to the group yet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MemberAddress {
+    pub(super) peer: Peer,
+    pub(super) id: u64,
+}
+
 /// The members, in the order in which they joined. The list is empty on a joining member that has
 /// not received a snapshot yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members(pub Vec<Member>);
 
 /// Maximum size of a group. The meta group has a member on every server.
-const MEMBERS_MAX: usize = 2048;
+const MEMBERS_MAX: u64 = 2048;
 
 impl Members {
+    pub(super) fn iter(&self) -> impl Iterator<Item = Member> + Clone {
+        self.0.iter().copied()
+    }
+
     pub fn get(&self, id: u64) -> Option<Member> {
-        self.0.iter().copied().find(|member| member.id == id)
+        self.iter().find(|member| member.id == id)
     }
 
     pub fn voters(&self) -> impl Iterator<Item = Member> + Clone {
-        self.0.iter().copied().filter(|member| member.is_voter)
+        self.iter().filter(|member| member.is_voter)
+    }
+
+    pub(super) fn has_voter_on(&self, peer: Peer) -> bool {
+        self.voters().any(|voter| voter.peer == peer)
+    }
+
+    pub(super) fn without(&self, id: u64) -> Members {
+        Members(self.iter().filter(|member| member.id != id).collect())
     }
 
     /// The servers of the voters of a stream's group, excluding placeholders.
@@ -69,9 +88,11 @@ impl Members {
 
     /// Decodes a list. Returns `None` unless it is valid for raft-rs.
     pub fn read(rest: &mut &[u8]) -> Option<Members> {
-        let count = usize::try_from(rest.take_varint()?)
-            .ok()
-            .filter(|it| *it <= MEMBERS_MAX)?;
+        let count = rest.take_varint()?;
+        if count > MEMBERS_MAX {
+            return None;
+        }
+
         let mut members = Members::default();
         for _ in 0..count {
             let [id, peer, is_voter] = rest.take_varints()?;
@@ -102,12 +123,13 @@ impl Members {
     /// The raft-rs configuration change from `self` to `new`. Returns `None` unless exactly one
     /// member differs.
     pub(super) fn change_to(&self, new: &Members) -> Option<ConfChangeV2> {
-        let removed = self.0.iter().filter(|old| new.get(old.id).is_none());
-        let removed = removed.map(|old| (old.id, ConfChangeType::RemoveNode));
-        let added = new
-            .0
+        let removed = self
             .iter()
-            .filter(|member| self.get(member.id) != Some(**member));
+            .filter(|old| new.get(old.id).is_none())
+            .map(|old| (old.id, ConfChangeType::RemoveNode));
+        let added = new
+            .iter()
+            .filter(|member| self.get(member.id) != Some(*member));
         let mut changes = removed.chain(added.map(|member| {
             if member.is_voter {
                 (member.id, ConfChangeType::AddNode)
@@ -115,7 +137,12 @@ impl Members {
                 (member.id, ConfChangeType::AddLearnerNode)
             }
         }));
-        let (node_id, change_type) = changes.next().filter(|_| changes.next().is_none())?;
+
+        let (node_id, change_type) = changes.next()?;
+        if changes.next().is_some() {
+            return None;
+        }
+
         let change = ConfChangeSingle {
             change_type,
             node_id,

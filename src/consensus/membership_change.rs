@@ -11,6 +11,7 @@
 //!   is waiting to become a voter.
 
 use super::entry_cache::MEMBERS;
+use super::members::MemberAddress;
 use super::{Body, Group, Member, Members, Peer, Peers, majority};
 use raft::eraftpb::{Entry, EntryType};
 use std::time::Duration;
@@ -26,20 +27,25 @@ pub enum MembershipChange {
     InProgress,
 }
 
-/// The commit index that learners must reach, and when it was set.
+/// The commit index that learners must reach, and until when.
 ///
 /// Under load, a distant learner always lags by one round trip's worth of entries. It is therefore
 /// promoted if it reaches a round's goal before that round ends (Raft thesis, section 4.2.1).
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct CatchUpRound(Option<(u64, MonoTime)>);
+pub(super) struct CatchUpRound {
+    goal: u64,
+    ends_at: MonoTime,
+}
 
 impl CatchUpRound {
     /// Returns the commit index that learners must reach. Starts a new round if the last one has
     /// ended.
     fn goal(&mut self, committed: u64, now: MonoTime) -> u64 {
-        self.0
-            .take_if(|(_, started_at)| now.since(*started_at) >= ROUND_DURATION);
-        self.0.get_or_insert((committed, now)).0
+        if self.ends_at <= now {
+            self.goal = committed;
+            self.ends_at = now.after(ROUND_DURATION);
+        }
+        self.goal
     }
 }
 
@@ -66,14 +72,17 @@ impl Group {
         if !self.can_propose() || self.node.raft.has_pending_conf() {
             return MembershipChange::InProgress;
         }
+
         let is_complete = self.members().0.len() == targets.len() && self.has_voters_on(targets);
-        if is_complete && self.contacts.join_requests().is_empty() {
+        if is_complete && self.contacts.join_requests.is_empty() {
             return MembershipChange::Done;
         }
+
         if let Some(members) = self.next_members(targets, known_peers, now) {
             self.propose_members(&members, now);
             return MembershipChange::InProgress;
         }
+
         if self.has_voters_on(targets) && !targets.contains(&self.local_peer) {
             MembershipChange::MustTransferLeadership
         } else {
@@ -85,8 +94,11 @@ impl Group {
     /// election may need the vote of a removed member.
     pub fn is_membership_settled(&self) -> bool {
         let raft = &self.node.raft;
-        let committed = |id| raft.prs().get(id).map_or(0, |it| it.committed_index);
-        self.is_majority(|it| it.id == raft.id || committed(it.id) >= raft.pending_conf_index)
+        self.is_majority(|voter| {
+            let progress = raft.prs().get(voter.id);
+            let committed = progress.map_or(0, |progress| progress.committed_index);
+            voter.id == raft.id || committed >= raft.pending_conf_index
+        })
     }
 
     /// Adds a placeholder voter for an absent server, if that is the only way to make every commit
@@ -101,7 +113,9 @@ impl Group {
         now: MonoTime,
     ) {
         let members = self.members();
-        let up = members.voters().filter(|it| known_peers.is_up(it.peer));
+        let up = members
+            .voters()
+            .filter(|voter| known_peers.is_up(voter.peer));
         if members.voters().count() >= voters_needed(targets.len())
             || up.count() < majority(targets.len())
             || !self.can_propose()
@@ -109,11 +123,13 @@ impl Group {
         {
             return;
         }
-        let absent = targets.iter().filter(|it| !self.has_voters_on(&[**it]));
+
         // `false` sorts first, so a server that is down is preferred.
-        let peer = absent.copied().min_by_key(|it| known_peers.is_up(*it));
-        let placeholder = peer.map(|peer| Member::placeholder(peer, random));
-        if let Some(placeholder) = placeholder.filter(|it| members.get(it.id).is_none()) {
+        let absent = targets.iter().filter(|peer| !members.has_voter_on(**peer));
+        if let Some(&peer) = absent.min_by_key(|peer| known_peers.is_up(**peer))
+            && let placeholder = Member::placeholder(peer, random)
+            && members.get(placeholder.id).is_none()
+        {
             let mut members = members.clone();
             members.0.push(placeholder);
             self.propose_members(&members, now);
@@ -134,26 +150,48 @@ impl Group {
     /// Invites each desired server that has no member to send a join request.
     pub fn invite(&mut self, targets: &[Peer]) {
         for peer in targets {
-            if !self.members().0.iter().any(|member| member.peer == *peer) {
+            if !self.members().iter().any(|member| member.peer == *peer) {
                 self.send_to(*peer, 0, Body::Invite);
             }
         }
     }
 
     fn has_voters_on(&self, servers: &[Peer]) -> bool {
-        let has_voter = |peer: &Peer| self.members().voters().any(|voter| voter.peer == *peer);
-        servers.iter().all(has_voter)
+        servers
+            .iter()
+            .all(|&peer| self.members().has_voter_on(peer))
     }
 
     /// Whether the learner on `peer` is out of space, and must let a server with free space become
     /// a voter first.
     fn must_defer_promotion(&self, peer: Peer, targets: &[Peer], known_peers: &Peers) -> bool {
         let has_space = |peer: Peer| known_peers.is_up(peer) && self.budget_share.retains_for(peer);
-        let voters = || self.members().voters();
-        let is_waiting = |other: &Peer| has_space(*other) && !self.has_voters_on(&[*other]);
+        let members = self.members();
+        let with_space = members.voters().filter(|voter| has_space(voter.peer));
         !self.budget_share.retains_for(peer)
-            && voters().filter(|it| has_space(it.peer)).count() < majority(voters().count() + 1)
-            && targets.iter().any(is_waiting)
+            && with_space.count() < majority(members.voters().count() + 1)
+            && targets
+                .iter()
+                .any(|&other| has_space(other) && !members.has_voter_on(other))
+    }
+
+    /// Whether the group can do without `member`. A leader never removes itself.
+    fn can_remove(&self, member: Member, targets: &[Peer], known_peers: &Peers) -> bool {
+        let remaining = self
+            .members()
+            .voters()
+            .filter(|voter| voter.id != member.id);
+        let count = remaining.clone().count();
+        let up = remaining.filter(|voter| known_peers.is_up(voter.peer));
+        let is_safe = count >= voters_needed(targets.len()) && up.count() >= majority(count);
+        member.id != self.identity().member && (!member.is_voter || is_safe)
+    }
+
+    /// Whether another member on the server of `member` has sent a frame more recently.
+    fn is_replaced(&self, member: Member, now: MonoTime) -> bool {
+        let silence = |id| self.progress(id, now).silence.unwrap_or(Duration::MAX);
+        let mut others = self.members().iter();
+        others.any(|other| other.peer == member.peer && silence(other.id) < silence(member.id))
     }
 
     /// The membership after the next step towards `targets`, or `None` if no step is possible now.
@@ -163,85 +201,82 @@ impl Group {
         known_peers: &Peers,
         now: MonoTime,
     ) -> Option<Members> {
-        let local_id = self.identity().member;
-        let members = self.members().clone();
-        let committed = self.committed();
-        let goal = self.catch_up.goal(committed, now);
-        let without =
-            |id: u64| Members(members.0.iter().copied().filter(|it| it.id != id).collect());
-        let can_remove = |member: &Member| {
-            let remaining = members.voters().filter(|voter| voter.id != member.id);
-            let count = remaining.clone().count();
-            let up = remaining.filter(|it| known_peers.is_up(it.peer)).count();
-            let is_safe = count >= voters_needed(targets.len()) && up >= majority(count);
-            member.id != local_id && (!member.is_voter || is_safe)
-        };
-        let local_peer = self.local_peer;
-        self.contacts.retain_join_requests(|(peer, id)| {
-            *peer != local_peer && targets.contains(peer) && members.get(*id).is_none()
+        let goal = self.catch_up.goal(self.committed(), now);
+        let mut members = self.members().clone();
+        self.contacts.join_requests.retain(|joiner| {
+            joiner.peer != self.local_peer
+                && targets.contains(&joiner.peer)
+                && members.get(joiner.id).is_none()
         });
-        if let Some((peer, id)) = self.contacts.join_requests().first().copied() {
-            // A server has only one replica, so its previous member is permanently gone.
+        let can_remove = |member| self.can_remove(member, targets, known_peers);
+
+        // Join requests come first. A server has only one replica, so its previous member is
+        // permanently gone.
+        if let Some(&MemberAddress { peer, id }) = self.contacts.join_requests.first() {
             if let Some(old) = members
-                .0
                 .iter()
-                .find(|it| it.peer == peer && can_remove(it))
+                .find(|&old| old.peer == peer && can_remove(old))
             {
-                return Some(without(old.id));
+                return Some(members.without(old.id));
             }
-            let new = Member {
-                id,
-                peer,
-                is_voter: false,
-            };
-            return Some(Members([&members.0[..], &[new]].concat()));
+            let is_voter = false;
+            members.0.push(Member { id, peer, is_voter });
+            return Some(members);
         }
+
         // If two members are on one server, the one that has been silent for longer is gone. Remove
         // it, because as a voter it would count as an additional failure.
-        let silence = |it: &Member| self.progress(it.id, now).silence.unwrap_or(Duration::MAX);
-        let is_replaced = |member: &&Member| {
-            let mut others = members.0.iter().filter(|it| it.peer == member.peer);
-            others.any(|other| silence(other) < silence(member))
-        };
-        if let Some(old) = members
-            .0
-            .iter()
-            .filter(is_replaced)
-            .find(|it| can_remove(it))
-        {
-            return Some(without(old.id));
+        for member in members.iter() {
+            if self.is_replaced(member, now) && can_remove(member) {
+                return Some(members.without(member.id));
+            }
         }
-        let has_all_voters = self.has_voters_on(targets);
-        let has_caught_up = |member: &Member| {
+
+        self.promote_or_remove(targets, goal, known_peers, now)
+    }
+
+    /// The membership after promoting a learner that has reached `goal`, or after removing a member
+    /// from an undesired server, whichever is earlier in the list.
+    fn promote_or_remove(
+        &self,
+        targets: &[Peer],
+        goal: u64,
+        known_peers: &Peers,
+        now: MonoTime,
+    ) -> Option<Members> {
+        let members = self.members();
+        let voter_count = members.voters().count();
+        let is_ready_learner = |member: Member| {
             let matched = self.progress(member.id, now).matched;
-            matched > 0 && (matched >= goal || matched + LAG_MAX >= committed)
+            let is_near = matched >= goal || matched + LAG_MAX >= self.committed();
+            !member.is_voter && targets.contains(&member.peer) && matched > 0 && is_near
         };
+
         // A server that is down may return with its data, so its voter stays as long as the group
         // would have too few voters without it.
-        let has_spare_voter = members.voters().count() > targets.len();
-        let has_successor = (members.0.iter())
-            .any(|it| !it.is_voter && targets.contains(&it.peer) && has_caught_up(it));
-        for (index, member) in members.0.iter().enumerate() {
-            let is_target = targets.contains(&member.peer);
+        let has_substitute = voter_count > targets.len() || members.iter().any(is_ready_learner);
+        let has_all_voters = self.has_voters_on(targets);
+
+        for (index, member) in members.iter().enumerate() {
             // A learner is promoted only after the previous voter on its server is removed, unless
             // the group needs all of its voters.
-            let has_predecessor = members.voters().any(|it| it.peer == member.peer)
-                && members.voters().count() > voters_needed(targets.len());
-            if is_target
-                && !member.is_voter
+            let has_predecessor =
+                members.has_voter_on(member.peer) && voter_count > voters_needed(targets.len());
+            if is_ready_learner(member)
                 && !has_predecessor
                 && !self.must_defer_promotion(member.peer, targets, known_peers)
-                && has_caught_up(member)
             {
                 let mut promoted = members.clone();
                 promoted.0[index].is_voter = true;
                 return Some(promoted);
             }
-            let is_down = !known_peers.is_up(member.peer);
-            let is_replaceable = has_all_voters || (is_down && (has_spare_voter || has_successor));
-            let is_unwanted = !is_target && (is_replaceable || !member.is_voter);
-            if is_unwanted && can_remove(member) {
-                return Some(without(member.id));
+
+            let is_replaceable =
+                has_all_voters || has_substitute && !known_peers.is_up(member.peer);
+            let is_unwanted =
+                !targets.contains(&member.peer) && (is_replaceable || !member.is_voter);
+            if is_unwanted && self.can_remove(member, targets, known_peers) {
+                return Some(members.without(member.id));
             }
         }
         None
@@ -255,30 +290,27 @@ impl Group {
         now: MonoTime,
         is_eligible: impl Fn(Peer) -> bool,
     ) -> Option<Member> {
-        let is_alive = |voter: &Member| {
-            let silence = self.progress(voter.id, now).silence;
-            silence.is_some_and(|silence| {
-                silence < LIVENESS_WINDOW
-                    || self.is_quiescent()
-                    || self.progress(voter.id, now).matched == self.last().0
-            })
-        };
-        let others = self
-            .members()
-            .voters()
-            .filter(|voter| voter.peer != self.local_peer);
-        let eligible =
-            others.filter(|voter| known_peers.can_lead(voter.peer) && is_eligible(voter.peer));
-        // The tie-break varies with the term.
-        let tie_break = |voter: &Member| voter.id.wrapping_mul(2 * self.term() + 1).rotate_left(32);
-        eligible.filter(is_alive).max_by_key(|voter| {
+        let candidates = self.members().voters().filter(|voter| {
+            voter.peer != self.local_peer
+                && known_peers.can_lead(voter.peer)
+                && is_eligible(voter.peer)
+                && self.is_alive(voter.id, now)
+        });
+
+        candidates.max_by_key(|voter| {
             let is_responsive = !known_peers.is_slow(voter.peer, now);
-            (
-                is_responsive,
-                self.progress(voter.id, now).matched,
-                tie_break(voter),
-            )
+            let matched = self.progress(voter.id, now).matched;
+            // The tie-break varies with the term.
+            let tie_break = voter.id.wrapping_mul(2 * self.term() + 1).rotate_left(32);
+            (is_responsive, matched, tie_break)
         })
+    }
+
+    /// Whether a member has sent a frame recently, or has had no reason to since its last one.
+    fn is_alive(&self, id: u64, now: MonoTime) -> bool {
+        let progress = self.progress(id, now);
+        let is_idle = self.is_quiescent() || progress.matched == self.last_index();
+        matches!(progress.silence, Some(silence) if silence < LIVENESS_WINDOW || is_idle)
     }
 }
 

@@ -28,9 +28,9 @@
 //!   processed.
 //! - The group's own entries, which start a term or change the membership, are never rejected.
 
-use super::entry_cache::{MEMBERS, PART};
-use super::{Body, Group, Member, Peer};
-use raft::eraftpb::{Entry, Message, MessageType};
+use super::entry_cache::{MEMBERS, is_continued};
+use super::{Body, Group, Peer};
+use raft::eraftpb::{Message, MessageType};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -174,10 +174,19 @@ impl Default for BudgetShare {
 }
 
 impl BudgetShare {
+    fn used(&self, category: MemoryUse) -> u64 {
+        self.used[category as usize]
+    }
+
+    fn reported(&self, category: MemoryUse) -> u64 {
+        self.reported[category as usize]
+    }
+
     fn set(&mut self, category: MemoryUse, bytes: u64) {
         let index = category as usize;
         let rounded = bytes.next_multiple_of(REPORT_STEP_BYTES);
         self.used[index] = bytes;
+
         // Hysteresis: a busy member whose usage oscillates within one step does not write to shared
         // memory.
         let is_near = (rounded..=rounded + REPORT_STEP_BYTES).contains(&self.reported[index]);
@@ -188,7 +197,9 @@ impl BudgetShare {
 
     fn report(&mut self, index: usize, bytes: u64) {
         let previous = std::mem::replace(&mut self.reported[index], bytes);
-        if let Some(budget) = self.budget.as_ref().filter(|_| previous != bytes) {
+        if previous != bytes
+            && let Some(budget) = &self.budget
+        {
             // Wrapping arithmetic lets `fetch_add` also subtract.
             budget.counts[index].fetch_add(bytes.wrapping_sub(previous), Relaxed);
         }
@@ -202,26 +213,24 @@ impl BudgetShare {
     }
 
     fn limit(&self) -> u64 {
-        self.budget
-            .as_deref()
-            .map_or(STANDALONE_LIMIT, Budget::limit)
+        let budget = self.budget.as_deref();
+        budget.map_or(STANDALONE_LIMIT, Budget::limit)
     }
 
     /// The total usage of all members in one category.
     fn total_usage(&self, category: MemoryUse) -> u64 {
-        let local_bytes = self.reported[category as usize];
-        self.budget
-            .as_ref()
-            .map_or(local_bytes, |budget| budget.usage(category))
+        match &self.budget {
+            Some(budget) => budget.usage(category),
+            None => self.reported(category),
+        }
     }
 
     fn unevictable(&self) -> u64 {
-        let evictable = self.reported[MemoryUse::Retained as usize]
-            + self.reported[MemoryUse::Awaited as usize];
-        let local_bytes = self.reported.iter().sum::<u64>() - evictable;
-        self.budget
-            .as_deref()
-            .map_or(local_bytes, Budget::unevictable)
+        if let Some(budget) = &self.budget {
+            return budget.unevictable();
+        }
+        let evictable = self.reported(MemoryUse::Retained) + self.reported(MemoryUse::Awaited);
+        self.reported.iter().sum::<u64>() - evictable
     }
 
     /// Whether followers must wait for the disk.
@@ -241,7 +250,7 @@ impl BudgetShare {
     /// Whether a follower must store its entries before it accepts more. This must not depend on
     /// another server, so written but uncommitted entries do not count.
     fn must_store_first(&self) -> bool {
-        self.used[MemoryUse::Unstored as usize] > QUIET_BYTES && self.is_disk_tight()
+        self.used(MemoryUse::Unstored) > QUIET_BYTES && self.is_disk_tight()
     }
 
     /// Maximum size of the entry cache, including stored entries.
@@ -252,8 +261,9 @@ impl BudgetShare {
             (false, false) => (SPARE_BYTES_MAX, limit / 2),
             (false, true) => return 0,
         };
-        let own_bytes =
-            self.reported.iter().sum::<u64>() - self.reported[MemoryUse::Snapshots as usize];
+
+        // The cache may use what everything else leaves below the threshold.
+        let own_bytes = self.reported.iter().sum::<u64>() - self.reported(MemoryUse::Snapshots);
         let total = self.unevictable()
             + self.total_usage(MemoryUse::Retained)
             + self.total_usage(MemoryUse::Awaited);
@@ -322,9 +332,10 @@ impl Group {
     /// Sets how many bytes the store can accept beyond the entries up to `applied`. With `None`,
     /// the member accepts everything that its leader sends.
     pub fn set_store_capacity(&mut self, capacity: Option<u64>, applied: u64) {
-        let unapplied = || self.node.store().bytes_after(applied) as u64;
-        self.budget_share.store_capacity =
-            capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(unapplied()));
+        self.budget_share.store_capacity = match capacity {
+            Some(bytes) => bytes.saturating_sub(self.node.store().bytes_after(applied) as u64),
+            None => u64::MAX,
+        };
     }
 
     /// Sets the servers that are out of space. Their members get a snapshot once they have space
@@ -338,22 +349,21 @@ impl Group {
     /// Records that the replica on `peer` is member `id`, so any other member there is permanently
     /// gone.
     pub(super) fn record_replica(&mut self, peer: Peer, id: u64) {
-        let is_lost = |it: &&Member| {
-            if it.peer == peer {
-                it.id != id
+        let lost = self.members().iter().filter(|member| {
+            if member.peer == peer {
+                member.id != id
             } else {
-                self.budget_share.lost_members.contains(&it.id)
+                self.budget_share.lost_members.contains(&member.id)
             }
-        };
-        let lost = self.members().0.iter().filter(is_lost);
-        self.budget_share.lost_members = lost.map(|it| it.id).collect();
+        });
+        self.budget_share.lost_members = lost.map(|member| member.id).collect();
     }
 
     /// Whether `peer` has lost the replica of a voter, and has no other voter.
     pub fn has_lost_voter(&self, peer: Peer) -> bool {
-        let mut voters = self.members().voters().filter(|it| it.peer == peer);
-        !self.budget_share.lost_members.is_empty()
-            && voters.all(|it| self.budget_share.lost_members.contains(&it.id))
+        let lost = &self.budget_share.lost_members;
+        let mut voters = self.members().voters().filter(|voter| voter.peer == peer);
+        !lost.is_empty() && voters.all(|voter| lost.contains(&voter.id))
     }
 
     /// Whether the member accepts neither messages nor a snapshot, because its store is at its
@@ -365,9 +375,9 @@ impl Group {
     /// Whether the stream should flush its files now, given `pending_bytes`.
     pub fn wants_flush(&self, pending_bytes: u64) -> bool {
         let share = &self.budget_share;
-        let limit = self.budget_share.limit();
-        let entries =
-            share.used[MemoryUse::Shared as usize] + share.used[MemoryUse::Unstored as usize];
+        let limit = share.limit();
+        let entries = share.used(MemoryUse::Shared) + share.used(MemoryUse::Unstored);
+
         // A quiescent member does not check again when the budget fills up, so it flushes earlier.
         let pressure_limit = limit / if self.is_quiescent() { 8 } else { 2 };
         let threshold = match share.unevictable() {
@@ -381,14 +391,9 @@ impl Group {
     /// The bytes of stored entries that apply backpressure to the stream's publishers.
     #[inline]
     pub fn awaited_bytes(&self) -> u64 {
-        let bytes = self.budget_share.used[MemoryUse::Awaited as usize];
-        if bytes > 0
-            && self
-                .budget_share
-                .budget
-                .as_deref()
-                .is_some_and(Budget::is_under_pressure)
-        {
+        let bytes = self.budget_share.used(MemoryUse::Awaited);
+        let budget = self.budget_share.budget.as_deref();
+        if bytes > 0 && budget.is_some_and(Budget::is_under_pressure) {
             bytes
         } else {
             0
@@ -417,24 +422,28 @@ impl Group {
     }
 
     fn accepts_entries(&self, bytes: u64) -> bool {
+        !self.is_full() && self.has_memory_for(bytes) || self.is_mid_proposal()
+    }
+
+    fn has_memory_for(&self, bytes: u64) -> bool {
         let share = &self.budget_share;
+        if share.used(MemoryUse::Unstored) + bytes <= QUIET_BYTES {
+            true
+        } else if share.has_fault {
+            // The member cannot store its entries, so they may stay in memory for a long time.
+            // Leave memory for other streams.
+            share.total_usage(MemoryUse::Unstored) <= share.limit() / 8
+        } else {
+            self.raft_log.is_none() || !(share.is_exhausted() || share.must_store_first())
+        }
+    }
+
+    /// Whether this member has received only some parts of its last proposal.
+    fn is_mid_proposal(&self) -> bool {
         let cache = self.node.store();
-        let unstored = share.used[MemoryUse::Unstored as usize] + bytes;
-        let has_memory = || {
-            if share.has_fault {
-                // The member cannot store its entries, so they may stay in memory for a long time.
-                // Leave memory for other streams.
-                share.total_usage(MemoryUse::Unstored) <= share.limit() / 8
-            } else {
-                self.raft_log.is_none() || !(share.is_exhausted() || share.must_store_first())
-            }
-        };
-        let is_mid_proposal = || {
-            let unstable = self.node.raft.raft_log.unstable_entries().last();
-            let last = unstable.or_else(|| cache.get(cache.last().0));
-            last.is_some_and(|entry| entry.data.first() == Some(&PART))
-        };
-        !self.is_full() && (unstored <= QUIET_BYTES || has_memory()) || is_mid_proposal()
+        let unstable = self.node.raft.raft_log.unstable_entries().last();
+        let last = unstable.or_else(|| cache.get(cache.last().index));
+        last.is_some_and(is_continued)
     }
 
     /// Accounts for the entries in a leader's message, or strips them if they cannot be accepted.
@@ -442,19 +451,21 @@ impl Group {
         if message.entries.is_empty() {
             return;
         }
-        let bytes: u64 = message.entries.iter().map(|it| it.data.len() as u64).sum();
+
+        let sizes = message.entries.iter().map(|entry| entry.data.len() as u64);
+        let bytes: u64 = sizes.sum();
         if self.accepts_entries(bytes) {
             let share = &mut self.budget_share;
-            share.set(
-                MemoryUse::Unstored,
-                share.used[MemoryUse::Unstored as usize] + bytes,
-            );
+            share.set(MemoryUse::Unstored, share.used(MemoryUse::Unstored) + bytes);
             share.store_capacity = share.store_capacity.saturating_sub(bytes);
-        } else {
-            let is_internal = |entry: &&Entry| matches!(entry.data.first(), None | Some(&MEMBERS));
-            let internal_count = message.entries.iter().take_while(is_internal).count();
-            self.budget_share.has_rejected |= internal_count < message.entries.len();
-            message.entries.truncate(internal_count);
+            return;
+        }
+
+        // Keep only the group's own entries, up to the first proposal.
+        let mut kinds = message.entries.iter().map(|entry| entry.data.first());
+        if let Some(first) = kinds.position(|kind| !matches!(kind, None | Some(&MEMBERS))) {
+            self.budget_share.has_rejected = true;
+            message.entries.truncate(first);
         }
     }
 
@@ -465,33 +476,34 @@ impl Group {
         outside: BytesOutsideCache,
         has_fault: bool,
     ) {
+        // Divide the cached entries among the categories.
         let cache = self.node.store();
         let log = &self.node.raft.raft_log;
         let unstored_after = |index: u64| cache.bytes_after(index.max(stored)) as u64;
         let total = cache.bytes() as u64;
-        let unstored_bytes = unstored_after(stored);
+        let unstored = unstored_after(stored);
         let shared = if self.is_leader() {
-            unstored_bytes
+            unstored
         } else {
             unstored_after(log.committed).saturating_sub(unstored_after(log.persisted))
         };
-        let lagging_bytes =
-            (self.budget_share.awaited_after).map_or(0, |it| cache.bytes_after(it) as u64);
-        let awaited = lagging_bytes.saturating_sub(unstored_bytes);
+        let awaited_after = self.budget_share.awaited_after;
+        let lagging = awaited_after.map_or(0, |index| cache.bytes_after(index) as u64);
+        let awaited = lagging.saturating_sub(unstored);
+
         let is_quiescent = self.is_quiescent();
         let share = &mut self.budget_share;
         share.has_fault = has_fault;
         share.set(MemoryUse::Shared, shared + outside.unproposed);
-        share.set(
-            MemoryUse::Unstored,
-            unstored_bytes - shared + outside.snapshot_in,
-        );
-        share.set(MemoryUse::Retained, total - unstored_bytes - awaited);
+        share.set(MemoryUse::Unstored, unstored - shared + outside.snapshot_in);
+        share.set(MemoryUse::Retained, total - unstored - awaited);
         share.set(MemoryUse::Awaited, awaited);
         share.set(MemoryUse::Snapshots, outside.snapshots_out);
         if is_quiescent {
             share.release_unused();
         }
+
+        // Once there is memory again, ask for the entries that were rejected.
         if self.budget_share.has_rejected && self.accepts_entries(QUIET_BYTES + 1) {
             self.budget_share.has_rejected = false;
             self.request_missing_entries();
@@ -502,16 +514,14 @@ impl Group {
     /// entries.
     fn request_missing_entries(&mut self) {
         let raft = &self.node.raft;
-        if self.leader().is_some() && !self.is_leader() {
-            let message = Message {
-                msg_type: MessageType::MsgHeartbeatResponse,
-                to: raft.leader_id,
-                from: raft.id,
-                term: raft.term,
-                ..Message::default()
-            };
-            self.send(message.to, Body::Raft(message));
-        }
+        let message = Message {
+            msg_type: MessageType::MsgHeartbeatResponse,
+            to: raft.leader_id,
+            from: raft.id,
+            term: raft.term,
+            ..Message::default()
+        };
+        self.send_to_leader(Body::Raft(message));
     }
 }
 

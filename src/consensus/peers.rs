@@ -73,20 +73,21 @@ impl fmt::Display for Peer {
 
 impl Peers {
     pub fn is_up(&self, peer: Peer) -> bool {
-        peer == self.me || self.servers.get(&peer).is_some_and(|server| server.is_up)
+        peer == self.me || self.server_is(peer, |server| server.is_up)
     }
 
     pub fn is_overdue(&self, peer: Peer) -> bool {
-        self.servers.get(&peer).is_some_and(|it| it.is_overdue)
+        self.server_is(peer, |server| server.is_overdue)
     }
 
     /// Whether a server is up and not leaving.
     pub fn can_lead(&self, peer: Peer) -> bool {
-        self.is_up(peer)
-            && !self
-                .servers
-                .get(&peer)
-                .is_some_and(|server| server.is_leaving)
+        self.is_up(peer) && !self.server_is(peer, |server| server.is_leaving)
+    }
+
+    /// Whether the server is known, and satisfies `predicate`.
+    pub(super) fn server_is(&self, peer: Peer, predicate: impl Fn(&PeerInfo) -> bool) -> bool {
+        self.servers.get(&peer).is_some_and(predicate)
     }
 
     /// How long a member on a live server may be silent, or a disk may be stalled.
@@ -96,20 +97,23 @@ impl Peers {
 
     /// [`PeerLiveness::is_late`] of another server.
     pub fn is_late(&self, peer: Peer, now: MonoTime) -> bool {
-        let server = self.servers.get(&peer).filter(|_| peer != self.me);
-        server.is_some_and(|server| server.liveness.is_late(now))
+        peer != self.me && self.server_is(peer, |server| server.liveness.is_late(now))
     }
 
     /// [`PeerLiveness::is_slow`] of another server.
     pub fn is_slow(&self, peer: Peer, now: MonoTime) -> bool {
-        let server = self.servers.get(&peer).filter(|_| peer != self.me);
-        server.is_some_and(|server| server.liveness.is_slow(now))
+        peer != self.me && self.server_is(peer, |server| server.liveness.is_slow(now))
+    }
+
+    pub(super) fn is_up_but_slow(&self, peer: Peer, now: MonoTime) -> bool {
+        self.is_up(peer) && self.is_slow(peer, now)
     }
 
     /// Whether another server is up, not leaving, and not [stalled](PeerLiveness::is_stalled).
     pub fn is_working(&self, peer: Peer, now: MonoTime) -> bool {
-        let server = self.servers.get(&peer);
-        server.is_some_and(|it| it.is_up && !it.is_leaving && !it.liveness.is_stalled(now))
+        self.server_is(peer, |server| {
+            server.is_up && !server.is_leaving && !server.liveness.is_stalled(now)
+        })
     }
 
     pub fn name(&self, peer: Peer) -> String {
@@ -121,7 +125,7 @@ impl Peers {
     pub fn format_names(&self, peers: &[Peer]) -> String {
         let names: Vec<String> = peers
             .iter()
-            .map(|it| format!("{:?}", self.name(*it)))
+            .map(|peer| format!("{:?}", self.name(*peer)))
             .collect();
         match &names[..] {
             [] => "no server".to_owned(),
@@ -142,8 +146,10 @@ impl Peers {
     /// The distinct names of all clusters, starting with the cluster of `peers`.
     pub fn clusters_from(&self, peers: &[Peer]) -> Vec<&str> {
         let first = self.cluster_of(peers);
-        let all = self.servers.values().map(|it| it.cluster_name.as_str());
-        let others: BTreeSet<&str> = all.filter(|it| !it.is_empty() && *it != first).collect();
+        let all = self.servers.values().map(|server| &server.cluster_name[..]);
+        let others: BTreeSet<&str> = all
+            .filter(|&name| !name.is_empty() && name != first)
+            .collect();
         std::iter::once(first).chain(others).collect()
     }
 
@@ -158,8 +164,6 @@ impl Peers {
 impl PeerInfo {
     /// Whether the server has this tag, ignoring case.
     pub fn has_tag(&self, tag: &str) -> bool {
-        self.tags
-            .iter()
-            .any(|candidate| candidate.eq_ignore_ascii_case(tag))
+        self.tags.iter().any(|own| own.eq_ignore_ascii_case(tag))
     }
 }

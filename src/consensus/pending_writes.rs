@@ -2,6 +2,7 @@
 //!
 //! Invariant: messages are released in the order in which raft-rs produced them.
 
+use super::entry_cache::EntryId;
 use super::raft_log::RaftLog;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::VecDeque;
@@ -22,19 +23,19 @@ pub(super) struct PendingWrite {
     pub(super) number: u64,
     /// The number of the Raft log update that this waits for. `None` if there is none.
     pub(super) log_update: Option<u64>,
-    /// The index and term of the last entry at that time.
-    pub(super) last: (u64, u64),
+    /// The last entry at that time.
+    pub(super) last: EntryId,
     pub(super) queued_at: MonoTime,
     pub(super) messages: Vec<Message>,
     pub(super) has_snapshot: bool,
 }
 
 /// Entries that have been written, but not necessarily synced.
-pub(super) struct WrittenEntries {
-    /// The index and term of the last such entry.
-    pub(super) last: (u64, u64),
-    /// The leader, term and index of the append response that will be sent after the fsync.
-    pub(super) response: Option<(u64, u64, u64)>,
+pub(super) struct WrittenEntries<'a> {
+    /// The last such entry.
+    pub(super) last: EntryId,
+    /// The newest append response that will be sent after their fsync.
+    pub(super) response: Option<&'a Message>,
 }
 
 impl PendingWrites {
@@ -56,35 +57,32 @@ impl PendingWrites {
         if log.is_some_and(|log| log_update > Some(log.durable())) {
             return None;
         }
+
         let mut write = self.queue.pop_front()?;
-        write.has_snapshot = self
-            .snapshot_write
-            .take_if(|it| *it == write.number)
-            .is_some();
+        write.has_snapshot = self.snapshot_write == Some(write.number);
+        if write.has_snapshot {
+            self.snapshot_write = None;
+        }
         Some(write)
     }
 
     /// Returns the entries that have reached the kernel since the last call, up to the update
     /// `written`.
     #[inline]
-    pub(super) fn take_written(&mut self, written: u64) -> Option<WrittenEntries> {
+    pub(super) fn take_written(&mut self, written: u64) -> Option<WrittenEntries<'_>> {
         let end = self
             .queue
-            .partition_point(|it| it.log_update <= Some(written));
-        let unreported = self.queue.range(..end).rev();
-        let unreported = unreported.take_while(|it| it.number > self.last_reported);
+            .partition_point(|write| write.log_update <= Some(written));
+        let backwards = self.queue.range(..end).rev();
+        let unreported = backwards.take_while(|write| write.number > self.last_reported);
         let newest = unreported.clone().next()?;
-        let is_response =
-            |it: &&Message| it.msg_type == MessageType::MsgAppendResponse && !it.reject;
         let response = unreported
-            .flat_map(|it| it.messages.iter().rev())
-            .find(is_response);
-        let entries = WrittenEntries {
-            last: newest.last,
-            response: response.map(|it| (it.to, it.term, it.index)),
-        };
+            .flat_map(|write| write.messages.iter().rev())
+            .find(|message| message.msg_type == MessageType::MsgAppendResponse && !message.reject);
+
         self.last_reported = newest.number;
-        Some(entries)
+        let last = newest.last;
+        Some(WrittenEntries { last, response })
     }
 
     pub(super) fn oldest_since(&self) -> Option<MonoTime> {
@@ -106,12 +104,15 @@ impl PendingWrites {
             // May refer to a write that completed long ago.
             last_reported: _,
         } = self;
+
         assert!(
             queue
                 .iter()
-                .is_sorted_by_key(|it| (it.number, it.log_update))
+                .is_sorted_by_key(|write| (write.number, write.log_update))
         );
-        assert!(snapshot_write.is_none_or(|number| queue.iter().any(|it| it.number == number)));
+        if let Some(number) = *snapshot_write {
+            assert!(queue.iter().any(|write| write.number == number));
+        }
         let last_log_update = queue.back().and_then(|last| last.log_update);
         assert!(
             last_log_update <= log.map(RaftLog::end),

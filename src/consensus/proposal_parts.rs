@@ -20,7 +20,11 @@ pub struct Proposal {
 impl Proposal {
     /// Moves to the next part. Returns `false` if there is none.
     pub(super) fn advance(&mut self) -> bool {
-        self.remaining.pop().map(|next| self.part = next).is_some()
+        let Some(next) = self.remaining.pop() else {
+            return false;
+        };
+        self.part = next;
+        true
     }
 
     /// Concatenates all remaining parts. Returns whether there was more than one.
@@ -28,6 +32,7 @@ impl Proposal {
         if self.remaining.is_empty() {
             return false;
         }
+
         self.remaining.push(std::mem::take(&mut self.part));
         self.remaining.reverse();
         self.part = std::mem::take(&mut self.remaining).concat().into();
@@ -51,12 +56,15 @@ pub(super) fn parts_to_entries(parts: impl Iterator<Item = Vec<u8>>) -> Vec<Entr
             ..Entry::default()
         });
     };
+
     while let Some(part) = parts.next() {
         let is_last = parts.peek().is_none();
         if part.len() <= 1 + EntryParts::PART_BYTES {
             add(part, is_last);
             continue;
         }
+
+        // An oversize part is copied into several entries.
         let mut chunks = part[1..].chunks(EntryParts::PART_BYTES);
         while let Some(chunk) = chunks.next() {
             add([&[0], chunk].concat(), is_last && chunks.len() == 0);

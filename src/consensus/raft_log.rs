@@ -13,15 +13,14 @@
 //! - The first update for another shard's WAL contains the complete state. An idle log can
 //!   therefore move to any shard.
 
-use super::entry_cache::{Digest, EntryCache, LAST_PART, NUMBER_MAX, PART, is_hole, parse_members};
+use super::entry_cache::{Digest, EntryCache, EntryId, NUMBER_MAX, validate_entry};
 use super::{Identity, Members, Next};
 use bytes::Bytes;
-use raft::eraftpb::{Entry, EntryType};
 use trunkline_base::codec::{Decode, Encode};
 use trunkline_base::ids::ShardId;
 use trunkline_wal::{self as wal, MemberChange, MemberEvent, MemberState, MemberUpdate, Receipt};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RaftLog {
     /// The stream's number.
     stream: u64,
@@ -35,8 +34,8 @@ pub struct RaftLog {
     /// The last update that was reported as written before its fsync.
     written: u64,
     pending: PendingUpdate,
-    /// The index and term of the entry before the first one that is still needed.
-    base: (u64, u64),
+    /// The entry before the first one that is still needed.
+    base: EntryId,
     head: Bytes,
     /// The current base has not been submitted to the WAL.
     has_new_base: bool,
@@ -49,8 +48,9 @@ pub struct RaftLog {
 }
 
 /// The required content of the next update.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum PendingUpdate {
+    #[default]
     Nothing,
     /// The vote, and the entries after `index`.
     After {
@@ -72,40 +72,32 @@ impl SavedMember {
     /// Returns `None` if `member` is invalid.
     pub fn decode(member: &wal::Member) -> Option<SavedMember> {
         let state = &member.state;
-        let mut rest = &member.state.head[..];
-        let [cluster, group] = rest.take_varints()?;
-        let base = state.base;
-        let mut cache = EntryCache::default();
-        cache.reset(base, Members::read(&mut rest)?);
-        // If no digest is stored, as in releases before 0.5, the digest starts at the base.
-        if let Some([since @ ..NUMBER_MAX, sum]) = rest.take_varints() {
-            cache.set_digest(base.0, Digest { since, sum });
-        }
-        if state.member == 0 || base.0.max(state.term) > NUMBER_MAX {
+        let (index, term) = state.base;
+        if state.member == 0 || index.max(state.term) > NUMBER_MAX {
             return None;
         }
-        let mut entries: Vec<Entry> = Vec::with_capacity(member.entries.len());
-        for (index, wal::Entry { term, data }) in (base.0 + 1..).zip(&member.entries) {
-            let previous_term = entries.last().map_or(base.1, |last| last.term);
-            (previous_term.max(1)..NUMBER_MAX)
-                .contains(term)
-                .then_some(())?;
-            let mut entry = Entry {
-                term: *term,
-                index,
-                data: data.clone(),
-                ..Entry::default()
-            };
-            if !matches!(data.first(), None | Some(&(LAST_PART | PART))) && !is_hole(&entry) {
-                entry.entry_type = parse_members(&entry).map(|_| EntryType::EntryConfChangeV2)?;
-            }
-            entries.push(entry);
+
+        let mut head = &state.head[..];
+        let [cluster, group] = head.take_varints()?;
+        let mut cache = EntryCache::default();
+        cache.reset(EntryId { index, term }, Members::read(&mut head)?);
+        // If no digest is stored, as in releases before 0.5, the digest starts at the base.
+        if let Some([since @ ..NUMBER_MAX, sum]) = head.take_varints() {
+            cache.set_digest(index, Digest { since, sum });
+        }
+
+        let mut entries = Vec::with_capacity(member.entries.len());
+        for saved in &member.entries {
+            let previous = entries.last().map_or(cache.base, EntryId::of);
+            entries.push(validate_entry(previous, saved.term, saved.data.clone())?);
         }
         cache.append(entries);
+
+        cache.suspicion = state.suspicion;
         cache.hard_state.term = state.term;
         cache.hard_state.vote = state.vote;
-        cache.suspicion = state.suspicion;
-        cache.hard_state.commit = state.commit.clamp(base.0, cache.last().0);
+        cache.hard_state.commit = state.commit.clamp(index, cache.last().index);
+
         let identity = Identity {
             cluster,
             group,
@@ -139,23 +131,24 @@ impl SavedMember {
 
     /// The index before the first entry.
     pub fn base(&self) -> u64 {
-        self.cache.base.0
+        self.cache.base.index
     }
 
     /// The index and term of the last entry.
     pub fn last(&self) -> (u64, u64) {
-        self.cache.last()
+        let last = self.cache.last();
+        (last.index, last.term)
     }
 
     /// The next proposal after `index`, whether committed or not. `index` must not be before the
     /// base.
     pub fn next_after(&self, index: u64) -> Next {
-        self.cache.next_after(index, self.last().0)
+        self.cache.next_after(index, self.cache.last().index)
     }
 
     /// The membership as of the last entry.
     pub fn members(&self) -> Members {
-        self.cache.term_and_members_at(self.last().0).1
+        self.cache.members_at(self.cache.last().index)
     }
 }
 
@@ -164,31 +157,20 @@ impl RaftLog {
     pub fn new(stream: u64) -> RaftLog {
         RaftLog {
             stream,
-            shard: None,
-            receipt: None,
-            submitted: 0,
-            durable: 0,
-            written: 0,
-            pending: PendingUpdate::Nothing,
-            base: (0, 0),
-            head: Bytes::new(),
-            has_new_base: false,
-            erased_at: 0,
-            has_new_erasure: false,
-            has_fault: false,
-            is_deleted: false,
+            ..RaftLog::default()
         }
     }
 
     /// Creates the log for a member recovered at startup, and returns it with the saved state.
     pub fn recovered(stream: u64, member: &wal::Member) -> (RaftLog, Option<SavedMember>) {
+        let (index, term) = member.state.base;
         let log = RaftLog {
             shard: Some(Receipt::RECOVERED.shard()),
             receipt: Some(Receipt::RECOVERED),
-            base: member.state.base,
+            base: EntryId { index, term },
             head: member.state.head.clone(),
             // Startup removes the files that contain earlier entries.
-            erased_at: member.state.base.0,
+            erased_at: index,
             ..RaftLog::new(stream)
         };
         (log, SavedMember::decode(member))
@@ -197,8 +179,8 @@ impl RaftLog {
     /// Replaces the whole log with the contents of the entry cache.
     pub(super) fn rewrite(&mut self, identity: Identity, cache: &EntryCache) {
         assert!(!self.is_deleted, "a deleted log takes no member");
-        self.set_base(identity, cache, cache.base.0);
-        self.erased_at = self.erased_at.min(cache.base.0);
+        self.set_base(identity, cache, cache.base.index);
+        self.erased_at = self.erased_at.min(cache.base.index);
         self.pending = PendingUpdate::Everything;
     }
 
@@ -231,10 +213,10 @@ impl RaftLog {
         stored: u64,
         erased_at: u64,
     ) {
-        if stored > self.base.0 {
+        if stored > self.base.index {
             self.set_base(identity, cache, stored);
         }
-        if self.erased_at < erased_at && erased_at <= self.base.0 {
+        if self.erased_at < erased_at && erased_at <= self.base.index {
             self.erased_at = erased_at;
             self.has_new_erasure = true;
         }
@@ -242,24 +224,24 @@ impl RaftLog {
 
     /// Rebuilds the head after the entry cache's digest has changed.
     pub(super) fn rebuild_head(&mut self, identity: Identity, cache: &EntryCache) {
-        self.set_base(identity, cache, self.base.0);
+        self.set_base(identity, cache, self.base.index);
     }
 
     fn set_base(&mut self, identity: Identity, cache: &EntryCache, index: u64) {
-        let (term, members) = cache.term_and_members_at(index);
         let mut head = Vec::new();
         head.put_varints(&[identity.cluster, identity.group]);
-        members.write(&mut head);
+        cache.members_at(index).write(&mut head);
         let digest = cache
             .digest_at(index)
             .expect("the base is cached, so it has a digest");
         if (digest.since, digest.sum) != (index, 0) {
             head.put_varints(&[digest.since, digest.sum]);
         }
+
         if self.head != head {
             self.head = head.into_boxed_slice().into();
         }
-        self.base = (index, term);
+        self.base = EntryId::new(index, cache.term_at(index));
         self.has_new_base = true;
     }
 
@@ -284,7 +266,8 @@ impl RaftLog {
     /// Deletes the member. [`RaftLog::take_deletion`] returns the update, and [`RaftLog::is_idle`]
     /// reports when a restart can no longer bring the member back.
     pub fn delete(&mut self) {
-        if !std::mem::replace(&mut self.is_deleted, true) {
+        if !self.is_deleted {
+            self.is_deleted = true;
             self.pending = PendingUpdate::Delete;
         }
     }
@@ -319,9 +302,11 @@ impl RaftLog {
 
     /// Returns the final update of a deleted log, exactly once.
     pub fn take_deletion(&mut self) -> Option<MemberUpdate> {
-        let receipt = self.receipt;
-        (self.pending == PendingUpdate::Delete)
-            .then(|| self.next_update(MemberChange::End { previous: receipt }))
+        if self.pending != PendingUpdate::Delete {
+            return None;
+        }
+        let previous = self.receipt;
+        Some(self.next_update(MemberChange::End { previous }))
     }
 
     /// Passes the pending updates for the WAL of `shard` to `submit`.
@@ -336,10 +321,14 @@ impl RaftLog {
         if self.pending == PendingUpdate::Nothing && !self.has_new_base && !self.has_new_erasure {
             return;
         }
-        if self.shard.replace(shard) != Some(shard) {
+
+        // The WAL of a new shard needs the complete state.
+        if self.shard != Some(shard) {
+            self.shard = Some(shard);
             assert!(self.durable == self.submitted, "only an idle log moves");
             self.pending = PendingUpdate::Everything;
         }
+
         let change = match self.pending {
             PendingUpdate::Nothing => None,
             PendingUpdate::After {
@@ -361,12 +350,14 @@ impl RaftLog {
         if let Some(change) = change {
             submit(self.next_update(change));
         }
+
+        // Any other update carries the base, but only `Stored` can request an erasure.
         if !is_base_submitted || self.has_new_erasure {
             submit(MemberUpdate {
                 stream: self.stream,
                 number: self.submitted,
                 change: MemberChange::Stored {
-                    base: self.base,
+                    base: (self.base.index, self.base.term),
                     head: self.head.clone(),
                     erases: self.has_new_erasure,
                 },
@@ -393,7 +384,7 @@ impl RaftLog {
             vote: cache.hard_state.vote,
             commit: cache.hard_state.commit,
             suspicion: cache.suspicion,
-            base: self.base,
+            base: (self.base.index, self.base.term),
             head: self.head.clone(),
         }
     }
@@ -401,7 +392,7 @@ impl RaftLog {
     fn to_wal_member(&self, identity: Identity, cache: &EntryCache) -> wal::Member {
         wal::Member {
             state: self.state(identity, cache),
-            entries: entries_after(cache, self.base.0),
+            entries: entries_after(cache, self.base.index),
         }
     }
 
@@ -423,20 +414,21 @@ impl RaftLog {
             has_new_erasure: _,
             has_fault: _,
         } = self;
+
         assert!(durable.max(written) <= submitted);
         assert!(
-            *is_deleted || cache.base.0 <= base.0,
+            *is_deleted || cache.base.index <= base.index,
             "memory has all that the WAL may need"
         );
-        assert!(*erased_at <= base.0);
+        assert!(*erased_at <= base.index);
     }
 }
 
 /// The entries after `index`, in the WAL's form. They share their data with the entry cache.
 fn entries_after(cache: &EntryCache, index: u64) -> Vec<wal::Entry> {
-    let to_wal_entry = |entry: &Entry| wal::Entry {
+    let entries = cache.entries_after(index).map(|entry| wal::Entry {
         term: entry.term,
         data: entry.data.clone(),
-    };
-    cache.entries_after(index).map(to_wal_entry).collect()
+    });
+    entries.collect()
 }

@@ -11,7 +11,7 @@ use super::commit_notice::CommitNotice;
 use super::contacts::Contacts;
 use super::debug_log::DebugLog;
 use super::election_priority::Election;
-use super::entry_cache::{EntryCache, PART, parse_members};
+use super::entry_cache::{EntryCache, EntryId, is_continued, parse_members};
 use super::forks::Integrity;
 use super::membership_change::CatchUpRound;
 use super::memory_budget::BudgetShare;
@@ -19,7 +19,6 @@ use super::pending_writes::{PendingWrite, PendingWrites};
 use super::proposal_parts::parts_to_entries;
 use super::read_index::ReadRounds;
 use super::suspects::Ballot;
-use super::suspects::Recovery;
 use super::timeouts::TimeoutState;
 use super::timers::Timers;
 use super::witnesses::Evidence;
@@ -43,6 +42,19 @@ pub struct Identity {
     pub member: u64,
 }
 
+/// A leader, with the term in which it leads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Leader {
+    pub(super) id: u64,
+    pub(super) term: u64,
+}
+
+impl Leader {
+    pub(super) const fn new(id: u64, term: u64) -> Leader {
+        Leader { id, term }
+    }
+}
+
 pub struct Group {
     identity: Identity,
     pub(super) local_peer: Peer,
@@ -54,15 +66,16 @@ pub struct Group {
     pub(super) writes: PendingWrites,
     pub(super) written: WrittenIndex,
     pub(super) ballot: Ballot,
-    pub(super) recovery: Recovery,
+    /// A suspect member regains its full vote once it has synced this entry. 0 if not known yet.
+    pub(super) recovered_at_index: u64,
     pub(super) evidence: Evidence,
     pub(super) contacts: Contacts,
     pub(super) catch_up: CatchUpRound,
     /// The membership of the snapshot that was just passed to raft-rs.
     snapshot_members: Members,
-
     /// The last read that was requested, and the last read that a majority has confirmed.
-    reads: (u64, u64),
+    requested_read: u64,
+    confirmed_read: u64,
     /// `None` until a member requests a read index.
     pub(super) read_rounds: Option<Box<ReadRounds>>,
     pub(super) timers: Timers,
@@ -120,9 +133,10 @@ impl Group {
     ) -> Group {
         let mut cache = EntryCache::default();
         let first_index = u64::from(!members.0.is_empty());
-        cache.reset((first_index, first_index), members);
+        cache.reset(EntryId::new(first_index, first_index), members);
         cache.hard_state.term = first_index;
         cache.hard_state.commit = first_index;
+
         if let Some(raft_log) = &mut raft_log {
             raft_log.rewrite(identity, &cache);
         }
@@ -141,19 +155,21 @@ impl Group {
             id: identity.member,
             election_tick: ELECTION_TICKS,
             heartbeat_tick: 2,
-            applied: cache.base.0,
+            applied: cache.base.index,
             max_size_per_msg: PART_BYTES as u64,
             max_inflight_msgs: IN_FLIGHT_MAX,
             check_quorum: true,
             pre_vote: true,
             ..Config::default()
         };
+
         let members = cache.members.clone();
         let debug_log = Arc::<DebugLog>::default();
         let node = RawNode::new(&config, cache, &debug_log.logger())
             .expect("the membership was validated when it was decoded");
         // The lines that raft-rs logs for a new node are not about an election.
         debug_log.clear();
+
         Group {
             identity,
             local_peer,
@@ -163,13 +179,13 @@ impl Group {
             writes: PendingWrites::default(),
             written: WrittenIndex::default(),
             ballot: Ballot::default(),
-            recovery: Recovery::default(),
+            recovered_at_index: 0,
             evidence: Evidence::default(),
             contacts: Contacts::default(),
             catch_up: CatchUpRound::default(),
             snapshot_members: Members::default(),
-
-            reads: (0, 0),
+            requested_read: 0,
+            confirmed_read: 0,
             read_rounds: None,
             election: Election::default(),
             timeouts: TimeoutState::default(),
@@ -206,10 +222,8 @@ impl Group {
     }
 
     pub fn is_candidate(&self) -> bool {
-        matches!(
-            self.node.raft.state,
-            StateRole::Candidate | StateRole::PreCandidate
-        )
+        let state = self.node.raft.state;
+        matches!(state, StateRole::Candidate | StateRole::PreCandidate)
     }
 
     /// Whether this member is the leader, has committed an entry of its term, and is not
@@ -238,26 +252,32 @@ impl Group {
         (log.last_index(), log.last_term())
     }
 
+    pub(super) fn last_index(&self) -> u64 {
+        self.node.raft.raft_log.last_index()
+    }
+
+    pub(super) fn last_id(&self) -> EntryId {
+        let (index, term) = self.last();
+        EntryId { index, term }
+    }
+
     /// The index before the first cached entry, and the cache's size in bytes.
     pub fn cache_extent(&self) -> (u64, usize) {
-        (self.node.store().base.0, self.node.store().bytes())
+        (self.node.store().base.index, self.node.store().bytes())
     }
 
     /// The term and membership at `index`. Returns `None` if that entry is not cached.
     pub fn term_and_members_at(&self, index: u64) -> Option<(u64, Members)> {
         let cache = self.node.store();
-        (cache.base.0..=cache.last().0)
-            .contains(&index)
-            .then(|| cache.term_and_members_at(index))
+        let is_cached = (cache.base.index..=cache.last().index).contains(&index);
+        is_cached.then(|| (cache.term_at(index), cache.members_at(index)))
     }
 
     /// Whether this member has nearly all entries that its leader has committed.
     pub fn has_caught_up(&self) -> bool {
-        let is_near = |commit| {
-            self.last().0 + IN_FLIGHT_MAX as u64 >= commit
-                && self.node.raft.commit_to_current_term()
-        };
-        self.is_leader() || self.leader_commit.is_some_and(is_near)
+        let reach = self.last_index() + IN_FLIGHT_MAX as u64;
+        let is_near = self.leader_commit.is_some_and(|commit| commit <= reach);
+        self.is_leader() || is_near && self.node.raft.commit_to_current_term()
     }
 
     /// The highest index known to be committed. This member may not have that entry yet.
@@ -267,27 +287,25 @@ impl Group {
 
     /// Whether a new member on `peer` has a pending join request.
     pub fn is_joining(&self, peer: Peer) -> bool {
-        self.contacts
-            .join_requests()
-            .iter()
-            .any(|(other, _)| *other == peer)
+        let requests = &self.contacts.join_requests;
+        requests.iter().any(|joiner| joiner.peer == peer)
     }
 
     pub fn confirmed_read(&self) -> u64 {
-        self.reads.1
+        self.confirmed_read
     }
 
     pub(super) fn has_pending_reads(&self) -> bool {
-        self.reads.1 < self.reads.0 && self.node.raft.pending_read_count() > 0
+        self.confirmed_read < self.requested_read && self.node.raft.pending_read_count() > 0
     }
 
     /// Whether this member must not continue under its id.
     pub fn is_broken(&self) -> bool {
-        self.integrity.is_broken()
+        self.integrity.is_broken || self.integrity.has_forked
     }
 
     pub fn set_broken(&mut self) {
-        self.integrity.set_broken();
+        self.integrity.is_broken = true;
     }
 
     /// See [`SavedMember::last_intact`].
@@ -304,18 +322,33 @@ impl Group {
     /// Whether this member has forked (has committed entries that its leader lacks), so that its
     /// log may be the only one with certain acknowledged changes.
     pub fn has_forked(&self) -> bool {
-        self.integrity.has_forked()
+        self.integrity.has_forked
     }
 
     pub fn progress(&self, id: u64, now: MonoTime) -> Progress {
-        let progress = self.node.raft.prs().get(id).filter(|_| self.is_leader());
-
-        Progress {
-            matched: progress.map_or(0, |progress| progress.matched),
-            is_replicating: progress
-                .is_some_and(|progress| progress.state == ProgressState::Replicate),
+        let mut progress = Progress {
+            matched: 0,
+            is_replicating: false,
             silence: self.contacts.time_since_contact(id, now),
+        };
+        if self.is_leader()
+            && let Some(tracked) = self.node.raft.prs().get(id)
+        {
+            progress.matched = tracked.matched;
+            progress.is_replicating = tracked.state == ProgressState::Replicate;
         }
+        progress
+    }
+
+    /// The last index that raft-rs knows a member to have, even if this member is not the leader.
+    pub(super) fn matched(&self, id: u64) -> u64 {
+        let progress = self.node.raft.prs().get(id);
+        progress.map_or(0, |progress| progress.matched)
+    }
+
+    /// Becomes a follower in `term` that knows no leader.
+    pub(super) fn become_leaderless(&mut self, term: u64) {
+        self.node.raft.become_follower(term, raft::INVALID_ID);
     }
 
     /// The start time of the oldest incomplete Raft log write.
@@ -343,15 +376,10 @@ impl Group {
     /// Sends a frame to a possibly unknown member on `server`. If `to` is 0, any member on that
     /// server accepts it.
     pub fn send_to(&mut self, server: Peer, to: u64, body: Body) {
-        let Identity {
-            group,
-            member: from,
-            ..
-        } = self.identity;
         let frame = Frame {
-            group,
+            group: self.identity.group,
             peer: self.local_peer,
-            from,
+            from: self.identity.member,
             to,
             body,
         };
@@ -366,6 +394,7 @@ impl Group {
             // `written_index`).
             message.reject |=
                 message.msg_type == MessageType::MsgAppend && self.are_reports_requested();
+
             let to = message.to;
             if self.is_quiescent() && message.msg_type == MessageType::MsgHeartbeat {
                 self.send(to, Body::Quiesce(message))
@@ -389,6 +418,7 @@ impl Group {
         {
             return None;
         }
+
         self.contacts
             .record_frame(frame.from, frame.peer, &self.members, now);
         match frame.body {
@@ -432,69 +462,78 @@ impl Group {
     /// Passes a message to raft-rs, unless raft-rs would panic on it.
     fn step(&mut self, mut message: Message, now: MonoTime) {
         self.admit_entries(&mut message);
-        let raft = &self.node.raft;
-        let last = raft.raft_log.last_index();
-        let is_current = message.term >= raft.term;
-        let is_accepted = match message.msg_type {
-            // A leader never sends a commit index beyond what this member has acknowledged.
-            MessageType::MsgHeartbeat if is_current && message.commit > last => {
-                self.integrity.set_broken();
-                false
+        let kind = message.msg_type;
+        let from = message.from;
+        let is_current = message.term >= self.term();
+
+        // A message of some kinds has effects outside raft-rs, even if it is then dropped.
+        let is_accepted = match kind {
+            MessageType::MsgAppend => {
+                if is_current {
+                    self.leader_commit = self.leader_commit.max(Some(message.commit));
+                    // In an append, `reject` means that the leader requests write reports.
+                    self.set_reports_requested(message.term, message.reject);
+                }
+                true
             }
-            MessageType::MsgAppendResponse => {
-                let matched = raft
-                    .prs()
-                    .get(message.from)
-                    .map_or(0, |progress| progress.matched);
-                // Drop a response that refers to entries beyond the log, or that rejects entries
-                // already matched.
-                let is_late = message.reject && message.reject_hint < matched;
-                message.term != raft.term
-                    || message.index.max(message.reject_hint) <= last && !is_late
+            MessageType::MsgAppendResponse => self.admit_append_response(&message),
+            MessageType::MsgHeartbeat => self.admit_heartbeat(&message),
+            MessageType::MsgRequestPreVote => {
+                // A member that requests votes is no longer the leader.
+                if message.term > self.term() {
+                    self.forget_leader(from, "it asks for votes");
+                }
+                self.may_vote_on(&message) && self.admit_pre_vote(&message, now)
             }
+            MessageType::MsgRequestVote => self.may_vote_on(&message),
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
                 if self.has_written_all() && !message.reject {
                     return self.count_vote(message, now);
                 }
                 self.has_written_all()
             }
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-                self.may_vote_on(&message)
-            }
             MessageType::MsgTimeoutNow => {
+                if is_current {
+                    self.handover_term = message.term;
+                }
                 self.members.voters().count() > 1 && !self.writes.has_snapshot()
             }
             _ => true,
         };
-        if message.msg_type == MessageType::MsgAppend && is_current {
-            self.leader_commit = self.leader_commit.max(Some(message.commit));
-        }
-        if message.msg_type == MessageType::MsgTimeoutNow && is_current {
-            self.handover_term = message.term;
-        }
-        let is_vote_request = message.msg_type == MessageType::MsgRequestVote && is_current;
-        // A member that requests votes is no longer the leader.
-        if message.msg_type == MessageType::MsgRequestPreVote && message.term > raft.term {
-            self.forget_leader(message.from, "it asks for votes");
-        }
-        let from = message.from;
-        let is_pre_vote = message.msg_type == MessageType::MsgRequestPreVote;
-        if message.msg_type == MessageType::MsgAppend && is_current {
-            // In an append, `reject` means that the leader requests write reports.
-            self.set_reports_requested(message.term, message.reject);
-        } else if message.msg_type == MessageType::MsgHeartbeat && !message.context.is_empty() {
-            // This heartbeat confirms a read, and its response is queued behind the pending
-            // entries.
-            self.request_sync();
-        }
-        if is_accepted && (!is_pre_vote || self.admit_pre_vote(&message, now)) {
+        if is_accepted {
             // raft-rs rejects responses from non-members.
             let _ = self.node.step(message);
         }
-        if is_vote_request {
+
+        if kind == MessageType::MsgRequestVote && is_current {
             self.timers.postpone_campaign(now);
             self.record_vote(from);
         }
+    }
+
+    /// Drops a response that refers to entries beyond the log, or that rejects entries already
+    /// matched. raft-rs itself handles responses of other terms.
+    fn admit_append_response(&self, response: &Message) -> bool {
+        let is_late = response.reject && response.reject_hint < self.matched(response.from);
+        let is_within_log = response.index.max(response.reject_hint) <= self.last_index();
+        response.term != self.term() || is_within_log && !is_late
+    }
+
+    /// Returns whether to pass a heartbeat on to raft-rs.
+    fn admit_heartbeat(&mut self, heartbeat: &Message) -> bool {
+        // A heartbeat with a context confirms a read, and its response is queued behind the pending
+        // entries.
+        if !heartbeat.context.is_empty() {
+            self.request_sync();
+        }
+
+        // A leader never sends a commit index beyond what this member has acknowledged.
+        let has_lost_entries =
+            heartbeat.term >= self.term() && heartbeat.commit > self.last_index();
+        if has_lost_entries {
+            self.integrity.is_broken = true;
+        }
+        !has_lost_entries
     }
 
     /// Whether all entries are in the Raft log, which is required to become leader.
@@ -521,7 +560,7 @@ impl Group {
         assert!(is_appended, "uncommitted entries have no limit here");
         self.node.raft.bcast_append();
         self.wake(now);
-        self.last().0
+        self.last_index()
     }
 
     /// Asks a majority to confirm that this member is still the leader. Returns the number of that
@@ -529,9 +568,10 @@ impl Group {
     pub fn start_read(&mut self, now: MonoTime) -> u64 {
         self.wake(now);
         self.request_sync();
-        self.reads.0 += 1;
-        self.node.read_index(self.reads.0.to_le_bytes().to_vec());
-        self.reads.0
+        self.requested_read += 1;
+        let context = self.requested_read.to_le_bytes().to_vec();
+        self.node.read_index(context);
+        self.requested_read
     }
 
     /// Marks the entries up to `index` as committed, because the stream's files contain them. After
@@ -554,10 +594,8 @@ impl Group {
     /// not respond in time.
     pub fn transfer_leadership(&mut self, to: u64, reason: &str, now: MonoTime) {
         if self.node.raft.lead_transferee != Some(to) {
-            self.debug_log.add(
-                to,
-                format!("{reason}, so it is transferring leadership to another member"),
-            );
+            let text = format!("{reason}, so it is transferring leadership to another member");
+            self.debug_log.add(to, text);
         }
         self.wake(now);
         self.node.transfer_leader(to);
@@ -573,12 +611,15 @@ impl Group {
         members: Members,
         now: MonoTime,
     ) {
-        if self.is_leader() || last_entry.0 == 0 || !(1..=term).contains(&last_entry.1) {
+        let (index, entry_term) = last_entry;
+        if self.is_leader() || index == 0 || !(1..=term).contains(&entry_term) {
             return;
         }
+
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = last_entry;
+        metadata.index = index;
+        metadata.term = entry_term;
         metadata.set_conf_state(members.conf_state());
         let mut message = Message {
             msg_type: MessageType::MsgSnapshot,
@@ -588,6 +629,7 @@ impl Group {
             ..Message::default()
         };
         message.set_snapshot(snapshot);
+
         self.snapshot_members = members;
         self.wake(now);
         let _ = self.node.step(message);
@@ -605,6 +647,7 @@ impl Group {
                     self.node.advance_apply();
                 }
             }
+
             if !self.node.has_ready() {
                 return self.report_written();
             }
@@ -615,65 +658,77 @@ impl Group {
     fn process_ready(&mut self, now: MonoTime) {
         let mut ready = self.node.ready();
         let notify_written = self.are_reports_requested();
+
+        // Move the snapshot, the entries and the vote into the cache.
         let cache = self.node.mut_store();
         let is_restored = !ready.snapshot().is_empty();
         if is_restored {
             let metadata = ready.snapshot().get_metadata();
             self.members = std::mem::take(&mut self.snapshot_members);
-            cache.reset((metadata.index, metadata.term), self.members.clone());
+            let base = EntryId::new(metadata.index, metadata.term);
+            cache.reset(base, self.members.clone());
         }
         let entries = ready.take_entries();
-        let prev_index = entries
-            .first()
-            .map_or_else(|| cache.last().0, |first| first.index - 1);
+        let prev_index = match entries.first() {
+            Some(first) => first.index - 1,
+            None => cache.last().index,
+        };
         cache.append(entries);
         if let Some(hard) = ready.hs() {
             cache.hard_state = hard.clone();
         }
-        // Sync when a membership change is committed. After a crash, a member derives the voters,
-        // including itself, from the persisted commit index.
-        let has_membership_change = ready
-            .committed_entries()
-            .iter()
-            .any(|it| parse_members(it).is_some());
-        let must_sync = ready.must_sync() || has_membership_change;
-        match &mut self.raft_log {
-            Some(log) if is_restored => log.rewrite(self.identity, cache),
-            Some(log) if must_sync => log.append(prev_index, notify_written),
-            _ => {}
+
+        // Schedule the write. Also sync when a membership change is committed: after a crash, a
+        // member derives the voters, including itself, from the persisted commit index.
+        let committed = ready.take_committed_entries();
+        let has_new_members = committed.iter().any(|entry| parse_members(entry).is_some());
+        let must_sync = ready.must_sync() || has_new_members;
+        let mut log_update = None;
+        if let Some(log) = &mut self.raft_log {
+            if is_restored {
+                log.rewrite(self.identity, cache);
+            } else if must_sync {
+                log.append(prev_index, notify_written);
+            }
+            log_update = must_sync.then(|| log.end());
         }
+
         for state in ready.take_read_states() {
             let number = state.request_ctx.try_into().map_or(0, u64::from_le_bytes);
-            self.reads.1 = self.reads.1.max(number);
+            self.confirmed_read = self.confirmed_read.max(number);
         }
+
+        // A leader's messages leave immediately. All others wait for the write.
         self.send_all(ready.take_messages());
-        let own_write = self.raft_log.as_ref().filter(|_| must_sync);
         self.writes.push(PendingWrite {
             number: ready.number(),
-            log_update: own_write.map(RaftLog::end),
+            log_update,
             has_snapshot: is_restored,
             last: self.node.store().last(),
             queued_at: now,
             messages: ready.take_persisted_messages(),
         });
-        let committed = ready.take_committed_entries();
         self.node.advance_append_async(ready);
+
+        self.apply_membership_changes(&committed);
+        if !self.writes.has_snapshot() {
+            self.node.advance_apply();
+        }
+    }
+
+    fn apply_membership_changes(&mut self, committed: &[Entry]) {
         for members in committed.iter().filter_map(parse_members) {
             let change = self.members.change_to(&members);
             match change.map(|change| self.node.apply_conf_change(&change)) {
                 Some(Ok(_)) => self.members = members,
-                _ => self.integrity.set_broken(),
+                _ => self.integrity.is_broken = true,
             }
         }
+
         // This member was elected before it learned of its removal. raft-rs would panic on its
         // writes.
         if self.is_leader() && !self.is_voter() {
-            self.node
-                .raft
-                .become_follower(self.term(), raft::INVALID_ID);
-        }
-        if !self.writes.has_snapshot() {
-            self.node.advance_apply();
+            self.become_leaderless(self.term());
         }
     }
 
@@ -702,27 +757,21 @@ impl Group {
         if let Some(log) = &mut self.raft_log {
             log.release(self.identity, cache, releasable, erased_at);
         }
-        let mut unawaited = self
-            .budget_share
-            .awaited_after
-            .map_or(releasable, |it| it.min(releasable));
+
         // A follower may have acknowledged only some parts of a proposal, so keep the whole
         // proposal.
-        while unawaited < releasable
-            && cache
-                .get(unawaited)
-                .is_some_and(|it| it.data.first() == Some(&PART))
-        {
+        let share = &self.budget_share;
+        let mut unawaited = releasable.min(share.awaited_after.unwrap_or(u64::MAX));
+        while unawaited < releasable && cache.get(unawaited).is_some_and(is_continued) {
             unawaited -= 1;
         }
-        cache.trim(
-            unawaited,
-            self.budget_share
-                .cache_max(has_lagging_member, is_quiescent),
-        );
+
+        // Awaited entries have a limit of their own.
+        cache.trim(unawaited, share.cache_max(has_lagging_member, is_quiescent));
         if unawaited < releasable {
-            cache.trim(releasable, self.budget_share.awaited_max());
+            cache.trim(releasable, share.awaited_max());
         }
+
         if is_quiescent {
             cache.shrink();
             let raft = &mut self.node.raft;
@@ -743,7 +792,8 @@ impl Group {
             raft_log,
             writes,
             contacts,
-            reads,
+            requested_read,
+            confirmed_read,
             read_rounds,
             ballot,
             outbox,
@@ -757,7 +807,7 @@ impl Group {
             budget_share: _,
             // These fields hold reports from other members, which may be stale.
             written: _,
-            recovery: _,
+            recovered_at_index: _,
             evidence: _,
             snapshot_members: _,
             leader_commit: _,
@@ -767,6 +817,7 @@ impl Group {
             has_old_files: _,
             debug_log: _,
         } = self;
+
         let cache = node.store();
         let log = &node.raft.raft_log;
         cache.check_invariants();
@@ -775,20 +826,23 @@ impl Group {
             !self.is_leader() || members.is_voter(identity.member),
             "a leader is a voter"
         );
-        raft_log.iter().for_each(|it| it.check_invariants(cache));
+        if let Some(raft_log) = raft_log {
+            raft_log.check_invariants(cache);
+        }
         writes.check_invariants(raft_log.as_ref());
         contacts.check_invariants();
         ballot.check_invariants();
-        read_rounds.iter().for_each(|it| it.check_invariants());
+        if let Some(rounds) = read_rounds {
+            rounds.check_invariants();
+        }
+
         assert!(
-            reads.1 <= reads.0,
+            confirmed_read <= requested_read,
             "only a read that was asked for is confirmed"
         );
-        assert!(
-            outbox
-                .iter()
-                .all(|(_, frame)| frame.from == identity.member)
-        );
+        for (_, frame) in outbox {
+            assert_eq!(frame.from, identity.member);
+        }
     }
 }
 

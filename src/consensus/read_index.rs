@@ -14,7 +14,8 @@
 //!
 //! A leader of an earlier release drops the requests.
 
-use super::{Body, Group, Peers};
+use super::raft_node::Leader;
+use super::{Body, Group, Peers, is_unique_by};
 use raft::INVALID_ID;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
@@ -25,13 +26,14 @@ pub(super) struct ReadRounds {
     /// The number of the last round. The first number is random, so that a late response from
     /// before a restart matches no round.
     last_round: u64,
-    /// The term and leader of that round, and when to start another round if there is no response.
-    requested_from: (u64, u64),
+    /// The leader of that round, and when to start another round if there is no response.
+    requested_from: Leader,
     retry_at: MonoTime,
     last_response: ReadIndex,
     /// The requests waiting for the read in flight, and the number and term of that read.
     confirming: Vec<ReadIndexRequest>,
-    read: (u64, u64),
+    read_number: u64,
+    read_term: u64,
     /// The requests in `confirming` also wait for this entry to be committed.
     required_index: u64,
     /// Requests that arrived after that read started, at most one per member.
@@ -65,17 +67,12 @@ impl ReadRounds {
             requested_from: _,
             retry_at: _,
             confirming: _,
-            read: _,
+            read_number: _,
+            read_term: _,
             required_index: _,
         } = self;
         assert!(last_response.round <= *last_round);
-        for (index, request) in queued.iter().enumerate() {
-            assert!(
-                queued[..index]
-                    .iter()
-                    .all(|other| other.member != request.member)
-            );
-        }
+        assert!(is_unique_by(queued, |request| request.member));
     }
 }
 
@@ -86,13 +83,15 @@ impl Group {
         if self.next_round_at() > now {
             return None;
         }
+
         let term = self.term();
         let leader = self.node.raft.leader_id;
         let state = self.rounds_mut();
         state.last_round += 1;
-        state.requested_from = (term, leader);
+        state.requested_from = Leader::new(leader, term);
         state.retry_at = now.after(RETRY_INTERVAL);
         let round = state.last_round;
+
         self.request_sync();
         if self.is_leader() {
             self.handle_read_request(leader, term, round)
@@ -105,17 +104,18 @@ impl Group {
     /// The earliest time at which [`Group::request_read_index`] can start a round, unless a frame
     /// arrives first.
     pub fn next_round_at(&self) -> MonoTime {
-        let current = (self.term(), self.node.raft.leader_id);
-        match &self.read_rounds {
-            _ if current.1 == INVALID_ID => MonoTime::NEVER,
-            Some(state)
-                if state.last_response.round < state.last_round
-                    && state.requested_from == current =>
-            {
-                state.retry_at
-            }
-            _ => MonoTime::ZERO,
+        let leader = Leader::new(self.node.raft.leader_id, self.term());
+        if leader.id == INVALID_ID {
+            return MonoTime::NEVER;
         }
+
+        if let Some(state) = &self.read_rounds
+            && state.last_response.round < state.last_round
+            && state.requested_from == leader
+        {
+            return state.retry_at;
+        }
+        MonoTime::ZERO
     }
 
     /// The last response that this member received.
@@ -127,8 +127,7 @@ impl Group {
     /// Whether no round can currently complete, because too few voters are up and no other member
     /// is leader.
     pub fn lacks_majority(&self, known_peers: &Peers) -> bool {
-        (self.is_leader() || self.leader().is_none())
-            && !self.is_majority(|voter| known_peers.is_up(voter.peer))
+        (self.is_leader() || self.leader().is_none()) && !self.has_live_majority(known_peers)
     }
 
     /// Responds to the requests whose read is confirmed, and starts a read for the queued ones. The
@@ -145,21 +144,29 @@ impl Group {
         let term = self.term();
         let is_leader = self.is_leader();
         let state = self.rounds_mut();
+
         // raft-rs drops its pending reads when it loses leadership. The requesting members retry.
-        if !is_leader || state.read.1 != term {
+        if !is_leader || state.read_term != term {
             state.confirming.clear();
         }
         if !is_leader {
             return state.queued.clear();
         }
+
         self.respond_to_confirmed();
+
+        // Start one read for all requests that have arrived since the last one started.
         let has_committed_in_term = self.node.raft.commit_to_current_term();
         let state = self.rounds_mut();
         if has_committed_in_term && state.confirming.is_empty() && !state.queued.is_empty() {
             std::mem::swap(&mut state.confirming, &mut state.queued);
             let read_number = self.start_read(now);
-            self.rounds_mut().read = (read_number, term);
-            self.rounds_mut().required_index = self.last_early_entry();
+            let required_index = self.last_early_entry();
+            let state = self.rounds_mut();
+            state.read_number = read_number;
+            state.read_term = term;
+            state.required_index = required_index;
+
             self.advance(now);
             // A single-member group confirms the read immediately.
             self.respond_to_confirmed();
@@ -167,7 +174,7 @@ impl Group {
     }
 
     fn respond_to_confirmed(&mut self) {
-        if self.confirmed_read() >= self.rounds_mut().read.0
+        if self.confirmed_read() >= self.rounds_mut().read_number
             && self.committed() >= self.rounds_mut().required_index
         {
             while let Some(request) = self.rounds_mut().confirming.pop() {
@@ -181,6 +188,8 @@ impl Group {
         if !self.is_leader() || self.members().get(member).is_none() {
             return;
         }
+
+        // No read is needed if the sender and the leader form a majority.
         let request = ReadIndexRequest { member, round };
         let local_id = self.identity().member;
         if term == self.term()
@@ -190,25 +199,22 @@ impl Group {
         {
             return self.respond(request);
         }
+
         let queued = &mut self.rounds_mut().queued;
         queued.retain(|other| other.member != member);
         queued.push(request);
     }
 
-    fn respond(&mut self, ReadIndexRequest { member, round }: ReadIndexRequest) {
+    fn respond(&mut self, request: ReadIndexRequest) {
+        let ReadIndexRequest { member, round } = request;
         let index = self.committed();
-        let term = self.term();
-        let response = ReadIndex { round, index };
+        let read_index = ReadIndex { round, index };
+
         if member == self.identity().member {
-            self.record_response(response)
+            self.record_response(read_index);
         } else {
-            self.send(
-                member,
-                Body::ReadIndexResponse {
-                    read_index: response,
-                    term,
-                },
-            )
+            let term = self.term();
+            self.send(member, Body::ReadIndexResponse { read_index, term });
         }
     }
 

@@ -17,16 +17,21 @@ impl Group {
         now: MonoTime,
     ) -> bool {
         let has_all_entries = |voter: &Member| {
-            voter.peer == known_peers.me || self.progress(voter.id, now).matched >= self.last().0
+            voter.peer == known_peers.me
+                || self.progress(voter.id, now).matched >= self.last_index()
         };
-        // The leader stops replicating to a member that rejects its entries.
-        let is_receiving = |voter: &Member| {
-            let server = known_peers.servers.get(&voter.peer);
-            self.progress(voter.id, now).is_replicating
+        if self.is_majority(has_all_entries) {
+            return false;
+        }
+
+        self.is_majority(|voter| {
+            // The leader stops replicating to a member that rejects its entries.
+            let is_receiving = self.progress(voter.id, now).is_replicating
                 && known_peers.is_working(voter.peer, now)
-                && server.is_some_and(|it| it.liveness.backlog_acked_at() > since)
-        };
-        !self.is_majority(has_all_entries)
-            && self.is_majority(|it| has_all_entries(it) || is_receiving(it))
+                && known_peers.server_is(voter.peer, |server| {
+                    server.liveness.backlog_acked_at() > since
+                });
+            has_all_entries(voter) || is_receiving
+        })
     }
 }

@@ -30,8 +30,9 @@
 //! Invariant: if acknowledged entries may be lost, the first entry of the term records that. Any
 //! log with an entry of that term also has that first entry, so the record outlives this leader.
 
-use super::entry_cache::LAST_PART;
-use super::{Group, Member, Members, Peer, Peers, Witnesses, majority};
+use super::entry_cache::{EntryId, LAST_PART};
+use super::members::MemberAddress;
+use super::{Group, Member, Peer, Peers, Witnesses, is_unique_by, majority};
 use bytes::Bytes;
 use raft::StateRole;
 use raft::eraftpb::Message;
@@ -66,14 +67,7 @@ pub(super) struct Ballot {
     /// The servers that are up.
     running: Vec<Peer>,
     /// The servers that asked to join without any data, each with its new member id.
-    empty_servers: Vec<(Peer, u64)>,
-}
-
-/// A suspect member's progress towards regaining a full vote.
-#[derive(Debug, Default)]
-pub(super) struct Recovery {
-    /// The member is no longer suspect once it has synced this entry. 0 if not known yet.
-    recovered_at_index: u64,
+    empty_servers: Vec<MemberAddress>,
 }
 
 /// Puts a suspicion into a vote. Release 0.7 ignores `index`, and so treats an interrupted member
@@ -105,35 +99,19 @@ fn loss_entry(cause: LossCause) -> Vec<u8> {
 
 fn is_loss_entry(data: &[u8]) -> bool {
     let causes = [LossCause::PowerCut, LossCause::LostMajority];
-    causes.into_iter().any(|it| data == loss_entry(it))
+    causes.into_iter().any(|cause| data == loss_entry(cause))
 }
 
 impl Ballot {
-    pub(super) fn record_join(&mut self, server: Peer, member: u64, is_empty: bool) {
-        self.empty_servers.retain(|(other, _)| *other != server);
+    pub(super) fn record_join(&mut self, peer: Peer, id: u64, is_empty: bool) {
+        self.empty_servers.retain(|other| other.peer != peer);
         if is_empty && self.empty_servers.len() < EMPTY_SERVERS_MAX {
-            self.empty_servers.push((server, member));
+            self.empty_servers.push(MemberAddress { peer, id });
         }
     }
 
-    /// The voters that may have a log, and have not voted for `candidate`.
-    fn absent_voters<'a>(
-        &'a self,
-        members: &'a Members,
-        candidate: u64,
-    ) -> impl Iterator<Item = Member> {
-        let has_voted = move |id| id == candidate || self.votes.iter().any(|it| it.from == id);
-        members
-            .voters()
-            .filter(move |it| !has_voted(it.id) && !self.is_without_log(*it))
-    }
-
-    /// The suspicions of all members that voted for the candidate, and the candidate's own.
-    fn suspicions(&self, candidate_suspicion: Suspicion) -> impl Iterator<Item = Suspicion> {
-        self.votes
-            .iter()
-            .map(decode_suspicion)
-            .chain([candidate_suspicion])
+    fn has_vote_of(&self, id: u64) -> bool {
+        self.votes.iter().any(|vote| vote.from == id)
     }
 
     pub(super) fn check_invariants(&self) {
@@ -145,19 +123,14 @@ impl Ballot {
             running: _,
         } = self;
         assert!(empty_servers.len() <= EMPTY_SERVERS_MAX);
-        for (index, vote) in votes.iter().enumerate() {
-            let is_other = |it: &Message| it.from != vote.from && it.term == vote.term;
-            assert!(
-                votes[..index].iter().all(is_other),
-                "a voter counts once, in one term"
-            );
-        }
+        assert!(is_unique_by(votes, |vote| vote.from), "a voter counts once");
+        assert!(votes.iter().all(|vote| vote.term == votes[0].term));
     }
 
     /// Whether a voter has no log anywhere, so that waiting for it is pointless.
     fn is_without_log(&self, voter: Member) -> bool {
-        let is_replacement = |(server, id): &(Peer, u64)| *server == voter.peer && *id != voter.id;
-        voter.is_placeholder() || self.empty_servers.iter().any(is_replacement)
+        let mut joiners = self.empty_servers.iter();
+        voter.is_placeholder() || joiners.any(|new| new.peer == voter.peer && new.id != voter.id)
     }
 
     pub(super) fn update_servers(
@@ -167,10 +140,13 @@ impl Ballot {
         now: MonoTime,
     ) {
         self.leaderless_since = has_majority.then(|| self.leaderless_since.unwrap_or(now));
-        let overdue = known_peers.servers.iter().filter(|(_, it)| it.is_overdue);
-        self.overdue = overdue.map(|(peer, _)| *peer).collect();
-        let servers = known_peers.servers.keys().copied();
-        self.running = servers.filter(|peer| known_peers.is_up(*peer)).collect();
+
+        let all = known_peers.servers.keys().copied();
+        self.overdue = all
+            .clone()
+            .filter(|&peer| known_peers.is_overdue(peer))
+            .collect();
+        self.running = all.filter(|&peer| known_peers.is_up(peer)).collect();
     }
 
     /// How long a majority has been up without a leader.
@@ -185,6 +161,7 @@ impl Group {
     pub(crate) fn may_replace_files(&self, member: u64) -> bool {
         !self.members().is_voter(member) && !self.contacts.has_joined_empty(member)
     }
+
     pub fn suspicion(&self) -> Suspicion {
         self.node.store().suspicion
     }
@@ -223,9 +200,22 @@ impl Group {
     /// Whether this candidate's election depends on a suspect member. If so, a single rejection
     /// ends it.
     pub(super) fn has_suspect_votes(&self) -> bool {
-        self.ballot
-            .suspicions(self.suspicion())
-            .any(|it| it != Suspicion::None)
+        self.suspicions()
+            .any(|suspicion| suspicion != Suspicion::None)
+    }
+
+    /// The suspicions of all members that voted for this candidate, and its own.
+    fn suspicions(&self) -> impl Iterator<Item = Suspicion> {
+        let others = self.ballot.votes.iter().map(decode_suspicion);
+        others.chain([self.suspicion()])
+    }
+
+    /// The voters that may have a log, and have not voted for this candidate.
+    fn absent_voters(&self) -> impl Iterator<Item = Member> {
+        self.members().voters().filter(|voter| {
+            let has_voted = voter.id == self.identity().member || self.ballot.has_vote_of(voter.id);
+            !has_voted && !self.ballot.is_without_log(*voter)
+        })
     }
 
     /// Handles a vote or pre-vote for this member, and passes the votes to raft-rs once they count.
@@ -238,57 +228,57 @@ impl Group {
         if (vote.msg_type, vote.term) != expected || !self.members().is_voter(vote.from) {
             return;
         }
+
         let votes = &mut self.ballot.votes;
-        votes.retain(|it| (it.msg_type, it.term) == expected && it.from != vote.from);
+        votes.retain(|old| (old.msg_type, old.term) == expected && old.from != vote.from);
         votes.push(vote);
-        let is_lossless = !self.has_suspect_votes()
+
+        // Apply the table in the module documentation.
+        let has_all_entries = !self.has_suspect_votes()
             || self.has_all_acknowledged(Suspicion::None, 0)
             || self.has_all_acknowledged(Suspicion::Interrupted, 0)
                 && self.has_all_running_voters(now);
-        if !is_lossless && !self.has_longest_log(now) {
+        if !has_all_entries && !self.has_longest_log(now) {
             return;
         }
-        let is_lossless = is_lossless
-            || self
-                .ballot
-                .absent_voters(self.members(), self.identity().member)
-                .next()
-                .is_none()
+        let is_lossless = has_all_entries
+            || self.absent_voters().next().is_none()
                 && self.has_all_acknowledged(Suspicion::Torn, 0);
-        // The loss has a known bound only when a power loss truncates logs that acknowledge early.
-        let cause = if self
-            .ballot
-            .suspicions(self.suspicion())
-            .any(|suspicion| matches!(suspicion, Suspicion::Interrupted | Suspicion::Torn))
-        {
-            LossCause::LostMajority
-        } else {
-            LossCause::PowerCut
-        };
+
+        // The witnesses describe the log as it is before the new term adds an entry.
+        let cause = self.loss_cause();
         let witnesses = if is_lossless { None } else { self.witnesses() };
         for vote in self.ballot.votes.clone() {
             let _ = self.node.step(vote);
         }
         if self.is_leader() && !is_lossless {
             self.record_loss(cause);
-            self.evidence.set_witnesses(witnesses);
+            self.evidence.witnesses = witnesses.map(Box::new);
+        }
+    }
+
+    /// A loss has a known bound only when a power loss truncates logs that acknowledge early.
+    fn loss_cause(&self) -> LossCause {
+        let mut suspicions = self.suspicions();
+        if suspicions.any(|cause| matches!(cause, Suspicion::Interrupted | Suspicion::Torn)) {
+            LossCause::LostMajority
+        } else {
+            LossCause::PowerCut
         }
     }
 
     /// The *witnesses*: the absent voters, if their votes would have proved that this election
     /// loses nothing.
     fn witnesses(&self) -> Option<Witnesses> {
-        let absent = self
-            .ballot
-            .absent_voters(self.members(), self.identity().member);
-        let members: Vec<u64> = absent.map(|it| it.id).collect();
+        let members: Vec<u64> = self.absent_voters().map(|voter| voter.id).collect();
+        let would_prove = self.has_all_acknowledged(Suspicion::Torn, members.len());
+
         // With an earlier loss there are no witnesses, because the stream would merge both losses
         // into one in its list.
         let cache = self.node.store();
-        let has_earlier_loss = cache
-            .entries_after(cache.base.0)
-            .any(|it| is_loss_entry(&it.data));
-        let would_prove = self.has_all_acknowledged(Suspicion::Torn, members.len());
+        let mut entries = cache.entries_after(cache.base.index);
+        let has_earlier_loss = entries.any(|entry| is_loss_entry(&entry.data));
+
         let (index, term) = self.last();
         (!members.is_empty() && would_prove && !has_earlier_loss).then(|| Witnesses {
             survivor: (term, index),
@@ -300,16 +290,13 @@ impl Group {
     /// Whether every majority contains a member that voted for this one with a suspicion of at most
     /// `tolerated`. `assumed_voters` additional voters are assumed to be such members.
     fn has_all_acknowledged(&self, tolerated: Suspicion, assumed_voters: usize) -> bool {
-        let trusted = assumed_voters
-            + self
-                .ballot
-                .suspicions(self.suspicion())
-                .filter(|it| *it <= tolerated)
-                .count();
+        let trusted_votes = self.suspicions().filter(|cause| *cause <= tolerated);
+        let trusted = assumed_voters + trusted_votes.count();
         let voters = self.members().voters().count();
+
         // A change of voters may have been committed without this member's knowledge.
         let is_membership_settled = self
-            .term_and_members_at(self.last().0)
+            .term_and_members_at(self.last_index())
             .is_some_and(|(_, last)| last == *self.members());
         trusted >= majority(voters) || is_membership_settled && trusted + majority(voters) > voters
     }
@@ -318,7 +305,7 @@ impl Group {
     /// start.
     fn has_all_running_voters(&self, now: MonoTime) -> bool {
         let ballot = &self.ballot;
-        let mut absent = ballot.absent_voters(self.members(), self.identity().member);
+        let mut absent = self.absent_voters();
         ballot.waited(now) >= START_WAIT
             && absent.all(|voter| !ballot.running.contains(&voter.peer))
     }
@@ -327,16 +314,12 @@ impl Group {
     /// longer than this member's.
     fn has_longest_log(&self, now: MonoTime) -> bool {
         let waited = self.ballot.waited(now);
-        let has_timed_out = |id| {
-            let is_silent = self
-                .progress(id, now)
-                .silence
-                .is_none_or(|it| it > UNRESPONSIVE_AFTER);
-            waited >= ABSENT_WAIT * if is_silent { 1 } else { 2 }
-        };
-        self.ballot
-            .absent_voters(self.members(), self.identity().member)
-            .all(|it| self.ballot.overdue.contains(&it.peer) || has_timed_out(it.id))
+        self.absent_voters().all(|voter| {
+            let silence = self.progress(voter.id, now).silence;
+            let is_silent = silence.is_none_or(|silence| silence > UNRESPONSIVE_AFTER);
+            let timeout = ABSENT_WAIT * if is_silent { 1 } else { 2 };
+            waited >= timeout || self.ballot.overdue.contains(&voter.peer)
+        })
     }
 
     /// Whether this member's log is longer than the *survivor*: the log from which a leader
@@ -347,36 +330,39 @@ impl Group {
         if message.msg_type != MsgAppend || term >= message.term {
             return false;
         }
+
+        // The survivor ends with the entry before the one that records the loss.
         let mut previous_term = message.log_term;
-        message.entries.iter().any(|entry| {
-            let survivor = (
-                std::mem::replace(&mut previous_term, entry.term),
-                entry.index - 1,
-            );
-            term < entry.term && (term, index) > survivor && is_loss_entry(&entry.data)
-        })
+        for entry in message.entries.iter() {
+            let is_longer = (term, index) > (previous_term, entry.index - 1);
+            if term < entry.term && is_longer && is_loss_entry(&entry.data) {
+                return true;
+            }
+            previous_term = entry.term;
+        }
+        false
     }
 
     /// Puts a loss record into the empty entry with which raft-rs has just started the term. That
     /// entry has not been sent yet.
     fn record_loss(&mut self, cause: LossCause) {
         let data = Bytes::from(loss_entry(cause));
-        let last = self.last();
+        let last = self.last_id();
         let raft = &mut self.node.raft;
         let unstable = &mut raft.r.raft_log.unstable;
-        assert!(
-            unstable.entries.last().is_some_and(|it| it.data.is_empty()),
-            "the term has just begun"
-        );
+        let is_empty = matches!(unstable.entries.last(), Some(entry) if entry.data.is_empty());
+        assert!(is_empty, "the term has just begun");
+
+        // raft-rs has already copied the entry into the appends that it has queued.
         unstable.entries_size += data.len();
-        let sent = raft.msgs.iter_mut().flat_map(|it| it.entries.iter_mut());
-        for entry in unstable
-            .entries
+        let queued = raft
+            .msgs
             .iter_mut()
-            .chain(sent)
-            .filter(|it| (it.index, it.term) == last)
-        {
-            entry.data = data.clone();
+            .flat_map(|append| append.entries.iter_mut());
+        for entry in unstable.entries.iter_mut().chain(queued) {
+            if EntryId::of(entry) == last {
+                entry.data = data.clone();
+            }
         }
     }
 
@@ -384,17 +370,18 @@ impl Group {
     #[cold]
     pub(super) fn catch_up_as_suspect(&mut self, now: MonoTime) {
         self.wake(now);
-        if self.recovery.recovered_at_index == 0 {
-            self.recovery.recovered_at_index = self.read_index().index;
+        if self.recovered_at_index == 0 {
+            self.recovered_at_index = self.read_index().index;
         }
+
         let log = &self.node.raft.raft_log;
-        if self.recovery.recovered_at_index == 0 {
+        if self.recovered_at_index == 0 {
             self.request_read_index(now);
-        } else if log.committed.min(log.persisted) >= self.recovery.recovered_at_index {
+        } else if log.committed.min(log.persisted) >= self.recovered_at_index {
             let cache = self.node.mut_store();
             cache.suspicion = Suspicion::None;
             if let Some(log) = &mut self.raft_log {
-                log.append(cache.last().0, false);
+                log.append(cache.last().index, false);
             }
         }
     }

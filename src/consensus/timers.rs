@@ -15,6 +15,7 @@
 //! Invariant: no safety guarantee depends on a clock. Timers only decide when a member attempts
 //! something.
 
+use super::members::MemberAddress;
 use super::{Group, Peer, Peers};
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
@@ -29,7 +30,8 @@ pub(super) struct Timers {
     /// Number of leader ticks since the last activity.
     quiet_ticks: u32,
     /// While no leader is known: the time of the next attempt, and the number of attempts so far.
-    next_attempt: Option<(MonoTime, u32)>,
+    attempt_at: Option<MonoTime>,
+    attempts: u32,
     ever_had_leader: bool,
     /// The last term in which this member deferred to another candidate, or 0.
     deferred_in_term: u64,
@@ -54,9 +56,9 @@ impl Timers {
             woken_at: MonoTime::ZERO,
             tick_at: MonoTime::ZERO,
             quiet_ticks: 0,
-            next_attempt: None,
+            attempt_at: None,
+            attempts: 0,
             ever_had_leader: false,
-
             deferred_in_term: 0,
         }
     }
@@ -72,16 +74,23 @@ impl Timers {
     /// Delays this member's campaign in favor of another member. Only the first delay in a term is
     /// long, so that a member that keeps asking but cannot win leaves gaps for the others.
     pub(super) fn yield_to_candidate(&mut self, term: u64, now: MonoTime) {
-        if std::mem::replace(&mut self.deferred_in_term, term) == term {
-            self.postpone_by(POST_VOTE_DELAY, now)
+        let is_first = self.deferred_in_term != term;
+        self.deferred_in_term = term;
+        let delay = if is_first {
+            BACKOFF_MAX
         } else {
-            self.postpone_by(BACKOFF_MAX, now)
-        }
+            POST_VOTE_DELAY
+        };
+        self.postpone_by(delay, now);
     }
 
     fn postpone_by(&mut self, delay: Duration, now: MonoTime) {
-        let (at, count) = self.next_attempt.unwrap_or((now, 0));
-        self.next_attempt = Some((at.max(now.after(delay)), count));
+        self.attempt_at = self.attempt_at.max(Some(now.after(delay)));
+    }
+
+    fn reset_attempts(&mut self) {
+        self.attempt_at = None;
+        self.attempts = 0;
     }
 }
 
@@ -111,7 +120,7 @@ impl Group {
     /// Handles a change in the set of live servers or of desired servers.
     pub fn handle_peers_changed(&mut self, now: MonoTime) {
         self.wake(now);
-        self.timers.next_attempt = None;
+        self.timers.reset_attempts();
         self.timers.deferred_in_term = 0;
         self.node.ping();
     }
@@ -127,37 +136,38 @@ impl Group {
     /// Stops following `leader`, if this member follows it. The member may then vote for another
     /// one.
     pub(super) fn forget_leader(&mut self, leader: u64, reason: &str) {
-        let raft = &mut self.node.raft;
-        if raft.leader_id == leader && leader != raft.id {
-            if leader != raft::INVALID_ID {
-                self.debug_log.add(
-                    leader,
-                    format!("no longer follows its leader, because {reason}"),
-                );
-            }
-            raft.become_follower(raft.term, raft::INVALID_ID);
+        if self.node.raft.leader_id != leader || leader == self.node.raft.id {
+            return;
         }
+
+        if leader != raft::INVALID_ID {
+            let text = format!("no longer follows its leader, because {reason}");
+            self.debug_log.add(leader, text);
+        }
+        self.become_leaderless(self.term());
     }
 
     pub(super) fn handle_join_request(&mut self, peer: Peer, id: u64, now: MonoTime) {
         self.record_replica(peer, id);
+
         // The leader's server has lost its replica, or the leader has lost leadership.
         if self.leader() == Some(peer) {
-            self.forget_leader(
-                self.node.raft.leader_id,
-                "the leader's server is asking to join",
-            );
+            let leader = self.node.raft.leader_id;
+            self.forget_leader(leader, "the leader's server is asking to join");
             self.wake(now);
         }
         if !self.is_leader() {
             return;
         }
+
+        // An existing member only needs a heartbeat to find its leader.
         self.wake(now);
         if self.members().get(id).is_some() {
             self.node.ping();
         } else {
-            let members = self.members().clone();
-            self.contacts.add_join_request(peer, id, &members);
+            let member_count = self.members().0.len();
+            self.contacts
+                .add_join_request(MemberAddress { peer, id }, member_count);
         }
     }
 
@@ -172,37 +182,37 @@ impl Group {
         is_busy: bool,
         now: MonoTime,
     ) {
-        if self
-            .leader()
-            .is_some_and(|leader| !known_peers.is_up(leader))
-        {
-            self.forget_leader(self.node.raft.leader_id, "contact with the leader was lost");
+        let leader_id = self.node.raft.leader_id;
+        if self.leader().is_some_and(|peer| !known_peers.is_up(peer)) {
+            self.forget_leader(leader_id, "contact with the leader was lost");
         }
         if is_busy {
             self.wake(now);
         }
+
         if self.leader().is_none() {
             self.wake(now);
             self.timeouts.reset_silence();
             return self.seek_leader(known_peers, others, is_fit, now);
         }
-        self.timers.next_attempt = None;
+
+        // A leader is known.
+        self.timers.reset_attempts();
         self.timers.ever_had_leader = true;
         self.close_election();
         if self.is_suspect() {
             self.catch_up_as_suspect(now);
         }
+
         if self.timers.is_quiescent || self.timers.tick_at > now {
             return;
         }
         self.timers.tick_at = now.after(TICK);
+
         if !self.is_leader() {
             self.timeouts.reset_disk_lag();
             if self.tick_follower(known_peers, now) {
-                self.forget_leader(
-                    self.node.raft.leader_id,
-                    "the leader has been silent for too long",
-                );
+                self.forget_leader(leader_id, "the leader has been silent for too long");
                 self.seek_leader(known_peers, others, is_fit, now);
             }
         } else if self.timers.quiet_ticks >= QUIET_TICKS && self.can_quiesce(known_peers) {
@@ -214,85 +224,87 @@ impl Group {
         }
     }
 
+    /// Makes the next attempt to get a leader, if it is due: campaigns, waits for an open election,
+    /// or asks to join.
     fn seek_leader(&mut self, known_peers: &Peers, others: &[Peer], is_fit: bool, now: MonoTime) {
         self.timeouts.reset_disk_lag();
         let awaits_election = self.update_election(known_peers);
-        let local_priority = self.election_priority_of(self.identity().member);
-        let live = self
-            .members()
-            .voters()
-            .filter(|voter| known_peers.is_up(voter.peer));
-        let has_majority = self.is_majority(|voter| known_peers.is_up(voter.peer));
-        let rank = live
-            .filter(|voter| self.election_priority_of(voter.id) < local_priority)
-            .count();
+        let has_majority = self.has_live_majority(known_peers);
         self.ballot.update_servers(has_majority, known_peers, now);
-        let delay = CAMPAIGN_STAGGER * u32::try_from(rank).unwrap_or(0).min(8);
-        let (at, attempts) = *self
-            .timers
-            .next_attempt
-            .get_or_insert_with(|| (now.after(delay), 0));
-        if at > now {
+
+        let first_at = now.after(self.campaign_delay(known_peers));
+        if *self.timers.attempt_at.get_or_insert(first_at) > now {
             return;
         }
-        // If this member has rejected the leader (see `forks`), cap the backoff, so that its
-        // attempts keep that leader from quiescing. Otherwise this member would not learn that the
-        // leader is making progress.
-        let delay = backoff(if self.integrity.rejects_leader_of(self.term()) {
-            attempts.min(2)
-        } else {
-            attempts
-        });
-        // Add up to 50% of random jitter.
-        let delay = delay + delay / 200 * self.timers.rng.below(100);
-        self.timers.next_attempt = Some((now.after(delay), attempts.saturating_add(1)));
+        let attempts = self.timers.attempts;
+        self.schedule_next_attempt(now);
+
+        if awaits_election {
+            let waited = attempts.checked_sub(1).map_or(Duration::ZERO, backoff);
+            return self.await_election(waited, known_peers, now);
+        }
+
         // An unfit member lets the others try first. It campaigns after three attempts, because it
         // may be the only one that can win.
         let is_ready = self.has_written_all() && self.unwritten_since().is_none();
-        if awaits_election {
-            let waited = attempts.checked_sub(1).map_or(Duration::ZERO, backoff);
-            self.await_election(waited, known_peers, now);
-        } else if self.is_voter() && has_majority && is_ready && (is_fit || attempts >= 3) {
+        if self.is_voter() && has_majority && is_ready && (is_fit || attempts >= 3) {
             self.campaign();
         }
-        if !awaits_election && (!self.is_voter() || attempts > 0) {
-            let local_peer = self.local_peer;
-            for peer in others
-                .iter()
-                .filter(|peer| **peer != local_peer && known_peers.is_up(**peer))
-            {
-                self.send_join_request(*peer);
+
+        // The group may have a leader that does not know this member, or that is quiescent.
+        if !self.is_voter() || attempts > 0 {
+            for &peer in others {
+                if peer != self.local_peer && known_peers.is_up(peer) {
+                    self.send_join_request(peer);
+                }
             }
         }
     }
 
+    /// The delay of the first attempt, which leaves time for each live voter of higher priority.
+    fn campaign_delay(&self, known_peers: &Peers) -> Duration {
+        let local_priority = self.election_priority_of(self.identity().member);
+        let earlier = self.members().voters().filter(|voter| {
+            known_peers.is_up(voter.peer) && self.election_priority_of(voter.id) < local_priority
+        });
+        CAMPAIGN_STAGGER * u32::try_from(earlier.count()).unwrap_or(0).min(8)
+    }
+
+    fn schedule_next_attempt(&mut self, now: MonoTime) {
+        // If this member has rejected the leader (see `forks`), cap the backoff, so that its
+        // attempts keep that leader from quiescing. Otherwise this member would not learn that the
+        // leader is making progress.
+        let mut delay = backoff(self.timers.attempts);
+        if self.integrity.rejects_leader_of(self.term()) {
+            delay = delay.min(backoff(2));
+        }
+
+        // Add up to 50% of random jitter.
+        delay += delay / 200 * self.timers.rng.below(100);
+        self.timers.attempt_at = Some(now.after(delay));
+        self.timers.attempts = self.timers.attempts.saturating_add(1);
+    }
+
     fn can_quiesce(&self, known_peers: &Peers) -> bool {
-        let last = self.last().0;
-        let raft = &self.node.raft;
-        let mut live = self
-            .members()
-            .0
-            .iter()
-            .filter(|member| known_peers.is_up(member.peer));
-        let has_all_entries = |id| {
-            raft.prs()
-                .get(id)
-                .is_some_and(|progress| progress.matched == last)
-        };
+        // If this member can propose, the log is not empty, so an unknown member does not match.
+        let last = self.last_index();
+        let mut members = self.members().iter();
         self.can_propose()
             && self.committed() == last
             && !self.has_pending_reads()
-            && live.all(|member| has_all_entries(member.id))
-            && self.is_majority(|voter| known_peers.is_up(voter.peer))
+            && members
+                .all(|member| !known_peers.is_up(member.peer) || self.matched(member.id) == last)
+            && self.has_live_majority(known_peers)
     }
 
     /// The next time at which [`Group::run_timers`] has work.
     pub fn next_deadline(&self) -> MonoTime {
-        match (self.leader(), self.timers.next_attempt) {
-            (None, Some((at, _))) => at,
-            (None, None) => MonoTime::ZERO,
-            (Some(_), _) if self.timers.is_quiescent => MonoTime::NEVER,
-            (Some(_), _) => self.timers.tick_at,
+        if self.leader().is_none() {
+            self.timers.attempt_at.unwrap_or(MonoTime::ZERO)
+        } else if self.timers.is_quiescent {
+            MonoTime::NEVER
+        } else {
+            self.timers.tick_at
         }
     }
 }

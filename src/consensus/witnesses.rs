@@ -34,7 +34,7 @@ pub struct Testimony {
 /// Witnesses and testimony that a member holds until its stream takes them.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
-    witnesses: Option<Box<Witnesses>>,
+    pub(super) witnesses: Option<Box<Witnesses>>,
     testimony: Option<Box<Testimony>>,
 }
 
@@ -45,9 +45,14 @@ impl Witnesses {
         // A testimony from before the group continued is not final, because the member may have
         // received more entries afterwards.
         let is_final = testimony.term >= self.term;
-        let index = self.members.iter().position(|it| *it == testimony.member);
-        let index = index.filter(|_| is_final && testimony.last <= self.survivor);
-        index.map(|it| self.members.remove(it)).is_some()
+        if is_final
+            && testimony.last <= self.survivor
+            && let Some(index) = self.members.iter().position(|id| *id == testimony.member)
+        {
+            self.members.remove(index);
+            return true;
+        }
+        false
     }
 }
 
@@ -75,12 +80,6 @@ impl Testimony {
     }
 }
 
-impl Evidence {
-    pub(super) fn set_witnesses(&mut self, witnesses: Option<Witnesses>) {
-        self.witnesses = witnesses.map(Box::new);
-    }
-}
-
 impl Group {
     /// Records the end of the log when the member learns of a later term. Pre-votes are ignored,
     /// because they carry a term that has not started.
@@ -98,7 +97,7 @@ impl Group {
     /// Takes the testimony about the last term change.
     #[inline]
     pub fn take_testimony(&mut self) -> Option<Testimony> {
-        self.evidence.testimony.take().map(|it| *it)
+        self.evidence.testimony.take().map(|testimony| *testimony)
     }
 
     /// Takes the witnesses of the loss with which this leader's term started.

@@ -9,6 +9,7 @@
 //! Invariant: every later leader has the entries up to the written index, unless `suspects` reports
 //! a loss.
 
+use super::entry_cache::EntryId;
 use super::raft_node::IN_FLIGHT_MAX;
 use super::{Body, Group, RaftLog, majority};
 use trunkline_base::clock::MonoTime;
@@ -19,11 +20,18 @@ pub(super) struct WrittenIndex {
     requested_in_term: u64,
     /// The last entry for which this member requested reports.
     requested_up_to: u64,
-    /// For each member, the term and index of its last report.
-    reports: Vec<(u64, (u64, u64))>,
+    /// The last report of each member. All are from the same term.
+    reports: Vec<WriteReport>,
+    /// The last entry for which an immediate fsync was requested.
+    last_urgent_sync: EntryId,
+}
 
-    /// The index and term of the last entry for which an immediate fsync was requested.
-    last_urgent_sync: (u64, u64),
+/// A member has written the entries of the leader of `term` up to `index`.
+#[derive(Clone, Copy, Debug)]
+struct WriteReport {
+    from: u64,
+    term: u64,
+    index: u64,
 }
 
 /// In-flight limits for a member that reports early. Raft counts appends as in flight until they
@@ -43,8 +51,10 @@ impl Group {
         if !is_requested && !self.are_reports_requested() {
             return;
         }
-        self.written.requested_in_term = if is_requested { self.term() } else { 0 };
-        self.written.requested_up_to = self.last().0;
+
+        self.set_reports_requested(self.term(), is_requested);
+        self.written.requested_up_to = self.last_index();
+
         for index in 0..self.members().0.len() {
             let id = self.members().0[index].id;
             let has_capacity = is_requested
@@ -65,21 +75,21 @@ impl Group {
 
     /// Requests an immediate fsync of this member's entries, because a read is waiting for it.
     pub(super) fn request_sync(&mut self) {
-        let last = self.last();
+        let last = self.last_id();
         if self.are_reports_requested()
             && !self.has_written_all()
             && last != self.written.last_urgent_sync
             && let Some(log) = &mut self.raft_log
         {
             self.written.last_urgent_sync = last;
-            log.append(self.node.store().last().0, false);
+            log.append(self.node.store().last().index, false);
         }
     }
 
     /// Speeds up the commit of this follower's entries, for which a direct get is waiting. A read
     /// index request makes all members sync, and its response carries the commit index.
     pub fn expedite_commit(&mut self, now: MonoTime) {
-        if self.are_reports_requested() && self.committed() < self.last().0 {
+        if self.are_reports_requested() && self.committed() < self.last_index() {
             self.request_read_index(now);
         }
     }
@@ -91,9 +101,14 @@ impl Group {
         let Some(entries) = self.writes.take_written(written) else {
             return;
         };
-        let (index, term) = entries.last;
-        self.handle_write_report(self.identity().member, term, index);
-        if let Some((leader, term, index)) = entries.response {
+
+        // A leader counts its own write. A follower reports ahead of its append response.
+        let last = entries.last;
+        let response = entries
+            .response
+            .map(|sent| (sent.to, sent.term, sent.index));
+        self.handle_write_report(self.identity().member, last.term, last.index);
+        if let Some((leader, term, index)) = response {
             self.send(leader, Body::Written { term, index });
         }
     }
@@ -101,14 +116,15 @@ impl Group {
     pub(super) fn handle_write_report(&mut self, from: u64, term: u64, index: u64) {
         if !self.is_leader()
             || term != self.term()
-            || index > self.last().0
+            || index > self.last_index()
             || !self.members().is_voter(from)
         {
             return;
         }
+
         let reports = &mut self.written.reports;
-        reports.retain(|(id, (report_term, _))| *id != from && *report_term == term);
-        reports.push((from, (term, index)));
+        reports.retain(|report| report.from != from && report.term == term);
+        reports.push(WriteReport { from, term, index });
         if from != self.identity().member {
             self.send_more(from);
         }
@@ -119,13 +135,17 @@ impl Group {
     /// would wait for that fsync.
     fn send_more(&mut self, id: u64) {
         let progress = self.node.raft.prs().get(id);
-        if progress.is_some_and(|it| it.next_idx <= self.last().0) {
+        if progress.is_some_and(|progress| progress.next_idx <= self.last_index()) {
             self.node.raft.send_append(id);
         }
     }
 
-    fn matched(&self, id: u64) -> u64 {
-        self.node.raft.prs().get(id).map_or(0, |it| it.matched)
+    /// The last index that a member is known to have written in this term.
+    fn written_by(&self, id: u64) -> u64 {
+        let mut reports = self.written.reports.iter();
+        let report = reports.find(|report| report.from == id && report.term == self.term());
+        self.matched(id)
+            .max(report.map_or(0, |report| report.index))
     }
 
     /// The written index. It equals the commit index, unless this member is leader and has
@@ -137,20 +157,14 @@ impl Group {
         {
             return self.committed();
         }
-        let written = || {
-            self.members().voters().map(|voter| {
-                let mut reports = self.written.reports.iter();
-                let report =
-                    reports.find(|(id, (term, _))| (*id, *term) == (voter.id, self.term()));
-                report
-                    .map_or(0, |(_, (_, index))| *index)
-                    .max(self.matched(voter.id))
-            })
-        };
-        let quorum = majority(self.members().voters().count());
-        let has_majority = |index: &u64| written().filter(|it| it >= index).count() >= quorum;
-        written()
-            .filter(has_majority)
+
+        // Find the highest index that a majority has reached.
+        let voters = self.members().voters();
+        let indexes = voters.clone().map(|voter| self.written_by(voter.id));
+        let quorum = majority(voters.count());
+        indexes
+            .clone()
+            .filter(|index| indexes.clone().filter(|other| other >= index).count() >= quorum)
             .fold(self.committed(), u64::max)
     }
 
@@ -158,9 +172,9 @@ impl Group {
     /// committed.
     pub(super) fn last_early_entry(&self) -> u64 {
         if self.are_reports_requested() {
-            self.last().0
+            self.last_index()
         } else {
-            self.written.requested_up_to.min(self.last().0)
+            self.written.requested_up_to.min(self.last_index())
         }
     }
 }

@@ -136,36 +136,41 @@ impl Channel {
 
     /// Sends or queues a frame. Returns `false` if the queue or the sink is full.
     pub fn send(&mut self, to: Address, frame: Frame, sink: &mut impl Sink, now: MonoTime) -> bool {
-        let queue = match &frame.body {
-            Body::Snapshot(_, SnapshotStep::Chunk { .. })
-            | Body::Repair(_, RepairStep::Chunk { .. }) => Some(&mut self.snapshots),
-            Body::Raft(message) if !message.entries.is_empty() => {
-                let can_bypass_queue =
-                    self.entries.is_empty() && frame.max_encoded_len() <= PART_BYTES;
-                (!can_bypass_queue || !self.pacing.has_capacity(now)).then_some(&mut self.entries)
-            }
-            Body::Raft(message) if message.msg_type != MessageType::MsgAppend => None,
-            // An empty append or a quiesce frame must not overtake the stream's queued appends. An
-            // append that arrived after the quiesce frame would keep the follower awake forever.
-            Body::Raft(_) | Body::Quiesce(_) => {
-                Some(&mut self.entries).filter(|message| message.contains(to))
-            }
-            Body::Join { .. } | Body::Invite | Body::Snapshot(..) | Body::Repair(..) => None,
-            Body::ReadIndexRequest { .. }
-            | Body::ReadIndexResponse { .. }
-            | Body::Written { .. } => None,
-        };
-        if let Some(queue) = queue {
+        if let Some(queue) = self.queue_for(to, &frame, now) {
             let is_queued = queue.push(to, frame);
             self.send_queued(sink, now);
             return is_queued;
         }
-        let has_capacity = sink.pending() < PENDING_BYTES_MAX;
-        if has_capacity {
-            self.acknowledge(PIGGYBACK_ACK_BYTES, sink);
-            self.writer(sink).frame(to, &frame);
+        if sink.pending() >= PENDING_BYTES_MAX {
+            return false;
         }
-        has_capacity
+
+        self.acknowledge(PIGGYBACK_ACK_BYTES, sink);
+        self.writer(sink).frame(to, &frame);
+        true
+    }
+
+    /// The queue in which a frame must wait, or `None` if it is sent immediately.
+    #[inline]
+    fn queue_for(&mut self, to: Address, frame: &Frame, now: MonoTime) -> Option<&mut Queue> {
+        let must_wait = match &frame.body {
+            Body::Snapshot(_, SnapshotStep::Chunk { .. })
+            | Body::Repair(_, RepairStep::Chunk { .. }) => return Some(&mut self.snapshots),
+            Body::Raft(message) if !message.entries.is_empty() => {
+                !self.entries.is_empty()
+                    || frame.max_encoded_len() > PART_BYTES
+                    || !self.pacing.has_capacity(now)
+            }
+            Body::Raft(message) if message.msg_type != MessageType::MsgAppend => false,
+            // An empty append or a quiesce frame must not overtake the stream's queued appends. An
+            // append that arrived after the quiesce frame would keep the follower awake forever.
+            Body::Raft(_) | Body::Quiesce(_) => self.entries.contains(to),
+            Body::Join { .. } | Body::Invite | Body::Snapshot(..) | Body::Repair(..) => false,
+            Body::ReadIndexRequest { .. }
+            | Body::ReadIndexResponse { .. }
+            | Body::Written { .. } => false,
+        };
+        must_wait.then_some(&mut self.entries)
     }
 
     /// Notifies the peer that a stream is on another shard of this server.
@@ -197,6 +202,7 @@ impl Channel {
             let len_before = bytes.len();
             let record = self.reader.next(bytes)?;
             self.received += (len_before - bytes.len()) as u64;
+
             match record {
                 None => return Ok(None),
                 Some(Record::Incoming(incoming)) => return Ok(Some(incoming)),
@@ -225,6 +231,7 @@ impl Channel {
             self.trickle_at = now.after(TRICKLE_AFTER);
             self.acknowledge(threshold, sink);
         }
+
         self.send_queued(sink, now);
     }
 
@@ -244,6 +251,8 @@ impl Channel {
             if !self.pacing.has_capacity(now) || sink.pending() >= SINK_FILL_BYTES {
                 return;
             }
+
+            // Entries come first, but must not starve snapshots.
             let is_snapshot_due = self.entries.is_empty()
                 || self.bytes_since_snapshot_part >= BYTES_BETWEEN_SNAPSHOT_PARTS_MAX;
             let mut writer = Writer::new(sink, &mut self.pacing.sent);

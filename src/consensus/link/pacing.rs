@@ -80,31 +80,36 @@ impl Pacing {
         if !(self.acked..=self.sent).contains(&total) {
             return Err(Malformed);
         }
+
         if total > self.acked && self.sent - self.acked >= ACK_BYTES {
             self.last_progress_at = now;
         }
-        self.acked_in_period += total - std::mem::replace(&mut self.acked, total);
+
+        self.acked_in_period += total - self.acked;
+        self.acked = total;
         self.end_period_if_due(now);
         self.limit = self.limit.max(self.acked_in_period).min(LIMIT_MAX);
         Ok(())
     }
 
     fn end_period_if_due(&mut self, now: MonoTime) {
-        let elapsed = now.since(self.period_start);
-        let period = self.period;
+        let elapsed = now.since(self.period_start).as_nanos();
+        let period = self.period.as_nanos();
         if elapsed < period {
             return;
         }
-        let elapsed = elapsed.as_nanos();
-        let period = period.as_nanos();
+
         // Scale the acknowledged bytes to exactly one period, because more time may have passed.
-        let acked_in_period = u64::try_from(u128::from(self.acked_in_period) * period / elapsed);
+        let scaled = u128::from(self.acked_in_period) * period / elapsed;
+        let delivered = u64::try_from(scaled).unwrap_or(LIMIT_MAX);
+
         // A limit that was not reached says little about the link, so it decays more slowly.
         let decay_divisor = if self.was_limited { 2 } else { 8 };
-        let decayed = (0..(elapsed / period).min(64))
-            .fold(self.limit, |limit, _| limit - limit / decay_divisor);
-        self.limit =
-            (acked_in_period.unwrap_or(LIMIT_MAX).max(decayed)).clamp(LIMIT_MIN, LIMIT_MAX);
+        for _ in 0..(elapsed / period).min(64) {
+            self.limit -= self.limit / decay_divisor;
+        }
+        self.limit = self.limit.max(delivered).clamp(LIMIT_MIN, LIMIT_MAX);
+
         self.period_start = now;
         self.acked_in_period = 0;
         self.was_limited = false;
@@ -117,6 +122,7 @@ impl Pacing {
             Probe::Draining(end) => end,
             Probe::DueAt(_) | Probe::SentAt(_) => return false,
         };
+
         // The peer may leave up to `ACK_BYTES` unacknowledged, so that much counts as drained.
         let is_drained = end < self.acked + ACK_BYTES;
         self.probe = if is_drained {
@@ -131,9 +137,11 @@ impl Pacing {
         let Probe::SentAt(at) = self.probe else {
             return;
         };
+
         self.round_trips.rotate_right(1);
         self.round_trips[0] = now.since(at);
         let round_trip = self.round_trips.into_iter().fold(ROUND_TRIP_MAX, Ord::min);
+
         self.period = period_for(round_trip);
         let interval = PROBE_INTERVAL_MIN.max(round_trip * ROUND_TRIPS_PER_PROBE);
         self.probe = Probe::DueAt(now.after(interval));

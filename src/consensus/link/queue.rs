@@ -15,7 +15,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Queue {
     /// Identifies this queue in the records of a large frame.
     id: u8,
@@ -42,13 +42,8 @@ impl Queue {
     pub(super) fn new(id: u8, bytes_max: usize) -> Queue {
         Queue {
             id,
-            per_stream: BTreeMap::new(),
-            small: VecDeque::new(),
-            large: VecDeque::new(),
-            partial: None,
-            credit: 0,
-            bytes: 0,
             bytes_max,
+            ..Queue::default()
         }
     }
 
@@ -69,6 +64,7 @@ impl Queue {
         if self.bytes + queued_size(&frame) > self.bytes_max {
             return false;
         }
+
         self.bytes += queued_size(&frame);
         let is_new = !self.contains(to);
         let frames = self.per_stream.entry(to).or_default();
@@ -77,6 +73,7 @@ impl Queue {
         {
             self.bytes -= queued_size(&old);
         }
+
         frames.push_back(frame);
         if is_new {
             self.schedule(to);
@@ -95,12 +92,15 @@ impl Queue {
                 self.large.push_back(to);
                 return 0;
             }
+
             let frame = self.pop(to);
             writer.frame(to, &frame);
             self.credit = self.credit.saturating_sub(frame.max_encoded_len());
             self.schedule(to);
             return frame.max_encoded_len();
         }
+
+        // Continue the large frame that is in progress, or begin the next one.
         let mut partial = self.partial.take().unwrap_or_else(|| {
             let to = self
                 .large
@@ -110,6 +110,7 @@ impl Queue {
             writer.begin(self.id, to, partial.remaining);
             partial
         });
+
         let bytes = partial.remaining.min(PART_BYTES);
         writer.part(self.id, bytes, &mut partial.chunks);
         partial.remaining -= bytes;
@@ -149,28 +150,22 @@ impl Queue {
             credit: _,
             bytes_max: _,
         } = self;
+
         let partial = partial_frame.iter().map(|partial| &partial.to);
         let scheduled: Vec<&Address> = small.iter().chain(large).chain(partial).collect();
         for to in per_stream.keys() {
-            assert_eq!(
-                scheduled.iter().filter(|address| **address == to).count(),
-                1,
-                "a stream with frames has one turn"
-            );
+            let turns = scheduled.iter().filter(|address| **address == to).count();
+            assert_eq!(turns, 1, "a stream with frames has one turn");
         }
-        assert_eq!(
-            *bytes,
-            per_stream
-                .values()
-                .flatten()
-                .map(queued_size)
-                .sum::<usize>()
-        );
+
+        let frames = per_stream.values().flatten();
+        assert_eq!(*bytes, frames.map(queued_size).sum::<usize>());
     }
 }
 
 impl PartialFrame {
     fn new(to: Address, frame: &Frame) -> PartialFrame {
+        // Large payloads are shared with the frame. Everything between them is copied.
         let mut chunks = VecDeque::new();
         let mut copied = Vec::new();
         let written = frame.write_with(&mut copied, |copied, payload| {
@@ -181,6 +176,7 @@ impl PartialFrame {
         });
         written.expect("appends and chunks can always be encoded");
         chunks.push_back(copied.into());
+
         let remaining = chunks.iter().map(Bytes::len).sum();
         PartialFrame {
             to,

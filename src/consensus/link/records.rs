@@ -93,6 +93,7 @@ impl<'a, S: Sink> Writer<'a, S> {
     pub(super) fn part(&mut self, queue: u8, mut len: usize, chunks: &mut VecDeque<Bytes>) {
         *self.sent += (HEADER_BYTES + len) as u64;
         self.sink.write(|out| out.extend(header(PART + queue, len)));
+
         while len > 0 {
             let chunk = chunks
                 .front_mut()
@@ -105,6 +106,7 @@ impl<'a, S: Sink> Writer<'a, S> {
             } else {
                 self.sink.write_shared(chunk.split_to(count));
             }
+
             len -= count;
             if chunk.is_empty() {
                 chunks.pop_front();
@@ -149,6 +151,7 @@ impl Reader {
     /// Consumes `bytes` until a record is complete or the input is exhausted.
     pub(super) fn next(&mut self, bytes: &mut &[u8]) -> Result<Option<Record>, Malformed> {
         while !bytes.is_empty() {
+            // Complete the header.
             if self.header_len < HEADER_BYTES {
                 let slice = take_up_to(bytes, HEADER_BYTES - self.header_len);
                 self.header[self.header_len..][..slice.len()].copy_from_slice(slice);
@@ -156,19 +159,24 @@ impl Reader {
                 if self.header_len < HEADER_BYTES {
                     break;
                 }
+
                 let [_, low, middle, high] = self.header.map(usize::from);
                 self.remaining = low | middle << 8 | high << 16;
                 if self.remaining > BODY_BYTES_MAX {
                     return Err(Malformed);
                 }
             }
+
+            // Take as much of the body as has arrived.
             let kind = self.header[0];
             let slice = take_up_to(bytes, self.remaining);
             self.remaining -= slice.len();
             if self.remaining == 0 {
                 self.header_len = 0;
             }
-            // The lowest bit of the kind selects the queue.
+
+            // A part goes straight to its large frame, whose queue is the lowest bit of the kind.
+            // Any other body is parsed in place if it has arrived in one piece.
             let record = if kind & !1 == PART {
                 self.large[usize::from(kind & 1)].add(slice)?
             } else if self.remaining == 0 && self.body.is_empty() {
@@ -197,48 +205,52 @@ impl Reader {
         mut body: &[u8],
         decode_frame: impl FnOnce(&[u8]) -> Option<Frame>,
     ) -> Result<Option<Record>, Malformed> {
-        Ok(Some(match kind {
+        // The lowest bit of the kind selects the queue.
+        if kind & !1 == BEGIN {
+            self.large[usize::from(kind & 1)].begin(body)?;
+            return Ok(None);
+        }
+
+        Ok(match kind {
             FRAME => {
                 let to = read_address(&mut body)?;
-                return Ok(
-                    decode_frame(body).map(|frame| Record::Incoming(Incoming::Frame(to, frame)))
-                );
+                decode_frame(body).map(|frame| Record::Incoming(Incoming::Frame(to, frame)))
             }
-            ACK => Record::Ack(read_u64(&mut body)?),
-            PROBE => Record::Probe(body == [1]),
-            ECHO => Record::Echo(body == [1]),
+            ACK => Some(Record::Ack(read_u64(&mut body)?)),
+            PROBE => Some(Record::Probe(body == [1])),
+            ECHO => Some(Record::Echo(body == [1])),
             MOVED => {
                 let stream = read_u64(&mut body)?;
-                Record::Incoming(Incoming::Moved(stream, *body.first().ok_or(Malformed)?))
+                let shard = *body.first().ok_or(Malformed)?;
+                Some(Record::Incoming(Incoming::Moved(stream, shard)))
             }
-            _ if kind & !1 == BEGIN => {
-                let to = read_address(&mut body)?;
-                let len = read_u64(&mut body)?;
-                let large = &mut self.large[usize::from(kind & 1)];
-                let remaining = usize::try_from(len).map_err(|_| Malformed)?;
-                if large.remaining > 0 || !(1..=ENTRIES_BYTES_MAX).contains(&remaining) {
-                    return Err(Malformed);
-                }
-                let bytes = Vec::with_capacity(remaining);
-                *large = PartialFrame {
-                    to,
-                    bytes,
-                    remaining,
-                };
-                return Ok(None);
-            }
-            _ => return Ok(None),
-        }))
+            _ => None,
+        })
     }
 }
 
 impl PartialFrame {
+    /// Starts a frame, given the body of a `BEGIN` record. The previous frame must be complete.
+    fn begin(&mut self, mut body: &[u8]) -> Result<(), Malformed> {
+        let to = read_address(&mut body)?;
+        let len = usize::try_from(read_u64(&mut body)?).map_err(|_| Malformed)?;
+        if self.remaining > 0 || !(1..=ENTRIES_BYTES_MAX).contains(&len) {
+            return Err(Malformed);
+        }
+
+        self.to = to;
+        self.bytes = Vec::with_capacity(len);
+        self.remaining = len;
+        Ok(())
+    }
+
     fn add(&mut self, slice: &[u8]) -> Result<Option<Record>, Malformed> {
         self.remaining = self.remaining.checked_sub(slice.len()).ok_or(Malformed)?;
         self.bytes.extend_from_slice(slice);
         if self.remaining > 0 {
             return Ok(None);
         }
+
         let frame = Frame::read_shared(&std::mem::take(&mut self.bytes).into());
         Ok(frame.map(|frame| Record::Incoming(Incoming::Frame(self.to, frame))))
     }

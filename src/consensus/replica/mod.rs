@@ -17,7 +17,8 @@ mod snapshot_receiver;
 mod snapshot_sender;
 
 use crate::memory_budget::BytesOutsideCache;
-use crate::{Body, Frame, Group, Next, Peer, Peers, Proposal, SnapshotStep};
+use crate::raft_node::Leader;
+use crate::{Body, Frame, Group, Next, Peer, Peers, Proposal, SnapshotStep, is_unique_by};
 use bytes::{Buf, Bytes};
 use snapshot_receiver::SnapshotReceiver;
 use snapshot_sender::SnapshotSender;
@@ -53,7 +54,7 @@ pub trait StateMachine {
 #[derive(Debug)]
 pub struct Replica {
     pub group: Group,
-    /// A partly applied entry.
+    /// A partly applied entry: the log's position after it, and its remaining changes.
     applying: Option<(Applied, Proposal)>,
     senders: Vec<SnapshotSender>,
     receiver: Option<SnapshotReceiver>,
@@ -63,7 +64,8 @@ pub struct Replica {
     stalled_since: MonoTime,
     /// The last index of the slowest follower that lacks stored entries, and since when it has been
     /// at that index.
-    slowest_follower: Option<(u64, MonoTime)>,
+    slowest_index: Option<u64>,
+    slowest_since: MonoTime,
     rng: Rng,
 }
 
@@ -90,7 +92,8 @@ impl Replica {
             receiver: None,
             propose_at: MonoTime::NEVER,
             stalled_since: MonoTime::NEVER,
-            slowest_follower: None,
+            slowest_index: None,
+            slowest_since: MonoTime::ZERO,
             rng: Rng::from_seed(seed),
         }
     }
@@ -103,37 +106,39 @@ impl Replica {
         log: Option<&Log>,
         now: MonoTime,
     ) -> Option<Vec<(Sequence, Sequence)>> {
-        let Some(Frame {
-            from,
-            body: Body::Snapshot(number, step),
-            ..
-        }) = self.group.handle_frame(frame, now)
-        else {
+        // The group handles everything except snapshots.
+        let frame = self.group.handle_frame(frame, now)?;
+        let Body::Snapshot(number, step) = frame.body else {
             return None;
         };
-        match (step, log) {
-            (SnapshotStep::Offer { term, .. }, _) if term < self.group.term() => {}
-            (SnapshotStep::Offer { gaps, .. }, None) => return Some(gaps),
-            (SnapshotStep::Offer { gaps, .. }, Some(log)) if self.may_fill_gap(&gaps, log) => {
-                self.group.integrity.set_forked();
+
+        match step {
+            SnapshotStep::Offer { term, .. } if term < self.group.term() => {}
+            SnapshotStep::Offer { term, gaps } => {
+                let Some(log) = log else { return Some(gaps) };
+                if self.may_fill_gap(&gaps, log) {
+                    self.group.integrity.has_forked = true;
+                } else {
+                    self.accept_snapshot(Leader::new(frame.from, term), number, log, now);
+                }
             }
-            (SnapshotStep::Offer { term, .. }, Some(log)) => {
-                self.accept_snapshot((from, term), number, log, now)
+            SnapshotStep::Chunk {
+                number: chunk,
+                is_last,
+                bytes,
+            } => {
+                if let Some(receiver) = &mut self.receiver
+                    && (receiver.leader.id, receiver.number) == (frame.from, number)
+                    && !receiver.add_chunk(chunk, is_last, &bytes, now)
+                {
+                    self.receiver = None;
+                }
             }
-            (
-                SnapshotStep::Chunk {
-                    number: chunk,
-                    is_last,
-                    bytes,
-                },
-                _,
-            ) => {
-                self.handle_chunk((from, number), chunk, is_last, &bytes, now);
-            }
-            (step, _) => {
-                let is_match =
-                    |sender: &&mut SnapshotSender| (sender.to, sender.number) == (from, number);
-                if let Some(sender) = self.senders.iter_mut().find(is_match) {
+            SnapshotStep::Accept { .. } | SnapshotStep::Ack(_) => {
+                let mut senders = self.senders.iter_mut();
+                if let Some(sender) = senders.find(|sender| sender.to == frame.from)
+                    && sender.number == number
+                {
                     sender.handle_step(&step, now);
                 }
             }
@@ -148,7 +153,7 @@ impl Replica {
 
     /// Whether the log, or the unapplied entries, may contain a message that the leader has lost.
     fn may_fill_gap(&self, gaps: &[(Sequence, Sequence)], log: &Log) -> bool {
-        let has_entries = self.group.last().0 > log.applied().index;
+        let has_entries = self.group.last_index() > log.applied().index;
         gaps.iter().any(|&(first, last)| {
             log.first_in(first, last).is_some()
                 || has_entries && (first..=last).contains(&log.next_sequence())
@@ -167,6 +172,7 @@ impl Replica {
             // memory or missing messages.
             return SliceStatus::Reading;
         }
+
         match self.run_receiver(machine, now) {
             Some(status) => status,
             None => self.apply_up_to(self.group.committed(), machine),
@@ -176,51 +182,45 @@ impl Replica {
     /// Applies the entries up to `end`, for one slice of work.
     pub fn apply_up_to(&mut self, end: u64, machine: &mut impl StateMachine) -> SliceStatus {
         let slice_end = machine.log().slice_end();
-        loop {
-            let previous = machine.log().applied();
-            let next = || match self.group.next_after(previous.index, end) {
-                Next::Entry(index, proposal) => Some((Applied { index, ..previous }, proposal)),
-                Next::None => None,
-            };
-            let Some((mut applied, mut proposal)) = self.applying.take().or_else(next) else {
-                return SliceStatus::Idle;
-            };
-            let mut count = 0;
-            let status = loop {
-                let status = apply_changes(&mut proposal.part, &mut count, machine, |change| {
-                    if matches!(change, Change::Erase(_)) {
-                        applied.erased_at = applied.index;
-                    }
-                });
-                match status {
-                    Some(SliceStatus::Idle) if proposal.advance() => {}
-                    // The change may continue in the next part.
-                    None if proposal.join() => {}
-                    status => break status,
-                }
-            };
+        while let Some((mut applied, mut proposal)) = self.next_to_apply(machine.log(), end) {
+            let status = apply_proposal(&mut proposal, &mut applied, machine);
+            let is_done = status == Some(SliceStatus::Idle);
             let log = machine.log();
-            log.replicator()
-                .set_mid_entry(status != Some(SliceStatus::Idle));
-            match status {
-                Some(SliceStatus::Idle) => log.replicator().set_applied(applied),
-                status => {
-                    self.applying = Some((applied, proposal));
-                    if status.is_none() {
-                        self.group.set_broken();
-                    }
-                    return status.unwrap_or(SliceStatus::Idle);
+            log.replicator().set_mid_entry(!is_done);
+
+            if !is_done {
+                self.applying = Some((applied, proposal));
+                if status.is_none() {
+                    self.group.set_broken();
                 }
+                return status.unwrap_or(SliceStatus::Idle);
             }
+
+            log.replicator().set_applied(applied);
             if log.meter.has_reached(slice_end) {
                 return SliceStatus::More;
             }
+        }
+        SliceStatus::Idle
+    }
+
+    /// Takes the partly applied entry, or else the next one up to `end`.
+    #[inline]
+    fn next_to_apply(&mut self, log: &Log, end: u64) -> Option<(Applied, Proposal)> {
+        if self.applying.is_some() {
+            return self.applying.take();
+        }
+
+        let previous = log.applied();
+        match self.group.next_after(previous.index, end) {
+            Next::Entry(index, proposal) => Some((Applied { index, ..previous }, proposal)),
+            Next::None => None,
         }
     }
 
     /// Whether this member is the group's leader, and its log has applied all entries.
     pub fn is_ready_to_lead(&self, log: &Log) -> bool {
-        let last = self.group.last().0;
+        let last = self.group.last_index();
         self.group.can_propose()
             && self.group.committed() == last
             && log.applied().index == last
@@ -237,30 +237,27 @@ impl Replica {
         has_change_in_progress: bool,
         now: MonoTime,
     ) -> bool {
-        let mut has_advanced = self.commit(log, now);
-        let open_bytes = log
-            .replication()
-            .and_then(|replication| replication.open_bytes())
-            .filter(|_| self.group.can_propose());
-        match open_bytes {
-            None => self.propose_at = MonoTime::NEVER,
-            Some(bytes) => {
-                self.propose_at = self.propose_at.min(now.after(PROPOSE_DELAY));
-                let is_needed =
-                    is_awaited || self.propose_at <= now || self.has_snapshot_awaiting_commit();
-                let is_due = is_needed
-                    && log
-                        .replication()
-                        .map_or(0, |replication| replication.unacked_count())
-                        < UNCOMMITTED_MAX
-                    || bytes >= ENTRY_BYTES;
-                if is_due && !has_change_in_progress {
-                    self.close_entry(log, now);
-                    has_advanced |= self.commit(log, now);
-                } else if self.propose_at <= now {
-                    self.propose_at = now.after(PROPOSE_DELAY);
-                }
+        let has_advanced = self.commit(log, now);
+        let bytes = match open_bytes(log) {
+            Some(bytes) if self.group.can_propose() => bytes,
+            _ => {
+                self.propose_at = MonoTime::NEVER;
+                return has_advanced;
             }
+        };
+        self.propose_at = self.propose_at.min(now.after(PROPOSE_DELAY));
+
+        // A full entry is proposed regardless of how many are in flight.
+        let is_needed = is_awaited || self.propose_at <= now || self.has_snapshot_awaiting_commit();
+        let in_flight = log.replication().map_or(0, |state| state.unacked_count());
+        let is_due = is_needed && in_flight < UNCOMMITTED_MAX || bytes >= ENTRY_BYTES;
+        if is_due && !has_change_in_progress {
+            self.close_entry(log, now);
+            return self.commit(log, now) || has_advanced;
+        }
+
+        if self.propose_at <= now {
+            self.propose_at = now.after(PROPOSE_DELAY);
         }
         has_advanced
     }
@@ -268,11 +265,9 @@ impl Replica {
     /// Proposes the open changes, or requests a read if there are none. [`Group::can_propose`] must
     /// be true.
     pub fn close_entry(&mut self, log: &mut Log, now: MonoTime) {
-        let open_bytes = log
-            .replication()
-            .and_then(|replication| replication.open_bytes());
-        let steps = cost::LOOKUP + 3 * open_bytes.unwrap_or(0) / cost::COPIED_BYTES_PER_STEP;
+        let steps = cost::LOOKUP + 3 * open_bytes(log).unwrap_or(0) / cost::COPIED_BYTES_PER_STEP;
         log.meter.count(steps);
+
         self.group.request_write_reports(log.allows_early_ack());
         log.replicator().close_entry(|changes| {
             if changes.is_empty() {
@@ -288,25 +283,21 @@ impl Replica {
     /// advanced.
     pub fn commit(&mut self, log: &mut Log, now: MonoTime) -> bool {
         self.group.advance(now);
-        let has_advanced = log
-            .replicator()
-            .commit(self.group.committed(), self.group.confirmed_read());
+        let read = self.group.confirmed_read();
+        let has_advanced = log.replicator().commit(self.group.committed(), read);
         if has_advanced {
             self.group.record_commit(now);
         }
-        self.stalled_since = match (
-            log.replication()
-                .map_or(0, |replication| replication.closed_count()),
-            has_advanced,
-        ) {
-            (0, _) => MonoTime::NEVER,
-            (_, true) => now,
-            (_, false) => self.stalled_since.min(now),
-        };
-        let has_released_early = log.allows_early_ack()
-            && log
-                .replicator()
-                .release(self.group.written_index(), self.group.confirmed_read());
+
+        let in_flight = log.replication().map_or(0, |state| state.closed_count());
+        if in_flight == 0 {
+            self.stalled_since = MonoTime::NEVER;
+        } else if has_advanced || now < self.stalled_since {
+            self.stalled_since = now;
+        }
+
+        let has_released_early =
+            log.allows_early_ack() && log.replicator().release(self.group.written_index(), read);
         has_advanced || has_released_early
     }
 
@@ -331,29 +322,18 @@ impl Replica {
         let has_fault = self.has_fault(log);
         let is_complete = log.is_some_and(|log| !log.awaits_messages());
         let is_fit = is_complete && !has_fault && known_peers.can_lead(known_peers.me);
-        let is_busy = !self.senders.is_empty() || self.receiver.is_some();
+        let is_busy = self.has_snapshot_transfer();
         self.group
             .run_timers(known_peers, others, is_fit, is_busy, now);
         self.group.advance(now);
-        if let Some(stored) = log.map(Log::stored) {
-            let members = self.group.members().0.iter();
-            let mut live =
-                members.filter(|it| it.peer != known_peers.me && known_peers.is_up(it.peer));
-            let has_lagging_member = self.group.is_leader()
-                && live.any(|member| {
-                    self.group.progress(member.id, now).matched < stored.index
-                        && self.group.budget_share.retains_for(member.peer)
-                });
-            self.group.budget_share.awaited_after =
-                self.awaited_index(has_lagging_member.then_some(stored.index), known_peers, now);
-            self.group
-                .release(stored.index, stored.erased_at, has_lagging_member);
-        } else {
-            self.group.budget_share.awaited_after = None;
+
+        match log {
+            Some(log) => self.release_stored(log.stored(), known_peers, now),
+            None => self.group.budget_share.awaited_after = None,
         }
-        let open_bytes = log.and_then(|log| log.replication()?.open_bytes());
+
         let outside = BytesOutsideCache {
-            unproposed: open_bytes.unwrap_or(0) as u64,
+            unproposed: log.and_then(open_bytes).unwrap_or(0) as u64,
             snapshots_out: self.senders.iter().map(SnapshotSender::bytes).sum(),
             snapshot_in: self.receiver.as_ref().map_or(0, SnapshotReceiver::bytes),
         };
@@ -362,30 +342,42 @@ impl Replica {
             .update_memory_usage(stored, outside, has_fault || log.is_none());
     }
 
-    /// Returns the index after which entries are awaited by followers that are still making
-    /// progress. Only followers below `stored_index` count.
-    fn awaited_index(
-        &mut self,
-        stored_index: Option<u64>,
-        known_peers: &Peers,
-        now: MonoTime,
-    ) -> Option<u64> {
+    /// Releases the entries up to `stored`, apart from those that followers still need.
+    fn release_stored(&mut self, stored: Applied, known_peers: &Peers, now: MonoTime) {
+        // Find the slowest voter that is working, and that can still catch up from the cache.
         let group = &self.group;
-        let slowest = stored_index.and_then(|end| {
-            let working = group.members().voters().filter(|it| {
-                it.peer != known_peers.me
-                    && known_peers.is_working(it.peer, now)
-                    && group.budget_share.retains_for(it.peer)
-            });
-            let matched = working.map(|it| group.progress(it.id, now).matched);
-            matched
-                .filter(|it| (group.cache_extent().0..end).contains(it))
-                .min()
-        });
-        self.slowest_follower
-            .take_if(|(index, _)| Some(*index) != slowest);
-        let (index, since) = *self.slowest_follower.get_or_insert((slowest?, now));
-        (now < since.after(known_peers.stall_timeout().saturating_mul(2))).then_some(index)
+        let mut has_lagging_member = false;
+        let mut slowest = None;
+        if group.is_leader() {
+            for member in group.members().iter() {
+                let matched = group.matched(member.id);
+                let is_lagging = matched < stored.index
+                    && member.peer != known_peers.me
+                    && known_peers.is_up(member.peer)
+                    && group.budget_share.retains_for(member.peer);
+                has_lagging_member |= is_lagging;
+
+                if is_lagging
+                    && member.is_voter
+                    && matched >= group.node.store().base.index
+                    && known_peers.is_working(member.peer, now)
+                {
+                    slowest = Some(matched.min(slowest.unwrap_or(u64::MAX)));
+                }
+            }
+        }
+
+        // Its entries are awaited for as long as it makes progress.
+        if self.slowest_index != slowest {
+            self.slowest_index = slowest;
+            self.slowest_since = now;
+        }
+        let patience = known_peers.stall_timeout().saturating_mul(2);
+        let is_progressing = now < self.slowest_since.after(patience);
+        self.group.budget_share.awaited_after = if is_progressing { slowest } else { None };
+
+        self.group
+            .release(stored.index, stored.erased_at, has_lagging_member);
     }
 
     /// Whether the Raft log or the stream's log is currently unable to write.
@@ -419,33 +411,62 @@ impl Replica {
             receiver: _,
             propose_at: _,
             stalled_since: _,
-            slowest_follower: _,
+            slowest_index: _,
+            slowest_since: _,
             rng: _,
         } = self;
+
         group.check_invariants();
-        for (index, sender) in senders.iter().enumerate() {
-            assert!(
-                senders[..index].iter().all(|it| it.to != sender.to),
-                "a member gets one copy at a time"
-            );
-        }
+        assert!(
+            is_unique_by(senders, |sender| sender.to),
+            "a member gets one copy at a time"
+        );
         if let Some((applied, _)) = applying {
             assert!(
-                applied.index <= group.last().0,
+                applied.index <= group.last_index(),
                 "the group has the entry that is applied"
             );
         }
     }
 }
 
+/// The size of a leader's open entry, if there is one.
+#[inline]
+fn open_bytes(log: &Log) -> Option<usize> {
+    log.replication()?.open_bytes()
+}
+
+/// Applies and consumes the changes of `proposal`, and records any erasure in `applied`. Returns
+/// `Idle` once all are applied, and `None` if a change cannot be decoded.
+fn apply_proposal(
+    proposal: &mut Proposal,
+    applied: &mut Applied,
+    machine: &mut impl StateMachine,
+) -> Option<SliceStatus> {
+    let mut count = 0;
+    loop {
+        let status = apply_changes(&mut proposal.part, &mut count, machine, |change| {
+            if matches!(change, Change::Erase(_)) {
+                applied.erased_at = applied.index;
+            }
+        });
+        match status {
+            Some(SliceStatus::Idle) if proposal.advance() => {}
+            // The change may continue in the next part.
+            None if proposal.join() => {}
+            status => return status,
+        }
+    }
+}
+
 /// Applies changes from the front of `bytes`, and consumes them. `count` is the number of changes
-/// applied in this slice. `adapt` is called on each change first. Returns `None` if the next change
-/// cannot be decoded.
+/// applied in this slice. `inspect` is called on each change first. Returns `None` if the next
+/// change cannot be decoded.
 fn apply_changes(
     bytes: &mut Bytes,
     count: &mut usize,
     machine: &mut impl StateMachine,
-    mut adapt: impl FnMut(&mut Change<'_>),
+    mut inspect: impl FnMut(&Change<'_>),
 ) -> Option<SliceStatus> {
     let mut remaining = &bytes[..];
     let count_before = *count;
@@ -456,11 +477,12 @@ fn apply_changes(
         if *count == CHANGES_PER_STEP_MAX {
             break Some(SliceStatus::More);
         }
+
         let mut tail = remaining;
-        let Some(mut change) = Change::read(&mut tail) else {
+        let Some(change) = Change::read(&mut tail) else {
             break None;
         };
-        adapt(&mut change);
+        inspect(&change);
         *count += 1;
         match machine.apply(&change) {
             RemovalProgress::Done => remaining = tail,
@@ -468,13 +490,16 @@ fn apply_changes(
             RemovalProgress::Waiting => break Some(SliceStatus::Reading),
         }
     };
+
+    // Charge the work to the log's meter.
     let consumed = bytes.len() - remaining.len();
-    let extra_cost = usize::from(status == Some(SliceStatus::More)) * cost::SLICE;
-    machine.log().meter.count(
-        (*count - count_before) * cost::STORE_MESSAGE / 2
-            + consumed / cost::COPIED_BYTES_PER_STEP
-            + extra_cost,
-    );
+    let mut steps = (*count - count_before) * cost::STORE_MESSAGE / 2;
+    steps += consumed / cost::COPIED_BYTES_PER_STEP;
+    if status == Some(SliceStatus::More) {
+        steps += cost::SLICE;
+    }
+    machine.log().meter.count(steps);
+
     bytes.advance(consumed);
     status
 }

@@ -11,9 +11,11 @@
 //! - Messages are only exchanged between files of the same group, which share one history.
 
 use crate::frames::{Body, Frame, RepairStep};
+use crate::members::MemberAddress;
 use crate::peers::{Peer, Peers};
 use crate::raft_node::Group;
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_log::{Change, CopyStatus, Log, Position, Sequence};
@@ -38,14 +40,14 @@ struct Fetch {
     since: MonoTime,
     request_at: MonoTime,
     /// The servers that lack the message, each with the end of the range that it lacks.
-    missing_on: Vec<(Peer, Sequence)>,
+    missing_on: BTreeMap<Peer, Sequence>,
     /// The server that is sending the message in chunks, and the bytes received so far.
     partial: Option<(Peer, Vec<u8>)>,
 }
 
 #[derive(Debug)]
 struct RepairRequest {
-    requester: (Peer, u64),
+    requester: MemberAddress,
     group: u64,
     sequence: Sequence,
     offset: u64,
@@ -82,67 +84,78 @@ impl Repair {
         let Body::Repair(sequence, step) = frame.body else {
             unreachable!("the owner has looked at it");
         };
+
         if let RepairStep::Request {
             group,
             offset,
             is_urgent,
         } = step
         {
-            let is_same = |it: &RepairRequest| {
-                (it.requester.0, it.sequence, it.offset) == (frame.peer, sequence, offset)
-            };
-            let removed = self
+            // A request replaces the server's previous one. A mere repetition keeps waiting for the
+            // same commit.
+            let Frame { peer, from: id, .. } = frame;
+            let mut removed = None;
+            for old in self
                 .requests
-                .iter()
-                .find(|it| is_same(it))
-                .and_then(|it| it.removed);
-            self.requests.retain(|it| it.requester.0 != frame.peer);
+                .extract_if(.., |old| old.requester.peer == peer)
+            {
+                if (old.sequence, old.offset) == (sequence, offset) {
+                    removed = old.removed;
+                }
+            }
+
             self.requests.push(RepairRequest {
-                requester: (frame.peer, frame.from),
+                requester: MemberAddress { peer, id },
                 group,
                 sequence,
                 offset,
                 is_urgent,
                 removed,
             });
-            return;
+        } else if let Some(log) = log
+            && log.poll_missing_message() == Some(sequence)
+        {
+            self.handle_response(frame.peer, sequence, step, log, now);
         }
-        let Some(log) = log else {
-            return;
+    }
+
+    /// Handles a response about the message that the log is missing.
+    fn handle_response(
+        &mut self,
+        from: Peer,
+        sequence: Sequence,
+        step: RepairStep,
+        log: &mut Log,
+        now: MonoTime,
+    ) {
+        let fetch = match &mut self.fetch {
+            Some(fetch) if fetch.sequence == sequence => fetch,
+            _ => return,
         };
-        let is_wanted = log.poll_missing_message() == Some(sequence);
-        let Some(fetch) = self
-            .fetch
-            .as_mut()
-            .filter(|it| is_wanted && it.sequence == sequence)
-        else {
-            return;
-        };
-        self.silent_servers.retain(|(peer, _)| *peer != frame.peer);
+        self.silent_servers.retain(|(peer, _)| *peer != from);
+
         match step {
             RepairStep::Removed { end } if end > sequence => {
                 log.mark_removed_elsewhere(sequence, end);
                 self.fetch = None;
             }
-            RepairStep::Unknown { end } => fetch.record_missing(frame.peer, end),
+            RepairStep::Unknown { end } => fetch.record_missing(from, end),
             RepairStep::Chunk {
                 offset,
                 length,
                 bytes,
             } => {
-                let Some(change_bytes) = fetch.add_chunk(frame.peer, offset, length, &bytes, now)
-                else {
+                let Some(change) = fetch.add_chunk(from, offset, length, &bytes, now) else {
                     return;
                 };
-                match Change::read(&mut &change_bytes[..]) {
-                    Some(Change::Append(change_sequence, message))
-                        if change_sequence == sequence
-                            && log.restore_message(change_sequence, &message) =>
-                    {
-                        self.repaired_count += 1;
-                        self.fetch = None;
-                    }
-                    _ => fetch.record_missing(frame.peer, sequence + 1),
+                if let Some(Change::Append(received, message)) = Change::read(&mut &change[..])
+                    && received == sequence
+                    && log.restore_message(sequence, &message)
+                {
+                    self.repaired_count += 1;
+                    self.fetch = None;
+                } else {
+                    fetch.record_missing(from, sequence + 1);
                 }
             }
             _ => {}
@@ -163,45 +176,42 @@ impl Repair {
                 sequence,
                 since: now,
                 request_at: now,
-                missing_on: Vec::new(),
+                missing_on: BTreeMap::new(),
                 partial: None,
             });
-            let others = donors
-                .servers
-                .iter()
-                .filter(|it| **it != donors.known_peers.me);
-            let pending_servers: Vec<Peer> = others
-                .filter(|it| !fetch.is_missing_on(**it))
-                .copied()
-                .collect();
-            self.silent_servers
-                .retain(|(peer, _)| donors.servers.contains(peer));
-            for peer in &pending_servers {
-                if self.silent_servers.iter().all(|(other, _)| other != peer) {
-                    self.silent_servers.push((*peer, now));
+
+            // The servers that may still have the message count as silent until they respond.
+            let known_peers = donors.known_peers;
+            let mut pending = donors.servers.to_vec();
+            pending.retain(|&peer| peer != known_peers.me && !fetch.is_missing_on(peer));
+            let silent = &mut self.silent_servers;
+            silent.retain(|(peer, _)| donors.servers.contains(peer));
+            for &peer in &pending {
+                if silent.iter().all(|(other, _)| *other != peer) {
+                    silent.push((peer, now));
                 }
             }
-            let has_timed_out = |(peer, since): &(Peer, MonoTime)| {
-                !pending_servers.contains(peer)
-                    || donors.timeout.is_some_and(|it| now.since(*since) >= it)
-            };
-            if self.silent_servers.iter().all(has_timed_out) {
-                let ends = fetch.missing_on.iter().map(|(_, end)| *end);
-                log.mark_unrecoverable(ends.min().unwrap_or(Sequence::MAX));
+
+            // Give up on the message if none of them is left to wait for.
+            let is_hopeless = silent.iter().all(|(peer, since)| {
+                let has_timed_out = donors
+                    .timeout
+                    .is_some_and(|limit| now.since(*since) >= limit);
+                has_timed_out || !pending.contains(peer)
+            });
+            if is_hopeless {
+                let end = fetch.missing_on.values().copied().min();
+                log.mark_unrecoverable(end.unwrap_or(Sequence::MAX));
                 self.fetch = None;
                 continue;
             }
+
             if fetch.request_at <= now {
-                fetch.send_request(
-                    &pending_servers,
-                    log.applied().group,
-                    group,
-                    donors.known_peers,
-                    now,
-                );
+                fetch.send_request(&pending, log.applied().group, group, known_peers, now);
             }
             return log.set_repair_stalled(now.since(fetch.since) >= STALLED_AFTER);
         }
+
         self.fetch = None;
         log.set_repair_stalled(false);
     }
@@ -213,8 +223,7 @@ impl Repair {
             let Some(step) = request.try_respond(log, may_apply) else {
                 return true;
             };
-            let (peer, member) = request.requester;
-            group.send_to(peer, member, Body::Repair(request.sequence, step));
+            request.send_response(step, group);
             false
         });
     }
@@ -223,15 +232,14 @@ impl Repair {
     /// lost one.
     pub fn respond_from_partial_log(&mut self, log: &mut Log, group: &mut Group) {
         self.requests.retain_mut(|request| {
-            let step = match request.try_respond(log, false) {
-                _ if request.removed.is_some() => RepairStep::Unknown {
-                    end: request.sequence + 1,
-                },
-                Some(step) => step,
-                None => return true,
-            };
-            let (peer, member) = request.requester;
-            group.send_to(peer, member, Body::Repair(request.sequence, step));
+            let mut step = request.try_respond(log, false);
+            if request.removed.is_some() {
+                let end = request.sequence + 1;
+                step = Some(RepairStep::Unknown { end });
+            }
+
+            let Some(step) = step else { return true };
+            request.send_response(step, group);
             false
         });
     }
@@ -239,20 +247,16 @@ impl Repair {
     /// Responds to all pending requests with `RepairStep::Unknown`. For a replica that cannot read
     /// its files.
     pub fn reject(&mut self, group: &mut Group) {
-        for RepairRequest {
-            requester,
-            sequence,
-            ..
-        } in self.requests.drain(..)
-        {
-            let unknown = RepairStep::Unknown { end: Sequence::MAX };
-            group.send_to(requester.0, requester.1, Body::Repair(sequence, unknown));
+        for request in self.requests.drain(..) {
+            request.send_response(RepairStep::Unknown { end: Sequence::MAX }, group);
         }
     }
 
     /// Whether a request is waiting for the log's changes to be committed.
     pub fn awaits_commit(&self) -> bool {
-        self.requests.iter().any(|it| it.removed.is_some())
+        self.requests
+            .iter()
+            .any(|request| request.removed.is_some())
     }
 
     /// Resets the state that is tied to the log, after the log was reopened or has lost leadership.
@@ -263,15 +267,14 @@ impl Repair {
 
     /// If the repair is stalled, returns the message's sequence and the servers that may have it.
     pub fn stalled_at(&self, now: MonoTime) -> Option<(Sequence, Vec<Peer>)> {
-        let fetch = self
-            .fetch
-            .as_ref()
-            .filter(|it| now.since(it.since) >= STALLED_AFTER)?;
+        let fetch = self.fetch.as_ref()?;
+        if now.since(fetch.since) < STALLED_AFTER {
+            return None;
+        }
+
         let silent = self.silent_servers.iter().map(|(peer, _)| *peer);
-        Some((
-            fetch.sequence,
-            silent.filter(|it| !fetch.is_missing_on(*it)).collect(),
-        ))
+        let servers = silent.filter(|peer| !fetch.is_missing_on(*peer)).collect();
+        Some((fetch.sequence, servers))
     }
 
     /// Returns the number of messages repaired since the last call.
@@ -293,14 +296,13 @@ impl Repair {
 
 impl Fetch {
     fn is_missing_on(&self, peer: Peer) -> bool {
-        self.missing_on.iter().any(|(other, _)| *other == peer)
+        self.missing_on.contains_key(&peer)
     }
 
     fn record_missing(&mut self, peer: Peer, end: Sequence) {
         self.partial.take_if(|(sender, _)| *sender == peer);
-        if !self.is_missing_on(peer) {
-            self.missing_on.push((peer, end.max(self.sequence + 1)));
-        }
+        let end = end.max(self.sequence + 1);
+        self.missing_on.entry(peer).or_insert(end);
     }
 
     /// Adds a chunk, and returns the change once it is complete.
@@ -316,6 +318,7 @@ impl Fetch {
         if *sender != peer || offset != chunks.len() as u64 || length > CHANGE_BYTES_MAX {
             return None;
         }
+
         chunks.extend_from_slice(bytes);
         if (chunks.len() as u64) < length {
             self.since = now;
@@ -335,13 +338,16 @@ impl Fetch {
     ) {
         self.request_at = now.after(REQUEST_INTERVAL);
         let is_urgent = now.since(self.since) >= URGENT_AFTER;
+
+        // Continue with the server that has sent some chunks, unless it is down or too slow.
         self.partial
             .take_if(|(sender, _)| is_urgent || !known_peers.is_up(*sender));
         let (servers, offset) = match &self.partial {
             Some((sender, chunks)) => (std::slice::from_ref(sender), chunks.len() as u64),
             None => (servers, 0),
         };
-        for peer in servers.iter().filter(|it| known_peers.is_up(**it)) {
+
+        for peer in servers.iter().filter(|peer| known_peers.is_up(**peer)) {
             let step = RepairStep::Request {
                 group: files_group,
                 offset,
@@ -353,26 +359,40 @@ impl Fetch {
 }
 
 impl RepairRequest {
+    fn send_response(&self, step: RepairStep, group: &mut Group) {
+        let MemberAddress { peer, id } = self.requester;
+        group.send_to(peer, id, Body::Repair(self.sequence, step));
+    }
+
     /// Builds the response to this request. Returns `None` if the response is not known yet.
     fn try_respond(&mut self, log: &mut Log, may_apply: bool) -> Option<RepairStep> {
         let sequence = self.sequence;
         let unknown = |end| Some(RepairStep::Unknown { end });
+
+        // A removal is reported only once it is committed.
         if let Some((end, position)) = self.removed {
-            let is_committed = log.replication().is_none_or(|it| it.is_committed(position));
+            let replication = log.replication();
+            let is_committed = replication.is_none_or(|state| state.is_committed(position));
             return is_committed.then_some(RepairStep::Removed { end });
         }
+
         if log.applied().group != self.group || sequence == 0 {
             return unknown(Sequence::MAX);
         }
         if sequence >= log.next_sequence() {
-            return unknown(Sequence::MAX).filter(|_| !may_apply || self.is_urgent);
+            // The message may be in an entry that is not applied yet.
+            if may_apply && !self.is_urgent {
+                return None;
+            }
+            return unknown(Sequence::MAX);
         }
         if log.is_lost(sequence) {
             return unknown(sequence + 1);
         }
+
         let mut change = Vec::new();
-        // The braces make a temporary copy, so that `sequence` is not advanced.
-        match log.copy_messages(&mut { sequence }, sequence + 1, usize::MAX, &mut change) {
+        let mut cursor = sequence;
+        match log.copy_messages(&mut cursor, sequence + 1, usize::MAX, &mut change) {
             CopyStatus::Reading | CopyStatus::More => None,
             CopyStatus::Damaged => unknown(sequence + 1),
             CopyStatus::Done if change.is_empty() => {
@@ -380,14 +400,12 @@ impl RepairRequest {
                 self.try_respond(log, may_apply)
             }
             CopyStatus::Done => {
-                let offset =
-                    usize::try_from(self.offset).map_or(change.len(), |it| it.min(change.len()));
+                let offset = usize::try_from(self.offset).unwrap_or(usize::MAX);
+                let rest = change.get(offset..).unwrap_or_default();
                 Some(RepairStep::Chunk {
                     offset: self.offset,
                     length: change.len() as u64,
-                    bytes: Bytes::copy_from_slice(
-                        &change[offset..change.len().min(offset + CHUNK_BYTES)],
-                    ),
+                    bytes: Bytes::copy_from_slice(&rest[..rest.len().min(CHUNK_BYTES)]),
                 })
             }
         }
@@ -397,10 +415,11 @@ impl RepairRequest {
 /// The first sequence after `removed` whose message either exists or may be lost.
 fn end_of_removed(log: &Log, removed: Sequence) -> Sequence {
     let next = log.next_sequence();
-    let lost = log.damage().into_iter().flat_map(|report| &report.lost);
-    let lost = lost
+    log.damage()
+        .into_iter()
+        .flat_map(|report| &report.lost)
         .map(|range| *range.start())
-        .filter(|first| *first > removed);
-    lost.chain(log.first_in(removed, next - 1))
+        .filter(|first| *first > removed)
+        .chain(log.first_in(removed, next - 1))
         .fold(next, Sequence::min)
 }

@@ -11,6 +11,8 @@
 use super::fork_check::ForkCheck;
 use super::snapshot_sender::{CHANGES, CHECK, END, ERASURES, RESPONSE_TIMEOUT};
 use super::{Replica, StateMachine, apply_changes};
+use crate::entry_cache::NUMBER_MAX;
+use crate::raft_node::Leader;
 use crate::{Body, Members, SnapshotStep};
 use bytes::{Buf, Bytes};
 use std::collections::{BTreeSet, VecDeque};
@@ -19,20 +21,27 @@ use trunkline_base::clock::MonoTime;
 use trunkline_base::codec::Decode;
 use trunkline_log::{APPLIED_STATE, Applied, Change, Log, RemovalProgress, SliceStatus};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct SnapshotReceiver {
-    /// The leader's id and term.
-    leader: (u64, u64),
-    number: u64,
+    pub(super) leader: Leader,
+    pub(super) number: u64,
     /// The number of chunks received, and the number reported to the leader as applied.
     received_chunks: u64,
     acked_chunks: u64,
     partial_slice: Vec<u8>,
     /// Complete slices that have not been applied yet, each with its kind.
     slices: VecDeque<(u8, Bytes)>,
-    /// The index, term and membership of the snapshot point, while the log is making it durable.
-    point: Option<((u64, u64), Members)>,
+    /// The snapshot point, while the log is making it durable.
+    point: Option<ReceivedPoint>,
     last_chunk_at: MonoTime,
+}
+
+/// The index, term and membership of a snapshot point.
+#[derive(Debug)]
+struct ReceivedPoint {
+    index: u64,
+    term: u64,
+    members: Members,
 }
 
 /// Maximum size of a slice, which may hold one message or the states of all consumers.
@@ -48,80 +57,64 @@ impl SnapshotReceiver {
         let slices = self.slices.iter().map(|(_, slice)| slice.len());
         (self.partial_slice.len() + slices.sum::<usize>()) as u64
     }
+
+    /// Adds a chunk. Returns `false` if it aborts the snapshot, because it is out of order or
+    /// exceeds a limit.
+    pub(super) fn add_chunk(
+        &mut self,
+        chunk: u64,
+        is_last: bool,
+        bytes: &[u8],
+        now: MonoTime,
+    ) -> bool {
+        let fits = self.partial_slice.len() + bytes.len() <= SLICE_BYTES_MAX
+            && self.received_chunks < self.acked_chunks + UNAPPLIED_CHUNKS_MAX;
+        if chunk != self.received_chunks + 1 || !fits || self.point.is_some() {
+            return false;
+        }
+
+        self.received_chunks = chunk;
+        self.last_chunk_at = now;
+        self.partial_slice.extend_from_slice(bytes);
+        if is_last && !self.partial_slice.is_empty() {
+            let mut slice = Bytes::from(std::mem::take(&mut self.partial_slice));
+            self.slices.push_back((slice.get_u8(), slice));
+        }
+        true
+    }
 }
 
 impl Replica {
+    /// Responds to an offer, unless the member cannot take a snapshot now.
     pub(super) fn accept_snapshot(
         &mut self,
-        leader: (u64, u64),
+        leader: Leader,
         number: u64,
         log: &Log,
         now: MonoTime,
     ) {
-        let is_same =
-            |receiver: &SnapshotReceiver| (receiver.leader, receiver.number) == (leader, number);
-        let has_started = self
-            .receiver
-            .as_ref()
-            .is_some_and(|receiver| is_same(receiver) && receiver.received_chunks > 0);
+        let has_started = self.receiver.as_ref().is_some_and(|receiver| {
+            (receiver.leader, receiver.number) == (leader, number) && receiver.received_chunks > 0
+        });
         let is_leader = self.group.is_leader() || log.is_leading();
         let is_busy = has_started || self.applying.is_some() || log.awaits_messages();
         if is_busy || is_leader || !self.group.accepts_snapshot() {
             return;
         }
+
         self.receiver = Some(SnapshotReceiver {
             leader,
             number,
-            received_chunks: 0,
-            acked_chunks: 0,
-            partial_slice: Vec::new(),
-            slices: VecDeque::new(),
-            point: None,
             last_chunk_at: now,
+            ..SnapshotReceiver::default()
         });
-        let next = log.next_sequence();
-        let applied = log.applied().index;
-        self.group.send(
-            leader.0,
-            Body::Snapshot(
-                number,
-                SnapshotStep::Accept {
-                    next,
-                    applied,
-                    supports_checks: true,
-                },
-            ),
-        );
-    }
 
-    pub(super) fn handle_chunk(
-        &mut self,
-        snapshot: (u64, u64),
-        chunk: u64,
-        is_last: bool,
-        bytes: &[u8],
-        now: MonoTime,
-    ) {
-        let Some(receiver) = self
-            .receiver
-            .as_mut()
-            .filter(|receiver| (receiver.leader.0, receiver.number) == snapshot)
-        else {
-            return;
+        let step = SnapshotStep::Accept {
+            next: log.next_sequence(),
+            applied: log.applied().index,
+            supports_checks: true,
         };
-        let fits = receiver.partial_slice.len() + bytes.len() <= SLICE_BYTES_MAX
-            && receiver.received_chunks < receiver.acked_chunks + UNAPPLIED_CHUNKS_MAX;
-        if chunk != receiver.received_chunks + 1 || !fits || receiver.point.is_some() {
-            self.receiver = None;
-            return;
-        }
-        receiver.received_chunks = chunk;
-        receiver.last_chunk_at = now;
-        receiver.partial_slice.extend_from_slice(bytes);
-        if is_last && !receiver.partial_slice.is_empty() {
-            let mut slice = Bytes::from(std::mem::take(&mut receiver.partial_slice));
-            receiver.slices.push_back((slice.get_u8(), slice));
-        }
+        self.group.send(leader.id, Body::Snapshot(number, step));
     }
 
     /// Applies one slice of the incoming snapshot. Returns `None` if no snapshot is in progress.
@@ -132,15 +125,15 @@ impl Replica {
     ) -> Option<SliceStatus> {
         // Any early return from here on aborts or ends the snapshot, by dropping the receiver.
         let mut receiver = self.receiver.take()?;
-        let is_silent = receiver.slices.is_empty()
-            && receiver.point.is_none()
-            && receiver.last_chunk_at.after(2 * RESPONSE_TIMEOUT) <= now;
-        if receiver.leader.1 < self.group.term()
-            || is_silent
-            || self.group.is_full() && receiver.point.is_none()
-        {
+        let Leader { id: leader, term } = receiver.leader;
+        let is_silent =
+            receiver.slices.is_empty() && receiver.last_chunk_at.after(2 * RESPONSE_TIMEOUT) <= now;
+        let is_stuck = receiver.point.is_none() && (is_silent || self.group.is_full());
+        if term < self.group.term() || is_stuck {
             return None;
         }
+
+        // Apply the oldest slice, and keep whatever is left of it.
         let mut status = SliceStatus::Idle;
         if let Some((kind, mut bytes)) = receiver.slices.pop_front() {
             match kind {
@@ -163,26 +156,29 @@ impl Replica {
                 status = SliceStatus::More;
             }
         }
+
         if receiver.slices.is_empty() && receiver.acked_chunks < receiver.received_chunks {
             receiver.acked_chunks = receiver.received_chunks;
-            self.group.send(
-                receiver.leader.0,
-                Body::Snapshot(receiver.number, SnapshotStep::Ack(receiver.acked_chunks)),
-            );
+            let ack = SnapshotStep::Ack(receiver.acked_chunks);
+            self.group
+                .send(leader, Body::Snapshot(receiver.number, ack));
         }
+
+        // The snapshot is complete once its point is durable.
         let log = machine.log();
-        match receiver
+        if let Some(point) = receiver
             .point
-            .take_if(|((index, _), _)| log.stored().index >= *index)
+            .take_if(|point| log.stored().index >= point.index)
         {
-            Some((point, members)) => {
-                let (leader, term) = receiver.leader;
-                self.group.restore(leader, term, point, members, now);
-                return Some(SliceStatus::More);
-            }
-            None if receiver.point.is_some() => log.persist_applied(),
-            None => {}
+            let last_entry = (point.index, point.term);
+            self.group
+                .restore(leader, term, last_entry, point.members, now);
+            return Some(SliceStatus::More);
         }
+        if receiver.point.is_some() {
+            log.persist_applied();
+        }
+
         self.receiver = Some(receiver);
         Some(status)
     }
@@ -195,6 +191,7 @@ fn apply_erasures(bytes: &mut Bytes, machine: &mut impl StateMachine) -> Option<
         if bytes.is_empty() {
             return Some(SliceStatus::Idle);
         }
+
         let mut tail = &bytes[..];
         let Change::Remove(first, last) = Change::read(&mut tail)? else {
             return None;
@@ -210,23 +207,26 @@ fn apply_erasures(bytes: &mut Bytes, machine: &mut impl StateMachine) -> Option<
 
 /// Replaces the states, and returns the snapshot point. Changes nothing unless the whole slice is
 /// valid.
-fn apply_end(mut rest: &[u8], machine: &mut impl StateMachine) -> Option<((u64, u64), Members)> {
-    let [index, term, erased_at] = rest.take_varints()?;
-    let members = Members::read(&mut rest).filter(|_| index < 1 << 62)?;
-    machine
-        .log()
-        .meter
-        .count(rest.len() / cost::COPIED_BYTES_PER_STEP);
+fn apply_end(mut rest: &[u8], machine: &mut impl StateMachine) -> Option<ReceivedPoint> {
+    let [index @ ..NUMBER_MAX, term, erased_at] = rest.take_varints()? else {
+        return None;
+    };
+    let members = Members::read(&mut rest)?;
+    let steps = rest.len() / cost::COPIED_BYTES_PER_STEP;
+    machine.log().meter.count(steps);
+
     let mut changes = Vec::new();
     let mut kept_names = BTreeSet::from([APPLIED_STATE]);
     while !rest.is_empty() {
-        changes.push(Change::read(&mut rest)?);
-        match *changes.last()? {
+        let change = Change::read(&mut rest)?;
+        match change {
             Change::PutState(name, _) => drop(kept_names.insert(name)),
             Change::ChangeState(..) | Change::SkipTo(..) => {}
             _ => return None,
         }
+        changes.push(change);
     }
+
     let previous = machine.log().applied();
     // After a crash, the log may be ahead of its Raft log, and already past the snapshot point. It
     // then keeps its own states.
@@ -236,11 +236,8 @@ fn apply_end(mut rest: &[u8], machine: &mut impl StateMachine) -> Option<((u64, 
             .filter(|name| !kept_names.contains(&***name))
             .cloned()
             .collect();
-        for change in removed
-            .iter()
-            .map(|name| Change::RemoveState(name))
-            .chain(changes)
-        {
+        let removals = removed.iter().map(|name| Change::RemoveState(name));
+        for change in removals.chain(changes) {
             machine.apply(&change);
         }
         machine.log().replicator().set_applied(Applied {
@@ -249,5 +246,10 @@ fn apply_end(mut rest: &[u8], machine: &mut impl StateMachine) -> Option<((u64, 
             ..previous
         });
     }
-    Some(((index, term), members))
+
+    Some(ReceivedPoint {
+        index,
+        term,
+        members,
+    })
 }

@@ -55,9 +55,7 @@ pub(super) struct SnapshotSender {
     /// The member's applied index when it accepted the snapshot.
     applied: u64,
     supports_checks: bool,
-    /// Queued slices, each with the log position and the index that must be committed before it is
-    /// sent.
-    slices: VecDeque<(Position, u64, Bytes)>,
+    slices: VecDeque<QueuedSlice>,
     /// The number of chunks sent, and the number that the member has applied.
     sent_chunks: u64,
     acked_chunks: u64,
@@ -66,6 +64,15 @@ pub(super) struct SnapshotSender {
     last_progress_at: MonoTime,
     offer_at: MonoTime,
     commit_dependency: CommitDependency,
+}
+
+#[derive(Debug)]
+struct QueuedSlice {
+    /// The log position and the index that must be committed before the slice is sent.
+    position: Position,
+    index: u64,
+    /// The bytes that have not been sent yet.
+    bytes: Bytes,
 }
 
 /// Whether commits depend on the member that receives a snapshot.
@@ -116,16 +123,32 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl SnapshotSender {
+    fn new(to: u64, number: u64, phase: Phase, now: MonoTime) -> SnapshotSender {
+        SnapshotSender {
+            to,
+            number,
+            phase,
+            cursor: 0,
+            owner_cursor: 0,
+            applied: 0,
+            supports_checks: false,
+            slices: VecDeque::new(),
+            sent_chunks: 0,
+            acked_chunks: 0,
+            in_flight_bytes: 0,
+            last_progress_at: now,
+            offer_at: now,
+            commit_dependency: CommitDependency::None,
+        }
+    }
+
     pub(super) fn handle_step(&mut self, step: &SnapshotStep, now: MonoTime) {
-        match (step, &self.phase) {
-            (
-                &SnapshotStep::Accept {
-                    next,
-                    applied,
-                    supports_checks,
-                },
-                Phase::Offered,
-            ) => {
+        match *step {
+            SnapshotStep::Accept {
+                next,
+                applied,
+                supports_checks,
+            } if matches!(self.phase, Phase::Offered) => {
                 self.cursor = next;
                 self.applied = applied;
                 self.supports_checks = supports_checks;
@@ -135,10 +158,10 @@ impl SnapshotSender {
                     Phase::FirstHoles
                 };
             }
-            (&SnapshotStep::Ack(chunks), _) => {
+            SnapshotStep::Ack(chunks) => {
                 self.acked_chunks = chunks.clamp(self.acked_chunks, self.sent_chunks);
-                self.in_flight_bytes = (self.in_flight_bytes)
-                    .min((self.sent_chunks - self.acked_chunks) * CHUNK_BYTES as u64);
+                let bytes_max = (self.sent_chunks - self.acked_chunks) * CHUNK_BYTES as u64;
+                self.in_flight_bytes = self.in_flight_bytes.min(bytes_max);
             }
             _ => return,
         }
@@ -147,8 +170,20 @@ impl SnapshotSender {
 
     /// Memory used by the queued and in-flight slices.
     pub(super) fn bytes(&self) -> u64 {
-        let queued = self.slices.iter().map(|(.., slice)| slice.len() as u64);
+        let queued = self.slices.iter().map(|slice| slice.bytes.len() as u64);
         self.in_flight_bytes + queued.sum::<u64>()
+    }
+
+    /// Queues a slice that depends on the log's current state, and on the entry `index`.
+    fn add_slice(&mut self, slice: Vec<u8>, index: u64, log: &Log) {
+        // A slice with only its kind byte is empty.
+        if slice.len() > 1 {
+            self.slices.push_back(QueuedSlice {
+                position: log.end(),
+                index,
+                bytes: slice.into(),
+            });
+        }
     }
 
     /// Queues a check. Like any other slice, it is sent once everything that it depends on is
@@ -156,12 +191,24 @@ impl SnapshotSender {
     fn add_check(&mut self, check: ForkCheck, log: &Log) {
         let mut slice = vec![CHECK];
         check.write(&mut slice);
-        self.slices.push_back((log.end(), 0, slice.into()));
+        self.add_slice(slice, 0, log);
+    }
+
+    /// The kind of a slice with holes. They are erasures if the member has missed the log's last
+    /// erasure, which is in entry `erased_at`.
+    fn kind_of_holes(&self, erased_at: u64) -> u8 {
+        if erased_at > self.applied && self.applied > 0 {
+            ERASURES
+        } else {
+            CHANGES
+        }
     }
 
     /// Produces the next slice, if possible.
     fn next_slice(&mut self, machine: &mut impl StateMachine, group: &Group) -> SliceStatus {
         let mut slice = vec![CHANGES];
+
+        // The owner's state comes first. The phase does not advance while there is more of it.
         let is_near_end =
             self.cursor.saturating_add(POINT_DISTANCE) >= machine.log().next_sequence();
         let has_more_state = match &self.phase {
@@ -174,10 +221,15 @@ impl SnapshotSender {
             _ => false,
         };
         let log = machine.log();
+        if has_more_state {
+            self.add_slice(slice, 0, log);
+            return SliceStatus::More;
+        }
+
+        // `Reading` means that the phase is blocked for now.
         let mut status = SliceStatus::More;
         let mut index = 0;
         self.phase = match std::mem::replace(&mut self.phase, Phase::Offered) {
-            phase if has_more_state => phase,
             Phase::Verifying(mut next) => match log.verify_messages(&mut next) {
                 SliceStatus::Idle => Phase::Offered,
                 unfinished => {
@@ -185,30 +237,23 @@ impl SnapshotSender {
                     Phase::Verifying(next)
                 }
             },
-            Phase::Check => match ForkCheck::before_snapshot(log, group, self.cursor, self.applied)
-            {
-                Some(check) => {
+            Phase::Check => {
+                let check = ForkCheck::before_snapshot(log, group, self.cursor, self.applied);
+                if let Some(check) = check {
                     self.add_check(check, log);
                     Phase::FirstHoles
-                }
-                None => {
+                } else {
                     status = SliceStatus::Reading;
                     Phase::Check
                 }
-            },
+            }
             // Wait until the open changes are proposed, because one of them may be an erasure.
-            Phase::FirstHoles
-                if log
-                    .replication()
-                    .is_some_and(|replication| replication.has_open_changes()) =>
-            {
+            Phase::FirstHoles if has_open_changes(log) => {
                 status = SliceStatus::Reading;
                 Phase::FirstHoles
             }
             Phase::FirstHoles => {
-                if log.applied().erased_at > self.applied && self.applied > 0 {
-                    slice[0] = ERASURES;
-                }
+                slice[0] = self.kind_of_holes(log.applied().erased_at);
                 log.copy_gaps(&mut 1, self.cursor.min(log.next_sequence()), &mut slice);
                 Phase::Messages(None)
             }
@@ -219,29 +264,24 @@ impl SnapshotSender {
                 let end = point
                     .as_ref()
                     .map_or_else(|| log.next_sequence(), |point| point.next);
-                match (
-                    log.copy_messages(&mut self.cursor, end, CHUNK_BYTES - 4096, &mut slice),
-                    point,
-                ) {
+                let copied =
+                    log.copy_messages(&mut self.cursor, end, CHUNK_BYTES - 4096, &mut slice);
+
+                match (copied, point) {
                     (CopyStatus::Done, Some(point)) => {
                         self.cursor = 1;
                         Phase::Holes(point)
                     }
+                    (CopyStatus::More, point) => Phase::Messages(point),
                     // A corrupt message will be repaired or removed in the meantime.
-                    (copy_status, point) => {
-                        status = if copy_status == CopyStatus::More {
-                            SliceStatus::More
-                        } else {
-                            SliceStatus::Reading
-                        };
+                    (_, point) => {
+                        status = SliceStatus::Reading;
                         Phase::Messages(point)
                     }
                 }
             }
             Phase::Holes(point) if self.cursor < point.next => {
-                if point.erased_at > self.applied && self.applied > 0 {
-                    slice[0] = ERASURES;
-                }
+                slice[0] = self.kind_of_holes(point.erased_at);
                 log.copy_gaps(&mut self.cursor, point.next, &mut slice);
                 Phase::Holes(point)
             }
@@ -260,11 +300,72 @@ impl SnapshotSender {
                 phase
             }
         };
-        // A slice with only its kind byte is empty.
-        if slice.len() > 1 {
-            self.slices.push_back((log.end(), index, slice.into()));
-        }
+
+        self.add_slice(slice, index, log);
         status
+    }
+
+    /// Returns whether the snapshot is still needed and its member still responds. Otherwise
+    /// cancels it, if the member can be reached.
+    fn keep_or_cancel(&mut self, group: &mut Group, known_peers: &Peers, now: MonoTime) -> bool {
+        let Some(member) = group.members().get(self.to) else {
+            return false;
+        };
+        if !group.is_leader() || !known_peers.is_up(member.peer) {
+            return false;
+        }
+
+        // A late server's responses are delayed like its heartbeats, and a new snapshot would be no
+        // faster.
+        if known_peers.is_late(member.peer, now) || matches!(self.phase, Phase::Verifying(_)) {
+            self.last_progress_at = now;
+        }
+
+        let mut goal = group.node.store().base.index;
+        let mut awaits_response = self.sent_chunks > self.acked_chunks;
+        match self.phase {
+            Phase::Offered => awaits_response = true,
+            Phase::Finished(index) => {
+                goal = goal.min(index);
+                awaits_response |= self.slices.is_empty();
+            }
+            _ => {}
+        }
+
+        let is_silent = awaits_response && self.last_progress_at.after(RESPONSE_TIMEOUT) <= now;
+        let keep = !is_silent && group.matched(self.to) < goal;
+        if !keep {
+            self.cancel_transfer(group);
+        }
+        keep
+    }
+
+    /// Repeats the offer if that is due, sends what is ready, and produces one more slice.
+    fn run(
+        &mut self,
+        machine: &mut impl StateMachine,
+        group: &mut Group,
+        now: MonoTime,
+    ) -> SliceStatus {
+        if matches!(self.phase, Phase::Offered) && self.offer_at <= now {
+            self.offer_at = now.after(OFFER_INTERVAL);
+            let term = group.term();
+            let gaps = loss_gaps(machine.log());
+            self.send_step(SnapshotStep::Offer { term, gaps }, group);
+        }
+        self.send(machine.log(), group, now);
+
+        let may_read = group.budget_share.may_send_snapshot(self.bytes());
+        if self.slices.len() >= QUEUED_SLICES_MAX || !may_read {
+            return SliceStatus::Idle;
+        }
+        let status = self.next_slice(machine, group);
+        self.send(machine.log(), group, now);
+        status
+    }
+
+    fn send_step(&self, step: SnapshotStep, group: &mut Group) {
+        group.send(self.to, Body::Snapshot(self.number, step));
     }
 
     /// Notifies the member that its snapshot is cancelled, because it applies no entries while it
@@ -277,41 +378,36 @@ impl SnapshotSender {
                 is_last: true,
                 bytes: Bytes::new(),
             };
-            group.send(self.to, Body::Snapshot(self.number, step));
+            self.send_step(step, group);
         }
     }
 
     /// Sends committed slices, up to the limit on chunks in flight.
     fn send(&mut self, log: &Log, group: &mut Group, now: MonoTime) {
         while self.sent_chunks < self.acked_chunks + CHUNKS_IN_FLIGHT_MAX
-            && let Some((position, index, slice)) = self.slices.front_mut()
-            && log
-                .replication()
-                .is_some_and(|replication| replication.is_committed(*position))
-            && *index <= group.committed()
+            && let Some(slice) = self.slices.front_mut()
+            && let Some(replication) = log.replication()
+            && replication.is_committed(slice.position)
+            && slice.index <= group.committed()
         {
             if self.sent_chunks == self.acked_chunks {
                 self.last_progress_at = now;
             }
-            let bytes = slice.split_to(slice.len().min(CHUNK_BYTES));
-            self.sent_chunks += 1;
-            self.in_flight_bytes += bytes.len() as u64;
-            let number = self.sent_chunks;
-            let is_last = slice.is_empty();
-            group.send(
-                self.to,
-                Body::Snapshot(
-                    self.number,
-                    SnapshotStep::Chunk {
-                        number,
-                        is_last,
-                        bytes,
-                    },
-                ),
-            );
+
+            let bytes = slice.bytes.split_to(slice.bytes.len().min(CHUNK_BYTES));
+            let is_last = slice.bytes.is_empty();
             if is_last {
                 self.slices.pop_front();
             }
+
+            self.sent_chunks += 1;
+            self.in_flight_bytes += bytes.len() as u64;
+            let step = SnapshotStep::Chunk {
+                number: self.sent_chunks,
+                is_last,
+                bytes,
+            };
+            self.send_step(step, group);
         }
     }
 }
@@ -322,29 +418,24 @@ impl SnapshotPoint {
     fn capture(log: &Log, group: &Group, member: u64) -> Option<SnapshotPoint> {
         let applied = log.applied();
         let is_leading = log.is_leading();
-        let has_entries_in_flight = || {
-            log.replication()
-                .is_some_and(|replication| replication.has_closed_entries())
-        };
         let index = if !is_leading {
             applied.index
-        } else if has_entries_in_flight() {
-            group.last().0
+        } else if log
+            .replication()
+            .is_some_and(|state| state.has_closed_entries())
+        {
+            group.last_index()
         } else {
             // Any later entry is only a membership change, and committing it may require this very
             // member.
             group.committed()
         };
-        if log
-            .replication()
-            .is_some_and(|replication| replication.has_open_changes())
-            || !is_leading && index > group.committed()
-        {
+        if has_open_changes(log) || !is_leading && index > group.committed() {
             return None;
         }
-        let (term, members) = group
-            .term_and_members_at(index)
-            .filter(|(_, membership)| membership.get(member).is_some())?;
+        let (term, members) = group.term_and_members_at(index)?;
+        members.get(member)?;
+
         let mut end_slice = vec![END];
         end_slice.put_varints(&[index, term, applied.erased_at]);
         members.write(&mut end_slice);
@@ -356,6 +447,11 @@ impl SnapshotPoint {
             end_slice,
         })
     }
+}
+
+fn has_open_changes(log: &Log) -> bool {
+    let replication = log.replication();
+    replication.is_some_and(|state| state.has_open_changes())
 }
 
 /// The gaps left by data loss, including one that the log is about to record.
@@ -370,30 +466,26 @@ fn loss_gaps(log: &Log) -> Vec<(Sequence, Sequence)> {
 impl Replica {
     /// Whether a snapshot is waiting for the log's changes to be committed.
     pub(super) fn has_snapshot_awaiting_commit(&self) -> bool {
-        let is_reading = |sender: &SnapshotSender| {
-            !matches!(
-                sender.phase,
-                Phase::Verifying(_) | Phase::Offered | Phase::Finished(_)
-            )
-        };
-        self.senders
-            .iter()
-            .any(|sender| !sender.slices.is_empty() || is_reading(sender))
+        self.senders.iter().any(|sender| match sender.phase {
+            Phase::Verifying(_) | Phase::Offered | Phase::Finished(_) => !sender.slices.is_empty(),
+            _ => true,
+        })
     }
 
     /// Whether the log must give up leadership, so that a snapshot can be built from committed
     /// state.
     pub fn is_deadlocked(&self, now: MonoTime) -> bool {
         let since = self.stalled_since;
-        let has_timed_out = |sender: &SnapshotSender| match sender.commit_dependency {
-            CommitDependency::None => false,
-            CommitDependency::IfOthersFail(wait) => {
-                since.max(self.group.server_committed_at()).after(wait) <= now
-                    || since.after(MAX_COMMIT_WAIT.max(wait)) <= now
-            }
-            CommitDependency::Certain => since.after(DEADLOCK_TIMEOUT) <= now,
-        };
-        self.has_snapshot_awaiting_commit() && self.senders.iter().any(has_timed_out)
+
+        self.has_snapshot_awaiting_commit()
+            && (self.senders.iter()).any(|sender| match sender.commit_dependency {
+                CommitDependency::None => false,
+                CommitDependency::IfOthersFail(wait) => {
+                    since.max(self.group.server_committed_at()).after(wait) <= now
+                        || since.after(MAX_COMMIT_WAIT.max(wait)) <= now
+                }
+                CommitDependency::Certain => since.after(DEADLOCK_TIMEOUT) <= now,
+            })
     }
 
     /// Runs one slice of work on the snapshots for lagging members.
@@ -408,100 +500,59 @@ impl Replica {
         if !log.is_leading() {
             group.mark_committed(log.applied().index);
         }
+
+        // Start the snapshots that raft-rs has asked for, and end those that are over.
+        for to in group.take_lagging_members() {
+            if self.senders.iter().all(|sender| sender.to != to) {
+                let phase = if group.may_replace_files(to) {
+                    Phase::Verifying(1)
+                } else {
+                    Phase::Offered
+                };
+                let sender = SnapshotSender::new(to, self.rng.next_u64(), phase, now);
+                self.senders.push(sender);
+            }
+        }
+        self.senders
+            .retain_mut(|sender| sender.keep_or_cancel(group, known_peers, now));
+        if self.senders.is_empty() {
+            return SliceStatus::Idle;
+        }
+        self.update_deadlock_detection(known_peers, now);
+
         // Send no snapshot while messages are missing from the log, because they would look
         // removed.
-        let is_complete =
-            log.damage().is_none() || !log.awaits_messages() && log.unlisted_losses().is_empty();
-        let base = group.cache_extent().0;
-        for to in group.take_lagging_members() {
-            if !self.senders.iter().any(|sender| sender.to == to) {
-                self.senders.push(SnapshotSender {
-                    to,
-                    number: self.rng.next_u64(),
-                    phase: if group.may_replace_files(to) {
-                        Phase::Verifying(1)
-                    } else {
-                        Phase::Offered
-                    },
-                    cursor: 0,
-                    owner_cursor: 0,
-                    applied: 0,
-                    supports_checks: false,
-                    slices: VecDeque::new(),
-                    sent_chunks: 0,
-                    acked_chunks: 0,
-                    in_flight_bytes: 0,
-                    last_progress_at: now,
-                    offer_at: now,
-                    commit_dependency: CommitDependency::None,
-                });
-            }
+        if log.damage().is_some() && (log.awaits_messages() || !log.unlisted_losses().is_empty()) {
+            return SliceStatus::Idle;
         }
-        self.senders.retain_mut(|sender| {
-            let server = group.members().get(sender.to).map(|it| it.peer);
-            let is_up = server.is_some_and(|it| known_peers.is_up(it));
-            // The server's responses are delayed like its heartbeats, and a new snapshot would be
-            // no faster.
-            let is_late = server.is_some_and(|it| known_peers.is_late(it, now));
-            if is_late || matches!(sender.phase, Phase::Verifying(_)) {
-                sender.last_progress_at = now;
-            }
-            let (goal, awaits_response) = match sender.phase {
-                Phase::Offered => (base, true),
-                Phase::Finished(index) => (
-                    index.min(base),
-                    sender.slices.is_empty() || sender.sent_chunks > sender.acked_chunks,
-                ),
-                _ => (base, sender.sent_chunks > sender.acked_chunks),
-            };
-            let is_silent =
-                awaits_response && sender.last_progress_at.after(RESPONSE_TIMEOUT) <= now;
-            let is_reachable = group.is_leader() && is_up;
-            let keep = is_reachable && !is_silent && group.progress(sender.to, now).matched < goal;
-            if is_reachable && !keep {
-                sender.cancel_transfer(group);
-            }
-            keep
-        });
-        if !self.senders.is_empty() {
-            if group.has_progressed_since(self.stalled_since, known_peers, now) {
-                self.stalled_since = now;
-            }
-            let can_commit = group.is_majority(|voter| {
-                // A server that asks to join has lost its voter.
-                known_peers.is_up(voter.peer)
-                    && !group.is_joining(voter.peer)
-                    && self.senders.iter().all(|it| it.to != voter.id)
-            });
-            for sender in &mut self.senders {
-                sender.commit_dependency = match (group.members().is_voter(sender.to), can_commit) {
-                    (false, _) => CommitDependency::None,
-                    (true, true) => CommitDependency::IfOthersFail(
-                        known_peers.stall_timeout().saturating_mul(2),
-                    ),
-                    (true, false) => CommitDependency::Certain,
-                };
-            }
-        }
+
         let mut status = SliceStatus::Idle;
-        for sender in self.senders.iter_mut().filter(|_| is_complete) {
-            if matches!(sender.phase, Phase::Offered) && sender.offer_at <= now {
-                sender.offer_at = now.after(OFFER_INTERVAL);
-                let term = group.term();
-                let gaps = loss_gaps(machine.log());
-                group.send(
-                    sender.to,
-                    Body::Snapshot(sender.number, SnapshotStep::Offer { term, gaps }),
-                );
-            }
-            sender.send(machine.log(), group, now);
-            if sender.slices.len() < QUEUED_SLICES_MAX
-                && group.budget_share.may_send_snapshot(sender.bytes())
-            {
-                status = status.or(sender.next_slice(machine, group));
-                sender.send(machine.log(), group, now);
-            }
+        for sender in &mut self.senders {
+            status = status.or(sender.run(machine, &mut self.group, now));
         }
         status
+    }
+
+    /// Updates the state from which [`Replica::is_deadlocked`] decides.
+    fn update_deadlock_detection(&mut self, known_peers: &Peers, now: MonoTime) {
+        let group = &self.group;
+        if group.has_progressed_since(self.stalled_since, known_peers, now) {
+            self.stalled_since = now;
+        }
+
+        let can_commit = group.is_majority(|voter| {
+            // A server that asks to join has lost its voter.
+            known_peers.is_up(voter.peer)
+                && !group.is_joining(voter.peer)
+                && self.senders.iter().all(|sender| sender.to != voter.id)
+        });
+        let patience = known_peers.stall_timeout().saturating_mul(2);
+        for sender in &mut self.senders {
+            sender.commit_dependency = match (group.members().is_voter(sender.to), can_commit) {
+                (false, _) => CommitDependency::None,
+                (true, true) => CommitDependency::IfOthersFail(patience),
+                (true, false) => CommitDependency::Certain,
+            };
+        }
     }
 }

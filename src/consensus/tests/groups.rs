@@ -299,7 +299,7 @@ impl Net {
             self.latest = (group.term(), BTreeMap::new());
         }
         let is_latest = group.is_leader() && group.term() == self.latest.0;
-        for entry in cache.entries_after(commit.saturating_sub(8).max(cache.base.0)) {
+        for entry in cache.entries_after(commit.saturating_sub(8).max(cache.base.index)) {
             let new = || entry.clone();
             if entry.index <= commit {
                 assert_eq!(self.committed.entry(entry.index).or_insert_with(new), entry);

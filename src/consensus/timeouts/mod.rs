@@ -80,14 +80,16 @@ impl Group {
         // frame has arrived since the last tick. Keeping the value low also stops the member from
         // voting for another candidate.
         if std::mem::replace(&mut self.node.raft.election_elapsed, 1) == 0 {
-            self.timeouts.waited = WaitTime::default();
+            self.timeouts.reset_silence();
         }
         let Some(leader) = self.leader() else {
             return true;
         };
+
         let previous_probes = self.timeouts.waited.millis / PROBE_INTERVAL_MILLIS;
         let is_late = known_peers.is_late(leader, now);
         self.timeouts.waited.add(TICK, is_late);
+
         // The leader may be quiescent (idle, and sending no heartbeats), while something has woken
         // only this member. A join request makes the leader send a heartbeat.
         if self.timeouts.waited.millis / PROBE_INTERVAL_MILLIS > previous_probes {
@@ -100,11 +102,13 @@ impl Group {
     /// unless a majority has responded. That check is skipped while there is a reason to wait.
     pub(super) fn tick_leader(&mut self, known_peers: &Peers, now: MonoTime) {
         self.track_disk_lag(known_peers, now);
+
         let is_due = self.node.raft.election_elapsed + 1 >= ELECTION_TICKS;
         let keep_waiting = is_due && self.waits_for_majority(known_peers, now);
         self.node.raft.check_quorum = !keep_waiting;
         self.node.tick();
         self.node.raft.check_quorum = true;
+
         if is_due {
             self.resend_commit(known_peers, now);
         }
@@ -114,39 +118,47 @@ impl Group {
     /// not from a heartbeat. So if a lagging member keeps the group from quiescing, the leader
     /// resends the commit index.
     fn resend_commit(&mut self, known_peers: &Peers, now: MonoTime) {
-        let last = self.last().0;
-        let others = self.members().0.iter();
-        let up = others.filter(|it| it.peer != self.local_peer && known_peers.is_up(it.peer));
-        let has_all_entries = |id: &u64| self.progress(*id, now).matched == last;
-        let (up_to_date, lagging): (Vec<u64>, Vec<u64>) =
-            up.map(|it| it.id).partition(has_all_entries);
+        let (up_to_date, lagging): (Vec<Member>, Vec<Member>) = self
+            .members()
+            .iter()
+            .filter(|member| member.peer != self.local_peer && known_peers.is_up(member.peer))
+            .partition(|member| self.progress(member.id, now).matched == self.last_index());
+
         if self.is_leader() && !lagging.is_empty() {
-            for id in up_to_date {
-                self.node.raft.send_append(id);
+            for member in up_to_date {
+                self.node.raft.send_append(member.id);
             }
         }
     }
 
+    /// Whether a leader should stay although no majority has responded since the last check.
     fn waits_for_majority(&mut self, known_peers: &Peers, now: MonoTime) -> bool {
         let raft = &self.node.raft;
         let has_responded = |voter: &Member| {
-            voter.id == raft.id || raft.prs().get(voter.id).is_some_and(|it| it.recent_active)
+            let progress = raft.prs().get(voter.id);
+            voter.id == raft.id || progress.is_some_and(|progress| progress.recent_active)
         };
         if self.is_majority(has_responded) {
-            self.timeouts.waited = WaitTime::default();
+            self.timeouts.reset_silence();
             return false;
         }
-        let is_delayed = |peer| known_peers.is_up(peer) && known_peers.is_slow(peer, now);
+
         let period = TICK * u32::try_from(ELECTION_TICKS).expect("ELECTION_TICKS fits in a u32");
         let period_start =
             MonoTime::from_duration(now.since(MonoTime::ZERO).saturating_sub(period));
         // Heartbeats cannot overtake the bytes in flight, and a link may slow down while those are
         // in flight.
-        let is_slow = self.is_majority(|voter| has_responded(voter) || is_delayed(voter.peer))
-            || self.has_progressed_since(period_start, known_peers, now);
+        let is_slow = self.is_majority(|voter| {
+            has_responded(voter) || known_peers.is_up_but_slow(voter.peer, now)
+        }) || self.has_progressed_since(period_start, known_peers, now);
         self.timeouts.waited.add(period, is_slow);
+
+        self.has_live_majority(known_peers) && !self.timeouts.waited.has_expired(known_peers)
+    }
+
+    /// Whether a majority of the voters are on servers that are up.
+    pub(super) fn has_live_majority(&self, known_peers: &Peers) -> bool {
         self.is_majority(|voter| known_peers.is_up(voter.peer))
-            && !self.timeouts.waited.has_expired(known_peers)
     }
 
     pub(super) fn is_majority(&self, predicate: impl Fn(&Member) -> bool) -> bool {
