@@ -20,7 +20,7 @@
 //! so, it elects a leader from its own side. If the leader makes progress without the member, the
 //! member gives up and counts as forked.
 //!
-//! The extra data travels in fields that raft-rs leaves at zero and that earlier releases ignore:
+//! The extra data travels in fields that raft-rs leaves at zero:
 //!
 //! | field | in an append | in a heartbeat |
 //! |---|---|---|

@@ -30,14 +30,14 @@ pub enum Body {
     Quiesce(Message),
     /// A join request. The sender knows no leader, and may not be a member.
     Join {
-        /// The sender's server has none of the log. Releases before 0.6 do not send this.
+        /// The sender's server has none of the log.
         is_empty: bool,
     },
     /// The sender has just become leader, and its group is short of members.
     Invite,
     /// A step of the snapshot transfer with this number.
     Snapshot(u64, SnapshotStep),
-    /// A step in the repair of the message with this sequence. Releases before 0.6 drop the frame.
+    /// A step in the repair of the message with this sequence.
     Repair(u64, RepairStep),
     /// Requests the read index from the leader. `term` is the sender's current term.
     ReadIndexRequest {
@@ -63,7 +63,6 @@ pub enum SnapshotStep {
     Offer {
         term: u64,
         /// The first and last sequence of each gap that data loss has left in the leader's log.
-        /// Releases before 0.6 do not send this.
         gaps: Vec<(u64, u64)>,
     },
     /// The member requests the messages from sequence `next` on. It has the entries up to
@@ -71,8 +70,8 @@ pub enum SnapshotStep {
     Accept {
         next: u64,
         applied: u64,
-        /// Whether the member supports checks. Releases before 0.5 abort a snapshot at a check, and
-        /// do not send this.
+        /// Whether the leader should send fork checks. Every member requests them. The simulator
+        /// clears the flag to show that forks go unnoticed without the checks.
         supports_checks: bool,
     },
     /// A chunk of a slice, which is one batch of the snapshot's data. `is_last` marks the slice's

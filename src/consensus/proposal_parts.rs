@@ -2,7 +2,7 @@
 //!
 //! A proposal is a list of changes to a stream. A leader splits it between two changes where
 //! possible, so that parts can be read in place. The reader only has to join parts for a change
-//! that is larger than a part, or if the leader runs an earlier version.
+//! that is larger than a part, or in entries that an earlier release wrote.
 
 use super::entry_cache::{LAST_PART, PART};
 use bytes::Bytes;

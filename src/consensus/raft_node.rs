@@ -483,9 +483,8 @@ impl Group {
                 if message.term > self.term() {
                     self.forget_leader(from, "it asks for votes");
                 }
-                self.may_vote_on(&message) && self.admit_pre_vote(&message, now)
+                self.admit_pre_vote(&message, now)
             }
-            MessageType::MsgRequestVote => self.may_vote_on(&message),
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
                 if self.has_written_all() && !message.reject {
                     return self.count_vote(message, now);

@@ -11,8 +11,6 @@
 //! Invariant: a round's index covers every entry that was committed before the round started. This
 //! does not depend on clocks. If entries are acknowledged before they are committed, the leader
 //! waits until all entries that it had at the time of the request are committed.
-//!
-//! A leader of an earlier release drops the requests.
 
 use super::raft_node::Leader;
 use super::{Body, Group, Peers, is_unique_by};

@@ -24,8 +24,7 @@
 //! restart.
 //!
 //! Suspicion travels in the field `reject_hint`, which raft-rs leaves at zero in elections. In a
-//! request, the field signals that the candidate knows these rules. In a vote, it carries the
-//! voter's suspicion, together with the field `index`.
+//! vote, it carries the voter's suspicion, together with the field `index`. In a request, it is 1.
 //!
 //! Invariant: if acknowledged entries may be lost, the first entry of the term records that. Any
 //! log with an entry of that term also has that first entry, so the record outlives this leader.
@@ -173,19 +172,13 @@ impl Group {
     #[inline]
     pub(super) fn add_suspicion(&self, message: &mut Message) {
         match message.msg_type {
-            // 1 signals that this candidate knows the rules for suspects.
+            // A suspect member of release 0.7 ignores a request without this flag.
             MsgRequestPreVote | MsgRequestVote => message.reject_hint = 1,
             MsgRequestPreVoteResponse | MsgRequestVoteResponse => {
                 encode_suspicion(self.suspicion(), message);
             }
             _ => {}
         }
-    }
-
-    /// Whether this member may respond to a vote request. A suspect member ignores candidates of
-    /// releases before 0.5, which would count its vote as a full vote.
-    pub(super) fn may_vote_on(&self, request: &Message) -> bool {
-        !self.is_suspect() || request.reject_hint == 1
     }
 
     pub(super) fn campaign(&mut self) {

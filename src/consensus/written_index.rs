@@ -3,8 +3,8 @@
 //!
 //! Raft is unaware of this index, and still commits an entry when a majority has synced it. The
 //! index only lets the leader's stream send its responses earlier. The leader requests write
-//! reports through the `reject` field of its appends, which raft-rs and releases before 0.5 ignore.
-//! A member that sends no report counts once it has synced.
+//! reports through the `reject` field of its appends, which raft-rs ignores. A member that sends no
+//! report counts once it has synced.
 //!
 //! Invariant: every later leader has the entries up to the written index, unless `suspects` reports
 //! a loss.

@@ -369,8 +369,7 @@ impl SnapshotSender {
     }
 
     /// Notifies the member that its snapshot is cancelled, because it applies no entries while it
-    /// waits for one. An out-of-order chunk aborts a snapshot, even on a server of an earlier
-    /// release.
+    /// waits for one. An out-of-order chunk aborts a snapshot.
     fn cancel_transfer(&self, group: &mut Group) {
         if !matches!(self.phase, Phase::Finished(_)) || !self.slices.is_empty() {
             let step = SnapshotStep::Chunk {
