@@ -46,11 +46,6 @@ pub struct PeerInfo {
     pub is_overdue: bool,
     /// The server is in lame duck mode, its disk is full, or its store is much fuller than most.
     pub is_leaving: bool,
-    /// Its last heartbeat came from a release without per-key ordering and consistent reads.
-    pub is_earlier_release: bool,
-    /// Its last heartbeat came from a release before 0.6, which neither repairs individual messages
-    /// nor records losses.
-    pub lacks_repairs: bool,
     pub liveness: PeerLiveness,
 }
 
