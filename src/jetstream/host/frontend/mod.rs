@@ -59,8 +59,8 @@ pub(super) struct Frontend {
     forwarded_bytes: usize,
     /// Requests that arrived while the frontend was blocked.
     queue: Backlog<QueuedRequest>,
-    /// Streams that are ready to move, each with its name and target shard.
-    moves: VecDeque<(StreamId, String, ShardId)>,
+    /// Streams that are ready to move.
+    moves: VecDeque<RequestedMove>,
     /// Streams whose restore has failed.
     failed_restores: Vec<(StreamId, String)>,
     /// The mirrors that serve direct gets for an external origin, each with the origin's name.
@@ -85,6 +85,13 @@ enum PendingChange {
     Delete(StreamId),
     /// Contains the target shard.
     Move(String, ShardId),
+}
+
+#[derive(Debug)]
+struct RequestedMove {
+    id: StreamId,
+    name: String,
+    target: ShardId,
 }
 
 #[derive(Debug)]
@@ -132,6 +139,7 @@ impl Frontend {
             Purpose::Requests,
             &api_patterns(&server.domain, &REQUEST_PATTERNS),
         );
+
         Frontend {
             catalog: CatalogTable::new(limits, Arc::clone(&server.capacity)),
             responder: Responder::new(account, server, rng.next_u64()),
@@ -169,6 +177,7 @@ impl Frontend {
         if message.payload.len() > REQUEST_BYTES_MAX {
             return self.reject_oversized(&call, message.reply);
         }
+
         let audited = self.responder.audit_client(&call, message, clients);
         let request = ForwardedRequest {
             actor: self.responder.actor(message, clients),
@@ -233,17 +242,16 @@ impl Frontend {
         {
             self.delete(&name, None);
         }
+
         self.run_requests();
+
         if !self.is_blocked()
-            && let Some((id, name, target)) = self.moves.pop_front()
+            && let Some(RequestedMove { id, name, target }) = self.moves.pop_front()
             && let Some(location) = self.placement.get_mut(&name, id).copied()
             && location.host != target
         {
-            self.send_change(
-                location,
-                StreamChange::Move(target),
-                PendingChange::Move(name, target),
-            );
+            let pending_change = PendingChange::Move(name, target);
+            self.send_change(location, StreamChange::Move(target), pending_change);
         }
     }
 
@@ -281,7 +289,7 @@ impl Frontend {
             ToFrontend::Received(bytes) => self.forwarded_bytes -= bytes,
             ToFrontend::MoveRequested(id, name, target) => {
                 if self.moves.len() < MOVES_MAX {
-                    self.moves.push_back((id, name, target));
+                    self.moves.push_back(RequestedMove { id, name, target });
                 }
             }
         }
@@ -293,21 +301,23 @@ impl Frontend {
             QueuedRequest::Returned(id, request) => (Some(id), request),
         };
         let subject = request.message.as_publication().subject;
-        let subject = self.responder.without_domain(subject.as_bytes());
-        let subject = subject.into_owned();
+        let subject = self
+            .responder
+            .without_domain(subject.as_bytes())
+            .into_owned();
         let call = Call::parse(&subject)
             .expect("the frontend only keeps requests whose subject it has parsed");
-        match returned_from {
-            None => self.dispatch(&call, request, false),
-            Some(id) => {
-                let location = self.placement.get_mut(call.stream, id);
-                let is_same_stream = location.is_some();
-                if let Some(location) = location {
-                    location.requests_in_flight -= 1;
-                }
-                self.dispatch(&call, request, is_same_stream);
-            }
+
+        // A returned request has waited long enough, unless its stream was replaced meanwhile.
+        let mut has_waited = false;
+        if let Some(id) = returned_from
+            && let Some(location) = self.placement.get_mut(call.stream, id)
+        {
+            location.requests_in_flight -= 1;
+            has_waited = true;
         }
+        self.dispatch(&call, request, has_waited);
+
         // Count afterwards, so that a response does not include its own request.
         self.responder.requests.total += u64::from(returned_from.is_none() && call.is_counted());
     }
@@ -333,6 +343,7 @@ impl Frontend {
             return self.decide(call, request);
         };
         let needs_files = call.handler() == Handler::Catalog && call.kind != Kind::StreamDelete;
+
         // If earlier requests are waiting at the host, this one is sent there too, so that it does
         // not overtake them.
         let must_wait = location.requests_in_flight > 0 || (needs_files && !location.is_open);
@@ -342,20 +353,20 @@ impl Frontend {
             }
             return self.forward(location, ForwardReason::Load, request);
         }
+
         if call.handler() == Handler::Host {
-            return self.forward(location, ForwardReason::Request, request);
-        }
-        match self.catalog.offline().get(call.stream) {
-            Some(&reason) if needs_files => {
-                self.reject(call, &request, STREAM_OFFLINE.with(reason))
-            }
-            _ => self.decide(call, request),
+            self.forward(location, ForwardReason::Request, request);
+        } else if needs_files && let Some(&reason) = self.catalog.offline().get(call.stream) {
+            self.reject(call, &request, STREAM_OFFLINE.with(reason));
+        } else {
+            self.decide(call, request);
         }
     }
 
     fn location_of(&self, name: &str) -> StreamLocation {
-        let location = self.placement.get(name);
-        location.expect("each stream of the catalog has a host")
+        self.placement
+            .get(name)
+            .expect("each stream of the catalog has a host")
     }
 
     fn send_change(

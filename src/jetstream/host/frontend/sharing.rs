@@ -22,15 +22,11 @@ impl Frontend {
         mirror: (ShardId, StreamId),
         origin: Option<String>,
     ) {
-        let changed_origin = match origin {
-            Some(origin) => {
-                self.sharing_mirrors.insert(mirror, origin.clone());
-                Some(origin)
-            }
-            None => self.sharing_mirrors.remove(&mirror),
-        };
-        if let Some(name) = changed_origin {
-            self.send_sharing_update(&name);
+        if let Some(origin) = origin {
+            self.sharing_mirrors.insert(mirror, origin.clone());
+            self.send_sharing_update(&origin);
+        } else if let Some(origin) = self.sharing_mirrors.remove(&mirror) {
+            self.send_sharing_update(&origin);
         }
     }
 
@@ -47,8 +43,12 @@ impl Frontend {
 
     fn send_sharing_update(&mut self, name: &str) {
         // A moving stream is notified when its move ends.
-        let is_moving = matches!(&self.pending_change, Some(PendingChange::Move(moving_name, _)) if moving_name == name);
-        if let Some(location) = self.placement.get(name).filter(|_| !is_moving) {
+        if let Some(PendingChange::Move(moving, _)) = &self.pending_change
+            && moving == name
+        {
+            return;
+        }
+        if let Some(location) = self.placement.get(name) {
             let message = ToHost::ShareGets(location.id, self.has_sharing_mirror(name));
             self.outbox.push_back((location.host, message));
         }

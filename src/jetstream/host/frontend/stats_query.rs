@@ -56,6 +56,7 @@ impl Frontend {
         if hosts.is_empty() {
             return self.finish_query(query);
         }
+
         self.last_query_id += 1;
         let number = self.last_query_id;
         self.stats_queries.insert(number, query);
@@ -66,8 +67,11 @@ impl Frontend {
     }
 
     pub(super) fn handle_host_stats(&mut self, query_id: u64, stats: HostStats) {
-        let query = self.stats_queries.remove(&query_id);
-        let mut query = query.expect("a host responds to each stats query once");
+        let mut query = self
+            .stats_queries
+            .remove(&query_id)
+            .expect("a host responds to each stats query once");
+
         let totals = &mut query.totals;
         totals.streams.extend(stats.streams);
         totals.usage.memory += stats.usage.memory;
@@ -75,27 +79,26 @@ impl Frontend {
         totals.usage.consumers += stats.usage.consumers;
         totals.requests.total += stats.requests.total;
         totals.requests.errors += stats.requests.errors;
+
         query.pending_hosts -= 1;
-        match query.pending_hosts {
-            0 => self.finish_query(query),
-            _ => _ = self.stats_queries.insert(query_id, query),
+        if query.pending_hosts == 0 {
+            self.finish_query(query);
+        } else {
+            self.stats_queries.insert(query_id, query);
         }
     }
 
     fn finish_query(&mut self, query: StatsQuery) {
-        let StatsQuery {
-            request,
-            page,
-            mut totals,
-            ..
-        } = query;
+        let request = query.request;
+        let mut totals = query.totals;
         let subject = request.message.as_publication().subject;
         let subject = self.responder.without_domain(subject.as_bytes());
         let call = Call::parse(&subject)
             .expect("the frontend only keeps requests whose subject it has parsed");
+
         let catalog = &self.catalog;
         let server = &self.responder.server;
-        let payload = match page {
+        let payload = match query.page {
             Some(page) => {
                 let streams = &mut totals.streams;
                 streams.sort_cold_by(|a, b| a.config.name.cmp(&b.config.name));

@@ -61,6 +61,7 @@ impl Frontend {
         if matches!(self.pending_change, Some(PendingChange::Delete(deleted)) if deleted == id) {
             return;
         }
+
         let is_misnamed = entry.config.name != name;
         let Some(location) = self.placement.get_mut(&name, id) else {
             if outage.is_some() && !is_misnamed {
@@ -70,25 +71,22 @@ impl Frontend {
             }
             return;
         };
+
         location.is_open = outage.is_none();
         let has_no_requests = location.requests_in_flight == 0;
-        match outage {
-            None => self.handle_opened(&name, entry),
-            Some(reason) => {
-                self.catalog.set_offline(&name, reason);
-                // The files hold a stream with a different name. Adopt that name if it is free.
-                if is_misnamed
-                    && has_no_requests
-                    && self.catalog.entry(&entry.config.name).is_none()
-                {
-                    self.catalog.remove(&name);
-                    self.placement.remove(&name);
-                    let adopted = self.adopt(entry.clone(), id, host, outage);
-                    assert!(adopted.is_ok(), "the name is free");
-                    let message = ToHost::Rename(id, Box::new(entry));
-                    self.outbox.push_back((host, message));
-                }
-            }
+        let Some(reason) = outage else {
+            return self.handle_opened(&name, entry);
+        };
+        self.catalog.set_offline(&name, reason);
+
+        // The files hold a stream with a different name. Adopt that name if it is free.
+        if is_misnamed && has_no_requests && self.catalog.entry(&entry.config.name).is_none() {
+            self.catalog.remove(&name);
+            self.placement.remove(&name);
+            let adopted = self.adopt(entry.clone(), id, host, outage);
+            assert!(adopted.is_ok(), "the name is free");
+            let message = ToHost::Rename(id, Box::new(entry));
+            self.outbox.push_back((host, message));
         }
     }
 
@@ -99,11 +97,13 @@ impl Frontend {
         if !was_offline && self.catalog.entry(name) == Some(&entry) {
             return;
         }
+
         self.catalog.remove(name);
         let status = self
             .catalog
             .restore(entry, &self.responder.meter)
             .expect("the stream's old entry was just removed");
+
         let text = match (was_offline, status) {
             (true, ClaimStatus::Exclusive) => "is online again",
             (true, ClaimStatus::Shared) => {
@@ -138,9 +138,9 @@ impl Frontend {
     pub(in crate::host) fn offline_streams(&self) -> impl Iterator<Item = (&str, String)> {
         let unlisted = self.is_unlisted.then_some(("", UNLISTED_REASON));
         let named = self.catalog.offline().iter();
-        let offline = unlisted
+        unlisted
             .into_iter()
-            .chain(named.map(|(name, reason)| (&**name, *reason)));
-        offline.map(|(name, reason)| (name, format!("is offline: {reason}")))
+            .chain(named.map(|(name, reason)| (&**name, *reason)))
+            .map(|(name, reason)| (name, format!("is offline: {reason}")))
     }
 }
