@@ -66,6 +66,8 @@ pub(super) struct Reconciler<'a> {
 const STREAMS_PER_SLICE: usize = 128;
 /// Maximum number of definition changes sent to hosts in one slice.
 const CHANGES_PER_SLICE: usize = 1024;
+/// Maximum number of unplaced streams in the report for the monitor.
+const UNPLACED_REPORTED_MAX: usize = 1024;
 
 impl LocalAssignments {
     pub(super) fn new(found: FoundStreams) -> LocalAssignments {
@@ -151,19 +153,23 @@ impl LocalAssignments {
         catalog: Option<&Catalog>,
         local_peer: Peer,
     ) -> Vec<(String, String)> {
-        let numbers = self.awaiting_account.iter().chain(&self.due);
-        let streams = numbers.filter_map(|number| catalog?.streams.get(number));
-        let streams = streams.filter(|stream| {
-            stream.is_active_on(local_peer) && !self.hosted.contains_key(&stream.number)
-        });
+        let assigned = self
+            .awaiting_account
+            .iter()
+            .chain(&self.due)
+            .filter_map(|number| catalog?.streams.get(number))
+            .filter(|stream| {
+                stream.is_active_on(local_peer) && !self.hosted.contains_key(&stream.number)
+            })
+            .map(|stream| (stream.account.clone(), stream.name().to_owned()));
         let offered = self
             .found
             .undecided()
-            .filter(|stream| !self.awaiting_account.contains(&stream.number));
-        streams
-            .map(|stream| (stream.account.clone(), stream.name().to_owned()))
-            .chain(offered.map(|stream| (stream.account.clone(), stream.stream.clone())))
-            .take(1024)
+            .filter(|stream| !self.awaiting_account.contains(&stream.number))
+            .map(|stream| (stream.account.clone(), stream.stream.clone()));
+        assigned
+            .chain(offered)
+            .take(UNPLACED_REPORTED_MAX)
             .collect()
     }
 }
@@ -178,19 +184,17 @@ impl Reconciler<'_> {
         if self.local.deferred_until.take_if(|at| *at <= now).is_some() {
             self.local.due.append(&mut self.local.deferred);
         }
+
         // Handle deletions first, so that a name is free before a new stream takes it.
-        let is_removed = |number: &u64| {
-            !self
-                .catalog
-                .streams
-                .get(number)
-                .is_some_and(|entry| entry.is_active_on(local_peer))
-        };
-        let (removed, remaining): (Vec<u64>, Vec<u64>) = changed.into_iter().partition(is_removed);
-        self.local.due.extend(remaining);
-        for number in removed {
-            self.reconcile(number, network);
+        for number in changed {
+            let stream = self.catalog.streams.get(&number);
+            if stream.is_some_and(|stream| stream.is_active_on(local_peer)) {
+                self.local.due.insert(number);
+            } else {
+                self.reconcile(number, network);
+            }
         }
+
         for _ in 0..STREAMS_PER_SLICE {
             let Some(number) = self.local.due.pop_first() else {
                 break;
@@ -198,6 +202,7 @@ impl Reconciler<'_> {
             self.reconcile(number, network);
         }
         self.context.has_work |= !self.local.due.is_empty();
+
         self.send_changed_definitions();
     }
 
@@ -211,10 +216,11 @@ impl Reconciler<'_> {
         let hosted = local.hosted.get_mut(&number);
         let was_awaiting_account = local.awaiting_account.remove(&number);
         debug_assert!(hosted.is_none() || !was_awaiting_account && !local.found.contains(number));
+
         let Some(stream) = stream.filter(|stream| stream.holders.contains(&local_peer)) else {
             // The catalog does not list this server as a holder of the stream, so this server must
             // not interfere with it.
-            if let Some(hosted) = hosted.filter(|entry| !entry.is_being_removed) {
+            if let Some(hosted) = hosted.filter(|hosted| !hosted.is_being_removed) {
                 context
                     .outbox
                     .send_to_host(hosted.host, HostCommand::Abandon(number));
@@ -226,20 +232,26 @@ impl Reconciler<'_> {
             }
             return;
         };
+
         local.found.mark_placed(number);
         if self.removals.is_removing(number)
-            || hosted.as_ref().is_some_and(|entry| entry.is_being_removed)
+            || hosted
+                .as_ref()
+                .is_some_and(|hosted| hosted.is_being_removed)
         {
             return;
         }
+
         // Before the files are set aside, a host must run the stream to apply all entries of its
         // Raft log to them.
         let must_keep_files = stream.has_bypassed(local_peer)
             && (hosted.as_ref())
-                .map_or_else(|| local.found.contains(number), |entry| !entry.keep_files);
+                .map_or_else(|| local.found.contains(number), |hosted| !hosted.keep_files);
         if stream.is_active_on(local_peer) || must_keep_files {
             return self.assign(stream, network);
         }
+
+        // The replica must leave this server: remove its files, or report that there are none.
         if let Some(hosted) = hosted {
             hosted.is_being_removed = true;
             // The flag says whether the stream was deleted, rather than only removed from this
@@ -272,6 +284,7 @@ impl Reconciler<'_> {
                 host
             }
         };
+
         let hosted = Hosted {
             host,
             assignment: Arc::clone(&stream),
@@ -279,23 +292,24 @@ impl Reconciler<'_> {
             keep_files: false,
         };
         self.local.hosted.insert(number, hosted);
-        let capacity = self.hosts.capacity(host.0);
+
+        let capacity = self.hosts.capacity(host.account);
         let found = self.local.found.claim(number).map(Box::new);
         self.hosts.register(host, self.context);
         self.send_all_definitions(host, number);
         let mirrors = self.catalog.mirrors_of(&stream);
-        self.context
-            .outbox
-            .send_to_host(host, HostCommand::Assign(stream, capacity, found, mirrors));
+        let command = HostCommand::Assign(stream, capacity, found, mirrors);
+        self.context.outbox.send_to_host(host, command);
     }
 
     /// Sends all consumer definitions of a stream to its host.
     fn send_all_definitions(&mut self, host: HostId, number: u64) {
-        let entries = definitions::for_stream(&self.catalog.log, number);
-        let entries = entries.map(|(name, value)| (name.to_owned(), Base64Bytes(value.to_vec())));
+        let entries = definitions::for_stream(&self.catalog.log, number)
+            .map(|(name, value)| (name.to_owned(), Base64Bytes(value.to_vec())))
+            .collect();
         self.context
             .outbox
-            .send_to_host(host, HostCommand::Definitions(number, entries.collect()));
+            .send_to_host(host, HostCommand::Definitions(number, entries));
     }
 
     /// Sends one slice of the changed definitions to the local hosts.
@@ -306,12 +320,9 @@ impl Reconciler<'_> {
             };
             self.usage.record_consumer_change(number);
             if let Some(hosted) = self.local.hosted.get(&number) {
-                let definition = definitions::get(&self.catalog.log, number, &name);
-                let command = HostCommand::Definition(
-                    number,
-                    name,
-                    definition.map(|entry| Base64Bytes(entry.to_vec())),
-                );
+                let definition = definitions::get(&self.catalog.log, number, &name)
+                    .map(|bytes| Base64Bytes(bytes.to_vec()));
+                let command = HostCommand::Definition(number, name, definition);
                 self.context.outbox.send_to_host(hosted.host, command);
             }
         }

@@ -108,26 +108,23 @@ impl LeaderBalancer {
         else {
             return;
         };
+
         // Only transfer streams whose placement prefers that server. The other servers do the same.
-        let is_transferable = |number: &u64| {
+        let transferable = usage.led_streams().filter(|(number, _)| {
             let is_pinned = self.stepdowns.contains_key(number) || self.newly_led.contains(number);
-            let stream = catalog.streams.get(number).filter(|_| !is_pinned);
-            stream.is_some_and(|assignment| {
-                assignment.wanted.first() == Some(&target)
-                    && assignment.voters.contains(&target)
-                    && assignment.is_settled()
-            })
-        };
-        let transferable = usage
-            .led_streams()
-            .filter(|(number, _)| is_transferable(number));
+            !is_pinned
+                && catalog.streams.get(number).is_some_and(|stream| {
+                    stream.wanted.first() == Some(&target)
+                        && stream.voters.contains(&target)
+                        && stream.is_settled()
+                })
+        });
+
         // Transferring half of the difference makes the two counts equal.
-        for (number, host) in transferable
-            .take(((local_leader_count - target_leader_count) / 2).min(TRANSFERS_PER_PASS_MAX))
-        {
-            context
-                .outbox
-                .send_to_host(host, HostCommand::TransferLeadership(number, target));
+        let count = (local_leader_count - target_leader_count) / 2;
+        for (number, host) in transferable.take(count.min(TRANSFERS_PER_PASS_MAX)) {
+            let command = HostCommand::TransferLeadership(number, target);
+            context.outbox.send_to_host(host, command);
         }
     }
 }

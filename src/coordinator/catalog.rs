@@ -11,8 +11,10 @@ use crate::definitions::Definitions;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use trunkline_api::config::StreamConfig;
 use trunkline_api::errors::ApiError;
 use trunkline_api::patterns::Comparison;
+use trunkline_base::budget::Meter;
 use trunkline_consensus::Peer;
 use trunkline_consensus::replica::StateMachine;
 use trunkline_jetstream::catalog::{Claims, reservation};
@@ -91,7 +93,8 @@ impl CatalogChangeSet {
     }
 
     pub(super) fn put(&mut self, stream: Assignment) {
-        let is_subset = |subset: &[Peer], all: &[Peer]| subset.iter().all(|it| all.contains(it));
+        let is_subset =
+            |subset: &[Peer], all: &[Peer]| subset.iter().all(|peer| all.contains(peer));
         debug_assert!(is_subset(&stream.wanted, &stream.active));
         // The holders (servers with files) of a deleted stream are removed one by one.
         debug_assert!(stream.phase == Phase::Deleted || is_subset(&stream.active, &stream.holders));
@@ -101,11 +104,8 @@ impl CatalogChangeSet {
     pub(super) fn to_changes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for (peer, record) in &self.servers {
-            Change::PutState(
-                format!("n{:x}", peer.0).as_bytes(),
-                &messages::encode(record),
-            )
-            .write(&mut out);
+            let name = format!("n{:x}", peer.0);
+            Change::PutState(name.as_bytes(), &messages::encode(record)).write(&mut out);
         }
         for (number, stream) in &self.streams {
             let name = format!("s{number:x}");
@@ -171,6 +171,7 @@ impl Catalog {
             catalog.set_state(name, Some(&state.value));
             catalog.definitions.handle_state_change(&catalog.log, name);
         }
+
         // No changes need to be sent, because a stream's host receives all its consumer definitions
         // with the assignment.
         catalog.definitions.changed.clear();
@@ -194,6 +195,31 @@ impl Catalog {
             .check_free(subjects, own_subjects, comparison)
     }
 
+    /// Whether the number, the name and the subjects of a stream from outside the cluster are free.
+    pub(super) fn can_adopt(&mut self, account: &str, number: u64, config: &StreamConfig) -> bool {
+        let meter = Meter::default();
+        let comparison = Comparison::unlimited(&meter);
+        !self.streams.contains_key(&number)
+            && self.stream_by_name(account, &config.name).is_none()
+            && self
+                .check_subjects_free(account, &config.subjects, &[], comparison)
+                .is_ok()
+    }
+
+    /// The stream with this number, unless it is deleted.
+    pub(super) fn existing_stream(&self, number: u64) -> Option<&Arc<Assignment>> {
+        self.streams
+            .get(&number)
+            .filter(|stream| stream.phase != Phase::Deleted)
+    }
+
+    /// The streams that are not deleted, ordered by number.
+    pub(super) fn existing_streams(&self) -> impl Iterator<Item = &Arc<Assignment>> {
+        self.streams
+            .values()
+            .filter(|stream| stream.phase != Phase::Deleted)
+    }
+
     /// The stream with this name, unless it is deleted.
     pub(super) fn stream_by_name(&self, account: &str, name: &str) -> Option<&Arc<Assignment>> {
         self.streams
@@ -205,22 +231,22 @@ impl Catalog {
         const MAX_LISTED: usize = 256;
         let account = self.accounts.get(&stream.account);
         let mirrors = account.and_then(|account| account.mirrors.get(stream.name()));
-        let names = mirrors.into_iter().flatten();
-        let mirrors = names.filter_map(|name| self.stream_by_name(&stream.account, name));
-        mirrors.take(MAX_LISTED).cloned().collect()
+        mirrors
+            .into_iter()
+            .flatten()
+            .filter_map(|name| self.stream_by_name(&stream.account, name))
+            .take(MAX_LISTED)
+            .cloned()
+            .collect()
     }
 
     /// The streams of an account, ordered by name.
-    pub(super) fn account_streams(
-        &self,
-        account: &str,
-    ) -> impl Iterator<Item = &Arc<Assignment>> + Clone {
-        let numbers = self
-            .accounts
+    pub(super) fn account_streams(&self, account: &str) -> impl Iterator<Item = &Arc<Assignment>> {
+        self.accounts
             .get(account)
             .into_iter()
-            .flat_map(|entry| entry.names.values());
-        numbers.filter_map(|number| self.streams.get(number))
+            .flat_map(|account| account.names.values())
+            .filter_map(|number| self.streams.get(number))
     }
 
     /// The streams of an account that clients may know of, ordered by name.
@@ -234,6 +260,7 @@ impl Catalog {
         let Some(number) = number.and_then(|text| u64::from_str_radix(text, 16).ok()) else {
             return;
         };
+
         self.unreadable.remove(name);
         let is_readable = match name[0] {
             b's' => match value.map(messages::decode::<Assignment>) {
@@ -272,32 +299,33 @@ impl Catalog {
         if stream.phase == Phase::Deleted {
             return;
         }
+
         let account = self.accounts.entry(stream.account.clone()).or_default();
-        if let Some(origin) = stream
-            .config
-            .mirror
-            .as_ref()
-            .filter(|it| it.external.is_none())
+        if let Some(origin) = &stream.config.mirror
+            && origin.external.is_none()
         {
             let mirrors = account.mirrors.entry(origin.name.clone()).or_default();
             if is_added {
-                mirrors.insert(stream.name().to_owned())
+                mirrors.insert(stream.name().to_owned());
             } else {
-                mirrors.remove(stream.name())
-            };
+                mirrors.remove(stream.name());
+            }
             if mirrors.is_empty() {
                 account.mirrors.remove(&origin.name);
             }
             // The origin lists its mirrors, so it has changed too.
             self.changed.extend(account.names.get(&origin.name));
         }
+
         let subjects = stream.subjects();
         if is_added {
             account
                 .names
                 .insert(stream.name().to_owned(), stream.number);
             account.claims.insert(&subjects);
-            self.unfounded.extend(stream.founder.map(|_| stream.number));
+            if stream.founder.is_some() {
+                self.unfounded.insert(stream.number);
+            }
         } else {
             // A snapshot may deliver a new stream before the deletion of an old one with the same
             // name.
@@ -307,6 +335,7 @@ impl Catalog {
             account.claims.remove(&subjects);
             self.unfounded.remove(&stream.number);
         }
+
         let adjust_total = |sum: &mut u64, amount: u64| {
             if is_added {
                 *sum = sum.saturating_add(amount);
@@ -314,15 +343,13 @@ impl Catalog {
                 *sum = sum.saturating_sub(amount);
             }
         };
+        let storage = storage_index(stream.config.storage);
         for (position, peer) in stream.wanted.iter().enumerate() {
             let load = self.loads.entry(*peer).or_default();
             adjust_total(&mut load.streams, 1);
             adjust_total(&mut load.replicated, u64::from(stream.replicas() > 1));
             adjust_total(&mut load.preferred_leader, u64::from(position == 0));
-            adjust_total(
-                &mut load.reserved[storage_index(stream.config.storage)],
-                reservation(&stream.config),
-            );
+            adjust_total(&mut load.reserved[storage], reservation(&stream.config));
         }
     }
 }

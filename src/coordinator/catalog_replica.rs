@@ -9,6 +9,7 @@
 
 use super::catalog::Catalog;
 use super::context::Context;
+use super::heartbeat::Position;
 use super::removals::Removals;
 use std::sync::Arc;
 use trunkline_api::json::Time;
@@ -20,7 +21,7 @@ use trunkline_consensus::{Group, Identity, Members, MembershipChange, Peer, Peer
 use trunkline_jetstream::api;
 use trunkline_jetstream::cluster::replica_report::ReplicaView;
 use trunkline_jetstream::cluster::report::{CatalogReport, ServerReport, StrandedReport};
-use trunkline_jetstream::cluster::{Phase, subjects};
+use trunkline_jetstream::cluster::{Assignment, subjects};
 use trunkline_jetstream::ids::{CATALOG_NAME, LogId, StreamId};
 use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::{Applied, Log, StreamDirectory};
@@ -53,10 +54,9 @@ impl CatalogReplica {
 
     pub(super) fn new(mut log: Log, group: Group, seed: u64) -> CatalogReplica {
         log.set_segment_bytes_max(SEGMENT_BYTES);
-        let replica = Replica::new(group, seed);
         CatalogReplica {
             catalog: Catalog::new(log),
-            replica,
+            replica: Replica::new(group, seed),
         }
     }
 
@@ -76,13 +76,10 @@ impl CatalogReplica {
             erased_at: 0,
         };
         log.start_replication(applied, None);
-        let group = Group::new(
-            identity,
-            context.known_peers.me,
-            founders,
-            Some(RaftLog::new(CATALOG)),
-            rng.next_u64(),
-        );
+
+        let local_peer = context.known_peers.me;
+        let raft_log = Some(RaftLog::new(CATALOG));
+        let group = Group::new(identity, local_peer, founders, raft_log, rng.next_u64());
         CatalogReplica::new(log, group, rng.next_u64())
     }
 
@@ -100,10 +97,10 @@ impl CatalogReplica {
         &self.replica.group
     }
 
-    /// The group's number, and the term and index of the last entry.
-    pub(super) fn position(&self) -> (u64, u64, u64) {
-        let (index, term) = self.replica.group.last();
-        (self.replica.group.identity().group, term, index)
+    pub(super) fn position(&self) -> Position {
+        let group = self.group().identity().group;
+        let (index, term) = self.group().last();
+        Position { group, term, index }
     }
 
     /// Whether an entry of the catalog has reached a majority of the configured servers.
@@ -118,18 +115,16 @@ impl CatalogReplica {
     /// The servers that should be in the meta group. A removed server stays while it is up and
     /// holds streams, so that it learns where they move.
     fn target_members(&self, known_peers: &Peers) -> Vec<Peer> {
-        let catalog = &self.catalog;
-        let holds_streams = |peer: Peer| {
-            catalog
-                .streams
-                .values()
-                .any(|entry| entry.holders.contains(&peer))
-        };
-        let records = catalog.servers.iter();
-        let members = records.filter(|(peer, entry)| {
-            !entry.is_removed || known_peers.is_up(**peer) && holds_streams(**peer)
-        });
-        members.map(|(peer, _)| *peer).collect()
+        let mut members = Vec::new();
+        for (peer, record) in &self.catalog.servers {
+            let mut streams = self.catalog.streams.values();
+            if !record.is_removed
+                || known_peers.is_up(*peer) && streams.any(|stream| stream.holders.contains(peer))
+            {
+                members.push(*peer);
+            }
+        }
+        members
     }
 
     /// Applies committed entries, and sends snapshots. Returns whether the server records have
@@ -140,10 +135,12 @@ impl CatalogReplica {
         replica.group.advance(now);
         let mut progress = replica.run_follower(catalog, now);
         progress = progress.or(replica.send_snapshots(catalog, &context.known_peers, now));
+
         if let Some(name) = catalog.log.maintenance().outdated_state() {
             catalog.log.rewrite_state(&name);
             progress = SliceStatus::More;
         }
+
         catalog.log.meter.take();
         context.has_work |= progress == SliceStatus::More || catalog.have_servers_changed;
         std::mem::take(&mut catalog.have_servers_changed)
@@ -154,6 +151,7 @@ impl CatalogReplica {
     pub(super) fn change_membership(&mut self, known_peers: &Peers, now: MonoTime) {
         let target_members = self.target_members(known_peers);
         let CatalogReplica { catalog, replica } = self;
+
         // A catalog with unapplied entries may be missing servers.
         let must_leave = !catalog.servers.is_empty()
             && catalog.log.applied().index >= replica.group.committed()
@@ -164,6 +162,7 @@ impl CatalogReplica {
         let is_unfit = !known_peers.can_lead(known_peers.me)
             || replica.group.has_slower_disk(known_peers, now)
             || replica.has_fault(Some(&catalog.log));
+
         if replica.group.can_propose()
             && (must_leave || is_unfit)
             && let Some(successor) = replica
@@ -183,31 +182,24 @@ impl CatalogReplica {
     /// members.
     pub(super) fn send_frames(&mut self, context: &mut Context) {
         let CatalogReplica { catalog, replica } = self;
-        let others: Vec<Peer> = context.known_peers.servers.keys().copied().collect();
-        replica.finish_turn(
-            Some(&catalog.log),
-            &context.known_peers,
-            &others,
-            context.time.now,
-        );
+        let known_peers = &context.known_peers;
+        let now = context.time.now;
+        let others: Vec<Peer> = known_peers.servers.keys().copied().collect();
+        replica.finish_turn(Some(&catalog.log), known_peers, &others, now);
         // A suspect member requests the read index.
-        replica.group.respond_to_read_requests(context.time.now);
+        replica.group.respond_to_read_requests(now);
         context.has_work |= catalog.log.applied().index < replica.group.committed()
             && !replica.is_receiving()
             && !replica.has_fault(Some(&catalog.log));
-        replica
-            .group
-            .take_debug_lines(&context.known_peers, |line| {
-                context
-                    .outbox
-                    .log(Level::Debug, format!("RAFT [meta] {line}"));
-            });
+
+        let outbox = &mut context.outbox;
+        replica.group.take_debug_lines(known_peers, |line| {
+            outbox.log(Level::Debug, format!("RAFT [meta] {line}"));
+        });
         for (peer, frame) in replica.group.outbox.drain(..) {
-            let Some(frame) = frame.write() else { continue };
-            context.outbox.publish(
-                subjects::coordinator(context.known_peers.cluster, peer),
-                frame,
-            );
+            if let Some(frame) = frame.write() {
+                outbox.publish(subjects::coordinator(known_peers.cluster, peer), frame);
+            }
         }
     }
 
@@ -232,48 +224,40 @@ impl CatalogReplica {
         report.leader_peer = replica
             .group
             .leader()
-            .map(|item| item.to_string())
+            .map(|leader| leader.to_string())
             .unwrap_or_default();
         report.group =
             Some(ReplicaView(replica).report(name, applied, leader_since, known_peers, now));
-        let server_report = |peer: &Peer| ServerReport {
-            name: known_peers.name(*peer),
-            peer: peer.to_string(),
-            is_up: known_peers.is_up(*peer),
-        };
-        report.servers = self
-            .target_members(known_peers)
-            .iter()
-            .map(server_report)
+
+        let servers = self.target_members(known_peers).into_iter();
+        report.servers = servers
+            .map(|peer| ServerReport {
+                name: known_peers.name(peer),
+                peer: peer.to_string(),
+                is_up: known_peers.is_up(peer),
+            })
             .collect();
+
         if report.servers.iter().any(|server| !server.is_up) {
-            let active_streams = catalog
-                .streams
-                .values()
-                .filter(|item| item.phase != Phase::Deleted && !item.active.is_empty());
-            let stranded = active_streams
-                .filter(|item| !item.active.iter().any(|peer| known_peers.is_up(*peer)));
-            report.stranded_streams = stranded
-                .map(|item| StrandedReport {
-                    account: item.account.clone(),
-                    stream: item.config.name.clone(),
-                    servers: item
-                        .active
-                        .iter()
-                        .map(|peer| known_peers.name(*peer))
-                        .collect(),
-                    subjects: item
-                        .config
-                        .subjects
-                        .iter()
-                        .take(MAX_REPORTED_SUBJECTS)
-                        .cloned()
-                        .collect(),
-                    storage: item.config.storage,
-                    retention: item.config.retention,
-                    replicas: item.replicas(),
-                })
+            report.stranded_streams = catalog
+                .existing_streams()
+                .filter(|stream| !stream.active.is_empty() && stream.is_offline(known_peers))
+                .map(|stream| report_stranded(stream, known_peers))
                 .collect();
         }
+    }
+}
+
+fn report_stranded(stream: &Assignment, known_peers: &Peers) -> StrandedReport {
+    let servers = stream.active.iter().map(|peer| known_peers.name(*peer));
+    let subjects = stream.config.subjects.iter().take(MAX_REPORTED_SUBJECTS);
+    StrandedReport {
+        account: stream.account.clone(),
+        stream: stream.config.name.clone(),
+        servers: servers.collect(),
+        subjects: subjects.cloned().collect(),
+        storage: stream.config.storage,
+        retention: stream.config.retention,
+        replicas: stream.replicas(),
     }
 }

@@ -65,10 +65,11 @@ impl Clocks {
     }
 
     pub(super) fn handle_reading(&mut self, peer: Peer, reading: ClockReading, now: MonoTime) {
-        let previous = self.peers.get(&peer);
-        let previous = previous.filter(|(last, _)| last.origin == reading.origin);
-        let lower_bound =
-            previous.map(|(_, clock)| clock.at(now).saturating_sub(MAX_DRIFT_PER_HEARTBEAT));
+        let lower_bound = self
+            .peers
+            .get(&peer)
+            .filter(|(last, _)| last.origin == reading.origin)
+            .map(|(_, clock)| clock.at(now).saturating_sub(MAX_DRIFT_PER_HEARTBEAT));
         let estimate = Duration::from_nanos(reading.time).max(lower_bound.unwrap_or_default());
         self.peers
             .insert(peer, (reading, WallClock::from_reading(estimate, now)));
@@ -82,12 +83,17 @@ impl Clocks {
         is_slow: impl Fn(WallClock) -> bool,
         outbox: &mut Outbox,
     ) -> WallClock {
-        let peers = self.peers.iter().filter(|(peer, _)| is_included(**peer));
-        let peers = peers.map(|(_, (reading, clock))| (*clock, reading.is_confirmed));
-        let mut clocks: Vec<_> = peers.chain([(self.local, self.is_confirmed)]).collect();
+        let mut clocks: Vec<_> = self
+            .peers
+            .iter()
+            .filter(|(peer, _)| is_included(**peer))
+            .map(|(_, (reading, clock))| (*clock, reading.is_confirmed))
+            .collect();
+        clocks.push((self.local, self.is_confirmed));
         clocks.sort_cold();
         let is_near = |clock: WallClock| clock.distance(self.local) <= TOLERANCE;
         let agreeing = clocks.iter().filter(|(clock, _)| is_near(*clock)).count();
+
         // With an even count there are two medians, each a `(clock, is_confirmed)` pair. Without
         // evidence for the later clock, the earlier one wins, because it expires fewer messages.
         let median = match (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]) {
@@ -100,11 +106,15 @@ impl Clocks {
             }
             ((earlier, _), _) => earlier,
         };
+
         let unchanged = self.adopted.filter(|clock| clock.distance(median) < JITTER);
         let adopted = (!is_near(median)).then(|| unchanged.unwrap_or(median));
         self.is_confirmed =
             adopted.is_none() && (self.is_confirmed || agreeing > (clocks.len() / 2).max(1));
-        if std::mem::replace(&mut self.adopted, adopted).is_some() != adopted.is_some() {
+
+        let has_changed = self.adopted.is_some() != adopted.is_some();
+        self.adopted = adopted;
+        if has_changed {
             match self.describe_skew() {
                 Some(skew) => outbox.log(Level::Warn, format!("This server {skew}")),
                 None => outbox.log(

@@ -96,7 +96,10 @@ impl Context {
     pub(super) fn handle_free_space(&mut self, peer: Peer, report: FreeSpaceReport) {
         let capacity = &self.setup.server.capacity;
         let now = self.time.now;
-        if (self.free_space).handle_report(peer, report, capacity, &self.known_peers, now) {
+        if self
+            .free_space
+            .handle_report(peer, report, capacity, &self.known_peers, now)
+        {
             self.report_free_space_soon();
         }
     }
@@ -119,14 +122,8 @@ impl Context {
     /// offers none.
     pub(super) fn reservable_bytes(&self) -> [u64; 2] {
         let [memory, files] = self.setup.capacity;
-        [
-            memory,
-            if self.setup.server.capacity.disk.is_full() {
-                0
-            } else {
-                files
-            },
-        ]
+        let is_full = self.setup.server.capacity.disk.is_full();
+        [memory, if is_full { 0 } else { files }]
     }
 
     /// Whether a request that waits for other servers, until `deadline`, has timed out. The
@@ -185,13 +182,14 @@ impl Context {
         if request.audited.is_none() {
             request.body = Base64Bytes::default();
         }
-        if request.origin == self.known_peers.me {
-            self.respond_locally(Box::new(request), payload, is_rejection)
+
+        let origin = request.origin;
+        let request = Box::new(request);
+        if origin == self.known_peers.me {
+            self.respond_locally(request, payload, is_rejection);
         } else {
-            self.send(
-                request.origin,
-                &ControlMessage::Answer(Box::new(request), Base64Bytes(payload), is_rejection),
-            )
+            let answer = ControlMessage::Answer(request, Base64Bytes(payload), is_rejection);
+            self.send(origin, &answer);
         }
     }
 
@@ -201,19 +199,14 @@ impl Context {
         payload: Vec<u8>,
         is_rejection: bool,
     ) {
-        if request.account == self.setup.system_account {
-            let reply = String::from_utf8(request.reply.0)
-                .ok()
-                .filter(|reply| !reply.is_empty());
-            if let Some(reply) = reply {
-                self.outbox.publish(reply, payload);
-            }
-        } else {
+        if request.account != self.setup.system_account {
             let account = request.account.clone();
-            self.send_to_frontend(
-                account,
-                HostCommand::Response(request, payload, is_rejection),
-            );
+            let response = HostCommand::Response(request, payload, is_rejection);
+            self.send_to_frontend(account, response);
+        } else if let Ok(reply) = String::from_utf8(request.reply.0)
+            && !reply.is_empty()
+        {
+            self.outbox.publish(reply, payload);
         }
     }
 

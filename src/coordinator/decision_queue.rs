@@ -12,20 +12,22 @@ use trunkline_jetstream::cluster::messages::ClientRequest;
 #[derive(Debug, Default)]
 pub(super) struct DecisionQueue(FairQueue<QueuedRequest>);
 
-/// A request and its deadline.
 #[derive(Debug)]
-struct QueuedRequest(ClientRequest, MonoTime);
+pub(super) struct QueuedRequest {
+    pub(super) request: ClientRequest,
+    pub(super) deadline: MonoTime,
+}
 
 /// Maximum time that a request waits in the queue, or for its stream to become ready.
 pub(super) const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Queued for QueuedRequest {
     fn account(&self) -> &str {
-        &self.0.account
+        &self.request.account
     }
 
     fn bytes(&self) -> usize {
-        self.0.bytes()
+        self.request.bytes()
     }
 }
 
@@ -40,23 +42,18 @@ impl DecisionQueue {
 
     /// Adds a request, or rejects it if its account has used up its share of the queue.
     pub(super) fn push(&mut self, request: ClientRequest, context: &mut Context) {
-        let queued = QueuedRequest(request, context.time.now.after(QUEUE_TIMEOUT));
-        if let Err(QueuedRequest(request, _)) = self.0.push(queued, META_QUEUE) {
-            context.reject(request, errors::STREAM_TOO_MANY_REQUESTS);
+        let deadline = context.time.now.after(QUEUE_TIMEOUT);
+        if let Err(rejected) = self.0.push(QueuedRequest { request, deadline }, META_QUEUE) {
+            context.reject(rejected.request, errors::STREAM_TOO_MANY_REQUESTS);
         }
     }
 
-    pub(super) fn pop(&mut self) -> Option<(ClientRequest, MonoTime)> {
-        self.0
-            .pop()
-            .map(|QueuedRequest(request, deadline)| (request, deadline))
+    pub(super) fn pop(&mut self) -> Option<QueuedRequest> {
+        self.0.pop()
     }
 
     /// Returns just-popped requests to the front of the queue, in order.
-    pub(super) fn put_back(&mut self, popped: Vec<(ClientRequest, MonoTime)>) {
-        let popped = popped
-            .into_iter()
-            .map(|(request, deadline)| QueuedRequest(request, deadline));
-        self.0.requeue_front(popped.collect());
+    pub(super) fn put_back(&mut self, popped: Vec<QueuedRequest>) {
+        self.0.requeue_front(popped);
     }
 }

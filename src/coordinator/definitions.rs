@@ -34,19 +34,23 @@ impl Definitions {
         let consumer_parts = state_name
             .strip_prefix('c')
             .and_then(|text| text.split_once('.'));
-        let hex_number = consumer_parts.map(|(hex_number, _)| hex_number);
-        let hex_number = hex_number.or_else(|| state_name.strip_prefix('s'));
+        let hex_number = match consumer_parts {
+            Some((hex_number, _)) => Some(hex_number),
+            None => state_name.strip_prefix('s'),
+        };
         let Some(number) = hex_number.and_then(|text| u64::from_str_radix(text, 16).ok()) else {
             return;
         };
-        self.changed
-            .extend(consumer_parts.map(|(_, name)| (number, name.to_owned())));
+
+        if let Some((_, consumer)) = consumer_parts {
+            self.changed.insert((number, consumer.to_owned()));
+        }
         let has_stream = log.states().contains_key(format!("s{number:x}").as_bytes());
         if !has_stream && for_stream(log, number).next().is_some() {
-            self.orphaned.insert(number)
+            self.orphaned.insert(number);
         } else {
-            self.orphaned.remove(&number)
-        };
+            self.orphaned.remove(&number);
+        }
     }
 }
 

@@ -98,6 +98,7 @@ impl FailureDetector {
         if heartbeat.boot == context.boot_id {
             return None;
         }
+
         let peer = Peer::named(&heartbeat.name);
         let now = context.time.now;
         let existing = self.peers.get(&peer);
@@ -124,45 +125,38 @@ impl FailureDetector {
         if existing.is_none() && self.peers.len() >= SERVERS_MAX {
             return None;
         }
+
         let has_changed = existing.is_none_or(|existing| {
             !existing.is_reachable
                 || existing.heartbeat.offer != heartbeat.offer
                 || existing.heartbeat.cluster != heartbeat.cluster
         });
-        let up_since = existing
-            .filter(|existing| existing.heartbeat.boot == heartbeat.boot)
-            .and_then(|record| record.up_since);
         if has_changed {
             context.heartbeat_timer.send_soon();
         }
-        let liveness = existing.map_or_else(
-            || {
-                context
-                    .setup
-                    .server
-                    .capacity
-                    .liveness
-                    .handle_for(&heartbeat.name)
-            },
-            |existing| existing.liveness.clone(),
-        );
+
+        let up_since = existing
+            .filter(|existing| existing.heartbeat.boot == heartbeat.boot)
+            .and_then(|existing| existing.up_since);
+        let capacity = &context.setup.server.capacity;
+        let liveness = match existing {
+            Some(existing) => existing.liveness.clone(),
+            None => capacity.liveness.handle_for(&heartbeat.name),
+        };
         liveness.record_heartbeat(heartbeat.is_stalled, now);
         liveness.set_watched(true);
-        self.peers.insert(
-            peer,
-            PeerRecord {
-                heartbeat,
-                received_at: now,
-                liveness,
-                has_duplicate: false,
-                is_reachable: true,
-                up_since,
-            },
-        );
+        let record = PeerRecord {
+            heartbeat,
+            received_at: now,
+            liveness,
+            has_duplicate: false,
+            is_reachable: true,
+            up_since,
+        };
+        self.peers.insert(peer, record);
+
         debug_assert!(self.peers.len() <= SERVERS_MAX);
-        self.peers
-            .get_mut(&peer)
-            .map(|record| (peer, &mut record.heartbeat))
+        Some((peer, &mut self.peers.get_mut(&peer)?.heartbeat))
     }
 
     /// Re-evaluates which servers are up. Runs at least once per local heartbeat.
@@ -182,6 +176,7 @@ impl FailureDetector {
             }
             record.up_since = is_up.then(|| record.up_since.unwrap_or(now));
         }
+
         debug_assert!(
             self.peers
                 .values()
@@ -192,17 +187,26 @@ impl FailureDetector {
 
     /// The other servers that are up, in any cluster.
     pub(super) fn up(&self) -> impl Iterator<Item = (Peer, &Heartbeat)> + Clone {
-        let up = self
-            .peers
+        self.peers
             .iter()
-            .filter(|(_, record)| record.up_since.is_some());
-        up.map(|(peer, record)| (*peer, &record.heartbeat))
+            .filter(|(_, record)| record.up_since.is_some())
+            .map(|(peer, record)| (*peer, &record.heartbeat))
     }
 
     /// The other servers that are up and in the JetStream cluster with this id.
     pub(super) fn up_in(&self, cluster: u64) -> impl Iterator<Item = (Peer, &Heartbeat)> + Clone {
         self.up()
             .filter(move |(_, heartbeat)| heartbeat.cluster == cluster)
+    }
+
+    /// The other servers that are up, except those in another JetStream cluster than this one. The
+    /// id 0 stands for no cluster, which conflicts with none.
+    pub(super) fn up_in_no_other(
+        &self,
+        cluster: u64,
+    ) -> impl Iterator<Item = (Peer, &Heartbeat)> + Clone {
+        self.up()
+            .filter(move |(_, heartbeat)| cluster == 0 || [0, cluster].contains(&heartbeat.cluster))
     }
 
     /// Every server ever seen, with its last heartbeat and the time since which it has been up.
@@ -225,20 +229,18 @@ impl FailureDetector {
     }
 
     pub(super) fn liveness(&self, server: Peer) -> PeerLiveness {
-        let existing = self.peers.get(&server);
-        existing
+        self.peers
+            .get(&server)
             .map(|record| record.liveness.clone())
             .unwrap_or_default()
     }
 
     /// Whether this server was just paused, or any live server is slow.
     pub(super) fn is_any_slow(&self, now: MonoTime) -> bool {
-        let mut up = self
-            .peers
-            .values()
-            .filter(|record| record.up_since.is_some());
+        let mut records = self.peers.values();
         // `has_waited_for` is false shortly after a pause.
-        !self.has_waited_for(now, now) || up.any(|record| record.liveness.is_slow(now))
+        !self.has_waited_for(now, now)
+            || records.any(|record| record.up_since.is_some() && record.liveness.is_slow(now))
     }
 
     /// Time since a server's last heartbeat.

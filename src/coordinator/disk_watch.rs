@@ -43,6 +43,7 @@ impl DiskWatch {
     ) -> Option<(Level, String)> {
         let elapsed = now.since(self.observed_at).min(2 * HEARTBEAT_INTERVAL);
         self.observed_at = now;
+
         if progress.is_none() || progress != self.last_progress.map(|(seen, _)| seen) {
             self.last_progress = progress.map(|progress| (progress, now));
             let seconds = std::mem::take(&mut self.stalled_for).as_secs();
@@ -51,10 +52,12 @@ impl DiskWatch {
                 (Level::Info, text)
             });
         }
+
         self.stalled_for += elapsed;
         if self.is_stuck || self.stalled_for < peer_timeout.saturating_mul(2) {
             return None;
         }
+
         self.is_stuck = true;
         let text = format!(
             "JetStream's disk has not completed a write for {}s: this server cannot store \

@@ -15,9 +15,8 @@ use super::outbox::Outbox;
 use super::removals::Removals;
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
-use trunkline_api::patterns::Comparison;
-use trunkline_base::budget::Meter;
 use trunkline_base::log::Level;
+use trunkline_consensus::Peer;
 use trunkline_jetstream::catalog::Entry;
 use trunkline_jetstream::cluster::messages::{RecoveredFiles, StatusUpdate};
 use trunkline_jetstream::cluster::report::ExcludedStreamReport;
@@ -55,6 +54,24 @@ impl Unclaimed {
             Restored::Offline(_) | Restored::Unlisted => 0,
         }
     }
+
+    /// The record under which the cluster would run the stream, on this server alone.
+    fn to_assignment(&self, entry: &Entry, local_peer: Peer) -> Assignment {
+        Assignment {
+            account: self.files.directory.account.clone(),
+            number: self.files.directory.number,
+            config: entry.config.clone(),
+            created: entry.created,
+            phase: Phase::Ready,
+            revision: 1,
+            wanted: vec![local_peer],
+            active: vec![local_peer],
+            holders: vec![local_peer],
+            voters: vec![local_peer],
+            adopted_at: Some(self.last_sequence()),
+            ..Assignment::default()
+        }
+    }
 }
 
 impl FoundStreams {
@@ -74,7 +91,7 @@ impl FoundStreams {
             let member = replay.members.remove(&number);
             let states = restored.states();
             let entry = states.as_deref().and_then(Entry::read);
-            let has_been_in_cluster = states.is_some_and(|it| has_been_in_cluster(&it))
+            let has_been_in_cluster = states.is_some_and(|states| has_been_in_cluster(&states))
                 || member.is_some()
                 || replay.lost.contains(&number);
             let files = RecoveredFiles {
@@ -82,6 +99,7 @@ impl FoundStreams {
                 restored,
                 member,
             };
+
             if is_unfinished {
                 removals.remove_found(files);
             } else if let btree_map::Entry::Vacant(slot) = found.unclaimed.entry(number) {
@@ -102,6 +120,8 @@ impl FoundStreams {
                 outbox.log(Level::Warn, text);
             }
         }
+
+        // The remaining members have no stream.
         for (stream, member) in &replay.members {
             removals.remove_member(*stream, member);
         }
@@ -126,16 +146,18 @@ impl FoundStreams {
 
     /// The directories of the streams that are not left out.
     pub(super) fn undecided(&self) -> impl Iterator<Item = &StreamDirectory> {
-        let all = self.unclaimed.values().map(|it| &*it.files.directory);
-        all.filter(|it| !self.left_out.contains_key(&it.number))
+        self.unclaimed
+            .values()
+            .map(|stream| &*stream.files.directory)
+            .filter(|directory| !self.left_out.contains_key(&directory.number))
     }
 
     /// The streams that have never been in a cluster, and are not left out.
     pub(super) fn awaiting_adoption(&self) -> impl Iterator<Item = (&StreamDirectory, &Entry)> {
-        let all = self.unclaimed.iter();
-        let all =
-            all.filter(|(number, it)| it.is_adoptable() && !self.left_out.contains_key(number));
-        all.filter_map(|(_, it)| Some((&*it.files.directory, it.entry.as_ref()?)))
+        self.unclaimed
+            .iter()
+            .filter(|(number, stream)| stream.is_adoptable() && !self.left_out.contains_key(number))
+            .filter_map(|(_, stream)| Some((&*stream.files.directory, stream.entry.as_ref()?)))
     }
 
     pub(super) fn has_clustered_streams(&self) -> bool {
@@ -177,84 +199,53 @@ impl FoundStreams {
         context: &mut Context,
     ) -> Option<StatusUpdate> {
         let unclaimed = self.unclaimed.get(&number)?;
-        let directory = Arc::clone(&unclaimed.files.directory);
+        let directory = &unclaimed.files.directory;
         let local_peer = context.known_peers.me;
-        let meter = Meter::default();
-        let is_declined = catalog
-            .servers
-            .get(&local_peer)
-            .is_some_and(|it| it.declined.contains(&number));
-        let previous_reason = self.left_out.get(&number).map(|it| it.reason);
+        let record = catalog.servers.get(&local_peer);
+        let is_declined = record.is_some_and(|record| record.declined.contains(&number));
+
         // The stream is no longer declined, because an operator has requested its adoption.
         if !is_declined
-            && matches!(
-                previous_reason,
-                Some(Reason::Conflict {
-                    is_declined: true,
-                    ..
-                })
-            )
+            && let Some(left_out) = self.left_out.get(&number)
+            && let Reason::Conflict { is_declined, .. } = left_out.reason
+            && is_declined
         {
             self.left_out.remove(&number);
         }
-        let account = &directory.account;
+
         let last_seq = unclaimed.last_sequence();
-        let reason = match &unclaimed.entry {
-            _ if unclaimed.has_been_in_cluster => Reason::Unplaced,
-            None => Reason::Unreadable,
-            Some(Entry { config, created }) => {
-                let comparison = Comparison::unlimited(&meter);
-                let is_adoptable_now = !is_declined
-                    && !self.left_out.contains_key(&number)
-                    && catalog.stream_by_name(account, &config.name).is_none()
-                    && !catalog.streams.contains_key(&number)
-                    && (catalog.check_subjects_free(account, &config.subjects, &[], comparison))
-                        .is_ok();
-                if is_adoptable_now {
-                    return Some(StatusUpdate::Adopt(Box::new(Assignment {
-                        account: account.clone(),
-                        number,
-                        config: config.clone(),
-                        created: *created,
-                        phase: Phase::Ready,
-                        revision: 1,
-                        wanted: vec![local_peer],
-                        active: vec![local_peer],
-                        holders: vec![local_peer],
-                        voters: vec![local_peer],
-                        adopted_at: Some(last_seq),
-                        ..Assignment::default()
-                    })));
-                }
-                Reason::Conflict {
-                    created: *created,
-                    last_seq,
-                    is_declined,
-                }
+        let mut update = None;
+        let reason = if unclaimed.has_been_in_cluster {
+            Reason::Unplaced
+        } else if let Some(entry) = &unclaimed.entry {
+            if !is_declined
+                && !self.left_out.contains_key(&number)
+                && catalog.can_adopt(&directory.account, number, &entry.config)
+            {
+                let stream = unclaimed.to_assignment(entry, local_peer);
+                return Some(StatusUpdate::Adopt(Box::new(stream)));
             }
-        };
-        let account = account.clone();
-        let stream = directory.stream.clone();
-        self.leave_out(
-            number,
-            LeftOut {
-                account,
-                stream,
-                reason,
-            },
-            catalog,
-            &mut context.outbox,
-        );
-        // Have the catalog record the conflict. Otherwise this stream would be adopted once the
-        // conflicting stream is deleted, and its old messages would reappear.
-        matches!(
-            reason,
+            // Have the catalog record the conflict. Otherwise this stream would be adopted once the
+            // conflicting stream is deleted, and its old messages would reappear.
+            if !is_declined {
+                update = Some(StatusUpdate::Decline(number));
+            }
             Reason::Conflict {
-                is_declined: false,
-                ..
+                created: entry.created,
+                last_seq,
+                is_declined,
             }
-        )
-        .then_some(StatusUpdate::Decline(number))
+        } else {
+            Reason::Unreadable
+        };
+
+        let left_out = LeftOut {
+            account: directory.account.clone(),
+            stream: directory.stream.clone(),
+            reason,
+        };
+        self.leave_out(number, left_out, catalog, &mut context.outbox);
+        update
     }
 
     /// Marks a stream as left out, and logs that once.
@@ -266,12 +257,10 @@ impl FoundStreams {
         outbox: &mut Outbox,
     ) {
         if !self.left_out.contains_key(&number) {
-            let ExcludedStreamReport {
-                account,
-                stream,
-                reason,
-                ..
-            } = left_out.explain(number, Some(catalog));
+            let LeftOut {
+                account, stream, ..
+            } = &left_out;
+            let reason = left_out.explain(number, Some(catalog)).reason;
             let text = format!(
                 "Stream {stream:?} of account {account:?} is not loaded, and its files are kept: \
                  {reason}"
@@ -284,32 +273,30 @@ impl FoundStreams {
     /// The number of streams that this server offers for adoption, or will offer once its catalog
     /// has caught up.
     pub(super) fn offer_count(&self, catalog: Option<&Catalog>) -> usize {
-        let is_in_catalog =
-            |number: &u64| catalog.is_some_and(|it| it.streams.contains_key(number));
-        let streams = self.unclaimed.iter();
-        streams
-            .filter(|(number, it)| it.is_adoptable() && !is_in_catalog(number))
-            .filter(|(number, _)| !self.left_out.contains_key(number))
+        self.awaiting_adoption()
+            .filter(|(directory, _)| {
+                catalog.is_none_or(|catalog| !catalog.streams.contains_key(&directory.number))
+            })
             .count()
     }
 
     pub(super) fn declined(&self) -> Vec<Declined> {
-        let all = self
-            .left_out
+        self.left_out
             .iter()
-            .filter_map(|(number, it)| match it.reason {
+            .filter_map(|(number, left_out)| match left_out.reason {
                 Reason::Conflict {
                     last_seq,
                     is_declined: true,
                     ..
                 } => Some(Declined {
-                    key: left_out::stream_key(&it.account, &it.stream),
+                    key: left_out::stream_key(&left_out.account, &left_out.stream),
                     number: *number,
                     last: last_seq,
                 }),
                 _ => None,
-            });
-        all.take(REPORTED_MAX).collect()
+            })
+            .take(REPORTED_MAX)
+            .collect()
     }
 
     /// Lists the streams that are left out. If this server cannot join its cluster (`is_shut_out`),
@@ -319,17 +306,21 @@ impl FoundStreams {
         catalog: Option<&Catalog>,
         is_shut_out: bool,
     ) -> Vec<ExcludedStreamReport> {
-        let directories = self.unclaimed.values().map(|it| &it.files.directory);
-        let shut_out = directories.filter(|_| is_shut_out).map(|directory| {
-            let left_out = LeftOut {
-                account: directory.account.clone(),
-                stream: directory.stream.clone(),
-                reason: Reason::ShutOut,
-            };
-            left_out.explain(directory.number, catalog)
-        });
-        let reports = self.left_out.iter();
-        let reports = reports.map(|(number, left_out)| left_out.explain(*number, catalog));
-        reports.chain(shut_out).take(REPORTED_MAX).collect()
+        let mut reports = Vec::new();
+        for (number, left_out) in self.left_out.iter().take(REPORTED_MAX) {
+            reports.push(left_out.explain(*number, catalog));
+        }
+
+        if is_shut_out {
+            for (number, stream) in self.unclaimed.iter().take(REPORTED_MAX - reports.len()) {
+                let left_out = LeftOut {
+                    account: stream.files.directory.account.clone(),
+                    stream: stream.files.directory.stream.clone(),
+                    reason: Reason::ShutOut,
+                };
+                reports.push(left_out.explain(*number, catalog));
+            }
+        }
+        reports
     }
 }

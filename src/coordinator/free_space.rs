@@ -2,9 +2,9 @@
 //! *Control path.*
 //!
 //! A report contains a server's free bytes, and the total size of the streams that it shares with
-//! each other server (`trunkline_jetstream::free_space`). A follower's effective free space is its free
-//! bytes minus everything that its leaders have stored and it has not. Two sums are compared only
-//! if they cover the same streams, which is briefly not the case after a leader change.
+//! each other server (`trunkline_jetstream::free_space`). A follower's effective free space is its
+//! free bytes minus everything that its leaders have stored and it has not. Two sums are compared
+//! only if they cover the same streams, which is briefly not the case after a leader change.
 //!
 //! A server reports early when its streams have grown or shrunk by an eighth of the smallest free
 //! space, and when the space for entries on its disk has grown by an eighth.
@@ -43,11 +43,19 @@ pub(super) struct FreeSpaceReports {
     /// Each server's last report, with the bytes of growth of locally led streams that the report
     /// already includes.
     reports: BTreeMap<Peer, (FreeSpaceReport, [i64; 2])>,
-    /// The bytes that local followers have yet to store, and when the digests of the leaders' and
-    /// followers' totals last matched. Indexed by storage type.
-    follower_lag: [(i64, MonoTime); 2],
+    /// Indexed by storage type.
+    follower_lag: [FollowerLag; 2],
     /// Whether this server is near its limit while most others are not.
     is_low_on_space: [bool; 2],
+}
+
+/// How far the local followers are behind their leaders.
+#[derive(Debug, Default)]
+struct FollowerLag {
+    /// The bytes that they have yet to store.
+    bytes: i64,
+    /// When the digests of the leaders' and followers' totals last matched.
+    matched_at: MonoTime,
 }
 
 /// Maximum delay of a heartbeat that reports an urgent change.
@@ -79,10 +87,13 @@ fn pools(capacity: &Capacity) -> [&Pool; 2] {
 
 /// Whether this server or any live server is short of disk space for more entries.
 fn is_any_disk_short(capacity: &Capacity) -> bool {
-    let up = (capacity.peer_free_space.iter()).filter(|(_, item)| !item.is_down.load(Relaxed));
-    let others = up.map(|(_, item)| item.space(FILES, 0).disk);
-    let mut all = others.chain([capacity.disk.available_for_entries()]);
-    all.any(|item| to_signed(item) < AMPLE_BYTES)
+    capacity
+        .peer_free_space
+        .iter()
+        .filter(|(_, peer_space)| !peer_space.is_down.load(Relaxed))
+        .map(|(_, peer_space)| peer_space.space(FILES, 0).disk)
+        .chain([capacity.disk.available_for_entries()])
+        .any(|bytes| to_signed(bytes) < AMPLE_BYTES)
 }
 
 impl FreeSpaceReport {
@@ -117,6 +128,7 @@ impl FreeSpaceReports {
         let Some(peer_space) = capacity.peer_free_space.for_peer(from) else {
             return false;
         };
+
         let report = report.clamped();
         let covered = [0, FILES].map(|storage| {
             let total = &peer_space.led[storage];
@@ -138,54 +150,72 @@ impl FreeSpaceReports {
         known_peers: &Peers,
         now: MonoTime,
     ) -> bool {
-        let space = &capacity.peer_free_space;
-        for (peer, peer_space) in space.iter() {
+        for (peer, peer_space) in capacity.peer_free_space.iter() {
             peer_space.is_down.store(!known_peers.is_up(peer), Relaxed);
             if let Some((report, covered)) = self.reports.get(&peer) {
                 self.set_ceilings(peer, peer_space, report, *covered, known_peers);
             }
         }
+
         let mut should_report = false;
-        for (storage, pool) in pools(capacity).into_iter().enumerate() {
+        for storage in [0, FILES] {
             self.update_follower_lag(storage, capacity, known_peers, now);
-            let disk = (storage == FILES).then(|| to_signed(capacity.disk.available()));
-            let slack =
-                pool.remaining().min(disk.unwrap_or(UNLIMITED)) - self.follower_lag[storage].0;
-            let old_slack = space.slack[storage].swap(slack, Relaxed);
-            if let Some(disk) = disk {
-                let disk_suffices = disk - self.follower_lag[storage].0 > to_signed(DISK_MARGIN);
-                space.disk_is_sufficient.store(disk_suffices, Relaxed);
-            }
-            let max = to_signed(pool.max());
-            space.reserve[storage].store((max / 8).max(RESERVE_MIN), Relaxed);
-
-            let up = self
-                .reports
-                .iter()
-                .filter(|(value, _)| known_peers.is_up(**value));
-            let others = up.map(|(_, (report, _))| report.slack[storage]);
-            let all = others.clone().chain([slack]);
-            let is_short = all.clone().any(|value| value < AMPLE_BYTES)
-                || storage == FILES && is_any_disk_short(capacity);
-            if space.is_short[storage].load(Relaxed) != is_short {
-                space.is_short[storage].store(is_short, Relaxed);
-            }
-            // A server with no storage of this type has no replica that could fill it.
-            let min_slack = all.filter(|value| *value != 0).map(i64::unsigned_abs).min();
-            let report_step = (min_slack.unwrap_or(0) / 8).max(REPORT_STEP_MIN);
-            space.report_step[storage].store(report_step, Relaxed);
-
-            // Hysteresis: the state is entered below 1/16 of the limit, and left above 1/8.
-            let threshold = max / if self.is_low_on_space[storage] { 8 } else { 16 };
-            let with_more_space = others.filter(|value| *value > slack + max / 4);
-            let is_low_on_space = max > 0
-                && pool.remaining() - self.follower_lag[storage].0 < threshold
-                && with_more_space.count() >= majority(known_peers.servers.len());
-            should_report |= std::mem::replace(&mut self.is_low_on_space[storage], is_low_on_space)
-                != is_low_on_space
-                || (old_slack < 0) != (slack < 0);
+            should_report |= self.update_slack(storage, capacity, known_peers);
         }
         should_report
+    }
+
+    /// Recomputes this server's slack for one storage type, and the thresholds that depend on the
+    /// slack of all servers. Returns whether this server should report soon.
+    fn update_slack(&mut self, storage: usize, capacity: &Capacity, known_peers: &Peers) -> bool {
+        let space = &capacity.peer_free_space;
+        let pool = pools(capacity)[storage];
+        let lag = self.follower_lag[storage].bytes;
+        let disk = (storage == FILES).then(|| to_signed(capacity.disk.available()));
+        let slack = pool.remaining().min(disk.unwrap_or(UNLIMITED)) - lag;
+        let old_slack = space.slack[storage].swap(slack, Relaxed);
+        if let Some(disk) = disk {
+            let disk_suffices = disk - lag > to_signed(DISK_MARGIN);
+            space.disk_is_sufficient.store(disk_suffices, Relaxed);
+        }
+        let max = to_signed(pool.max());
+        space.reserve[storage].store((max / 8).max(RESERVE_MIN), Relaxed);
+
+        let others = self
+            .live_reports(known_peers)
+            .map(|(_, report)| report.slack[storage]);
+        let all = others.clone().chain([slack]);
+        let is_short = all.clone().any(|bytes| bytes < AMPLE_BYTES)
+            || storage == FILES && is_any_disk_short(capacity);
+        if space.is_short[storage].load(Relaxed) != is_short {
+            space.is_short[storage].store(is_short, Relaxed);
+        }
+
+        // A server with no storage of this type has no replica that could fill it.
+        let min_slack = all.filter(|bytes| *bytes != 0).map(i64::unsigned_abs).min();
+        let report_step = (min_slack.unwrap_or(0) / 8).max(REPORT_STEP_MIN);
+        space.report_step[storage].store(report_step, Relaxed);
+
+        // Hysteresis: the state is entered below 1/16 of the limit, and left above 1/8.
+        let was_low = self.is_low_on_space[storage];
+        let threshold = if was_low { max / 8 } else { max / 16 };
+        let with_more_space = others.filter(|bytes| *bytes > slack + max / 4).count();
+        let is_low = max > 0
+            && pool.remaining() - lag < threshold
+            && with_more_space >= majority(known_peers.servers.len());
+        self.is_low_on_space[storage] = is_low;
+        is_low != was_low || (old_slack < 0) != (slack < 0)
+    }
+
+    /// The last reports of the servers that are up.
+    fn live_reports(
+        &self,
+        known_peers: &Peers,
+    ) -> impl Iterator<Item = (Peer, &FreeSpaceReport)> + Clone {
+        self.reports
+            .iter()
+            .filter(|(peer, _)| known_peers.is_up(**peer))
+            .map(|(peer, (report, _))| (*peer, report))
     }
 
     /// Stores a peer's ceilings: how far the local leaders' total growth may go before that peer is
@@ -199,18 +229,17 @@ impl FreeSpaceReports {
         known_peers: &Peers,
     ) {
         for (storage, covered) in covered.into_iter().enumerate() {
-            let leaders = self
-                .reports
-                .iter()
-                .filter(|(value, _)| known_peers.is_up(**value));
-            let lags = leaders.map(|(leader, (leader_report, _))| {
-                let led = find_sum(&leader_report.led, peer, storage);
-                let followed = find_sum(&report.followed, *leader, storage);
-                // Count the lag only if the digests match. It is clamped at 0, because the
-                // follower's report may be the more recent one.
-                i64::from(led.1 == followed.1) * (led.0 - followed.0).max(0)
-            });
-            let offset = covered - lags.fold(0, |sum, bytes| (sum + bytes).min(UNLIMITED));
+            let mut lag = 0;
+            for (leader, leader_report) in self.live_reports(known_peers) {
+                let (led, led_digest) = find_sum(&leader_report.led, peer, storage);
+                let (followed, followed_digest) = find_sum(&report.followed, leader, storage);
+                // The lag is clamped at 0, because the follower's report may be more recent.
+                if led_digest == followed_digest {
+                    lag = (lag + (led - followed).max(0)).min(UNLIMITED);
+                }
+            }
+
+            let offset = covered - lag;
             peer_space.ceiling[storage].store(report.free[storage] + offset, Relaxed);
             peer_space.slack[storage].store(report.slack[storage], Relaxed);
             if storage == FILES {
@@ -232,22 +261,25 @@ impl FreeSpaceReports {
         let mut lag = 0;
         let mut digests_match = true;
         for (peer, peer_space) in capacity.peer_free_space.iter() {
-            if let Some((report, _)) = self.reports.get(&peer).filter(|_| known_peers.is_up(peer)) {
-                let led = find_sum(&report.led, known_peers.me, storage);
-                let followed = size_digest(&peer_space.followed[storage]);
-                lag = (lag + led.0 - followed.0).clamp(-UNLIMITED, UNLIMITED);
-                digests_match &= led.1 == followed.1;
+            if known_peers.is_up(peer)
+                && let Some((report, _)) = self.reports.get(&peer)
+            {
+                let (led, led_digest) = find_sum(&report.led, known_peers.me, storage);
+                let (followed, followed_digest) = size_digest(&peer_space.followed[storage]);
+                lag = (lag + led - followed).clamp(-UNLIMITED, UNLIMITED);
+                digests_match &= led_digest == followed_digest;
             }
         }
-        let (stored_lag, agreed_at) = &mut self.follower_lag[storage];
+
+        let stored = &mut self.follower_lag[storage];
         if digests_match {
-            *stored_lag = lag;
-            *agreed_at = now;
-        } else if now.since(*agreed_at) >= MISMATCH_TIMEOUT {
-            *stored_lag = lag;
+            stored.bytes = lag;
+            stored.matched_at = now;
+        } else if now.since(stored.matched_at) >= MISMATCH_TIMEOUT {
+            stored.bytes = lag;
         } else {
             // The followers keep storing the outstanding bytes, which must not be counted twice.
-            *stored_lag = (*stored_lag).min(lag.max(0));
+            stored.bytes = stored.bytes.min(lag.max(0));
         }
     }
 
@@ -263,17 +295,20 @@ impl FreeSpaceReports {
             unreported.store(0, Relaxed);
         }
         self.update(capacity, known_peers, now);
+
         let sums = |select: fn(&PeerFreeSpace) -> &[SizeTotal; 2]| -> Vec<(Peer, [SizeDigest; 2])> {
-            let all = (space.iter())
-                .map(|(peer, peer_space)| (peer, select(peer_space).each_ref().map(size_digest)));
-            all.filter(|(_, sums)| *sums != [(0, 0); 2]).collect()
+            space
+                .iter()
+                .map(|(peer, peer_space)| (peer, select(peer_space).each_ref().map(size_digest)))
+                .filter(|(_, sums)| *sums != [(0, 0); 2])
+                .collect()
         };
         let disk = capacity.disk.available_for_entries();
         space.reported_disk.store(disk, Relaxed);
         FreeSpaceReport {
             free: pools(capacity).map(Pool::remaining),
             disk: to_signed(disk),
-            slack: space.slack.each_ref().map(|value| value.load(Relaxed)),
+            slack: space.slack.each_ref().map(|slack| slack.load(Relaxed)),
             led: sums(|peer_space| &peer_space.led),
             followed: sums(|peer_space| &peer_space.followed),
         }

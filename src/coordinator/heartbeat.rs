@@ -36,8 +36,8 @@ pub(super) struct Heartbeat {
     pub(super) hears: Vec<u64>,
     /// The id of its JetStream cluster, or 0 if it is in none.
     pub(super) cluster: u64,
-    /// The meta group's number, and the term and index of the server's last entry in it.
-    pub(super) log: (u64, u64, u64),
+    /// The server's last entry in the meta group.
+    pub(super) log: Position,
     /// Its catalog (the meta group's state) has been replicated to a majority of the configured
     /// servers.
     pub(super) is_established: bool,
@@ -82,6 +82,30 @@ pub(super) struct Heartbeat {
     pub(super) room: FreeSpaceReport,
     /// Its wall clock.
     pub(super) clock: ClockReading,
+}
+
+/// The last entry of a copy of the catalog. A greater position is a newer copy. It is sent and
+/// stored as an array.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "[u64; 3]", from = "[u64; 3]")]
+pub(crate) struct Position {
+    /// The meta group's number.
+    pub(crate) group: u64,
+    pub(crate) term: u64,
+    pub(crate) index: u64,
+}
+
+impl From<Position> for [u64; 3] {
+    fn from(position: Position) -> [u64; 3] {
+        [position.group, position.term, position.index]
+    }
+}
+
+impl From<[u64; 3]> for Position {
+    fn from(numbers: [u64; 3]) -> Position {
+        let [group, term, index] = numbers;
+        Position { group, term, index }
+    }
 }
 
 /// A stream that the cluster has declined to adopt, as reported in heartbeats.

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_jetstream::capacity::AccountCapacity;
+use trunkline_jetstream::cluster::Assignment;
 use trunkline_jetstream::cluster::messages::HostCommand;
-use trunkline_jetstream::cluster::{Assignment, Phase};
 
 #[derive(Debug, Default)]
 pub(super) struct Hosts {
@@ -29,9 +29,10 @@ pub(super) struct Hosts {
 /// of shards.
 pub(super) fn free_ordinal(catalog: &Catalog) -> u32 {
     let mut is_taken = vec![false; catalog.streams.len() + 1];
-    let streams = catalog.streams.values();
-    let streams = streams.filter(|it| it.phase != Phase::Deleted);
-    for ordinal in streams.filter_map(|it| it.ordinal) {
+    for ordinal in catalog
+        .existing_streams()
+        .filter_map(|stream| stream.ordinal)
+    {
         if let Some(slot) = is_taken.get_mut(ordinal as usize) {
             *slot = true;
         }
@@ -44,17 +45,15 @@ impl Hosts {
     /// Subscribes a host to the peer list.
     pub(super) fn register(&mut self, host: HostId, context: &mut Context) {
         if self.registered.insert(host) {
-            context
-                .outbox
-                .send_to_host(host, HostCommand::Peers(Arc::clone(&context.known_peers)));
+            let peers = HostCommand::Peers(Arc::clone(&context.known_peers));
+            context.outbox.send_to_host(host, peers);
         }
     }
 
     pub(super) fn broadcast_peers(&self, context: &mut Context) {
         for host in &self.registered {
-            context
-                .outbox
-                .send_to_host(*host, HostCommand::Peers(Arc::clone(&context.known_peers)));
+            let peers = HostCommand::Peers(Arc::clone(&context.known_peers));
+            context.outbox.send_to_host(*host, peers);
         }
     }
 
@@ -68,58 +67,64 @@ impl Hosts {
         stream: &Assignment,
         context: &Context,
     ) -> HostId {
-        // Start the search at a different shard on each server, in case several servers share a
-        // machine.
-        let all_streams = self.streams_per_shard.values().sum();
-        let shard_count = context.setup.shards.candidates(&stream.config, all_streams);
-        let rank = context
-            .known_peers
-            .servers
-            .range(..context.known_peers.me)
-            .count();
-        let all_shards = (0..=u8::MAX).take(shard_count).map(ShardId);
-        let shards = all_shards
-            .cycle()
-            .skip((rank + 1) % shard_count.max(1))
-            .take(shard_count);
-        let load = |shard: &ShardId| {
-            (
-                self.streams_per_host.get(&(account, *shard)).copied(),
-                self.streams_per_shard.get(shard).copied(),
-            )
-        };
         // The group number is 0 only if the stream has always had a single replica.
         let shard = if stream.group > 0 {
             let ordinal = stream.ordinal.map_or(stream.number, u64::from);
-            Some(
-                context
-                    .setup
-                    .shards
-                    .shard_of_ordinal(&stream.config, ordinal),
-            )
+            let shards = context.setup.shards;
+            shards.shard_of_ordinal(&stream.config, ordinal)
         } else {
-            shards.min_by_key(load)
+            self.least_loaded_shard(account, stream, context)
         };
-        let host = (account, shard.unwrap_or(ShardId(0)));
+        let host = HostId { account, shard };
         self.count_stream(host);
         host
     }
 
+    /// The shard with the fewest streams of the account, and then with the fewest of all accounts.
+    fn least_loaded_shard(
+        &self,
+        account: AccountId,
+        stream: &Assignment,
+        context: &Context,
+    ) -> ShardId {
+        let all_streams = self.streams_per_shard.values().sum();
+        let shard_count = context.setup.shards.candidates(&stream.config, all_streams);
+
+        // Start the search at a different shard on each server, in case several servers share a
+        // machine.
+        let known_peers = &context.known_peers;
+        let rank = known_peers.servers.range(..known_peers.me).count();
+        (0..=u8::MAX)
+            .take(shard_count)
+            .map(ShardId)
+            .cycle()
+            .skip((rank + 1) % shard_count.max(1))
+            .take(shard_count)
+            .min_by_key(|&shard| {
+                let of_account = self.streams_per_host.get(&HostId { account, shard });
+                (of_account, self.streams_per_shard.get(&shard))
+            })
+            .unwrap_or(ShardId(0))
+    }
+
     pub(super) fn count_stream(&mut self, host: HostId) {
         *self.streams_per_host.entry(host).or_default() += 1;
-        *self.streams_per_shard.entry(host.1).or_default() += 1;
+        *self.streams_per_shard.entry(host.shard).or_default() += 1;
     }
 
     pub(super) fn uncount_stream(&mut self, host: HostId) {
         fn decrease<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
             let count = counts
-                .remove(&key)
-                .expect("a stream is counted before it is removed")
-                - 1;
-            counts.extend((count > 0).then_some((key, count)));
+                .get_mut(&key)
+                .expect("a stream is counted before it is removed");
+            *count -= 1;
+            if *count == 0 {
+                counts.remove(&key);
+            }
         }
+
         decrease(&mut self.streams_per_host, host);
-        decrease(&mut self.streams_per_shard, host.1);
+        decrease(&mut self.streams_per_shard, host.shard);
         debug_assert_eq!(
             self.streams_per_host.values().sum::<usize>(),
             self.streams_per_shard.values().sum::<usize>()

@@ -20,69 +20,59 @@ pub(super) fn derive(
     let local_peer = context.known_peers.me;
     let setup = &context.setup;
 
+    // Heartbeats override the catalog's records, and this server knows itself best.
     let mut servers = BTreeMap::new();
     for (peer, record) in catalog.iter().flat_map(|catalog| &catalog.servers) {
-        servers.insert(
-            *peer,
-            PeerInfo {
-                name: record.name.clone(),
-                cluster_name: record.cluster_name.clone(),
-                ..PeerInfo::default()
-            },
-        );
+        let info = PeerInfo {
+            name: record.name.clone(),
+            cluster_name: record.cluster_name.clone(),
+            ..PeerInfo::default()
+        };
+        servers.insert(*peer, info);
     }
     for (peer, heartbeat, up_since) in detector.all() {
         if heartbeat.cluster == cluster && cluster != 0 {
-            servers.insert(
-                peer,
-                PeerInfo {
-                    name: heartbeat.name.clone(),
-                    cluster_name: heartbeat.cluster_name.clone(),
-                    tags: heartbeat.tags.clone(),
-                    boot: heartbeat.boot,
-                    is_up: up_since.is_some(),
-                    is_leaving: heartbeat.is_leaving,
-                    liveness: detector.liveness(peer),
-                    ..PeerInfo::default()
-                },
-            );
+            let info = PeerInfo {
+                name: heartbeat.name.clone(),
+                cluster_name: heartbeat.cluster_name.clone(),
+                tags: heartbeat.tags.clone(),
+                boot: heartbeat.boot,
+                is_up: up_since.is_some(),
+                is_leaving: heartbeat.is_leaving,
+                liveness: detector.liveness(peer),
+                ..PeerInfo::default()
+            };
+            servers.insert(peer, info);
         }
     }
-    servers.insert(
-        local_peer,
-        PeerInfo {
-            name: setup.server.name.clone(),
-            cluster_name: setup.cluster_name.clone(),
-            tags: setup.tags.clone(),
-            boot: context.boot_id,
-            is_up: true,
-            is_leaving: context.is_leaving(),
-            ..PeerInfo::default()
-        },
-    );
+    let local_info = PeerInfo {
+        name: setup.server.name.clone(),
+        cluster_name: setup.cluster_name.clone(),
+        tags: setup.tags.clone(),
+        boot: context.boot_id,
+        is_up: true,
+        is_leaving: context.is_leaving(),
+        ..PeerInfo::default()
+    };
+    servers.insert(local_peer, local_info);
+
     for (peer, server) in servers.iter_mut().filter(|(_, info)| !info.is_up) {
         server.is_overdue = detector.absent_for(*peer, context.time.now) >= ABSENT_WAIT;
     }
+
     // A stored server record may lack its cluster name. If there are no gateways and no other
     // cluster is known, that server is in this server's cluster.
-    if setup.gateways.is_empty() {
-        let is_local_cluster =
-            |info: &PeerInfo| ["", &setup.cluster_name].contains(&&*info.cluster_name);
-        if servers.values().all(is_local_cluster) {
-            for server in servers
-                .values_mut()
-                .filter(|info| info.cluster_name.is_empty())
-            {
-                server.cluster_name.clone_from(&setup.cluster_name);
-            }
+    let is_local = |info: &PeerInfo| ["", &setup.cluster_name].contains(&&*info.cluster_name);
+    if setup.gateways.is_empty() && servers.values().all(is_local) {
+        for server in servers.values_mut() {
+            server.cluster_name.clone_from(&setup.cluster_name);
         }
     }
-    let cluster_name = setup.cluster_name.clone();
-    let system_account = setup.system_account.clone();
+
     Peers {
         cluster,
-        cluster_name,
-        system_account,
+        cluster_name: setup.cluster_name.clone(),
+        system_account: setup.system_account.clone(),
         me: local_peer,
         servers,
         peer_timeout: setup.peer_timeout,
@@ -110,10 +100,8 @@ pub(super) fn log_changes(new: &Peers, detector: &FailureDetector, context: &mut
             } else {
                 (Level::Warn, "is down")
             };
-            context.outbox.log(
-                level,
-                format!("JetStream server {:?} {change}", server.name),
-            );
+            let text = format!("JetStream server {:?} {change}", server.name);
+            context.outbox.log(level, text);
             has_any_come_up |= server.is_up;
         }
     }

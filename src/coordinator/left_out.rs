@@ -40,6 +40,9 @@ pub(super) enum Reason {
 /// are resolved.
 pub(super) const REPORTED_MAX: usize = 256;
 
+const DETACH_ADVICE: &str = "To bring it back, stop this server, run \"trunkline store detach\" on \
+                             its store, and start it again";
+
 /// Hashes a stream's account and name, to identify it in a heartbeat.
 pub(super) fn stream_key(account: &str, stream: &str) -> u64 {
     fnv_1a_64(format!("{account} {stream}").as_bytes())
@@ -48,10 +51,9 @@ pub(super) fn stream_key(account: &str, stream: &str) -> u64 {
 impl LeftOut {
     /// Explains why stream `number` is left out, and what an operator can do about it.
     pub(super) fn explain(&self, number: u64, catalog: Option<&Catalog>) -> ExcludedStreamReport {
-        const DETACH_ADVICE: &str = "To bring it back, stop this server, run \"trunkline store detach\" on \
-                              its store, and start it again";
         let name = &self.stream;
         let conflicting = catalog.and_then(|catalog| catalog.stream_by_name(&self.account, name));
+
         // The files are superseded if the cluster has the same stream, with at least the same data.
         let (explanation, is_superseded) = match self.reason {
             Reason::Conflict {
@@ -75,21 +77,17 @@ impl LeftOut {
                          delete that stream, and {adopt_advice}"
                     ),
                 };
-                let has_same_creation_time =
-                    conflicting.is_some_and(|other| other.created == created);
-                let is_replica = conflicting.is_some_and(|other| other.number == number);
-                (
-                    explanation,
-                    is_replica || has_same_creation_time && adopted_at >= Some(last_seq),
-                )
+                let is_superseded = conflicting.is_some_and(|other| {
+                    other.number == number
+                        || other.created == created && adopted_at >= Some(last_seq)
+                });
+                (explanation, is_superseded)
             }
             Reason::Unplaced
-                if catalog.is_some_and(|other| other.streams.contains_key(&number)) =>
+                if catalog.is_some_and(|catalog| catalog.streams.contains_key(&number)) =>
             {
-                (
-                    "the cluster metadata no longer assigns it to this server".to_owned(),
-                    true,
-                )
+                let explanation = "the cluster metadata no longer assigns it to this server";
+                (explanation.to_owned(), true)
             }
             Reason::Unplaced => (
                 format!("the cluster metadata does not assign it to this server. {DETACH_ADVICE}"),
@@ -105,6 +103,7 @@ impl LeftOut {
                 (explanation.to_owned(), false)
             }
         };
+
         ExcludedStreamReport {
             account: self.account.clone(),
             stream: name.clone(),

@@ -164,33 +164,12 @@ impl Coordinator {
     ) -> Coordinator {
         let mut context = Context::new(setup, seed, time);
         let founding = Founding::new(&mut context);
-        let system = |id, pattern: &str| InterestChange::AddInSystem {
-            id,
-            pattern: pattern.into(),
-        };
-        for change in [
-            system(PRESENCE, &subjects::presence(context.boot_id)),
-            system(HEARTBEATS, subjects::HEARTBEATS),
-            system(RESCUE, operator_request::RESCUE_SUBJECT),
-            InterestChange::AddShared {
-                id: OPERATORS,
-                pattern: "$JS.API.>".into(),
-            },
-        ] {
-            context.outbox.change_interest(change);
-        }
-        let domain = &context.setup.server.domain;
-        let kinds = ["META", "SERVER", "ACCOUNT"]
-            .iter()
-            .filter(|_| !domain.is_empty());
-        for (id, kind) in (FIRST_DOMAIN.0..).map(InterestId).zip(kinds) {
-            let pattern = format!("$JS.{domain}.API.{kind}.>").into();
-            context
-                .outbox
-                .change_interest(InterestChange::AddShared { id, pattern });
-        }
-        let (catalog_files, streams): (Vec<_>, _) =
-            (found.into_iter()).partition(|(directory, _)| directory.account == RAFT_ACCOUNT);
+        subscribe(&mut context);
+
+        // Separate the catalog's files from those of the streams.
+        let (catalog_files, streams): (Vec<_>, _) = found
+            .into_iter()
+            .partition(|(directory, _)| directory.account == RAFT_ACCOUNT);
         let catalog_files = catalog_files
             .into_iter()
             .find(|(directory, _)| directory.number == CATALOG);
@@ -205,6 +184,7 @@ impl Coordinator {
             &mut removals,
             &mut context,
         );
+
         Coordinator {
             context,
             detector: FailureDetector::new(time.now),
@@ -265,33 +245,38 @@ impl Coordinator {
     ) {
         self.set_time(time);
         self.context.has_work = true;
+
+        if id == OPERATORS || id == RESCUE {
+            return self.handle_operator_message(message, is_from_client, id == RESCUE);
+        }
+        // Clients must not pose as servers. The presence and domain subscriptions exist only to
+        // advertise interest.
+        if is_from_client || id == PRESENCE || (FIRST_DOMAIN..FIRST_INBOX).contains(&id) {
+            return;
+        }
+
         let bytes = message.payload;
-        match id {
-            OPERATORS | RESCUE => {
-                self.handle_operator_message(message, is_from_client, id == RESCUE)
+        if id == HEARTBEATS {
+            self.handle_heartbeat(bytes);
+        } else if !messages::is_control(bytes) {
+            self.handle_frame(bytes, time.now);
+        } else if let Some(message) = messages::decode(bytes) {
+            self.handle_control(message);
+        } else {
+            let text = "Ignoring an unreadable message from another server";
+            self.context.outbox.log_once(text);
+        }
+    }
+
+    /// Handles a Raft message of the meta group.
+    fn handle_frame(&mut self, bytes: &[u8], now: MonoTime) {
+        if let Some(frame) = Frame::read(bytes) {
+            if let Some(CatalogReplica { catalog, replica }) = self.membership.running_replica() {
+                replica.handle_frame(frame, Some(&catalog.log), now);
             }
-            // Clients must not pose as servers. The presence and domain subscriptions exist only to
-            // advertise interest.
-            _ if is_from_client || id == PRESENCE || (FIRST_DOMAIN..FIRST_INBOX).contains(&id) => {}
-            HEARTBEATS => self.handle_heartbeat(bytes),
-            _ if messages::is_control(bytes) => match messages::decode(bytes) {
-                Some(message) => self.handle_control(message),
-                None => self
-                    .context
-                    .outbox
-                    .log_once("Ignoring an unreadable message from another server"),
-            },
-            _ => match (Frame::read(bytes), self.membership.running_replica()) {
-                (Some(frame), Some(CatalogReplica { catalog, replica })) => {
-                    replica.handle_frame(frame, Some(&catalog.log), time.now);
-                }
-                (None, _) if bytes.first() > Some(&VERSION) => {
-                    self.context.outbox.log_once(
-                        "Another server is sending frames of a newer version: upgrade this server",
-                    );
-                }
-                _ => {}
-            },
+        } else if bytes.first() > Some(&VERSION) {
+            let text = "Another server is sending frames of a newer version: upgrade this server";
+            self.context.outbox.log_once(text);
         }
     }
 
@@ -311,11 +296,9 @@ impl Coordinator {
         ) else {
             return;
         };
-        match (
-            OperatorRequest::parse(&request.subject),
-            Call::parse(message.subject.as_bytes()),
-        ) {
-            (Some((OperatorRequest::Rescue, response_type)), _) if is_rescue => {
+
+        match OperatorRequest::parse(&request.subject) {
+            Some((OperatorRequest::Rescue, response_type)) if is_rescue => {
                 let quorums = self.membership.handle_rescue(
                     message.payload,
                     &mut self.founding,
@@ -326,14 +309,18 @@ impl Coordinator {
                     operator_request::rescue_response(response_type, quorums, &context.setup);
                 context.respond(request, payload, false);
             }
-            (Some((OperatorRequest::Rescue, _)), _) | (None, None) => {}
-            (Some(_), _) => self.requests.enqueue(request, context),
-            (None, Some(mut call)) => {
-                if call.kind != Kind::AccountInfo {
-                    call.response_type = "io.nats.jetstream.api.v1.system_response";
+            // The rescue subscription receives this request too.
+            Some((OperatorRequest::Rescue, _)) => {}
+            Some(_) => self.requests.enqueue(request, context),
+            // The system account has no streams.
+            None => {
+                if let Some(mut call) = Call::parse(message.subject.as_bytes()) {
+                    if call.kind != Kind::AccountInfo {
+                        call.response_type = "io.nats.jetstream.api.v1.system_response";
+                    }
+                    let payload = stream::error_response(&call, errors::NOT_ENABLED_FOR_ACCOUNT);
+                    context.respond(request, payload, true);
                 }
-                let payload = stream::error_response(&call, errors::NOT_ENABLED_FOR_ACCOUNT);
-                context.respond(request, payload, true);
             }
         }
     }
@@ -343,27 +330,28 @@ impl Coordinator {
         else {
             return;
         };
-        self.clocks
-            .handle_reading(peer, heartbeat.clock, self.context.time.now);
-        if heartbeat.cluster == self.context.known_peers.cluster {
-            self.context
-                .handle_free_space(peer, std::mem::take(&mut heartbeat.room));
-            let catalog = self.membership.catalog();
-            let usage = std::mem::take(&mut heartbeat.figures);
-            self.usage.handle_usage_reports(
-                peer,
-                usage,
-                catalog,
-                self.membership.has_been_current(),
-            );
-            let request_counts = std::mem::take(&mut heartbeat.requests);
-            self.usage
-                .requests
-                .handle_heartbeat(peer, heartbeat.boot, request_counts);
-            for number in std::mem::take(&mut heartbeat.stepdowns) {
-                self.balancer
-                    .handle_stepdown(number, catalog, self.context.time.now);
-            }
+        let now = self.context.time.now;
+        self.clocks.handle_reading(peer, heartbeat.clock, now);
+        if heartbeat.cluster != self.context.known_peers.cluster {
+            return;
+        }
+
+        // The detector keeps the heartbeat, so move out the reports that it does not need.
+        let free_space = std::mem::take(&mut heartbeat.room);
+        self.context.handle_free_space(peer, free_space);
+
+        let catalog = self.membership.catalog();
+        let has_been_current = self.membership.has_been_current();
+        let usage = std::mem::take(&mut heartbeat.figures);
+        self.usage
+            .handle_usage_reports(peer, usage, catalog, has_been_current);
+
+        let counts = std::mem::take(&mut heartbeat.requests);
+        self.usage
+            .requests
+            .handle_heartbeat(peer, heartbeat.boot, counts);
+        for number in std::mem::take(&mut heartbeat.stepdowns) {
+            self.balancer.handle_stepdown(number, catalog, now);
         }
     }
 
@@ -410,8 +398,13 @@ impl Coordinator {
         let context = &mut self.context;
         let catalog = self.membership.catalog();
         context.has_work = true;
-        let host = (message.account, message.shard);
+
+        let host = HostId {
+            account: message.account,
+            shard: message.shard,
+        };
         self.hosts.register(host, context);
+
         match message.event {
             HostEvent::Request(mut request) => {
                 // The response will go to this host's account.
@@ -466,21 +459,18 @@ impl Coordinator {
 
     /// Completes a move whose result `host` has reported.
     fn finish_move(&mut self, number: u64, host: HostId) {
-        self.moves.finish(host.0);
+        self.moves.finish(host.account);
         let location = self.assignments.host_and_account(number);
-        self.usage.handle_move(number, host.0, location);
+        self.usage.handle_move(number, host.account, location);
     }
 
     /// Handles the result of a file operation.
     pub fn handle_file_result(&mut self, id: LogId, ticket: Ticket, result: FileResult) {
         self.context.has_work = true;
-        let catalog_replica = self.membership.replica_mut();
-        if let Some(catalog_replica) = catalog_replica.filter(|_| id.stream() == StreamId::CATALOG)
+        if id.stream() == StreamId::CATALOG
+            && let Some(CatalogReplica { catalog, .. }) = self.membership.replica_mut()
         {
-            catalog_replica
-                .catalog
-                .log
-                .handle_completion(ticket, result);
+            catalog.log.handle_completion(ticket, result);
         } else if let Some(stream) = self.removals.handle_file_result(id, ticket, result) {
             self.assignments.schedule(stream);
         }
@@ -490,14 +480,12 @@ impl Coordinator {
     pub fn handle_member_event(&mut self, stream: StreamId, event: MemberEvent) {
         self.context.has_work = true;
         if stream == StreamId::PROMISE {
-            return self
-                .membership
+            self.membership
                 .handle_promise_event(event, &mut self.context);
-        }
-        let catalog_replica = self.membership.replica_mut();
-        let raft_log = catalog_replica
-            .and_then(|catalog_replica| catalog_replica.replica.group.raft_log.as_mut());
-        if let Some(raft_log) = raft_log.filter(|_| stream == StreamId::CATALOG) {
+        } else if stream == StreamId::CATALOG
+            && let Some(CatalogReplica { replica, .. }) = self.membership.replica_mut()
+            && let Some(raft_log) = &mut replica.group.raft_log
+        {
             raft_log.handle_event(event);
         } else if self.removals.handle_wal_event(stream, event) && stream != StreamId::CATALOG {
             self.assignments.schedule(stream.0);
@@ -508,6 +496,8 @@ impl Coordinator {
     pub fn run(&mut self, time: Moment, network: &mut dyn Network) {
         self.set_time(time);
         self.context.has_work = false;
+
+        // Find out which servers are up, and whether any is slow.
         if self.context.heartbeat_timer.is_overdue(time.now) {
             self.detector.handle_pause(time.now);
         }
@@ -515,25 +505,33 @@ impl Coordinator {
         if self.detector.is_any_slow(time.now) || self.context.disk.is_stalled(time.now) {
             self.context.last_slow_at = Some(time.now);
         }
+
+        // Apply the meta group's entries, and pass their effects on to the local hosts.
         self.run_membership(network);
         self.run_assignments(network);
         self.send_updates();
+
+        // Route the waiting requests, and decide them if this server is the meta leader.
         self.run_requests(network);
         if let Some(catalog) = self.membership.catalog() {
             self.usage.recount(catalog);
         }
         self.run_leader(network);
+
+        // Update the other parts from the catalog.
         let is_current = self.is_catalog_current();
         let context = &mut self.context;
         let catalog = self.membership.catalog();
         self.usage.run(catalog, context);
         let domain = &context.setup.server.capacity.domain;
-        if catalog.is_some_and(|it| !it.streams.is_empty()) {
+        if catalog.is_some_and(|catalog| !catalog.streams.is_empty()) {
             domain.record_stream();
         }
         domain.knows_meta_state.store(is_current, Relaxed);
         self.balancer
             .run(catalog, &self.usage, &self.detector, context);
+
+        // Send and write what this run has produced.
         self.membership.finish_run(context);
         self.send_heartbeat();
         self.submit_file_ops();
@@ -555,15 +553,16 @@ impl Coordinator {
         if self.context.has_work {
             return MonoTime::ZERO;
         }
-        let catalog_replica = (self.membership.replica()).filter(|_| self.membership.is_running());
-        let replica_deadline = catalog_replica.map_or(MonoTime::NEVER, |catalog_replica| {
-            catalog_replica.replica.next_deadline()
-        });
+
         // All slower timers are checked on every heartbeat.
         let heartbeat_deadline = self.context.heartbeat_timer.deadline();
-        heartbeat_deadline
-            .min(replica_deadline)
-            .min(self.requests.next_deadline())
+        let mut deadline = heartbeat_deadline.min(self.requests.next_deadline());
+        if self.membership.is_running()
+            && let Some(CatalogReplica { replica, .. }) = self.membership.replica()
+        {
+            deadline = deadline.min(replica.next_deadline());
+        }
+        deadline
     }
 
     /// Determines which servers are up, and notifies the other parts of any change.
@@ -571,32 +570,33 @@ impl Coordinator {
         let context = &mut self.context;
         let membership = &mut self.membership;
         self.detector.update_status(context, network);
+
+        let catalog = membership.catalog();
         let is_included = |peer| {
-            let record = membership.catalog().and_then(|it| it.servers.get(&peer));
-            self.detector.is_reachable(peer) || record.is_some_and(|it| !it.is_removed)
+            let record = catalog.and_then(|catalog| catalog.servers.get(&peer));
+            self.detector.is_reachable(peer) || record.is_some_and(|record| !record.is_removed)
         };
         // A clock is slow if some stream was created at a later time than it shows.
         let is_slow = |clock| {
             let time = Time::since_epoch(Moment::from_clock(clock, context.time.now).wall);
-            let mut streams = membership
-                .catalog()
-                .into_iter()
-                .flat_map(|it| it.streams.values());
-            streams.any(|it| it.created > time)
+            catalog
+                .is_some_and(|catalog| catalog.streams.values().any(|stream| stream.created > time))
         };
         let clock = self
             .clocks
             .select_clock(is_included, is_slow, &mut context.outbox);
+
         let new = known_peers::derive(
             membership.cluster(),
             clock,
-            membership.catalog(),
+            catalog,
             &self.detector,
             context,
         );
         if new == *context.known_peers {
             return;
         }
+
         if known_peers::log_changes(&new, &self.detector, context) {
             self.usage.report_all_again();
         }
@@ -604,11 +604,8 @@ impl Coordinator {
         context.update_free_space();
         self.hosts.broadcast_peers(context);
         self.requests.retry_soon();
-        if let Some(catalog_replica) = membership.replica_mut() {
-            catalog_replica
-                .replica
-                .group
-                .handle_peers_changed(context.time.now);
+        if let Some(CatalogReplica { replica, .. }) = membership.replica_mut() {
+            replica.group.handle_peers_changed(context.time.now);
         }
         if let Some(leader) = &mut self.leader {
             leader.upkeep.handle_server_change();
@@ -630,6 +627,7 @@ impl Coordinator {
         if self.membership.update_inbox(&mut self.context) {
             self.update_known_peers(network);
         }
+
         let changes = self.membership.run_replica(&mut self.context);
         if changes.have_servers_changed {
             self.context.heartbeat_timer.send_soon();
@@ -647,6 +645,7 @@ impl Coordinator {
         if self.is_catalog_current() && self.membership.mark_current() {
             self.assignments.schedule_all();
         }
+
         // Do not reconcile while a Raft snapshot is being received, because it may deliver streams
         // with the same name in any order.
         if self.membership.has_been_current()
@@ -671,11 +670,11 @@ impl Coordinator {
             return;
         }
         let updates = self.assignments.take_updates();
-        if let Some(leader) = self.meta_leader().filter(|_| !updates.is_empty()) {
-            self.send_control(
-                leader,
-                ControlMessage::Updates(self.context.known_peers.me, updates),
-            );
+        if !updates.is_empty()
+            && let Some(leader) = self.meta_leader()
+        {
+            let local_peer = self.context.known_peers.me;
+            self.send_control(leader, ControlMessage::Updates(local_peer, updates));
         }
     }
 
@@ -725,13 +724,12 @@ impl Coordinator {
             Some(_) => return self.step_down(),
             vacant if catalog_replica.is_ready_to_lead() => {
                 self.requests.retry_soon();
-                vacant.insert(Box::new(MetaLeader::start(
-                    catalog_replica,
-                    &mut self.context,
-                )))
+                let leader = MetaLeader::start(catalog_replica, &mut self.context);
+                vacant.insert(Box::new(leader))
             }
             None => return,
         };
+
         let view = ClusterView {
             detector: &self.detector,
             founding: &self.founding,
@@ -745,8 +743,9 @@ impl Coordinator {
             &mut self.context,
             network,
         );
-        for (from, number, to) in std::mem::take(&mut leader.rebalancing.leader_transfers) {
-            self.send_control(from, ControlMessage::HandOver(number, to));
+
+        for step in std::mem::take(&mut leader.rebalancing.leader_transfers) {
+            self.send_control(step.from, ControlMessage::HandOver(step.number, step.to));
         }
     }
 
@@ -807,6 +806,32 @@ impl Coordinator {
         if let Some(catalog_replica) = &membership.replica {
             catalog_replica.catalog.log.check_invariants();
             catalog_replica.replica.check_invariants();
+        }
+    }
+}
+
+/// Adds the subscriptions that last as long as the coordinator.
+fn subscribe(context: &mut Context) {
+    let outbox = &mut context.outbox;
+    for (id, pattern) in [
+        (PRESENCE, &*subjects::presence(context.boot_id)),
+        (HEARTBEATS, subjects::HEARTBEATS),
+        (RESCUE, operator_request::RESCUE_SUBJECT),
+    ] {
+        let pattern = pattern.into();
+        outbox.change_interest(InterestChange::AddInSystem { id, pattern });
+    }
+    outbox.change_interest(InterestChange::AddShared {
+        id: OPERATORS,
+        pattern: "$JS.API.>".into(),
+    });
+
+    let domain = &context.setup.server.domain;
+    if !domain.is_empty() {
+        let ids = (FIRST_DOMAIN.0..).map(InterestId);
+        for (id, kind) in ids.zip(["META", "SERVER", "ACCOUNT"]) {
+            let pattern = format!("$JS.{domain}.API.{kind}.>").into();
+            outbox.change_interest(InterestChange::AddShared { id, pattern });
         }
     }
 }

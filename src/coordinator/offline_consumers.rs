@@ -8,9 +8,8 @@
 use super::catalog::Catalog;
 use super::definitions;
 use serde::Serialize;
-use trunkline_api::json;
 use trunkline_jetstream::api::{self, Call, Kind, NamesRequest, Page, Server};
-use trunkline_jetstream::catalog::{NAMES_PAGE_SIZE, read};
+use trunkline_jetstream::catalog::{NAMES_PAGE_SIZE, read_options};
 use trunkline_jetstream::cluster::Assignment;
 use trunkline_jetstream::cluster::DELETED_PREFIX;
 
@@ -35,23 +34,22 @@ pub(super) fn list(
     if !matches!(call.kind, Kind::ConsumerNames | Kind::ConsumerList) {
         return None;
     }
+
     let log = &catalog.log;
     // Without any definition, the consumers are unknown. Earlier versions store no definitions, a
     // full catalog rejects them, and ephemeral consumers have none.
     definitions::for_stream(log, stream.number).next()?;
+
     let live_names = || {
-        let live_names = definitions::for_stream(log, stream.number);
-        live_names.filter_map(|(name, definition)| {
-            (!definition.starts_with(DELETED_PREFIX)).then_some(name)
-        })
+        definitions::for_stream(log, stream.number)
+            .filter(|(_, definition)| !definition.starts_with(DELETED_PREFIX))
+            .map(|(name, _)| name)
     };
     let total = live_names().count();
-    let mut options = NamesRequest::default();
-    if json::has_options(body) {
-        options = read(body, server).ok()?;
-    }
+    let options: NamesRequest = read_options(body, server).ok()?;
     let offset = usize::try_from(options.offset).unwrap_or(0).min(total);
     let names: Vec<&str> = live_names().skip(offset).take(NAMES_PAGE_SIZE).collect();
+
     let (total, consumers, missing): (_, &[&str], &[&str]) = match call.kind {
         Kind::ConsumerNames => (total, &names, &[]),
         // A consumer list reports all names as missing. Clients request more pages until they have

@@ -135,6 +135,7 @@ pub(super) fn parse_request(
     if !is_admitted || message.payload.len() > BODY_BYTES_MAX {
         return None;
     }
+
     Some(ClientRequest {
         account: setup.system_account.clone(),
         origin: local_peer,
@@ -146,25 +147,30 @@ pub(super) fn parse_request(
     })
 }
 
-/// Builds the response to a rescue request. `quorums` holds the old and the new quorum.
+/// The meta group's quorum before a rescue, and the quorum of the rescue.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Quorums {
+    pub(super) old: usize,
+    pub(super) new: usize,
+}
+
+/// Builds the response to a rescue request.
 pub(super) fn rescue_response(
     response_type: &'static str,
-    quorums: Result<(usize, usize), ApiError>,
+    result: Result<Quorums, ApiError>,
     setup: &Setup,
 ) -> Vec<u8> {
-    let (prev_quorum, new_quorum) = quorums.clone().unwrap_or_default();
+    let quorums = result.clone().unwrap_or_default();
     let response = RescueResponse {
         server: setup.server.name.clone(),
         server_id: setup.server_id.clone(),
-        prev_quorum,
-        new_quorum,
+        prev_quorum: quorums.old,
+        new_quorum: quorums.new,
     };
-    api::write(response_type, quorums.err(), response)
+    api::write(response_type, result.err(), response)
 }
 
 pub(super) fn rejection(subject: &str, error: ApiError) -> Vec<u8> {
-    api::serialize_response(
-        OperatorRequest::parse(subject).map_or("", |(_, response_type)| response_type),
-        Err::<Success, _>(error),
-    )
+    let response_type = OperatorRequest::parse(subject).map_or("", |(_, name)| name);
+    api::serialize_response(response_type, Err::<Success, _>(error))
 }

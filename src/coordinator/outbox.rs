@@ -20,7 +20,11 @@ use trunkline_wal::MemberUpdate;
 pub type Address = (AccountId, Option<ShardId>);
 
 /// Identifies a host: the part of this server that runs one account's streams on one shard.
-pub(super) type HostId = (AccountId, ShardId);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct HostId {
+    pub(super) account: AccountId,
+    pub(super) shard: ShardId,
+}
 
 /// An action for the shard to execute on behalf of the coordinator.
 #[derive(Debug)]
@@ -73,9 +77,9 @@ impl Outbox {
         self.interest_changes.push_back(change);
     }
 
-    pub(super) fn send_to_host(&mut self, (account, shard): HostId, command: HostCommand) {
-        let command = FromCoordinator(command);
-        self.commands.push_back(((account, Some(shard)), command));
+    pub(super) fn send_to_host(&mut self, host: HostId, command: HostCommand) {
+        let address = (host.account, Some(host.shard));
+        self.commands.push_back((address, FromCoordinator(command)));
     }
 
     pub(super) fn send_to_frontend(&mut self, account: AccountId, command: HostCommand) {

@@ -15,13 +15,21 @@ use trunkline_wal::{Member, MemberEvent};
 
 #[derive(Debug, Default)]
 pub(super) struct Removals {
-    /// Keyed by directory number. Each value holds the log and the number of its stream.
-    logs: BTreeMap<u64, (LogId, Log, u64)>,
+    /// Keyed by directory number.
+    logs: BTreeMap<u64, RemovedLog>,
     /// Keyed by stream number.
     members: BTreeMap<u64, RaftLog>,
     /// When to retry failed removals. Removals have their own timer, because they can fail on a
     /// server that has no catalog replica.
     retry_at: Option<MonoTime>,
+}
+
+#[derive(Debug)]
+struct RemovedLog {
+    id: LogId,
+    log: Log,
+    /// The number of the stream to reconcile once the log is gone.
+    stream: u64,
 }
 
 /// Maximum number of directories processed in one call of `submit_file_ops`.
@@ -47,7 +55,8 @@ impl Removals {
     /// Removes a log's directory. `stream` is reconciled once the directory is gone.
     pub(super) fn remove_log(&mut self, mut log: Log, id: LogId, stream: u64) {
         log.delete();
-        self.logs.insert(id.directory_number(), (id, log, stream));
+        self.logs
+            .insert(id.directory_number(), RemovedLog { id, log, stream });
     }
 
     /// Removes a directory that was found at startup.
@@ -69,7 +78,7 @@ impl Removals {
     /// shutdown.
     pub(super) fn submit_file_ops(&mut self, now: MonoTime, outbox: &mut Outbox) {
         let is_retry_due = now < MonoTime::NEVER && self.retry_at.is_none_or(|at| at <= now);
-        for (id, log, _) in self.logs.values_mut().take(REMOVALS_PER_SLICE) {
+        for RemovedLog { id, log, .. } in self.logs.values_mut().take(REMOVALS_PER_SLICE) {
             if log.write_error().is_some() && is_retry_due {
                 log.retry();
                 self.retry_at = Some(now.after(HEARTBEAT_INTERVAL));
@@ -78,20 +87,25 @@ impl Removals {
             log.take_requests(&mut ops);
             outbox.submit(*id, ops);
         }
+
         for log in self.members.values_mut().take(REMOVALS_PER_SLICE) {
-            log.take_deletion()
-                .into_iter()
-                .for_each(|update| outbox.update_wal(update));
+            if let Some(update) = log.take_deletion() {
+                outbox.update_wal(update);
+            }
         }
     }
 
     /// Handles a WAL event. Returns whether the stream's member is now gone.
     pub(super) fn handle_wal_event(&mut self, stream: StreamId, event: MemberEvent) -> bool {
-        let is_removed = self.members.get_mut(&stream.0).is_some_and(|log| {
-            log.handle_event(event);
-            log.is_idle()
-        });
-        is_removed && self.members.remove(&stream.0).is_some()
+        let Some(log) = self.members.get_mut(&stream.0) else {
+            return false;
+        };
+        log.handle_event(event);
+        let is_removed = log.is_idle();
+        if is_removed {
+            self.members.remove(&stream.0);
+        }
+        is_removed
     }
 
     /// Handles a file result. Returns the stream's number if its directory is now gone.
@@ -102,11 +116,11 @@ impl Removals {
         result: FileResult,
     ) -> Option<u64> {
         let number = id.directory_number();
-        let (_, log, _) = self.logs.get_mut(&number)?;
+        let log = &mut self.logs.get_mut(&number)?.log;
         log.handle_completion(ticket, result);
         if log.durable() != log.end() {
             return None;
         }
-        self.logs.remove(&number).map(|(.., stream)| stream)
+        self.logs.remove(&number).map(|removed| removed.stream)
     }
 }

@@ -21,12 +21,8 @@ const ACCOUNTS_PER_HEARTBEAT_MAX: usize = 1024;
 impl RequestCounts {
     /// Adds requests that a shard of this server has counted.
     pub(super) fn add_local(&mut self, local_peer: Peer, account: String, delta: ApiCounts) {
-        let counts = self
-            .accounts
-            .entry(account.clone())
-            .or_default()
-            .entry(local_peer)
-            .or_default();
+        let by_server = self.accounts.entry(account.clone()).or_default();
+        let counts = by_server.entry(local_peer).or_default();
         counts.total += delta.total;
         counts.errors += delta.errors;
         self.unreported.insert(account);
@@ -39,21 +35,17 @@ impl RequestCounts {
         counts: Vec<(String, ApiCounts)>,
     ) {
         // The server has restarted, so discard its old counts.
-        if self
-            .boot_ids
-            .insert(from, boot_id)
-            .is_some_and(|previous| previous != boot_id)
-        {
+        let previous_boot_id = self.boot_ids.insert(from, boot_id);
+        if previous_boot_id.is_some_and(|previous| previous != boot_id) {
             self.accounts.retain(|_, by_server| {
                 by_server.remove(&from);
                 !by_server.is_empty()
             });
         }
+
         for (account, counts) in counts {
-            self.accounts
-                .entry(account)
-                .or_default()
-                .insert(from, counts);
+            let by_server = self.accounts.entry(account).or_default();
+            by_server.insert(from, counts);
         }
     }
 
@@ -63,11 +55,13 @@ impl RequestCounts {
 
     /// Takes the counts to send in the next heartbeat.
     pub(super) fn take_unreported(&mut self, local_peer: Peer) -> Vec<(String, ApiCounts)> {
-        let names =
-            std::iter::from_fn(|| self.unreported.pop_first()).take(ACCOUNTS_PER_HEARTBEAT_MAX);
-        let local_counts =
-            |name: String| Some((name.clone(), *self.accounts.get(&name)?.get(&local_peer)?));
-        names.filter_map(local_counts).collect()
+        std::iter::from_fn(|| self.unreported.pop_first())
+            .take(ACCOUNTS_PER_HEARTBEAT_MAX)
+            .filter_map(|account| {
+                let counts = *self.accounts.get(&account)?.get(&local_peer)?;
+                Some((account, counts))
+            })
+            .collect()
     }
 
     /// The sum over all servers. `latest` is what the server `origin` has just reported, which may
@@ -80,12 +74,10 @@ impl RequestCounts {
             } else {
                 ApiCounts::default()
             };
-            sum.total = sum
-                .total
-                .saturating_add(reported.total.saturating_sub(already_counted.total));
-            sum.errors = sum
-                .errors
-                .saturating_add(reported.errors.saturating_sub(already_counted.errors));
+            let total = reported.total.saturating_sub(already_counted.total);
+            let errors = reported.errors.saturating_sub(already_counted.errors);
+            sum.total = sum.total.saturating_add(total);
+            sum.errors = sum.errors.saturating_add(errors);
         }
         sum
     }

@@ -21,9 +21,8 @@ use trunkline_base::clock::MonoTime;
 use trunkline_base::fair_queue::{FairQueue, Queued};
 use trunkline_consensus::{Peer, majority};
 use trunkline_jetstream::api::{Call, Kind};
-use trunkline_jetstream::cluster::DELETED_PREFIX;
 use trunkline_jetstream::cluster::messages::{self, ClientRequest, ControlMessage, ToReplica};
-use trunkline_jetstream::cluster::{is_for_stream, subjects};
+use trunkline_jetstream::cluster::{Assignment, DELETED_PREFIX, is_for_stream, subjects};
 
 /// Requests that are waiting for a leader.
 #[derive(Debug, Default)]
@@ -99,6 +98,7 @@ impl PendingRequests {
         if request.hops > HOPS_MAX {
             return context.reject(request, errors::CLUSTER_NOT_AVAILABLE);
         }
+
         let pending = PendingRequest {
             request,
             deadline: context.time.now.after(ELECTION_WAIT_TIMEOUT),
@@ -116,6 +116,7 @@ impl PendingRequests {
         if self.next_deadline() > now {
             return;
         }
+
         self.retry_at = Some(now.after(RETRY_INTERVAL));
         let mut still_waiting = Vec::new();
         while let Some(pending) = self.pending.pop() {
@@ -125,7 +126,7 @@ impl PendingRequests {
     }
 }
 
-impl Forwarder<'_> {
+impl<'a> Forwarder<'a> {
     /// Forwards a request, or responds to it if it has timed out. Returns the request if it must
     /// keep waiting.
     fn forward(
@@ -134,126 +135,118 @@ impl Forwarder<'_> {
         network: &mut dyn Network,
     ) -> Option<PendingRequest> {
         let request = &pending.request;
-        let cluster = self.context.known_peers.cluster;
-        let call = Call::parse(request.subject.as_bytes());
+        let known_peers = &self.context.known_peers;
+
         // A nonzero revision means that the meta leader has decided the request, and the stream's
         // leader must respond.
-        let stream_call = call.filter(|call| is_for_stream(call) || request.revision > 0);
-        let subject =
-            stream_call.map(|call| subjects::leader(cluster, &request.account, call.stream));
-        let meta_leader = self
-            .meta_leader
-            .filter(|_| !pending.is_confirmed && request.revision == 0);
-        if let Some(subject) = subject.filter(|subject| network.has_subscriber(subject)) {
-            pending.request.hops += 1;
-            let message = messages::encode(&ToReplica::Request(Box::new(pending.request)));
-            self.context.outbox.publish(subject, message);
-        } else if let Some(meta_leader) =
-            meta_leader.filter(|meta_leader| *meta_leader != self.context.known_peers.me)
+        let is_decided = request.revision > 0;
+        if let Some(call) = Call::parse(request.subject.as_bytes())
+            && (is_decided || is_for_stream(&call))
+            && let subject = subjects::leader(known_peers.cluster, &request.account, call.stream)
+            && network.has_subscriber(&subject)
         {
             pending.request.hops += 1;
-            self.context.send(
-                meta_leader,
-                &ControlMessage::Request(Box::new(pending.request)),
-            );
-        } else if let Some(queue) = self.queue.as_mut().filter(|_| meta_leader.is_some()) {
-            queue.push(pending.request, self.context);
-        } else if self.context.is_overdue(pending.deadline)
-            || pending.is_confirmed && self.is_offline(request)
-        {
-            self.handle_timeout(pending.request, network);
-        } else {
-            return Some(pending);
+            self.send_to_replica(subject, pending.request);
+            return None;
         }
-        None
+
+        if !is_decided
+            && !pending.is_confirmed
+            && let Some(meta_leader) = self.meta_leader
+        {
+            if meta_leader != known_peers.me {
+                pending.request.hops += 1;
+                let message = ControlMessage::Request(Box::new(pending.request));
+                self.context.send(meta_leader, &message);
+                return None;
+            }
+            if let Some(queue) = &mut self.queue {
+                queue.push(pending.request, self.context);
+                return None;
+            }
+        }
+
+        let is_offline = pending.is_confirmed
+            && self
+                .stream_of(request)
+                .is_some_and(|stream| stream.is_offline(known_peers));
+        if is_offline || self.context.is_overdue(pending.deadline) {
+            self.handle_timeout(pending.request, network);
+            return None;
+        }
+        Some(pending)
     }
 
-    /// Whether all servers of the request's stream are down.
-    fn is_offline(&self, request: &ClientRequest) -> bool {
-        let call = Call::parse(request.subject.as_bytes());
-        let stream = self
-            .catalog
-            .zip(call)
-            .and_then(|(catalog, call)| catalog.stream_by_name(&request.account, call.stream));
-        stream.is_some_and(|stream| {
-            !stream
-                .active
-                .iter()
-                .any(|peer| self.context.known_peers.is_up(*peer))
-        })
+    fn send_to_replica(&mut self, subject: String, request: ClientRequest) {
+        let message = messages::encode(&ToReplica::Request(Box::new(request)));
+        self.context.outbox.publish(subject, message);
     }
 
-    /// Handles a request for which no leader has appeared. Any replica can still respond to a
-    /// stream info request.
-    fn handle_timeout(&mut self, mut request: ClientRequest, network: &mut dyn Network) {
-        let call = Call::parse(request.subject.as_bytes());
-        let stream = self
-            .catalog
-            .zip(call)
-            .and_then(|(catalog, call)| catalog.stream_by_name(&request.account, call.stream));
-        let Some((stream, kind)) = stream.zip(call.filter(is_for_stream).map(|call| call.kind))
-        else {
+    /// The stream that a request names, according to this server's catalog.
+    fn stream_of(&self, request: &ClientRequest) -> Option<&'a Assignment> {
+        let call = Call::parse(request.subject.as_bytes())?;
+        Some(
+            self.catalog?
+                .stream_by_name(&request.account, call.stream)?,
+        )
+    }
+
+    /// Handles a request for which no leader has appeared.
+    fn handle_timeout(&mut self, request: ClientRequest, network: &mut dyn Network) {
+        let call = Call::parse(request.subject.as_bytes()).filter(is_for_stream);
+        let (Some(call), Some(stream)) = (call, self.stream_of(&request)) else {
             return self.context.reject(request, errors::CLUSTER_NOT_AVAILABLE);
         };
-        let live = stream
-            .active
-            .iter()
-            .find(|peer| self.context.known_peers.is_up(**peer));
-        let is_offline = live.is_none() || stream.group == 0;
-        let live_replicas = stream
-            .active
-            .iter()
-            .filter(|it| self.context.known_peers.is_up(**it));
-        let has_majority = live_replicas.count() >= majority(stream.active.len());
-        let call = call.filter(|_| (is_offline || !has_majority) && self.is_catalog_current);
-        let definition = self.catalog.zip(call).and_then(|(catalog, call)| {
-            definitions::get(&catalog.log, stream.number, call.consumer)
-        });
-        if kind != Kind::ConsumerCreate
-            && kind != Kind::DurableCreate
-            && definition.is_some_and(|it| it.starts_with(DELETED_PREFIX))
+        let live_count = stream.live_servers(&self.context.known_peers).count();
+        let is_offline = live_count == 0 || stream.group == 0;
+
+        // The stream cannot come back yet, so the catalog answers for its consumers.
+        if (is_offline || live_count < majority(stream.active.len()))
+            && self.is_catalog_current
+            && let Some(catalog) = self.catalog
         {
-            return self.context.reject(request, errors::CONSUMER_NOT_FOUND);
-        }
-        let consumer_list = self.catalog.zip(call).and_then(|(catalog, call)| {
-            offline_consumers::list(
-                catalog,
-                stream,
-                &call,
-                &request.body.0,
-                &self.context.setup.server,
-            )
-        });
-        if let Some(payload) = consumer_list {
-            return self.context.respond(request, payload, false);
-        }
-        match (live.filter(|_| !is_offline), kind) {
-            (Some(_), Kind::StreamInfo) => {
-                // A server starts its replicas only once its catalog (the meta group's state) has
-                // caught up, so look for a replica that has subscribed.
-                let live = stream
-                    .active
-                    .iter()
-                    .filter(|peer| self.context.known_peers.is_up(**peer));
-                let mut replica_subjects = live.map(|it| {
-                    subjects::replica(self.context.known_peers.cluster, *it, stream.number)
-                });
-                let Some(subject) =
-                    replica_subjects.find(|subject| network.has_subscriber(subject))
-                else {
-                    return self.context.reject(request, errors::CLUSTER_NOT_AVAILABLE);
-                };
-                request.is_for_any_replica = true;
-                // Prevent the request from being forwarded again.
-                request.hops = HOPS_MAX + 1;
-                self.context.outbox.publish(
-                    subject,
-                    messages::encode(&ToReplica::Request(Box::new(request))),
-                );
+            let definition = definitions::get(&catalog.log, stream.number, call.consumer);
+            let is_deleted = definition.is_some_and(|json| json.starts_with(DELETED_PREFIX));
+            if is_deleted && !matches!(call.kind, Kind::ConsumerCreate | Kind::DurableCreate) {
+                return self.context.reject(request, errors::CONSUMER_NOT_FOUND);
             }
-            (None, Kind::ConsumerInfo) => self.context.reject(request, errors::CONSUMER_IS_OFFLINE),
-            (None, _) => self.context.reject(request, errors::STREAM_IS_OFFLINE),
-            _ => self.context.reject(request, errors::CLUSTER_NOT_AVAILABLE),
+            let server = &self.context.setup.server;
+            if let Some(list) =
+                offline_consumers::list(catalog, stream, &call, &request.body.0, server)
+            {
+                return self.context.respond(request, list, false);
+            }
         }
+
+        match (is_offline, call.kind) {
+            (false, Kind::StreamInfo) => self.send_to_any_replica(stream, request, network),
+            (false, _) => self.context.reject(request, errors::CLUSTER_NOT_AVAILABLE),
+            (true, Kind::ConsumerInfo) => self.context.reject(request, errors::CONSUMER_IS_OFFLINE),
+            (true, _) => self.context.reject(request, errors::STREAM_IS_OFFLINE),
+        }
+    }
+
+    /// Lets any replica of a leaderless stream respond to a stream info request.
+    fn send_to_any_replica(
+        &mut self,
+        stream: &Assignment,
+        mut request: ClientRequest,
+        network: &mut dyn Network,
+    ) {
+        // A server starts its replicas only once its catalog (the meta group's state) has caught
+        // up, so look for a replica that has subscribed.
+        let known_peers = &self.context.known_peers;
+        let subject = stream
+            .live_servers(known_peers)
+            .map(|peer| subjects::replica(known_peers.cluster, peer, stream.number))
+            .find(|subject| network.has_subscriber(subject));
+        let Some(subject) = subject else {
+            return self.context.reject(request, errors::CLUSTER_NOT_AVAILABLE);
+        };
+
+        request.is_for_any_replica = true;
+        // Prevent the request from being forwarded again.
+        request.hops = HOPS_MAX + 1;
+        self.send_to_replica(subject, request);
     }
 }

@@ -29,12 +29,14 @@ impl Coordinator {
         if !context.heartbeat_timer.take_due(now) {
             return;
         }
+
         let capacity = &context.setup.server.capacity;
         let progress = capacity.disk.progress();
         let timeout = context.known_peers.stall_timeout();
         if let Some((level, text)) = context.disk.observe(progress, timeout, now) {
             context.outbox.log(level, text);
         }
+
         let free_space = context
             .free_space
             .report(capacity, &context.known_peers, now);
@@ -47,8 +49,8 @@ impl Coordinator {
             is_leaving: context.is_leaving(),
             capacity: context.reservable_bytes(),
             is_stalled: context.disk.is_stalled(now),
-            spare_memory: context.setup.server.capacity.spare_memory(),
-            free_assets: Some(context.setup.server.capacity.free_asset_memory()),
+            spare_memory: capacity.spare_memory(),
+            free_assets: Some(capacity.free_asset_memory()),
             hears: self.detector.reachable_boot_ids(),
             cluster: context.known_peers.cluster,
             log: self.membership.stale_position().unwrap_or_default(),
@@ -65,10 +67,6 @@ impl Coordinator {
             takes_definitions: true,
             spreads_sessions: true,
             has_metadata_settings: true,
-            member: self
-                .membership
-                .replica()
-                .map_or(0, |it| it.group().identity().member),
             has_damaged_catalog: self.membership.has_damaged_catalog(),
             room: free_space,
             clock: self.clocks.reading(now),
@@ -77,6 +75,7 @@ impl Coordinator {
         if let Some(catalog_replica) = self.membership.replica() {
             let group = catalog_replica.group();
             let applied = catalog_replica.catalog.log.applied().index;
+            heartbeat.member = group.identity().member;
             heartbeat.log = catalog_replica.position();
             heartbeat.is_established = catalog_replica.is_established();
             heartbeat.lead = self.leader.as_ref().map(|_| (group.term(), applied));
@@ -84,10 +83,11 @@ impl Coordinator {
                 heartbeat.founders = group.members().clone();
             }
         }
-        context.outbox.publish(
-            subjects::HEARTBEATS.to_owned(),
-            messages::encode(&heartbeat),
-        );
+
+        let payload = messages::encode(&heartbeat);
+        context
+            .outbox
+            .publish(subjects::HEARTBEATS.to_owned(), payload);
     }
 
     /// Returns one page of the dead letter subjects in the catalog. A dead letter stream may be on
@@ -110,39 +110,39 @@ impl Coordinator {
     /// An account's usage across the whole cluster. `requests` is this server's own count.
     pub fn account_usage(&self, account: &str, requests: ApiCounts) -> AccountUsage {
         let sums = self.usage.account_sums(account);
-        let bytes = |storage| sums.map_or(0, |it| it.bytes_of_all_replicas(storage));
+        let bytes = |storage| sums.map_or(0, |sums| sums.bytes_of_all_replicas(storage));
+        let local_peer = self.context.known_peers.me;
         AccountUsage {
             memory: bytes(Storage::Memory),
             storage: bytes(Storage::File),
-            requests: (self.usage.requests).sum(account, self.context.known_peers.me, requests),
+            requests: self.usage.requests.sum(account, local_peer, requests),
         }
     }
 
     /// The random number assigned to the cluster at its founding, once the cluster is established.
     pub fn cluster_number(&self) -> Option<u64> {
-        let is_established = self.membership.replica()?.is_established();
-        Some(self.context.known_peers.cluster).filter(|it| is_established && *it != 0)
+        let cluster = self.context.known_peers.cluster;
+        (self.membership.replica()?.is_established() && cluster != 0).then_some(cluster)
     }
 
     /// The numbers of the cluster's streams or, if `deleted`, of the deleted streams of which some
     /// server still has files. Returns `None` unless this server is the meta leader.
     pub fn stream_numbers(&self, deleted: bool) -> Option<Vec<u64>> {
-        let all = self
-            .membership
-            .catalog()
-            .filter(|_| self.leader.is_some())?
-            .streams
-            .values();
-        let matching = all.filter(|it| (it.phase == Phase::Deleted) == deleted);
-        Some(matching.map(|it| it.number).collect())
+        self.leader.as_ref()?;
+        let streams = self.membership.catalog()?.streams.values();
+        let matching = streams.filter(|stream| (stream.phase == Phase::Deleted) == deleted);
+        Some(matching.map(|stream| stream.number).collect())
     }
 
     /// The cluster's streams, plus the local streams that await adoption into the cluster. Returns
     /// `None` if the catalog is still at `known_revision`, or if this server has no catalog.
     pub fn catalog_for_archive(&self, known_revision: Option<u64>) -> Option<Catalog> {
         let catalog = self.membership.catalog()?;
-        let revision =
-            Some(catalog.log.applied().index).filter(|it| Some(*it) != known_revision)?;
+        let revision = catalog.log.applied().index;
+        if known_revision == Some(revision) {
+            return None;
+        }
+
         let to_entry = |number, account: &str, config: &StreamConfig, created| CatalogStream {
             number,
             account: account.to_owned(),
@@ -150,20 +150,23 @@ impl Coordinator {
             created,
             is_excluded: bool_setting(&config.metadata, ARCHIVE_KEY) == Some(false),
         };
-        let found = self.assignments.found.awaiting_adoption();
-        let found = found.map(|(it, entry)| to_entry(it.number, &it.account, &entry.config, 0));
-        let streams = catalog.streams.values().filter(|it| match it.phase {
-            Phase::Creating => it.adopted_at.is_some(),
-            phase => phase != Phase::Deleted,
-        });
-        let streams = streams.map(|it| {
-            let created = it.created.nanos().try_into().unwrap_or(1);
-            to_entry(it.number, &it.account, &it.config, created)
-        });
-        Some(Catalog {
-            revision,
-            streams: found.chain(streams).collect(),
-        })
+        let mut streams = Vec::new();
+        for (directory, entry) in self.assignments.found.awaiting_adoption() {
+            let account = &directory.account;
+            streams.push(to_entry(directory.number, account, &entry.config, 0));
+        }
+        for stream in catalog.existing_streams() {
+            if stream.phase != Phase::Creating || stream.adopted_at.is_some() {
+                let created = stream.created.nanos().try_into().unwrap_or(1);
+                streams.push(to_entry(
+                    stream.number,
+                    &stream.account,
+                    &stream.config,
+                    created,
+                ));
+            }
+        }
+        Some(Catalog { revision, streams })
     }
 
     pub fn report(&self, now: MonoTime) -> CatalogReport {
@@ -171,14 +174,12 @@ impl Coordinator {
         let leader = self.leader.as_deref();
         let catalog = self.membership.catalog();
         let found = &self.assignments.found;
-        let forks = self
-            .forks
-            .iter()
-            .filter(|(_, at)| now.since(**at) < FORK_REPORT_TTL);
+        let is_recent = |at: MonoTime| now.since(at) < FORK_REPORT_TTL;
+        let forks = self.forks.iter().filter(|(_, at)| is_recent(**at));
         let waits = leader.into_iter().flat_map(|leader| leader.upkeep.waits());
+
         let mut report = CatalogReport {
-            was_rescued: (self.membership.rescued_at())
-                .is_some_and(|at| now.since(at) < FORK_REPORT_TTL),
+            was_rescued: self.membership.rescued_at().is_some_and(is_recent),
             forked_streams: forks.map(|(names, _)| names.clone()).collect(),
             is_rescuing: self.membership.is_rescuing(now),
             pending_requests: self.requests.len() + leader.map_or(0, |leader| leader.queue.len()),
@@ -192,10 +193,8 @@ impl Coordinator {
             clock_skew: self.clocks.describe_skew(),
             ..CatalogReport::default()
         };
-        report
-            .cluster
-            .name
-            .clone_from(&self.context.setup.cluster_name);
+        report.cluster.name = self.context.setup.cluster_name.clone();
+
         if let Some(catalog_replica) = self.membership.replica() {
             catalog_replica.report(&mut report, leader.map(MetaLeader::since), known_peers, now);
             report.is_current = self.is_catalog_current()

@@ -59,21 +59,30 @@ impl StreamMoves {
                 Output::Command((account, Some(shard)), command) => (account, shard, command.0),
                 other => return Some(other),
             };
-            match command {
-                _ if !self.moving.contains(&account) => break (account, shard, command),
-                // Drop the update, because the moving stream would be counted twice. All hosts get
-                // new usage totals after the move.
-                HostCommand::RemoteUsage(_) => {}
-                _ if stream_number(&command).is_none() => break (account, shard, command),
-                _ => (self.held_commands.entry(account).or_default()).push_back((shard, command)),
+            if !self.moving.contains(&account) {
+                break (account, shard, command);
             }
+
+            // Drop a usage update, because the moving stream would be counted twice. All hosts get
+            // new totals after the move.
+            if matches!(command, HostCommand::RemoteUsage(_)) {
+                continue;
+            }
+            if stream_number(&command).is_none() {
+                break (account, shard, command);
+            }
+            let held = self.held_commands.entry(account).or_default();
+            held.push_back((shard, command));
         };
+
         if let HostCommand::Move(number, _) = command {
             self.requested.remove(&number);
             self.moving.insert(account);
         }
+
+        // The stream may have moved since the command was issued.
         let host = stream_number(&command).and_then(|number| assignments.host_and_account(number));
-        let shard = host.map_or(shard, |((_, shard), _)| shard);
+        let shard = host.map_or(shard, |(host, _)| host.shard);
         let command = FromCoordinator(command);
         Some(Output::Command((account, Some(shard)), command))
     }
@@ -125,22 +134,26 @@ mod tests {
         queues.filter_map(number).collect()
     }
 
+    fn host(account: AccountId, shard: ShardId) -> HostId {
+        HostId { account, shard }
+    }
+
     #[test]
     fn the_commands_of_an_account_wait_in_order_while_its_stream_moves() {
         let mut moves = StreamMoves::default();
         let mut outbox = Outbox::default();
         let here = ShardId(0);
         let there = ShardId(1);
-        outbox.send_to_host((A, here), HostCommand::Abandon(1));
-        moves.request((A, here), 2, there, &mut outbox);
-        outbox.send_to_host((A, there), HostCommand::Remove(3, true));
-        moves.request((A, here), 4, there, &mut outbox);
-        moves.request((A, here), 4, there, &mut outbox);
-        outbox.send_to_host((B, here), HostCommand::Abandon(5));
-        outbox.send_to_host((A, here), HostCommand::Abandon(6));
+        outbox.send_to_host(host(A, here), HostCommand::Abandon(1));
+        moves.request(host(A, here), 2, there, &mut outbox);
+        outbox.send_to_host(host(A, there), HostCommand::Remove(3, true));
+        moves.request(host(A, here), 4, there, &mut outbox);
+        moves.request(host(A, here), 4, there, &mut outbox);
+        outbox.send_to_host(host(B, here), HostCommand::Abandon(5));
+        outbox.send_to_host(host(A, here), HostCommand::Abandon(6));
         assert_eq!(polled(&mut moves, &mut outbox), [1, 2, 5]);
         moves.finish(A);
-        outbox.send_to_host((A, here), HostCommand::Abandon(7));
+        outbox.send_to_host(host(A, here), HostCommand::Abandon(7));
         assert_eq!(polled(&mut moves, &mut outbox), [3, 4]);
         moves.finish(A);
         assert_eq!(polled(&mut moves, &mut outbox), [6, 7]);

@@ -23,9 +23,9 @@ pub(super) struct UsageTotals {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Contribution {
     pub(super) account: String,
-    /// The stream's indexes in [`BytesByTier`]: its tier (the number of replicas) and its storage
-    /// type.
-    pub(super) tier_index: (usize, usize),
+    /// The stream's indexes in [`BytesByTier`]: its number of replicas, and its storage type.
+    pub(super) tier: usize,
+    pub(super) storage: usize,
     pub(super) sum: Sum,
     /// The number of consumers that count in each tier below the stream's, starting with R1.
     pub(super) in_lower_tiers: [u32; 4],
@@ -66,7 +66,7 @@ impl UsageTotals {
     pub(super) fn claimed_on(&self, server: Peer) -> [u64; 2] {
         self.claimed
             .get(&server)
-            .map_or([0; 2], |it| it.map(clamped))
+            .map_or([0; 2], |bytes| bytes.map(clamped))
     }
 
     /// The numbers of all known streams.
@@ -80,26 +80,27 @@ impl UsageTotals {
         if old == new {
             return None;
         }
-        for (contribution, sign) in [(&new, 1), (&old, -1)] {
-            contribution
-                .iter()
-                .for_each(|contribution| self.add(contribution, sign));
+
+        if let Some(new) = &new {
+            self.add(new, 1);
+        }
+        if let Some(old) = &old {
+            self.add(old, -1);
         }
 
         let account = new.as_ref().or(old.as_ref())?.account.clone();
         if let Some(account_sums) = self.accounts.get_mut(&account) {
-            account_sums.recent.retain(|it| *it != number);
+            account_sums.recent.retain(|other| *other != number);
         }
         self.mark_recent(number);
         Some(account)
     }
 
     pub(super) fn mark_recent(&mut self, number: u64) {
-        let contribution = self.contributions.get(&number).and_then(Option::as_ref);
-        if let Some(AccountSums { recent, .. }) =
-            contribution.and_then(|it| self.accounts.get_mut(&it.account))
+        if let Some(Some(contribution)) = self.contributions.get(&number)
+            && let Some(AccountSums { recent, .. }) = self.accounts.get_mut(&contribution.account)
         {
-            recent.retain(|it| *it != number);
+            recent.retain(|other| *other != number);
             recent.push_back(number);
             recent.drain(..recent.len().saturating_sub(RECENT_MAX));
         }
@@ -113,15 +114,14 @@ impl UsageTotals {
     }
 
     fn add(&mut self, contribution: &Contribution, sign: i128) {
-        let account_sums = self
-            .accounts
-            .entry(contribution.account.clone())
-            .or_default();
-        let (tier, storage) = contribution.tier_index;
+        let Contribution { tier, storage, .. } = *contribution;
         for server in &contribution.servers {
             let claim = contribution.sum.bytes.max(contribution.sum.reserved);
             self.claimed.entry(*server).or_default()[storage] += sign * claim;
         }
+
+        let account = contribution.account.clone();
+        let account_sums = self.accounts.entry(account).or_default();
         let sum = &mut account_sums.by_tier[tier][storage];
         sum.bytes += sign * contribution.sum.bytes;
         sum.reserved += sign * contribution.sum.reserved;
@@ -135,12 +135,9 @@ impl UsageTotals {
             account_sums.led_by_host.entry(host).or_default()[tier][storage] +=
                 sign * contribution.sum.bytes;
         }
-        if account_sums
-            .by_tier
-            .as_flattened()
-            .iter()
-            .all(|it| it.streams == 0)
-        {
+
+        let all_sums = account_sums.by_tier.as_flattened();
+        if all_sums.iter().all(|sum| sum.streams == 0) {
             self.accounts.remove(&contribution.account);
         }
     }
@@ -148,12 +145,10 @@ impl UsageTotals {
 
 impl AccountSums {
     pub(super) fn bytes_of_all_replicas(&self, storage: Storage) -> u64 {
+        let storage = storage_index(storage);
         let tiers = (0..).zip(&self.by_tier);
-        clamped(
-            tiers
-                .map(|(replicas, it)| replicas * it[storage_index(storage)].bytes)
-                .sum(),
-        )
+        let bytes = tiers.map(|(replicas, sums)| replicas * sums[storage].bytes);
+        clamped(bytes.sum())
     }
 
     /// The bytes of the streams that `host` does not lead.
@@ -179,7 +174,8 @@ mod tests {
     fn contribution(account: &str, bytes: u64) -> Option<Contribution> {
         Some(Contribution {
             account: account.to_owned(),
-            tier_index: (3, 1),
+            tier: 3,
+            storage: 1,
             sum: Sum {
                 bytes: bytes.into(),
                 streams: 1,

@@ -29,8 +29,8 @@ pub(super) struct Usage {
     new_streams: BTreeSet<u64>,
     /// Grows whenever a stream of unknown size may have been reported or deleted.
     pub(super) sizes_revision: u64,
-    /// The streams that local hosts lead, and whether each is replicated.
-    led_locally: BTreeMap<u64, (HostId, bool)>,
+    /// The streams that local hosts lead.
+    led_locally: BTreeMap<u64, LedStream>,
     /// The streams in `led_locally` whose usage has not been sent in a heartbeat yet.
     unreported: BTreeSet<u64>,
     /// A server has come up, so the next heartbeats must include all streams in `led_locally`.
@@ -48,6 +48,12 @@ pub(super) struct Usage {
     next_host_update_at: Option<MonoTime>,
 }
 
+#[derive(Debug)]
+struct LedStream {
+    host: HostId,
+    is_replicated: bool,
+}
+
 const REPORTS_PER_HEARTBEAT_MAX: usize = 4096;
 const NEW_LEADER_REPORT_DELAY: Duration = Duration::from_millis(1);
 
@@ -61,10 +67,8 @@ impl Usage {
     pub(super) fn known(&self, number: u64) -> Option<StreamUsage> {
         match self.get(number) {
             Some((usage, _)) => Some(usage),
-            None => self
-                .new_streams
-                .contains(&number)
-                .then(StreamUsage::default),
+            None if self.new_streams.contains(&number) => Some(StreamUsage::default()),
+            None => None,
         }
     }
 
@@ -72,17 +76,17 @@ impl Usage {
     pub(super) fn led_streams(&self) -> impl Iterator<Item = (u64, HostId)> {
         self.led_locally
             .iter()
-            .map(|(number, (host, _))| (*number, *host))
+            .map(|(number, led)| (*number, led.host))
     }
 
     pub(super) fn leading_host(&self, number: u64) -> Option<HostId> {
-        self.led_locally.get(&number).map(|(host, _)| *host)
+        self.led_locally.get(&number).map(|led| led.host)
     }
 
     pub(super) fn replicated_leader_count(&self) -> usize {
         self.led_locally
             .values()
-            .filter(|(_, is_replicated)| *is_replicated)
+            .filter(|led| led.is_replicated)
             .count()
     }
 
@@ -98,24 +102,20 @@ impl Usage {
 
     pub(super) fn handle_catalog_changes(&mut self, changed: &BTreeSet<u64>, catalog: &Catalog) {
         for number in changed {
-            let stream = catalog.streams.get(number);
             self.stale_streams.insert(*number);
-            if stream.is_some_and(|stream| stream.phase == Phase::Creating) {
+            let Some(stream) = catalog.existing_stream(*number) else {
+                self.streams.remove(number);
+                self.new_streams.remove(number);
+                self.sizes_revision += 1;
+                continue;
+            };
+
+            if stream.phase == Phase::Creating {
                 self.new_streams.insert(*number);
             }
-            match stream.filter(|stream| stream.phase != Phase::Deleted) {
-                Some(stream) => self
-                    .led_locally
-                    .entry(*number)
-                    .and_modify(|it| it.1 = stream.replicas() > 1)
-                    .key(),
-                None => {
-                    self.streams.remove(number);
-                    self.new_streams.remove(number);
-                    self.sizes_revision += 1;
-                    continue;
-                }
-            };
+            if let Some(led) = self.led_locally.get_mut(number) {
+                led.is_replicated = stream.replicas() > 1;
+            }
         }
     }
 
@@ -139,11 +139,11 @@ impl Usage {
         debug_assert!(
             self.unreported
                 .iter()
-                .all(|it| self.led_locally.contains_key(it))
+                .all(|number| self.led_locally.contains_key(number))
         );
-        let numbers =
-            std::iter::from_fn(|| self.unreported.pop_first()).take(REPORTS_PER_HEARTBEAT_MAX);
-        numbers
+
+        std::iter::from_fn(|| self.unreported.pop_first())
+            .take(REPORTS_PER_HEARTBEAT_MAX)
             .filter_map(|number| Some(self.streams.get(&number)?.0))
             .collect()
     }
@@ -158,34 +158,34 @@ impl Usage {
         has_been_current: bool,
         context: &mut Context,
     ) -> bool {
-        let stream = catalog.and_then(|it| it.streams.get(&usage.number));
+        let stream = catalog.and_then(|catalog| catalog.streams.get(&usage.number));
         let is_replicated = stream.is_some_and(|stream| stream.replicas() > 1);
-        let is_new_leader = self
-            .led_locally
-            .insert(usage.number, (host, is_replicated))
-            .is_none();
-        if is_new_leader {
-            // The host has subtracted the stream from its copy of the other hosts' totals, using
-            // its own numbers. So the totals must be sent again.
-            let hosts = stream.and_then(|stream| self.hosts.get_mut(&stream.account));
+        let led = LedStream {
+            host,
+            is_replicated,
+        };
+        let is_new_leader = self.led_locally.insert(usage.number, led).is_none();
+
+        // The host has subtracted the stream from its copy of the other hosts' totals, using its
+        // own numbers. So the totals must be sent again.
+        if is_new_leader && let Some(stream) = stream {
+            let hosts = self.hosts.get_mut(&stream.account);
             if let Some(last_sent) = hosts.and_then(|hosts| hosts.get_mut(&host)) {
                 *last_sent = None;
             }
-            self.changed_accounts
-                .extend(stream.map(|it| it.account.clone()));
-            // Scaling keeps the current leader, so the meta leader must know who that is.
-            context
-                .heartbeat_timer
-                .send_within(context.time.now, NEW_LEADER_REPORT_DELAY);
+            self.changed_accounts.insert(stream.account.clone());
         }
+
+        // Scaling keeps the current leader, so the meta leader must know who that is.
+        if is_new_leader {
+            let timer = &mut context.heartbeat_timer;
+            timer.send_within(context.time.now, NEW_LEADER_REPORT_DELAY);
+        }
+
         self.unreported.insert(usage.number);
         self.stale_streams.insert(usage.number);
-        self.handle_usage_reports(
-            context.known_peers.me,
-            vec![usage],
-            catalog,
-            has_been_current,
-        );
+        let local_peer = context.known_peers.me;
+        self.handle_usage_reports(local_peer, vec![usage], catalog, has_been_current);
         is_new_leader
     }
 
@@ -198,13 +198,20 @@ impl Usage {
         location: Option<(HostId, &str)>,
     ) {
         if let Some((host, name)) = location {
-            self.led_locally.entry(number).and_modify(|it| it.0 = host);
+            if let Some(led) = self.led_locally.get_mut(&number) {
+                led.host = host;
+            }
             self.stale_streams.insert(number);
             self.watch(host, name);
         }
-        let is_account =
-            |hosts: &BTreeMap<HostId, _>| hosts.keys().next().is_some_and(|it| it.0 == account);
-        if let Some((name, hosts)) = self.hosts.iter_mut().find(|(_, hosts)| is_account(hosts)) {
+
+        let mut accounts = self.hosts.iter_mut();
+        if let Some((name, hosts)) = accounts.find(|(_, hosts)| {
+            hosts
+                .keys()
+                .next()
+                .is_some_and(|host| host.account == account)
+        }) {
             hosts.values_mut().for_each(|last_sent| *last_sent = None);
             self.changed_accounts.insert(name.clone());
         }
@@ -226,15 +233,18 @@ impl Usage {
         for usage in reports {
             // A leader's last heartbeat may arrive after its successor's first, so ignore a report
             // from an earlier leader of the same group.
-            let is_stored_newer = |(stored, _): &(StreamUsage, Peer)| {
-                stored.lead.0 == usage.lead.0 && stored.lead.1 > usage.lead.1
-            };
-            if self.streams.get(&usage.number).is_some_and(is_stored_newer) {
+            let (group, term) = usage.lead;
+            if let Some((stored, _)) = self.streams.get(&usage.number)
+                && let (stored_group, stored_term) = stored.lead
+                && stored_group == group
+                && stored_term > term
+            {
                 continue;
             }
+
             // A server that has just started receives usage before it has the catalog.
-            let stream = catalog.and_then(|it| it.streams.get(&usage.number));
-            if stream.is_some_and(|it| it.phase != Phase::Deleted) || !has_been_current {
+            let stream = catalog.and_then(|catalog| catalog.existing_stream(usage.number));
+            if stream.is_some() || !has_been_current {
                 let previous = self.streams.insert(usage.number, (usage, from));
                 self.sizes_revision += u64::from(previous.is_none());
                 self.new_streams.remove(&usage.number);
@@ -268,6 +278,7 @@ impl Usage {
             };
             self.changed_accounts.extend(account);
         }
+
         // A different number of streams means that the catalog has been replaced, so recount
         // everything.
         if catalog.changed.is_empty() && self.sums.numbers().len() != catalog.streams.len() {
@@ -281,7 +292,8 @@ impl Usage {
         let usage = self.get(stream.number).unwrap_or_default().0;
         (stream.phase != Phase::Deleted).then(|| Contribution {
             account: stream.account.clone(),
-            tier_index: (stream.replicas(), storage_index(stream.config.storage)),
+            tier: stream.replicas(),
+            storage: storage_index(stream.config.storage),
             sum: Sum {
                 bytes: usage.bytes.into(),
                 reserved: reservation(&stream.config).into(),
@@ -296,10 +308,12 @@ impl Usage {
 
     /// Sends updated totals to the hosts of changed accounts, if that is due.
     pub(super) fn run(&mut self, catalog: Option<&Catalog>, context: &mut Context) {
-        let (Some(catalog), now) = (catalog, context.time.now) else {
+        let Some(catalog) = catalog else {
             return;
         };
         self.recount(catalog);
+
+        let now = context.time.now;
         if self.next_host_update_at.is_none_or(|at| at <= now) && !self.changed_accounts.is_empty()
         {
             self.next_host_update_at = Some(now.after(HEARTBEAT_INTERVAL / 2));
@@ -312,7 +326,9 @@ impl Usage {
     fn send_usage_to_hosts(&mut self, account: &str, outbox: &mut Outbox) {
         let sums = self.sums.for_account(account);
         for (host, last_sent) in self.hosts.get_mut(account).into_iter().flatten() {
-            let bytes_elsewhere = sums.map(|it| it.bytes_excluding(*host)).unwrap_or_default();
+            let bytes_elsewhere = sums
+                .map(|sums| sums.bytes_excluding(*host))
+                .unwrap_or_default();
             if last_sent.replace(bytes_elsewhere) != Some(bytes_elsewhere) {
                 outbox.send_to_host(*host, HostCommand::RemoteUsage(Box::new(bytes_elsewhere)));
             }

@@ -12,11 +12,10 @@ use super::round::RoundContext;
 use crate::catalog::CatalogChangeSet;
 use crate::left_out;
 use trunkline_api::errors::{self, ApiError};
-use trunkline_api::patterns::Comparison;
-use trunkline_base::budget::Meter;
 use trunkline_base::log::Level;
 use trunkline_consensus::Peer;
-use trunkline_jetstream::api::{self, Call, Success};
+use trunkline_jetstream::api::Call;
+use trunkline_jetstream::catalog::success_response;
 use trunkline_jetstream::cluster::Assignment;
 
 /// Whether `account` may be about to adopt a stream. That is the case if a stream named `name` is
@@ -47,18 +46,19 @@ pub(super) fn update_offers(offers: &mut Offers, round: &RoundContext<'_>) {
     if offers.is_empty() {
         return;
     }
+
     // A server without a cluster is about to join this one.
-    let others = round.view.detector.up();
-    let others = others.filter(|(_, heartbeat)| {
-        [0, round.context.known_peers.cluster].contains(&heartbeat.cluster)
-    });
-    let mut offer_counts: Vec<_> = others
+    let known_peers = &round.context.known_peers;
+    let mut offer_counts: Vec<_> = round
+        .view
+        .detector
+        .up()
+        .filter(|(_, heartbeat)| [0, known_peers.cluster].contains(&heartbeat.cluster))
         .map(|(peer, heartbeat)| (peer, heartbeat.offers))
         .collect();
-    offer_counts.push((
-        round.context.known_peers.me,
-        round.view.found.offer_count(Some(round.catalog)),
-    ));
+    let local_count = round.view.found.offer_count(Some(round.catalog));
+    offer_counts.push((known_peers.me, local_count));
+
     let expected = round.quorum().servers_expected();
     offers.update(&offer_counts, expected, round.context.time.now);
 }
@@ -74,36 +74,30 @@ pub(super) fn handle_offer(
 ) -> Option<Assignment> {
     let name = stream.name();
     let account = &stream.account;
-    let meter = Meter::default();
-    let catalog = &mut *round.catalog;
     let mut pending_streams = changes
         .streams
         .values()
-        .filter(|other_stream| other_stream.account == *account);
-    let subjects = &stream.config.subjects;
-    let has_no_conflict = !catalog.streams.contains_key(&stream.number)
-        && !changes.streams.contains_key(&stream.number)
-        && catalog.stream_by_name(account, name).is_none()
-        && !pending_streams
-            .clone()
-            .any(|other_stream| other_stream.name() == name)
-        && catalog
-            .check_subjects_free(account, subjects, &[], Comparison::unlimited(&meter))
-            .is_ok();
-    let is_only_on_sender = [&stream.wanted, &stream.active, &stream.holders]
-        .iter()
-        .all(|servers| **servers == [from]);
+        .filter(|other| other.account == *account);
+    let has_no_conflict = !changes.streams.contains_key(&stream.number)
+        && !pending_streams.clone().any(|other| other.name() == name)
+        && round
+            .catalog
+            .can_adopt(account, stream.number, &stream.config);
+    let is_only_on_sender =
+        stream.wanted == [from] && stream.active == [from] && stream.holders == [from];
     if !has_no_conflict || !is_only_on_sender {
         return None;
     }
+
     let is_requested = pending_responses
         .adoptions()
         .any(|(_, number)| number == stream.number);
     let is_first_offer = offers.is_empty();
     offers.add(from, &stream, round.context.time.now);
+
     // Offers from two servers in one round (one batch of catalog changes) could conflict, so adopt
     // only one server's. The other server will repeat its offer.
-    let is_adopted = pending_streams.all(|other_stream| other_stream.wanted == [from])
+    let is_adopted = pending_streams.all(|other| other.wanted == [from])
         && (is_requested || offers.try_accept(from, &stream));
     if is_adopted {
         offers.discard(&stream);
@@ -132,24 +126,30 @@ pub(super) fn decide(
     round: &RoundContext<'_>,
     changes: &mut CatalogChangeSet,
 ) -> Result<Outcome, ApiError> {
+    let known_peers = &round.context.known_peers;
     let local_declined = round.view.found.declined();
     let key = left_out::stream_key(account, call.stream);
-    let others = round.view.detector.up_in(round.context.known_peers.cluster);
-    let declined = others.map(|(peer, heartbeat)| (peer, &heartbeat.declined));
-    let copies = declined
-        .chain([(round.context.known_peers.me, &local_declined)])
-        .flat_map(|(peer, declined)| declined.iter().map(move |copy| (peer, copy)));
-    let newest = copies
+    let (server, copy) = round
+        .view
+        .detector
+        .up_in(known_peers.cluster)
+        .map(|(peer, heartbeat)| (peer, &heartbeat.declined))
+        .chain([(known_peers.me, &local_declined)])
+        .flat_map(|(peer, declined)| declined.iter().map(move |copy| (peer, copy)))
         .filter(|(_, copy)| copy.key == key)
-        .max_by_key(|(_, copy)| copy.last);
-    let (server, copy) = newest.ok_or(errors::STREAM_NOT_FOUND)?;
+        .max_by_key(|(_, copy)| copy.last)
+        .ok_or(errors::STREAM_NOT_FOUND)?;
+
     if round.catalog.stream_by_name(account, call.stream).is_some() {
         return Err(errors::STREAM_NAME_IN_USE_FOR_RESTORE);
     }
+
     let record = round.catalog.servers.get(&server).cloned();
     let mut record = record.ok_or(errors::CLUSTER_NOT_AVAILABLE)?;
     record.declined.retain(|number| *number != copy.number);
     changes.servers.insert(server, record);
-    let payload = api::serialize_response(call.response_type, Ok(Success::DONE));
-    Ok(Outcome::AwaitAdoption(copy.number, payload))
+    Ok(Outcome::AwaitAdoption {
+        number: copy.number,
+        payload: success_response(call),
+    })
 }

@@ -11,7 +11,7 @@ use crate::requests::{ELECTION_WAIT_TIMEOUT, PendingRequests};
 use std::collections::BTreeMap;
 use trunkline_api::errors::{self, ApiError};
 use trunkline_base::clock::MonoTime;
-use trunkline_consensus::majority;
+use trunkline_consensus::{Peers, majority};
 use trunkline_jetstream::cluster::messages::ClientRequest;
 use trunkline_jetstream::cluster::{Assignment, Phase};
 
@@ -39,9 +39,9 @@ impl PendingResponses {
         context: &mut Context,
     ) {
         let timeout = match outcome {
-            Outcome::AwaitRevision(..) => QUEUE_TIMEOUT + ELECTION_WAIT_TIMEOUT,
-            Outcome::AwaitRemoval(..) => ELECTION_WAIT_TIMEOUT,
-            Outcome::AwaitAdoption(..) => QUEUE_TIMEOUT,
+            Outcome::AwaitRevision { .. } => QUEUE_TIMEOUT + ELECTION_WAIT_TIMEOUT,
+            Outcome::AwaitRemoval { .. } => ELECTION_WAIT_TIMEOUT,
+            Outcome::AwaitAdoption { .. } => QUEUE_TIMEOUT,
             outcome => return outcome.complete(request, requests, context),
         };
         let deadline = context.time.now.after(timeout);
@@ -65,7 +65,7 @@ impl PendingResponses {
     /// The account and number of each stream whose adoption an operator is waiting for.
     pub(super) fn adoptions(&self) -> impl Iterator<Item = (&str, u64)> {
         self.pending.iter().filter_map(|entry| match entry.outcome {
-            Outcome::AwaitAdoption(number, _) => Some((entry.request.account.as_str(), number)),
+            Outcome::AwaitAdoption { number, .. } => Some((entry.request.account.as_str(), number)),
             _ => None,
         })
     }
@@ -77,86 +77,97 @@ impl PendingResponses {
         requests: &mut PendingRequests,
         context: &mut Context,
     ) {
-        let now = context.time.now;
-        let streams = &catalog.streams;
-        let is_done = |entry: &mut PendingResponse| match &entry.outcome {
-            Outcome::AwaitRevision(number, revision, _) => {
-                let stream = streams
-                    .get(number)
-                    .filter(|stream| stream.phase != Phase::Deleted);
-                let is_in_progress = |it: &Assignment| {
-                    it.phase == Phase::Creating || it.previous.is_some() && it.revision == *revision
-                };
-                // A stream that has lost most of its voters cannot confirm the revision, not even
-                // in a new Raft group. Shorten the deadline, so that the client gets the error
-                // before it times out.
-                let is_stuck = |it: &Assignment| {
-                    let down = it
-                        .voters
-                        .iter()
-                        .filter(|peer| !context.known_peers.is_up(**peer));
-                    !it.is_forced && down.count() >= majority(it.voters.len())
-                };
-                if stream.is_some_and(|stream| is_stuck(stream)) {
-                    entry.deadline = entry.deadline.min(now.after(ELECTION_WAIT_TIMEOUT));
-                }
-                if stream.is_some_and(|stream| is_in_progress(stream)) && entry.deadline > now {
-                    return false;
-                }
-                let timeout_error = stream
-                    .is_none_or(|stream| is_in_progress(stream))
-                    .then_some(errors::CLUSTER_NOT_AVAILABLE);
-                if let Some(error) = self.rejections.remove(number).or(timeout_error) {
-                    entry.outcome = Outcome::Reject(error);
-                }
-                true
-            }
-            Outcome::AwaitRemoval(numbers, ..) => {
-                let mut holders = numbers
-                    .iter()
-                    .filter_map(|it| streams.get(it))
-                    .flat_map(|it| &it.holders);
-                entry.deadline <= now || !holders.any(|peer| context.known_peers.is_up(*peer))
-            }
-            Outcome::AwaitAdoption(number, payload) => {
-                let mut records = catalog.servers.values();
-                entry.outcome = if streams.contains_key(number) {
-                    Outcome::Respond(payload.clone())
-                } else if records.any(|it| it.declined.contains(number)) {
-                    // The stream was declined again. Its name was free, and no stream was created
-                    // in between, so the subjects must overlap.
-                    Outcome::Reject(errors::STREAM_SUBJECT_OVERLAP)
-                } else {
-                    return entry.deadline <= now;
-                };
-                true
-            }
-            other => unreachable!("{other:?} waits for nothing"),
-        };
-        for PendingResponse {
-            request, outcome, ..
-        } in self.pending.extract_if(.., is_done).collect::<Vec<_>>()
-        {
-            outcome.complete(request, requests, context);
+        let is_ready =
+            |entry: &mut PendingResponse| entry.poll(catalog, &mut self.rejections, context);
+        let ready: Vec<_> = self.pending.extract_if(.., is_ready).collect();
+        for entry in ready {
+            entry.outcome.complete(entry.request, requests, context);
         }
     }
 
     /// Takes over the removals of a term that has ended. Until a stream's servers have applied its
     /// removal, they still answer for it.
     pub(super) fn take_removals(&mut self, ended: &mut PendingResponses) {
-        let is_removal =
-            |entry: &mut PendingResponse| matches!(entry.outcome, Outcome::AwaitRemoval(..));
-        self.pending
-            .extend(ended.pending.extract_if(.., is_removal));
+        let removals = ended.pending.extract_if(.., |entry| {
+            matches!(entry.outcome, Outcome::AwaitRemoval { .. })
+        });
+        self.pending.extend(removals);
     }
 
     /// Completes all requests, because this server cannot follow their streams any longer.
     pub(crate) fn complete_all(self, requests: &mut PendingRequests, context: &mut Context) {
-        for PendingResponse {
-            request, outcome, ..
-        } in self.pending
-        {
-            outcome.complete(request, requests, context);
+        for entry in self.pending {
+            entry.outcome.complete(entry.request, requests, context);
         }
     }
+}
+
+impl PendingResponse {
+    /// Returns whether the wait is over. If so, `outcome` is what the client gets.
+    fn poll(
+        &mut self,
+        catalog: &Catalog,
+        rejections: &mut BTreeMap<u64, ApiError>,
+        context: &Context,
+    ) -> bool {
+        let now = context.time.now;
+        let known_peers = &context.known_peers;
+        match &self.outcome {
+            Outcome::AwaitRevision {
+                number, revision, ..
+            } => {
+                // Shorten the deadline, so that the client gets the error before it times out.
+                let stream = catalog.existing_stream(*number);
+                if stream.is_some_and(|stream| is_stuck(stream, known_peers)) {
+                    self.deadline = self.deadline.min(now.after(ELECTION_WAIT_TIMEOUT));
+                }
+
+                let is_in_progress = stream.is_some_and(|stream| {
+                    stream.phase == Phase::Creating
+                        || stream.previous.is_some() && stream.revision == *revision
+                });
+                if is_in_progress && self.deadline > now {
+                    return false;
+                }
+
+                if let Some(error) = rejections.remove(number) {
+                    self.outcome = Outcome::Reject(error);
+                } else if is_in_progress || stream.is_none() {
+                    self.outcome = Outcome::Reject(errors::CLUSTER_NOT_AVAILABLE);
+                }
+                true
+            }
+            Outcome::AwaitRemoval { numbers, .. } => {
+                let streams = numbers
+                    .iter()
+                    .filter_map(|number| catalog.streams.get(number));
+                let mut holders = streams.flat_map(|stream| &stream.holders);
+                self.deadline <= now || !holders.any(|peer| known_peers.is_up(*peer))
+            }
+            Outcome::AwaitAdoption { number, payload } => {
+                let mut records = catalog.servers.values();
+                self.outcome = if catalog.streams.contains_key(number) {
+                    Outcome::Respond(payload.clone())
+                } else if records.any(|record| record.declined.contains(number)) {
+                    // The stream was declined again. Its name was free, and no stream was created
+                    // in between, so the subjects must overlap.
+                    Outcome::Reject(errors::STREAM_SUBJECT_OVERLAP)
+                } else {
+                    return self.deadline <= now;
+                };
+                true
+            }
+            other => unreachable!("{other:?} waits for nothing"),
+        }
+    }
+}
+
+/// Whether a stream has lost most of its voters. It then cannot confirm a revision, not even in a
+/// new Raft group.
+fn is_stuck(stream: &Assignment, known_peers: &Peers) -> bool {
+    let down = stream
+        .voters
+        .iter()
+        .filter(|peer| !known_peers.is_up(**peer));
+    !stream.is_forced && down.count() >= majority(stream.voters.len())
 }

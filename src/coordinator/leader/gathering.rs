@@ -7,19 +7,19 @@ use super::round::leader_subject;
 use crate::catalog::Catalog;
 use crate::context::Context;
 use crate::setup::Network;
-use crate::sums::{RECENT_MAX, clamped};
+use crate::sums::{RECENT_MAX, Sum, clamped};
 use crate::usage::Usage;
 use serde::Serialize;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_api::config::{AccountLimits, Storage};
+use trunkline_api::config::AccountLimits;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::fair_queue::is_within_share;
 use trunkline_jetstream::api::{self, AccountInfo, AccountStats, Call, List, Page, Server, Tier};
 use trunkline_jetstream::cluster::messages::{self, ClientRequest, StreamUsage, ToReplica};
-use trunkline_jetstream::cluster::{Assignment, Phase, storage_index, subjects};
+use trunkline_jetstream::cluster::{Assignment, Phase, subjects};
 
 #[derive(Debug, Default)]
 pub(crate) struct StatsQueries {
@@ -37,7 +37,7 @@ pub(super) struct StatsQuery {
     /// The responses so far, by stream number. They contain a stream info only for a list request.
     infos: BTreeMap<u64, Option<Value>>,
     expected_responses: usize,
-    deadline: Option<MonoTime>,
+    deadline: MonoTime,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -77,28 +77,61 @@ impl StatsQuery {
         if self.page.is_some() || self.streams.len() <= RECENT_MAX {
             return;
         }
-        let sums = usage.account_sums(&request.account);
-        let recent = sums.into_iter().flat_map(|it| it.recent.iter().copied());
-        let changed = request.changed_streams.iter();
-        let changed = changed.filter_map(|name| catalog.stream_by_name(&request.account, name));
-        let numbers: BTreeSet<u64> = recent.chain(changed.map(|it| it.number)).collect();
-        let assignments = numbers.iter().filter_map(|it| catalog.streams.get(it));
-        let created = assignments.filter(|it| it.phase != Phase::Creating);
-        self.streams = created.cloned().collect();
+
+        let account = &request.account;
+        let mut numbers = BTreeSet::new();
+        if let Some(sums) = usage.account_sums(account) {
+            numbers.extend(sums.recent.iter().copied());
+        }
+        for name in &request.changed_streams {
+            numbers.extend(
+                catalog
+                    .stream_by_name(account, name)
+                    .map(|stream| stream.number),
+            );
+        }
+
+        self.streams = numbers
+            .iter()
+            .filter_map(|number| catalog.streams.get(number))
+            .filter(|stream| stream.phase != Phase::Creating)
+            .cloned()
+            .collect();
+    }
+
+    fn is_done(&self, context: &Context) -> bool {
+        // Only a list waits longer while servers are slow.
+        let is_late = self.deadline <= context.time.now
+            && (self.page.is_none() || context.is_overdue(self.deadline));
+        is_late || self.infos.len() >= self.expected_responses
+    }
+
+    /// Builds a page of a list from the responses so far.
+    fn take_list(&mut self, mut page: Page) -> StreamList {
+        let mut infos = Vec::new();
+        let mut missing = Vec::new();
+        for stream in &self.streams {
+            match self.infos.remove(&stream.number).flatten() {
+                Some(info) => infos.push(info),
+                None => missing.push(stream.name().to_owned()),
+            }
+        }
+
+        // Clients paginate by the number of streams that they have received, so the total must
+        // exclude the missing ones.
+        page.total -= missing.len();
+        let streams = Some(infos);
+        let list = List { page, streams };
+        StreamList { list, missing }
     }
 }
 
 impl StatsQueries {
     pub(super) fn is_full_for(&self, account: &str) -> bool {
-        let account_queries = self
-            .in_progress
-            .values()
-            .filter(|it| it.client_request.account == account);
-        !is_within_share(
-            account_queries.count() + 1,
-            self.in_progress.len() + 1,
-            CONCURRENT_QUERIES_MAX,
-        )
+        let queries = self.in_progress.values();
+        let of_account = queries.filter(|query| query.client_request.account == account);
+        let total = self.in_progress.len();
+        !is_within_share(of_account.count() + 1, total + 1, CONCURRENT_QUERIES_MAX)
     }
 
     /// Sends a query to each of its streams.
@@ -116,26 +149,28 @@ impl StatsQueries {
             from: context.known_peers.me,
             with_info,
         });
+
+        let known_peers = &context.known_peers;
         for stream in &query.streams {
-            let cluster = context.known_peers.cluster;
+            let mut subject = leader_subject(stream, known_peers, network);
             // If a stream has no leader, any replica can describe it.
-            let live_replica = stream
-                .active
-                .iter()
-                .find(|peer| with_info && stream.group > 0 && context.known_peers.is_up(**peer));
-            let subject = leader_subject(stream, &context.known_peers, network).or_else(|| {
-                live_replica.map(|peer| subjects::replica(cluster, *peer, stream.number))
-            });
-            query.expected_responses += usize::from(subject.is_some());
+            if subject.is_none() && with_info && stream.group > 0 {
+                let server = stream.live_servers(known_peers).next();
+                subject =
+                    server.map(|peer| subjects::replica(known_peers.cluster, peer, stream.number));
+            }
             if let Some(subject) = subject {
+                query.expected_responses += 1;
                 context.outbox.publish(subject, message.clone());
             }
         }
-        query.deadline = Some(context.time.now.after(if with_info {
+
+        let timeout = if with_info {
             LIST_TIMEOUT
         } else {
             ACCOUNT_INFO_TIMEOUT
-        }));
+        };
+        query.deadline = context.time.now.after(timeout);
         query.client_request = client_request;
         self.in_progress.insert(query_id, query);
     }
@@ -150,14 +185,13 @@ impl StatsQueries {
         let Some(query) = self.in_progress.get_mut(&query_id) else {
             return;
         };
-        let was_queried = query
-            .streams
-            .iter()
-            .any(|it| it.number == stream_usage.number);
-        if was_queried
-            && query.infos.insert(stream_usage.number, info).is_none()
-            && query.page.is_none()
-        {
+        let number = stream_usage.number;
+        if !query.streams.iter().any(|stream| stream.number == number) {
+            return;
+        }
+
+        let is_first = query.infos.insert(number, info).is_none();
+        if is_first && query.page.is_none() {
             usage.handle_queried_usage(stream_usage);
         }
         debug_assert!(query.infos.len() <= query.streams.len());
@@ -165,60 +199,20 @@ impl StatsQueries {
 
     /// Responds to the requests that have all their stats, and to those that have timed out.
     pub(super) fn complete_ready(&mut self, usage: &Usage, context: &mut Context) {
-        let now = context.time.now;
-        let is_done = |it: &StatsQuery| {
-            let is_late = |at| at <= now && (it.page.is_none() || context.is_overdue(at));
-            it.infos.len() >= it.expected_responses || it.deadline.is_some_and(is_late)
-        };
-        let (finished, unfinished) = std::mem::take(&mut self.in_progress)
-            .into_iter()
-            .partition(|(_, it)| is_done(it));
-        self.in_progress = unfinished;
-        for StatsQuery {
-            client_request,
-            page,
-            streams,
-            mut infos,
-            ..
-        } in BTreeMap::into_values(finished)
-        {
-            let response_type = Call::parse(client_request.subject.as_bytes())
-                .map_or("", |call| call.response_type);
-            let payload = match page {
-                None => api::serialize_response(
-                    response_type,
-                    Ok(AccountInfo {
-                        stats: account_stats(&client_request, usage, &context.setup.server),
-                    }),
-                ),
-                Some(page) => {
-                    let mut stream_infos = Vec::new();
-                    let mut missing = Vec::new();
-                    for stream in &streams {
-                        match infos.remove(&stream.number).flatten() {
-                            Some(info) => stream_infos.push(info),
-                            None => missing.push(stream.name().to_owned()),
-                        }
-                    }
-                    // Clients paginate by the number of streams that they have received, so the
-                    // total must exclude the missing ones.
-                    let page = Page {
-                        total: page.total - missing.len(),
-                        ..page
-                    };
-                    api::serialize_response(
-                        response_type,
-                        Ok(StreamList {
-                            list: List {
-                                page,
-                                streams: Some(stream_infos),
-                            },
-                            missing,
-                        }),
-                    )
-                }
+        let done = self
+            .in_progress
+            .extract_if(.., |_, query| query.is_done(context));
+        for (_, mut query) in done.collect::<Vec<_>>() {
+            let request = &query.client_request;
+            let call = Call::parse(request.subject.as_bytes());
+            let response_type = call.map_or("", |call| call.response_type);
+            let payload = if let Some(page) = query.page {
+                api::serialize_response(response_type, Ok(query.take_list(page)))
+            } else {
+                let stats = account_stats(request, usage, &context.setup.server);
+                api::serialize_response(response_type, Ok(AccountInfo { stats }))
             };
-            context.respond(client_request, payload, false);
+            context.respond(query.client_request, payload, false);
         }
     }
 }
@@ -240,51 +234,55 @@ fn account_stats(
         consumers: 0,
         limits,
     };
-    let tiers = (1..=5)
-        .filter(|_| limits.is_tier)
-        .filter_map(|tier| Some((format!("R{tier}"), empty(limits.for_replicas(tier)?))));
-    let mut tiers: BTreeMap<String, Tier> = tiers.collect();
-    let mut total = empty(if limits.is_tier {
-        AccountLimits::ZERO
-    } else {
-        limits
-    });
-    let sums = usage
-        .account_sums(&client_request.account)
-        .map(|it| it.by_tier);
-    for (replicas, tier_sums) in sums.into_iter().flatten().enumerate() {
-        let [in_memory, in_files] =
-            [Storage::Memory, Storage::File].map(|it| tier_sums[storage_index(it)]);
-        // Streams keep their tier when the account's JWT drops it.
-        if limits.is_tier && tier_sums.iter().any(|it| it.streams + it.consumers > 0) {
-            let tier = tiers.entry(format!("R{replicas}"));
-            tier.or_insert_with(|| empty(AccountLimits::ZERO));
-        }
-        for sum in tiers
-            .get_mut(&format!("R{replicas}"))
-            .into_iter()
-            .chain([&mut total])
-        {
-            let add = |sum: &mut u64, amount: i128| *sum = sum.saturating_add(clamped(amount));
-            add(&mut sum.memory, in_memory.bytes * replicas as i128);
-            add(&mut sum.storage, in_files.bytes * replicas as i128);
-            add(&mut sum.reserved_memory, in_memory.reserved);
-            add(&mut sum.reserved_storage, in_files.reserved);
-            let count = |sum: i128| usize::try_from(sum).unwrap_or(usize::MAX);
-            sum.streams += count(in_memory.streams + in_files.streams);
-            sum.consumers = sum
-                .consumers
-                .saturating_add(count(in_memory.consumers + in_files.consumers));
+
+    let mut tiers = BTreeMap::new();
+    let mut whole = empty(limits);
+    if limits.is_tier {
+        whole.limits = AccountLimits::ZERO;
+        for replicas in 1..=5 {
+            if let Some(tier_limits) = limits.for_replicas(replicas) {
+                tiers.insert(format!("R{replicas}"), empty(tier_limits));
+            }
         }
     }
+
+    let account = &client_request.account;
+    let by_tier = usage.account_sums(account).map(|sums| &sums.by_tier);
+    for (replicas, sums) in by_tier.into_iter().flatten().enumerate() {
+        // Streams keep their tier when the account's JWT drops it.
+        let name = format!("R{replicas}");
+        if limits.is_tier && sums.iter().any(|sum| sum.streams + sum.consumers > 0) {
+            tiers
+                .entry(name.clone())
+                .or_insert_with(|| empty(AccountLimits::ZERO));
+        }
+        if let Some(tier) = tiers.get_mut(&name) {
+            add_usage(tier, sums, replicas);
+        }
+        add_usage(&mut whole, sums, replicas);
+    }
+
     Some(AccountStats {
-        whole: total,
+        whole,
         domain: server.domain.clone(),
-        api: usage.requests.sum(
-            &client_request.account,
-            client_request.origin,
-            client_request.counts,
-        ),
+        api: usage
+            .requests
+            .sum(account, client_request.origin, client_request.counts),
         tiers,
     })
+}
+
+/// Adds the sums of the streams with this many replicas to `tier`.
+fn add_usage(tier: &mut Tier, sums: &[Sum; 2], replicas: usize) {
+    let [in_memory, in_files] = sums;
+    let add = |total: &mut u64, amount: i128| *total = total.saturating_add(clamped(amount));
+    add(&mut tier.memory, in_memory.bytes * replicas as i128);
+    add(&mut tier.storage, in_files.bytes * replicas as i128);
+    add(&mut tier.reserved_memory, in_memory.reserved);
+    add(&mut tier.reserved_storage, in_files.reserved);
+
+    let count = |sum: i128| usize::try_from(sum).unwrap_or(usize::MAX);
+    let consumers = count(in_memory.consumers + in_files.consumers);
+    tier.streams += count(in_memory.streams + in_files.streams);
+    tier.consumers = tier.consumers.saturating_add(consumers);
 }

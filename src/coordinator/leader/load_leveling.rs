@@ -46,7 +46,9 @@ pub(super) fn even_out(
 ) -> usize {
     let LevelingLimits { percent, moves_max } = limits;
     let mut queues = vec![VecDeque::new(); loads.len()];
-    items.for_each(|item| queues[item.server].push_back(item));
+    for item in items {
+        queues[item.server].push_back(item);
+    }
     let fair_range = fair_levels(loads, scales, percent);
 
     let mut exhausted_pairs = BTreeSet::new();
@@ -73,31 +75,30 @@ pub(super) fn even_out(
         // An item must be well below the gap, so that its move narrows the gap instead of reversing
         // it.
         let item_level_max = gap.saturating_mul(7) / 10;
-        let helps = |weight| {
-            scales[from].level(weight) >= item_level_min
-                && scales[to].level(weight) <= item_level_max
+        let moved = queue.iter().position(|item| {
+            scales[from].level(item.weight) >= item_level_min
+                && scales[to].level(item.weight) <= item_level_max
+                && try_move(*item, to)
+        });
+        let Some(index) = moved else {
+            exhausted_pairs.insert((from, to));
+            continue;
         };
-        let try_item = |item: &Item| helps(item.weight) && try_move(*item, to);
-        match queue.iter().position(try_item) {
-            Some(index) => {
-                // Move the skipped items to the back, so that the next search starts after them.
-                queue.rotate_left(index);
-                let item = queue
-                    .pop_front()
-                    .expect("the item was just rotated to the front");
-                loads[from] -= item.weight;
-                loads[to] += item.weight;
-                moves += 1;
-            }
-            None => drop(exhausted_pairs.insert((from, to))),
-        }
+
+        // Move the skipped items to the back, so that the next search starts after them.
+        queue.rotate_left(index);
+        let item = queue
+            .pop_front()
+            .expect("the item was just rotated to the front");
+        loads[from] -= item.weight;
+        loads[to] += item.weight;
+        moves += 1;
     }
     moves
 }
 
 /// Balances the `counts` of items when a few large items prevent balancing the `loads`. Only
 /// servers below their share of the load receive items, so [`even_out`] never moves the items back.
-/// `limits` is `(percent, moves_max)`.
 pub(super) fn even_out_counts(
     loads: &mut [u64],
     counts: &mut [u64],
@@ -107,12 +108,11 @@ pub(super) fn even_out_counts(
     mut try_move: impl FnMut(Item, usize) -> bool,
 ) {
     let min_fair_level = *fair_levels(loads, scales, limits.percent).start();
-    let unit_weight = |(id, item): (usize, &Item)| Item {
+    let unit_items = items.iter().enumerate().map(|(id, item)| Item {
         id,
         weight: 1,
         ..*item
-    };
-    let unit_items = items.iter().enumerate().map(unit_weight);
+    });
     even_out(counts, scales, unit_items, limits, |unit, to| {
         let item = items[unit.id];
         let target_load = loads[to] + item.weight;

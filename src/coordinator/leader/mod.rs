@@ -122,6 +122,7 @@ impl MetaLeader {
         // Unlike a stream's advisory, this one contains the peer id.
         cluster.leader = context.known_peers.me.to_string();
         context.publish_advisory(&ClusterEvent::MetaLeader(&cluster));
+
         MetaLeader {
             term: catalog_replica.group().term(),
             since: Time::since_epoch(context.time.wall),
@@ -164,8 +165,9 @@ impl MetaLeader {
                 context.reject(request, errors::CLUSTER_NOT_AVAILABLE)
             }
         }
-        while let Some((request, _)) = self.queue.pop() {
-            requests.enqueue(request, context);
+
+        while let Some(queued) = self.queue.pop() {
+            requests.enqueue(queued.request, context);
         }
         deletions.take_removals(&mut self.pending_responses);
         self.pending_responses.complete_all(requests, context);
@@ -185,35 +187,32 @@ impl MetaLeader {
             self.is_still_leader(catalog_replica.group()),
             "a leader ends with its term"
         );
+
         let applied = catalog_replica.catalog.log.applied().index;
         let confirmed = catalog_replica.group().confirmed_read();
-        let is_complete = |round: &mut Round| round.index <= applied && round.read_id <= confirmed;
-        for (request, outcome) in self
+        let completed = self
             .round
-            .take_if(is_complete)
-            .into_iter()
-            .flat_map(|finished| finished.outcomes)
-        {
-            if let Outcome::StepDown(Some(next), _) = outcome {
-                catalog_replica.replica.group.transfer_leadership(
-                    next,
-                    "a step-down was requested",
-                    context.time.now,
-                );
+            .take_if(|round| round.index <= applied && round.read_id <= confirmed);
+        for (request, outcome) in completed.into_iter().flat_map(|round| round.outcomes) {
+            if let Outcome::StepDown { successor, .. } = outcome
+                && let Some(member) = successor
+            {
+                let group = &mut catalog_replica.replica.group;
+                group.transfer_leadership(member, "a step-down was requested", context.time.now);
             }
-            match outcome {
-                Outcome::QueryStats(mut query) => {
-                    query.limit_to_recent(&request, &catalog_replica.catalog, view.usage);
-                    self.stats_queries.start(request, *query, context, network)
-                }
-                outcome => self
-                    .pending_responses
-                    .add(request, outcome, requests, context),
+            if let Outcome::QueryStats(mut query) = outcome {
+                query.limit_to_recent(&request, &catalog_replica.catalog, view.usage);
+                self.stats_queries.start(request, *query, context, network);
+            } else {
+                self.pending_responses
+                    .add(request, outcome, requests, context);
             }
         }
+
         self.pending_responses
             .complete_ready(&catalog_replica.catalog, requests, context);
         self.stats_queries.complete_ready(view.usage, context);
+
         if catalog_replica.is_ready_to_lead() && self.round.is_none() {
             self.start_round(catalog_replica, view, context, network);
         }
@@ -227,7 +226,6 @@ impl MetaLeader {
         network: &mut dyn Network,
     ) {
         let mut changes = CatalogChangeSet::default();
-        let mut outcomes = Vec::new();
         let now = context.time.now;
         // No request is decided until a first catalog entry has reached a majority of the
         // configured servers.
@@ -239,6 +237,7 @@ impl MetaLeader {
             time_as_leader: context.time.now.since(self.started_at),
             context,
         };
+
         let is_upkeep_turn = self.is_upkeep_due || self.queue.is_empty();
         if is_upkeep_turn {
             self.upkeep
@@ -248,6 +247,39 @@ impl MetaLeader {
             }
         }
         self.is_upkeep_due = changes.is_empty();
+
+        let mut outcomes = Vec::new();
+        if is_established {
+            outcomes = self.decide_requests(round, &mut changes, network);
+        }
+
+        // A round without changes still needs a majority to confirm that this server is the leader.
+        let group = &mut catalog_replica.replica.group;
+        let (index, read_id) = if !changes.is_empty() {
+            (group.propose(&changes.to_changes(), now), 0)
+        } else if !outcomes.is_empty() {
+            (0, group.start_read(now))
+        } else {
+            context.has_work |= !is_upkeep_turn;
+            return;
+        };
+        self.round = Some(Round {
+            index,
+            read_id,
+            outcomes,
+        });
+        // A single-member group confirms a read immediately.
+        context.has_work = true;
+    }
+
+    /// Decides queued requests, until the round has a change or is full.
+    fn decide_requests(
+        &mut self,
+        round: RoundContext<'_>,
+        changes: &mut CatalogChangeSet,
+        network: &mut dyn Network,
+    ) -> Vec<(ClientRequest, Outcome)> {
+        let now = round.context.time.now;
         let mut decider = RoundDecider {
             round,
             pending_responses: &mut self.pending_responses,
@@ -256,44 +288,28 @@ impl MetaLeader {
             offers: &self.upkeep.offers,
             statuses: &self.upkeep.statuses,
         };
+
+        let mut outcomes = Vec::new();
         let mut deferred = Vec::new();
         while changes.is_empty()
-            && is_established
             && outcomes.len() < REQUESTS_PER_ROUND_MAX
-            && let Some((request, deadline)) = self.queue.pop()
+            && let Some(queued) = self.queue.pop()
         {
-            let decision = decider.decide(&request, &mut changes, network);
+            let decision = decider.decide(&queued.request, changes, network);
             debug_assert!(
                 changes.is_empty() || !matches!(decision, Err(_) | Ok(Outcome::RetryLater))
             );
-            match decision {
-                Ok(Outcome::RetryLater) if deadline > now => deferred.push((request, deadline)),
-                Ok(Outcome::RetryLater) => {
-                    outcomes.push((request, Outcome::Reject(errors::CLUSTER_NOT_AVAILABLE)))
+            let outcome = match decision {
+                Ok(Outcome::RetryLater) if queued.deadline > now => {
+                    deferred.push(queued);
+                    continue;
                 }
-                Ok(outcome) => outcomes.push((request, outcome)),
-                Err(error) => outcomes.push((request, Outcome::Reject(error))),
-            }
+                Ok(Outcome::RetryLater) => Outcome::Reject(errors::CLUSTER_NOT_AVAILABLE),
+                decision => decision.unwrap_or_else(Outcome::Reject),
+            };
+            outcomes.push((queued.request, outcome));
         }
         self.queue.put_back(deferred);
-        let group = &mut catalog_replica.replica.group;
-        self.round = match (changes.is_empty(), outcomes.is_empty()) {
-            (true, true) => {
-                context.has_work |= !is_upkeep_turn;
-                None
-            }
-            (true, false) => Some(Round {
-                index: 0,
-                read_id: group.start_read(now),
-                outcomes,
-            }),
-            (false, _) => Some(Round {
-                index: group.propose(&changes.to_changes(), now),
-                read_id: 0,
-                outcomes,
-            }),
-        };
-        // A single-member group confirms a read immediately.
-        context.has_work |= self.round.is_some();
+        outcomes
     }
 }

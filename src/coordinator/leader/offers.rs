@@ -18,11 +18,18 @@ pub(super) const OFFER_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Offers {
-    /// Keyed by account and name: each copy's last sequence, and when it was last offered.
-    copies: BTreeMap<(String, String), BTreeMap<Peer, (u64, MonoTime)>>,
+    /// Keyed by account and name, and then by the server that has the copy.
+    copies: BTreeMap<(String, String), BTreeMap<Peer, Offer>>,
     /// When the first offer arrived.
     first_offer_at: Option<MonoTime>,
     is_wait_over: bool,
+}
+
+#[derive(Debug)]
+struct Offer {
+    last_seq: u64,
+    /// When the offer was last repeated.
+    at: MonoTime,
 }
 
 fn key(account: &str, name: &str) -> (String, String) {
@@ -45,7 +52,9 @@ impl Offers {
         }
         let copies = self.copies.entry(key(&stream.account, stream.name()));
         let last_seq = stream.adopted_at.unwrap_or(0);
-        copies.or_default().insert(from, (last_seq, now));
+        copies
+            .or_default()
+            .insert(from, Offer { last_seq, at: now });
     }
 
     /// Expires old offers, and ends the wait if all `expected` servers have made theirs or the
@@ -59,19 +68,21 @@ impl Offers {
     ) {
         let mut counts = BTreeMap::<Peer, usize>::new();
         self.copies.retain(|_, copies| {
-            copies.retain(|_, (_, at)| now.since(*at) < OFFER_TTL);
+            copies.retain(|_, offer| now.since(offer.at) < OFFER_TTL);
             for peer in copies.keys() {
                 *counts.entry(*peer).or_default() += 1;
             }
             !copies.is_empty()
         });
-        let has_offered_all =
-            |(peer, count): &(Peer, usize)| counts.get(peer).copied().unwrap_or(0) >= *count;
-        self.is_wait_over |= live_servers.len() >= expected
-            && live_servers.iter().all(has_offered_all)
-            || self
-                .first_offer_at
-                .is_some_and(|first_offer_at| now.since(first_offer_at) >= OFFERS_TIMEOUT);
+
+        let have_all_offered = live_servers.len() >= expected
+            && live_servers
+                .iter()
+                .all(|(peer, count)| counts.get(peer).unwrap_or(&0) >= count);
+        let has_timed_out = self
+            .first_offer_at
+            .is_some_and(|at| now.since(at) >= OFFERS_TIMEOUT);
+        self.is_wait_over |= have_all_offered || has_timed_out;
     }
 
     /// Discards all offers for the stream's name.
@@ -84,8 +95,8 @@ impl Offers {
     pub(super) fn try_accept(&mut self, from: Peer, stream: &Assignment) -> bool {
         let key = key(&stream.account, stream.name());
         let is_best = self.copies.get(&key).is_some_and(|copies| {
-            let highest_seq = copies.values().map(|(last_seq, _)| *last_seq).max();
-            copies.get(&from).map(|(last_seq, _)| *last_seq) == highest_seq
+            let highest_seq = copies.values().map(|offer| offer.last_seq).max();
+            copies.get(&from).map(|offer| offer.last_seq) == highest_seq
         });
         let is_accepted = self.is_wait_over && is_best;
         if is_accepted {

@@ -7,25 +7,37 @@ use trunkline_api::errors::{self, ApiError};
 use trunkline_api::history::Event;
 use trunkline_jetstream::cluster::messages::ClientRequest;
 
-/// The meta leader's action on a request once its round (a batch of decisions) has completed. A
-/// `Vec<u8>` in a variant is the response payload.
+/// The meta leader's action on a request once its round (a batch of decisions) has completed.
 #[derive(Debug)]
 pub(super) enum Outcome {
     Respond(Vec<u8>),
     Reject(ApiError),
     /// The stream exists, but currently has no leader.
     AwaitLeader,
-    /// Holds a stream's number and a revision of its configuration. The stream responds once it has
-    /// confirmed that revision. If this request created the revision, the third field is an event
-    /// for the stream's history.
-    AwaitRevision(u64, u64, Option<Box<Event>>),
+    /// The stream responds once it has confirmed this revision of its configuration. There is an
+    /// event for the stream's history if the request was a change.
+    AwaitRevision {
+        number: u64,
+        revision: u64,
+        event: Option<Box<Event>>,
+    },
     /// Respond once all live servers have removed these streams.
-    AwaitRemoval(Vec<u64>, Vec<u8>, Vec<Event>),
-    /// Respond once the stream with this number is adopted.
-    AwaitAdoption(u64, Vec<u8>),
+    AwaitRemoval {
+        numbers: Vec<u64>,
+        payload: Vec<u8>,
+        events: Vec<Event>,
+    },
+    /// Respond once this stream is adopted.
+    AwaitAdoption {
+        number: u64,
+        payload: Vec<u8>,
+    },
     QueryStats(Box<StatsQuery>),
-    /// Transfer leadership to this member, if there is one.
-    StepDown(Option<u64>, Vec<u8>),
+    /// Transfer leadership to the member `successor`, if there is one.
+    StepDown {
+        successor: Option<u64>,
+        payload: Vec<u8>,
+    },
     /// The stream's founder (the server that creates it) responds.
     FounderResponds(Box<Event>),
     /// Retry later, because another change to the stream is in progress.
@@ -42,16 +54,20 @@ impl Outcome {
         context: &mut Context,
     ) {
         match self {
-            Outcome::Respond(payload) | Outcome::StepDown(_, payload) => {
+            Outcome::Respond(payload) | Outcome::StepDown { payload, .. } => {
                 context.respond(request, payload, false);
             }
-            Outcome::AwaitRemoval(_, payload, events) => {
+            Outcome::AwaitRemoval {
+                payload, events, ..
+            } => {
                 context.outbox.record_events(events);
                 context.respond(request, payload, false);
             }
             Outcome::Reject(error) => context.reject(request, error),
-            Outcome::AwaitAdoption(..) => context.reject(request, errors::CLUSTER_NOT_AVAILABLE),
-            Outcome::AwaitRevision(_, revision, event) => {
+            Outcome::AwaitAdoption { .. } => context.reject(request, errors::CLUSTER_NOT_AVAILABLE),
+            Outcome::AwaitRevision {
+                revision, event, ..
+            } => {
                 request.revision = revision;
                 request.is_change = event.is_some();
                 context.outbox.record_events(event.map(|boxed| *boxed));

@@ -67,9 +67,47 @@ pub(super) struct ReplicaSize {
 /// The reasons why servers were skipped, across all clusters that were tried.
 #[derive(Debug, Default)]
 struct SkipReasons<'a> {
-    /// Each reason with its position in the error text.
-    texts: BTreeSet<(u8, &'static str)>,
+    reasons: BTreeSet<SkipReason>,
     unmet_tags: BTreeSet<&'a String>,
+}
+
+/// Ordered as in the error text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum SkipReason {
+    Offline,
+    Excluded,
+    NoSpace,
+    TagNotUnique,
+    AtReplicaLimit,
+}
+
+impl SkipReasons<'_> {
+    /// Lists the reasons in nats-server's words.
+    fn to_error(&self) -> ApiError {
+        let mut text = String::new();
+        for reason in &self.reasons {
+            text += match reason {
+                SkipReason::Offline => ", peer offline",
+                SkipReason::Excluded => ", exclude tag set",
+                SkipReason::NoSpace => ", insufficient storage",
+                SkipReason::TagNotUnique => ", server tag not unique",
+                SkipReason::AtReplicaLimit => ", miscellaneous issue",
+            };
+        }
+
+        for (label, excludes) in [("not matched", false), ("excluded", true)] {
+            let tags: Vec<String> = self
+                .unmet_tags
+                .iter()
+                .filter(|tag| tag.starts_with('!') == excludes)
+                .map(|tag| format!("'{}'", tag.trim_start_matches('!')))
+                .collect();
+            if !tags.is_empty() {
+                text += &format!(", tags {label} [{}]", tags.join(", "));
+            }
+        }
+        CLUSTER_NO_PEERS.with(text)
+    }
 }
 
 /// A server with this tag gets no streams.
@@ -83,14 +121,17 @@ pub(super) fn unmet_tags<'t>(
     config: &'t StreamConfig,
     server: &PeerInfo,
 ) -> impl Iterator<Item = &'t String> {
-    let tags = config
-        .placement
-        .iter()
-        .flat_map(|placement| &placement.tags);
-    tags.filter(|tag| match tag.strip_prefix('!') {
+    placement_tags(config).filter(|tag| match tag.strip_prefix('!') {
         Some(excluded) => server.has_tag(excluded),
         None => !server.has_tag(tag),
     })
+}
+
+fn placement_tags(config: &StreamConfig) -> impl Iterator<Item = &String> {
+    config
+        .placement
+        .iter()
+        .flat_map(|placement| &placement.tags)
 }
 
 impl<'a> PlacementRules<'a> {
@@ -98,13 +139,9 @@ impl<'a> PlacementRules<'a> {
     fn unique_prefix(&self, config: &StreamConfig) -> Option<&'a str> {
         // If the stream's placement names a tag with this prefix, all its servers must share that
         // tag, so the rule cannot apply.
-        let mut tags = config
-            .placement
-            .iter()
-            .flat_map(|placement| &placement.tags);
-        Some(self.unique_tag).filter(|prefix| {
-            !prefix.is_empty() && !tags.any(|tag| tag.to_lowercase().starts_with(prefix))
-        })
+        let prefix = self.unique_tag;
+        let is_shared = placement_tags(config).any(|tag| tag.to_lowercase().starts_with(prefix));
+        (!prefix.is_empty() && !is_shared).then_some(prefix)
     }
 }
 
@@ -149,7 +186,8 @@ impl Candidate<'_> {
         (1..=self.load.replicated).contains(&rules.replicated_max)
     }
 
-    fn free_bytes(&self, config: &StreamConfig) -> u64 {
+    /// The bytes of the stream's storage type that no stream has reserved on this server.
+    pub(super) fn free_bytes(&self, config: &StreamConfig) -> u64 {
         let storage = storage_index(config.storage);
         self.capacity[storage].saturating_sub(self.load.reserved[storage])
     }
@@ -178,6 +216,20 @@ impl Candidate<'_> {
             && self.capacity[storage_index(Storage::File)] == 0
     }
 
+    /// The states in which a server is avoided, worst first. Smaller arrays are preferred.
+    fn handicaps(&self, config: &StreamConfig) -> [bool; 4] {
+        [
+            !self.info.is_up,
+            self.info.is_leaving,
+            self.has_full_disk(config),
+            self.is_stalled,
+        ]
+    }
+
+    fn can_store(&self, config: &StreamConfig) -> bool {
+        self.info.is_up && !self.has_full_disk(config)
+    }
+
     fn unique_tag(&self, prefix: &str) -> Option<&str> {
         self.info
             .tags
@@ -199,42 +251,28 @@ pub(super) fn choose(
     candidates: &[Candidate<'_>],
     rules: &PlacementRules<'_>,
 ) -> Result<Vec<Peer>, ApiError> {
-    let named_cluster = config.placement.as_ref().map(|it| it.cluster.as_str());
-    let named_cluster = named_cluster.filter(|name| !name.is_empty());
-    let mut reasons = SkipReasons::default();
-    for cluster in named_cluster
-        .as_ref()
-        .map_or(rules.clusters, std::slice::from_ref)
-    {
+    let clusters = match &config.placement {
+        Some(placement) if !placement.cluster.is_empty() => &[placement.cluster.as_str()],
+        _ => rules.clusters,
+    };
+
+    let mut skipped = SkipReasons::default();
+    for cluster in clusters {
         let (inside, outside): (Vec<Candidate<'_>>, Vec<_>) = candidates
             .iter()
-            .partition(|it| it.info.cluster_name == *cluster);
-        let is_outside = |peer: &Peer| {
-            let mut named_servers = outside.iter().filter(|it| !it.info.cluster_name.is_empty());
-            named_servers.any(|it| it.peer == *peer)
-        };
-        let retained: Vec<Peer> = retained
-            .iter()
-            .copied()
-            .filter(|it| !is_outside(it))
-            .collect();
-        if let Some(chosen) = choose_among(config, count, &retained, &inside, rules, &mut reasons) {
+            .partition(|server| server.info.cluster_name == *cluster);
+        // A server whose cluster is unknown is kept.
+        let mut retained = retained.to_vec();
+        retained.retain(|peer| {
+            !outside
+                .iter()
+                .any(|server| server.peer == *peer && !server.info.cluster_name.is_empty())
+        });
+        if let Some(chosen) = choose_among(config, count, &retained, &inside, rules, &mut skipped) {
             return Ok(chosen);
         }
     }
-    let SkipReasons { texts, unmet_tags } = reasons;
-    let mut text: String = texts.iter().flat_map(|(_, text)| [", ", text]).collect();
-    for (label, excludes) in [("not matched", false), ("excluded", true)] {
-        let matching_tags = unmet_tags
-            .iter()
-            .filter(|tag| tag.starts_with('!') == excludes);
-        let matching_tags = matching_tags.map(|tag| format!("'{}'", tag.trim_start_matches('!')));
-        let tags: Vec<String> = matching_tags.collect();
-        if !tags.is_empty() {
-            text += &format!(", tags {label} [{}]", tags.join(", "));
-        }
-    }
-    Err(CLUSTER_NO_PEERS.with(text))
+    Err(skipped.to_error())
 }
 
 /// Sorts servers from most to least preferred for a new replica. `count` is the stream's number of
@@ -246,13 +284,13 @@ fn sort_by_preference(
     rules: &PlacementRules<'_>,
 ) {
     let storage = storage_index(config.storage);
-    let scales = Scale::from_capacities(&Vec::from_iter(
-        servers.iter().map(|candidate| candidate.capacity[storage]),
-    ));
+    let capacities = servers.iter().map(|server| server.capacity[storage]);
+    let scales = Scale::from_capacities(&capacities.collect::<Vec<_>>());
     let fills = servers
         .iter()
-        .map(|candidate| candidate.fill_percent(config, rules));
+        .map(|server| server.fill_percent(config, rules));
     let lowest_fill = fills.min().unwrap_or(0);
+
     let mut scaled: Vec<_> = servers.drain(..).zip(scales).collect();
     scaled.sort_cold_by_key(|(candidate, scale)| {
         // The key lists the criteria in order of priority. Smaller values, and `false`, are
@@ -263,17 +301,13 @@ fn sort_by_preference(
         } else {
             0
         };
+        let unclaimed = candidate.capacity[storage].saturating_sub(candidate.claimed[storage]);
         (
-            !candidate.info.is_up,
-            candidate.info.is_leaving,
-            candidate.has_full_disk(config),
-            candidate.is_stalled,
+            candidate.handicaps(config),
             (fill >= 100, (fill - lowest_fill) / FILL_STEP_PERCENT),
             scale.level(replicated),
             scale.level(candidate.load.streams + 1),
-            std::cmp::Reverse(
-                candidate.capacity[storage].saturating_sub(candidate.claimed[storage]),
-            ),
+            std::cmp::Reverse(unclaimed),
         )
     });
     servers.extend(scaled.into_iter().map(|(server, _)| server));
@@ -286,7 +320,7 @@ fn choose_among<'a>(
     retained: &[Peer],
     candidates: &[Candidate<'_>],
     rules: &PlacementRules<'_>,
-    reasons: &mut SkipReasons<'a>,
+    skipped: &mut SkipReasons<'a>,
 ) -> Option<Vec<Peer>> {
     let prefix = rules.unique_prefix(config);
     let (retained_candidates, mut others): (Vec<_>, Vec<_>) = candidates
@@ -295,61 +329,47 @@ fn choose_among<'a>(
     let tag_of = |candidate: &&Candidate<'_>| candidate.unique_tag(prefix?).map(str::to_owned);
     let mut used_tags: BTreeSet<String> = retained_candidates.iter().filter_map(tag_of).collect();
     sort_by_preference(&mut others, config, count, rules);
-    let can_store =
-        |candidate: &Candidate<'_>| candidate.info.is_up && !candidate.has_full_disk(config);
+
     let mut usable_count = retained_candidates
         .iter()
-        .filter(|candidate| can_store(candidate))
+        .filter(|candidate| candidate.can_store(config))
         .count();
     let mut chosen = Vec::new();
     for candidate in others {
-        let at_replica_limit = count > 1 && candidate.at_replica_limit(rules);
+        if retained.len() + chosen.len() >= count {
+            break;
+        }
+
         let may_be_offline = rules.allow_offline && usable_count >= majority(count);
         // The meta leader cannot know how much a server with a full disk can reserve.
         let may_be_full =
             may_be_offline && candidate.has_full_disk(config) && reservation(config) == 0;
-        let reason = if retained.len() + chosen.len() >= count {
-            break;
-        } else if !(candidate.info.is_up || may_be_offline) {
-            (0, "peer offline")
+        if !candidate.info.is_up && !may_be_offline {
+            skipped.reasons.insert(SkipReason::Offline);
         } else if candidate.is_excluded() {
-            (1, "exclude tag set")
-        } else if candidate.missing_tags(config).next().is_some() {
-            reasons
-                .unmet_tags
-                .extend(candidate.missing_tags(config).take(1));
-            continue;
+            skipped.reasons.insert(SkipReason::Excluded);
+        } else if let Some(tag) = candidate.missing_tags(config).next() {
+            skipped.unmet_tags.insert(tag);
         } else if !candidate.has_space(config, rules) && !may_be_full {
-            (2, "insufficient storage")
-        } else if at_replica_limit {
-            (4, "miscellaneous issue")
-        } else if prefix.is_some() && !tag_of(&candidate).is_some_and(|tag| used_tags.insert(tag)) {
-            (3, "server tag not unique")
+            skipped.reasons.insert(SkipReason::NoSpace);
+        } else if count > 1 && candidate.at_replica_limit(rules) {
+            skipped.reasons.insert(SkipReason::AtReplicaLimit);
+        } else if prefix.is_some() && tag_of(&candidate).is_none_or(|tag| used_tags.contains(&tag))
+        {
+            skipped.reasons.insert(SkipReason::TagNotUnique);
         } else {
-            usable_count += usize::from(can_store(candidate));
+            used_tags.extend(tag_of(&candidate));
+            usable_count += usize::from(candidate.can_store(config));
             chosen.push(candidate);
-            continue;
-        };
-        reasons.texts.insert(reason);
+        }
     }
     if retained.len() + chosen.len() < count {
         return None;
     }
-    // Put the best leader first. `false` sorts before `true`.
-    chosen.sort_cold_by_key(|candidate| {
-        (
-            !candidate.info.is_up,
-            candidate.info.is_leaving,
-            candidate.has_full_disk(config),
-            candidate.is_stalled,
-            candidate.load.preferred_leader,
-        )
-    });
-    Some(
-        retained
-            .iter()
-            .copied()
-            .chain(chosen.iter().map(|candidate| candidate.peer))
-            .collect(),
-    )
+
+    // Put the best leader first.
+    chosen.sort_cold_by_key(|server| (server.handicaps(config), server.load.preferred_leader));
+    let mut servers = retained.to_vec();
+    servers.extend(chosen.iter().map(|server| server.peer));
+    Some(servers)
 }

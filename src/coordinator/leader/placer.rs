@@ -15,7 +15,7 @@ use trunkline_api::errors::{self, ApiError};
 use trunkline_base::cold::SortCold;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::catalog::{read, reservation};
-use trunkline_jetstream::cluster::{Assignment, Phase, storage_index};
+use trunkline_jetstream::cluster::{Assignment, storage_index};
 
 /// A read-only view of the catalog, the heartbeats and the peers, for placement decisions.
 pub(super) struct Placer<'a> {
@@ -48,31 +48,36 @@ impl PlacementCapacity {
 impl Placer<'_> {
     /// The servers that may receive replicas.
     pub(super) fn candidates(&self, excluded: &[Peer]) -> Vec<Candidate<'_>> {
-        let catalog = self.catalog;
-        let admitted = catalog
-            .servers
-            .iter()
-            .filter(|(peer, it)| it.dismissed.is_none() && !excluded.contains(peer));
-        let all = admitted.filter_map(|(peer, _)| {
-            let heartbeat = self.detector.last_heartbeat(*peer);
-            Some(Candidate {
-                peer: *peer,
-                info: self.context.known_peers.servers.get(peer)?,
-                load: catalog.loads.get(peer).copied().unwrap_or_default(),
+        let context = self.context;
+        let mut candidates = Vec::new();
+        for (&peer, record) in &self.catalog.servers {
+            if record.dismissed.is_some() || excluded.contains(&peer) {
+                continue;
+            }
+            let Some(info) = context.known_peers.servers.get(&peer) else {
+                continue;
+            };
+
+            // This server has no heartbeat of its own.
+            let heartbeat = self.detector.last_heartbeat(peer);
+            candidates.push(Candidate {
+                peer,
+                info,
+                load: self.catalog.loads.get(&peer).copied().unwrap_or_default(),
                 capacity: heartbeat
-                    .map_or_else(|| self.context.reservable_bytes(), |beat| beat.capacity),
-                claimed: self.usage.claimed_on(*peer),
+                    .map_or_else(|| context.reservable_bytes(), |beat| beat.capacity),
+                claimed: self.usage.claimed_on(peer),
                 free_assets: match heartbeat {
                     Some(beat) => beat.free_assets.unwrap_or(u64::MAX),
-                    None => self.context.setup.server.capacity.free_asset_memory(),
+                    None => context.setup.server.capacity.free_asset_memory(),
                 },
-                is_stalled: heartbeat.map_or_else(
-                    || self.context.disk.is_stalled(self.context.time.now),
-                    |beat| beat.is_stalled,
-                ),
-            })
-        });
-        all.collect()
+                is_stalled: match heartbeat {
+                    Some(beat) => beat.is_stalled,
+                    None => context.disk.is_stalled(context.time.now),
+                },
+            });
+        }
+        candidates
     }
 
     /// The size of a stream's replica, as last reported by its leader.
@@ -92,11 +97,9 @@ impl Placer<'_> {
     /// Whether a running server has a stream of unknown size, so that its free space is unknown.
     pub(super) fn lacks_sizes(&self) -> bool {
         let is_up = |peer: &Peer| self.context.known_peers.is_up(*peer);
-        self.catalog.streams.values().any(|stream| {
-            stream.phase != Phase::Deleted
-                && self.size_of(stream).is_err()
-                && stream.wanted.iter().any(is_up)
-        })
+        self.catalog
+            .existing_streams()
+            .any(|stream| self.size_of(stream).is_err() && stream.wanted.iter().any(is_up))
     }
 
     /// Chooses the servers for a stream in one of `clusters`: those in `retained`, plus as many
@@ -131,24 +134,19 @@ impl Placer<'_> {
             size,
             ..self.rules(clusters)
         };
-        placement::choose(
-            config,
-            retained.len() + 1,
-            retained,
-            &self.candidates(excluded),
-            &rules,
-        )
-        .map_err(|error| self.add_absent_servers(error))
+        let candidates = self.candidates(excluded);
+        placement::choose(config, retained.len() + 1, retained, &candidates, &rules)
+            .map_err(|error| self.add_absent_servers(error))
     }
 
     /// Extends a placement error to mention servers that are down or have never joined.
     fn add_absent_servers(&self, mut error: ApiError) -> ApiError {
         let records = self.catalog.servers.iter();
-        let members = records.filter(|(_, it)| !it.is_removed);
+        let members = records.filter(|(_, record)| !record.is_removed);
         let running = members
             .clone()
-            .filter(|(peer, _)| self.context.known_peers.is_up(**peer));
-        let running = running.count();
+            .filter(|(peer, _)| self.context.known_peers.is_up(**peer))
+            .count();
         let total =
             (running + self.context.setup.routed.unreachable_routes.len()).max(members.count());
         if running < total {
@@ -168,6 +166,13 @@ impl Placer<'_> {
         }
     }
 
+    /// Returns a copy of the stream with `targets` as its desired servers.
+    pub(super) fn moved_to(&self, stream: &Assignment, targets: Vec<Peer>) -> Assignment {
+        let mut new = stream.clone();
+        new.move_to(targets, |peer| self.context.boot_id_of(peer));
+        new
+    }
+
     /// Returns `old` with the servers that it needs for the new `config`, which a client of the
     /// server `origin` has sent.
     pub(super) fn reconfigure(
@@ -181,6 +186,7 @@ impl Placer<'_> {
         if is_moved && is_scaled {
             return Err(errors::STREAM_MOVE_AND_SCALE);
         }
+
         // `Assignment::origin` holds the servers and configuration from before an unfinished move
         // or scaling.
         let is_moving = old
@@ -193,59 +199,53 @@ impl Placer<'_> {
         if is_moved && old.origin.is_some() {
             return Err(errors::STREAM_RECONFIGURATION_IN_PROGRESS);
         }
-        let candidates = self.candidates(&[]);
-        let mut retained = old.wanted.clone();
+
+        // The present servers must have space for a larger reservation.
+        let mut servers = self.candidates(&[]);
+        servers.retain(|server| old.wanted.contains(&server.peer));
         let extra_bytes = reservation(config).saturating_sub(reservation(&old.config));
-        let storage = storage_index(config.storage);
-        let is_short = |it: &Candidate<'_>| {
-            extra_bytes > 0
-                && it.info.is_up
-                && it.capacity[storage].saturating_sub(it.load.reserved[storage]) < extra_bytes
-        };
-        if candidates
+        if servers
             .iter()
-            .any(|it| retained.contains(&it.peer) && is_short(it))
+            .any(|server| server.info.is_up && server.free_bytes(config) < extra_bytes)
         {
             return Err(match config.storage {
                 Storage::Memory => errors::MEMORY_RESOURCES_EXCEEDED,
                 Storage::File => errors::STORAGE_RESOURCES_EXCEEDED,
             });
         }
-        let mut new = old.clone();
-        if is_moved || is_scaled {
-            let has_tags = |peer: &Peer| {
-                candidates
-                    .iter()
-                    .any(|it| it.peer == *peer && it.missing_tags(config).next().is_none())
-            };
-            retained.retain(|peer| !is_moved || has_tags(peer));
-            if retained.len() > usize::try_from(config.num_replicas).unwrap_or(1) {
-                let leader = self.usage.get(old.number).map(|(_, leader)| leader);
-                // Keep live servers first, then the leader, then voters. `false` sorts first.
-                retained.sort_cold_by_key(|peer| {
-                    (
-                        !self.context.known_peers.is_up(*peer),
-                        Some(*peer) != leader,
-                        !old.voters.contains(peer),
-                    )
-                });
-                retained.truncate(usize::try_from(config.num_replicas).unwrap_or(1));
-            }
-            let clusters = if is_moved {
-                self.context.known_peers.clusters_from(&[origin])
-            } else {
-                vec![self.context.known_peers.cluster_of(&old.wanted)]
-            };
-            let needs_space = is_moved || config.num_replicas > old.config.num_replicas;
-            let size = match self.size_of(old) {
-                Ok(size) => size,
-                Err(error) if needs_space => return Err(error),
-                Err(_) => ReplicaSize::default(),
-            };
-            let targets = self.place(config, size, &retained, &clusters)?;
-            new.move_to(targets, |peer| self.context.boot_id_of(peer));
+        if !is_moved && !is_scaled {
+            return Ok(old.clone());
         }
-        Ok(new)
+
+        // A move keeps the servers that have the new tags, and may leave the stream's cluster.
+        let known_peers = &self.context.known_peers;
+        let mut retained = old.wanted.clone();
+        let clusters = if is_moved {
+            servers.retain(|server| server.missing_tags(config).next().is_none());
+            retained.retain(|peer| servers.iter().any(|server| server.peer == *peer));
+            known_peers.clusters_from(&[origin])
+        } else {
+            vec![known_peers.cluster_of(&old.wanted)]
+        };
+
+        // A scale-down keeps live servers first, then the leader, then voters. `false` sorts first.
+        let count = usize::try_from(config.num_replicas).unwrap_or(1);
+        if retained.len() > count {
+            let leader = self.usage.get(old.number).map(|(_, leader)| leader);
+            retained.sort_cold_by_key(|peer| {
+                let is_voter = old.voters.contains(peer);
+                (!known_peers.is_up(*peer), Some(*peer) != leader, !is_voter)
+            });
+            retained.truncate(count);
+        }
+
+        let size = if is_moved || config.num_replicas > old.config.num_replicas {
+            self.size_of(old)?
+        } else {
+            self.size_of(old).unwrap_or_default()
+        };
+        let targets = self.place(config, size, &retained, &clusters)?;
+        Ok(self.moved_to(old, targets))
     }
 
     /// During an unfinished scale-down, keeps live replicas in place of chosen ones that have since
@@ -256,24 +256,22 @@ impl Placer<'_> {
         if config.num_replicas <= stream.config.num_replicas || stream.is_forced {
             return None;
         }
+
         let is_up = |peer: &Peer| self.context.known_peers.is_up(*peer);
-        let is_dismissed = |peer: &Peer| {
+        let spare = previous.iter().filter(|peer| {
             let record = self.catalog.servers.get(peer);
-            record.is_some_and(|it| it.dismissed.is_some())
-        };
-        let spare = previous.iter().filter(|it| {
-            stream.voters.contains(it) && !stream.wanted.contains(it) && !is_dismissed(it)
+            stream.voters.contains(peer)
+                && !stream.wanted.contains(peer)
+                && record.is_none_or(|record| record.dismissed.is_none())
+                && is_up(peer)
         });
+
         let mut targets = stream.wanted.clone();
-        let down = targets.iter_mut().filter(|it| !is_up(it));
-        for (slot, peer) in down.zip(spare.filter(|it| is_up(it))) {
+        let down = targets.iter_mut().filter(|peer| !is_up(peer));
+        for (slot, peer) in down.zip(spare) {
             *slot = *peer;
         }
-        (targets != stream.wanted).then(|| {
-            let mut new = stream.clone();
-            new.move_to(targets, |peer| self.context.boot_id_of(peer));
-            new
-        })
+        (targets != stream.wanted).then(|| self.moved_to(stream, targets))
     }
 
     /// Returns the stream with `peer` replaced by another server.
@@ -295,17 +293,10 @@ impl Placer<'_> {
         peer: Peer,
         clusters: &[&str],
     ) -> Result<Assignment, ApiError> {
-        let retained: Vec<Peer> = stream
-            .wanted
-            .iter()
-            .copied()
-            .filter(|it| *it != peer)
-            .collect();
-        let targets =
-            self.place_one(config, self.size_of(stream)?, &retained, &[peer], clusters)?;
-        let mut new = stream.clone();
-        new.move_to(targets, |peer| self.context.boot_id_of(peer));
-        Ok(new)
+        let retained = wanted_without(stream, peer);
+        let size = self.size_of(stream)?;
+        let targets = self.place_one(config, size, &retained, &[peer], clusters)?;
+        Ok(self.moved_to(stream, targets))
     }
 
     /// The bytes that rebalancing may still move to a server.
@@ -315,17 +306,15 @@ impl Placer<'_> {
             None => self.context.setup.server.capacity.spare_memory(),
         };
         // Rebalancing fills a store to at most 80%.
-        let [in_memory, in_files] = server.capacity.map(|it| it / 5 * 4);
+        let [in_memory, in_files] = server.capacity.map(|bytes| bytes / 5 * 4);
         let mut capacity = PlacementCapacity([in_memory, in_files, index, assets]);
+
         let streams = self.catalog.streams.values();
-        for stream in streams.filter(|it| it.is_active_on(server.peer)) {
+        for stream in streams.filter(|stream| stream.is_active_on(server.peer)) {
             let mut required = self.required_capacity(stream);
             // The server's own report already includes the memory of a replica that has arrived.
-            if stream
-                .origin
-                .as_ref()
-                .is_none_or(|(previous, _)| previous.contains(&server.peer))
-            {
+            let origin = stream.origin.as_ref();
+            if origin.is_none_or(|(previous, _)| previous.contains(&server.peer)) {
                 required.0[2..].fill(0);
             }
             capacity.subtract(required);
@@ -352,24 +341,22 @@ impl Placer<'_> {
         to: Peer,
     ) -> Option<Assignment> {
         let mut retained = stream.wanted.clone();
-        retained.remove(retained.iter().position(|it| *it == from)?);
-        let mut servers = self.candidates(&[from]);
+        retained.remove(retained.iter().position(|peer| *peer == from)?);
+
+        // Offer `to` as the only new server, so that the placement rules decide about it.
         let required = self.required_capacity(stream);
-        let can_accept =
-            |it: &Candidate<'_>| it.is_ready() && self.free_capacity(it).fits(required);
-        servers.retain(|it| retained.contains(&it.peer) || it.peer == to && can_accept(it));
+        let mut servers = self.candidates(&[from]);
+        servers.retain(|server| {
+            retained.contains(&server.peer)
+                || server.peer == to
+                    && server.is_ready()
+                    && self.free_capacity(server).fits(required)
+        });
         let clusters = [self.context.known_peers.cluster_of(&stream.wanted)];
+        let rules = self.rules(&clusters);
         let count = stream.wanted.len();
-        let targets = placement::choose(
-            &stream.config,
-            count,
-            &retained,
-            &servers,
-            &self.rules(&clusters),
-        );
-        let mut new = stream.clone();
-        new.move_to(targets.ok()?, |peer| self.context.boot_id_of(peer));
-        Some(new)
+        let targets = placement::choose(&stream.config, count, &retained, &servers, &rules).ok()?;
+        Some(self.moved_to(stream, targets))
     }
 
     /// Replaces one of a stream's servers: the one named in the request, or else preferably one
@@ -379,29 +366,26 @@ impl Placer<'_> {
         stream: &Assignment,
         body: &[u8],
     ) -> Result<Assignment, ApiError> {
-        let MoveRequest {
-            server,
-            cluster,
-            domain,
-            tags,
-        } = read(body, &self.context.setup.server)?;
-        let matches_request = |peer: &Peer| {
-            (cluster.is_empty() || cluster == self.context.known_peers.cluster_of(&[*peer]))
-                && (domain.is_empty() || domain == self.context.setup.server.domain)
-        };
+        let known_peers = &self.context.known_peers;
+        let server = &self.context.setup.server;
+        let request: MoveRequest = read(body, server)?;
         let mut config = stream.config.clone();
-        config.placement.get_or_insert_default().tags.extend(tags);
-        let has_tags = |peer: &Peer| {
-            let info = self.context.known_peers.servers.get(peer);
-            info.is_some_and(|it| unmet_tags(&config, it).next().is_none())
-        };
-        let peer = if server.is_empty() {
-            stream.wanted.iter().copied().min_by_key(has_tags)
+        config
+            .placement
+            .get_or_insert_default()
+            .tags
+            .extend(request.tags);
+
+        let peer = if request.server.is_empty() {
+            stream.wanted.iter().copied().min_by_key(|peer| {
+                let info = known_peers.servers.get(peer);
+                info.is_some_and(|info| unmet_tags(&config, info).next().is_none())
+            })
         } else {
-            self.context
-                .known_peers
-                .find(&server)
-                .filter(matches_request)
+            known_peers.find(&request.server).filter(|peer| {
+                (request.cluster.is_empty() || request.cluster == known_peers.cluster_of(&[*peer]))
+                    && (request.domain.is_empty() || request.domain == server.domain)
+            })
         };
         let peer = peer.ok_or(errors::CLUSTER_SERVER_NOT_MEMBER)?;
         if !stream.wanted.contains(&peer) {
@@ -410,18 +394,16 @@ impl Placer<'_> {
         if !stream.is_settled() {
             return Err(errors::STREAM_MOVE_IN_PROGRESS);
         }
-        let clusters = self.context.known_peers.clusters_from(&stream.wanted);
+
+        let clusters = known_peers.clusters_from(&stream.wanted);
         self.replace_peer_in(stream, &config, peer, &clusters)
     }
 
     /// Returns the stream with the servers that it had before its current move or scaling.
     pub(super) fn cancel_move(&self, stream: &Assignment) -> Result<Assignment, ApiError> {
-        let (targets, previous) = stream
-            .origin
-            .clone()
-            .ok_or(errors::STREAM_MOVE_NOT_IN_PROGRESS)?;
-        let mut new = stream.clone();
-        new.move_to(targets, |peer| self.context.boot_id_of(peer));
+        let origin = stream.origin.clone();
+        let (targets, previous) = origin.ok_or(errors::STREAM_MOVE_NOT_IN_PROGRESS)?;
+        let mut new = self.moved_to(stream, targets);
         new.config.placement = previous.placement;
         new.config.num_replicas = previous.num_replicas;
         new.revision = stream.revision + 1;
@@ -440,27 +422,19 @@ impl Placer<'_> {
         if stream.active == [peer] && !self.context.known_peers.is_up(peer) {
             return None;
         }
-        let mut new = self
-            .replace_peer(stream, &stream.config, peer)
-            .ok()
-            .or_else(|| {
-                let mut new = stream.clone();
-                let retained = stream
-                    .wanted
-                    .iter()
-                    .copied()
-                    .filter(|it| *it != peer)
-                    .collect();
-                new.move_to(retained, |peer| self.context.boot_id_of(peer));
-                if new.wanted.is_empty() && !stream.voters.contains(&peer) {
-                    // `peer` was only the target of a move, and there is no other target.
-                    return self
-                        .cancel_move(stream)
-                        .ok()
-                        .filter(|it| !it.wanted.contains(&peer));
-                }
-                (!new.wanted.is_empty()).then_some(new)
-            })?;
+
+        let retained = wanted_without(stream, peer);
+        let mut new = if let Ok(replaced) = self.replace_peer(stream, &stream.config, peer) {
+            replaced
+        } else if !retained.is_empty() {
+            self.moved_to(stream, retained)
+        } else if stream.voters.contains(&peer) {
+            return None;
+        } else {
+            // `peer` was only the target of a move, and there is no other target.
+            let cancelled = self.cancel_move(stream).ok();
+            cancelled.filter(|cancelled| !cancelled.wanted.contains(&peer))?
+        };
         if is_gone {
             new.abandon_replica(peer);
         }
@@ -469,13 +443,14 @@ impl Placer<'_> {
 
     /// Checks that every stream can be moved off `server`.
     pub(super) fn check_evacuation(&self, server: Peer) -> Result<(), ApiError> {
-        let streams = self.catalog.streams.values();
-        let mut single_replica =
-            streams.filter(|it| it.phase != Phase::Deleted && it.wanted == [server]);
-        let Some(stuck) = single_replica.find(|it| self.remove_server(it, server, false).is_none())
-        else {
+        let stuck = self.catalog.existing_streams().find(|stream| {
+            stream.wanted == [server] && self.remove_server(stream, server, false).is_none()
+        });
+        let Some(stuck) = stuck else {
             return Ok(());
         };
+
+        // A size that is not known yet is a temporary reason, and gets its own error.
         if self.context.known_peers.is_up(server) {
             self.size_of(stuck)?;
         }
@@ -504,12 +479,19 @@ impl Placer<'_> {
             // There would be nothing to copy from. The operator can delete the stream instead.
             return Err(errors::STREAM_IS_OFFLINE);
         }
+
         let mut new = moved.unwrap_or_else(|_| stream.clone());
         if !is_up && new.wanted.len() > 1 {
-            new.wanted.retain(|it| *it != peer);
+            new.wanted.retain(|other| *other != peer);
         }
         new.abandon_replica(peer);
         new.revision = stream.revision + 1;
         Ok(new)
     }
+}
+
+fn wanted_without(stream: &Assignment, peer: Peer) -> Vec<Peer> {
+    let mut servers = stream.wanted.clone();
+    servers.retain(|server| *server != peer);
+    servers
 }

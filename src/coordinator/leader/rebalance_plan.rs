@@ -17,18 +17,25 @@ use trunkline_jetstream::cluster::{Assignment, Phase, storage_index};
 pub(super) struct Plan {
     /// Replica moves come before leader moves.
     pub(super) steps: Vec<Step>,
-    /// What each server holds now, and after the steps.
-    pub(super) servers: Vec<(Peer, [ServerLoad; 2])>,
+    pub(super) servers: Vec<PlannedServer>,
     /// The servers whose bytes remain more than [`UNEVEN_PERCENT`] from the mean after the steps.
     pub(super) uneven: BTreeSet<Peer>,
 }
 
+/// What a server holds now, and after the steps.
+#[derive(Debug)]
+pub(super) struct PlannedServer {
+    pub(super) peer: Peer,
+    pub(super) now: ServerLoad,
+    pub(super) planned: ServerLoad,
+}
+
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Step {
-    pub(super) number: u64,
+pub(crate) struct Step {
+    pub(crate) number: u64,
     pub(super) move_kind: MoveKind,
-    pub(super) from: Peer,
-    pub(super) to: Peer,
+    pub(crate) from: Peer,
+    pub(crate) to: Peer,
     pub(super) bytes: u64,
 }
 
@@ -95,17 +102,19 @@ impl Plan {
         let mut plan = Plan::default();
         for servers in clusters.into_values() {
             let mut planner = Planner::new(placer, servers, percent, is_recent);
-            let previous = planner.current_loads();
+            let current_loads = planner.current_loads();
             // Balance memory storage (0) and file storage (1) separately.
             planner.move_replicas(0, &mut plan);
             planner.move_replicas(1, &mut plan);
             planner.move_leaders(&mut plan.steps);
-            let server_loads = previous
-                .into_iter()
-                .zip(planner.server_loads)
-                .map(<[ServerLoad; 2]>::from);
-            plan.servers
-                .extend(planner.servers.iter().map(|it| it.peer).zip(server_loads));
+
+            for (index, server) in planner.servers.iter().enumerate() {
+                plan.servers.push(PlannedServer {
+                    peer: server.peer,
+                    now: current_loads[index],
+                    planned: planner.server_loads[index],
+                });
+            }
         }
         plan
     }
@@ -116,7 +125,11 @@ pub(super) fn is_movable(stream: &Assignment) -> bool {
     stream.phase == Phase::Ready
         && stream.is_settled()
         && stream.previous.is_none()
-        && (stream.group == 0 || stream.wanted.iter().all(|it| stream.voters.contains(it)))
+        && (stream.group == 0
+            || stream
+                .wanted
+                .iter()
+                .all(|peer| stream.voters.contains(peer)))
 }
 
 impl<'a> Planner<'a> {
@@ -126,18 +139,20 @@ impl<'a> Planner<'a> {
         tolerance_percent: u64,
         is_recent: IsRecent<'a>,
     ) -> Planner<'a> {
-        let index_of = |peer: &Peer| servers.iter().position(|it| it.peer == *peer);
-        let all = placer.catalog.streams.values();
-        let streams = all.filter(|it| it.phase != Phase::Deleted).map(|stream| {
+        let index_of = |peer: &Peer| servers.iter().position(|server| server.peer == *peer);
+        let mut streams = Vec::new();
+        for stream in placer.catalog.existing_streams() {
             let usage = placer.usage.get(stream.number);
-            PlannedStream {
+            let planned = PlannedStream {
                 stream,
-                bytes: usage.map_or(0, |(it, _)| it.bytes.min(STREAM_BYTES_MAX)),
+                bytes: usage.map_or(0, |(usage, _)| usage.bytes.min(STREAM_BYTES_MAX)),
                 server_indexes: stream.wanted.iter().filter_map(index_of).collect(),
                 leader: usage.and_then(|(_, leader)| index_of(&leader)),
+            };
+            if !planned.server_indexes.is_empty() {
+                streams.push(planned);
             }
-        });
-        let streams: Vec<_> = streams.filter(|it| !it.server_indexes.is_empty()).collect();
+        }
 
         let mut server_loads = vec![ServerLoad::default(); servers.len()];
         for planned in &streams {
@@ -148,9 +163,13 @@ impl<'a> Planner<'a> {
                 server_loads[leader].leaders += 1;
             }
         }
+
         Planner {
             placer,
-            free_capacity: servers.iter().map(|it| placer.free_capacity(it)).collect(),
+            free_capacity: servers
+                .iter()
+                .map(|server| placer.free_capacity(server))
+                .collect(),
             servers,
             streams,
             server_loads,
@@ -180,12 +199,10 @@ impl<'a> Planner<'a> {
         let mut items = Vec::new();
         let mut counts = loads.clone();
         for (id, planned) in self.streams.iter().enumerate() {
-            for server in planned
-                .server_indexes
-                .iter()
-                .copied()
-                .filter(|_| planned.storage() == storage)
-            {
+            if planned.storage() != storage {
+                continue;
+            }
+            for &server in &planned.server_indexes {
                 let weight = planned.bytes + REPLICA_OVERHEAD_BYTES;
                 loads[server] += weight;
                 counts[server] += 1;
@@ -194,37 +211,35 @@ impl<'a> Planner<'a> {
                 }
             }
         }
+
         let limits = LevelingLimits {
             percent: self.tolerance_percent,
             moves_max: STEPS_MAX - plan.steps.len(),
         };
-        let scales = Scale::from_capacities(&Vec::from_iter(
-            self.servers.iter().map(|it| it.capacity[storage]),
-        ));
+        let capacities = self.servers.iter().map(|server| server.capacity[storage]);
+        let scales = Scale::from_capacities(&capacities.collect::<Vec<_>>());
         let mut try_move = |item, to| {
             let step = self.move_replica(item, to);
             plan.steps.extend(step);
             step.is_some()
         };
-        if even_out(
+        let moves = even_out(
             &mut loads,
             &scales,
             items.iter().copied(),
             limits,
             &mut try_move,
-        ) == 0
-        {
+        );
+        if moves == 0 {
             even_out_counts(&mut loads, &mut counts, &scales, &items, limits, try_move);
         }
 
         let fair = fair_levels(&loads, &scales, UNEVEN_PERCENT);
-        let levels = scales.iter().zip(loads).map(|(it, load)| it.level(load));
-        let uneven = self
-            .servers
-            .iter()
-            .zip(levels)
-            .filter(|(_, it)| !fair.contains(it));
-        plan.uneven.extend(uneven.map(|(server, _)| server.peer));
+        for (index, server) in self.servers.iter().enumerate() {
+            if !fair.contains(&scales[index].level(loads[index])) {
+                plan.uneven.insert(server.peer);
+            }
+        }
     }
 
     fn move_replica(&mut self, item: Item, to: usize) -> Option<Step> {
@@ -232,8 +247,11 @@ impl<'a> Planner<'a> {
         let from = item.server;
         let storage = planned.storage();
         let config = &planned.stream.config;
-        let others = planned.server_indexes.iter().filter(|it| **it != from);
-        let others = others.map(|index| &self.servers[*index]);
+        let others = planned
+            .server_indexes
+            .iter()
+            .filter(|index| **index != from)
+            .map(|index| &self.servers[*index]);
         let required = self.placer.required_capacity(planned.stream);
         if planned.server_indexes.contains(&to)
             || !self.free_capacity[to].fits(required)
@@ -250,46 +268,49 @@ impl<'a> Planner<'a> {
         let load = &mut self.servers[to].load;
         load.reserved[storage] = load.reserved[storage].saturating_add(reservation(config));
         load.replicated += u64::from(planned.server_indexes.len() > 1);
+
         // The group elects its next leader itself, so this is a guess.
         if planned.counted_leader() == Some(from) {
             self.move_leader(item.id, to);
         }
+
         let server_indexes = &mut self.streams[item.id].server_indexes;
-        server_indexes.retain(|it| *it != from);
+        server_indexes.retain(|index| *index != from);
         server_indexes.push(to);
         Some(step)
     }
 
     fn move_leaders(&mut self, steps: &mut Vec<Step>) {
-        let mut loads: Vec<u64> = self.server_loads.iter().map(|it| it.leaders).collect();
-        let items = self.streams.iter().enumerate().filter_map(|(id, planned)| {
-            let server = planned.counted_leader()?;
-            let weight = 1;
-            self.can_move_from(planned, MoveKind::Leader, server)
-                .then_some(Item { id, server, weight })
-        });
-        let items: Vec<Item> = items.collect();
+        let mut loads: Vec<u64> = self.server_loads.iter().map(|load| load.leaders).collect();
+        let mut items = Vec::new();
+        for (id, planned) in self.streams.iter().enumerate() {
+            if let Some(server) = planned.counted_leader()
+                && self.can_move_from(planned, MoveKind::Leader, server)
+            {
+                items.push(Item {
+                    id,
+                    server,
+                    weight: 1,
+                });
+            }
+        }
+
         let limits = LevelingLimits {
             percent: self.tolerance_percent,
             moves_max: STEPS_MAX - steps.len(),
         };
         let scales = vec![Scale::EQUAL; loads.len()];
-        even_out(
-            &mut loads,
-            &scales,
-            items.into_iter(),
-            limits,
-            |item, to| {
-                let planned = &self.streams[item.id];
-                let is_allowed = planned.server_indexes.contains(&to)
-                    && self.can_move_to(planned, MoveKind::Leader, to);
-                if is_allowed {
-                    steps.push(self.step(planned, MoveKind::Leader, item.server, to));
-                    self.move_leader(item.id, to);
-                }
-                is_allowed
-            },
-        );
+        let try_move = |item: Item, to| {
+            let planned = &self.streams[item.id];
+            let is_allowed = planned.server_indexes.contains(&to)
+                && self.can_move_to(planned, MoveKind::Leader, to);
+            if is_allowed {
+                steps.push(self.step(planned, MoveKind::Leader, item.server, to));
+                self.move_leader(item.id, to);
+            }
+            is_allowed
+        };
+        even_out(&mut loads, &scales, items.into_iter(), limits, try_move);
     }
 
     fn move_leader(&mut self, id: usize, to: usize) {
@@ -326,10 +347,9 @@ impl<'a> Planner<'a> {
             move_kind,
             from: self.servers[from].peer,
             to: self.servers[to].peer,
-            bytes: if move_kind == MoveKind::Replica {
-                planned.bytes
-            } else {
-                0
+            bytes: match move_kind {
+                MoveKind::Replica => planned.bytes,
+                MoveKind::Leader => 0,
             },
         }
     }
@@ -343,6 +363,10 @@ impl PlannedStream<'_> {
     /// The leader's index, if the stream is replicated. A single-replica stream counts only by its
     /// bytes.
     fn counted_leader(&self) -> Option<usize> {
-        self.leader.filter(|_| self.stream.replicas() > 1)
+        if self.stream.replicas() > 1 {
+            self.leader
+        } else {
+            None
+        }
     }
 }

@@ -23,7 +23,7 @@ use trunkline_api::json::is_default;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
 use trunkline_consensus::Peer;
-use trunkline_jetstream::cluster::{Assignment, Phase};
+use trunkline_jetstream::cluster::Assignment;
 
 #[derive(Debug, Default)]
 pub(crate) struct Rebalancing {
@@ -34,9 +34,8 @@ pub(crate) struct Rebalancing {
     was_uneven: bool,
     /// When a stream's replica or leadership was moved to a server.
     recent_moves: BTreeMap<(u64, MoveKind, Peer), MonoTime>,
-    /// Leadership transfers, as `(from, stream number, to)`, that the coordinator has yet to send
-    /// to the streams' leaders.
-    pub(crate) leader_transfers: Vec<(Peer, u64, Peer)>,
+    /// Leadership transfers that the coordinator has yet to send to the streams' leaders.
+    pub(crate) leader_transfers: Vec<Step>,
 }
 
 #[derive(Debug, Default)]
@@ -115,6 +114,26 @@ struct StepJson {
     bytes: u64,
 }
 
+impl LoadJson {
+    fn new(load: ServerLoad) -> LoadJson {
+        let [memory, storage] = load.bytes;
+        LoadJson {
+            memory,
+            storage,
+            leaders: load.leaders,
+        }
+    }
+}
+
+impl StreamJson {
+    fn new(stream: &Assignment) -> StreamJson {
+        StreamJson {
+            account: stream.account.clone(),
+            stream: stream.name().to_owned(),
+        }
+    }
+}
+
 /// A run starts automatically when a server is more than `UNEVEN_PERCENT` from the mean, and
 /// continues until all servers are within this percentage of the mean.
 const TARGET_PERCENT: u64 = 5;
@@ -141,22 +160,19 @@ impl Rebalancing {
     ) {
         let setup = &round.context.setup;
         let now = round.context.time.now;
-        let check_interval = setup.peer_timeout * 5 / 2;
-        if !setup.auto_rebalance && self.run.as_ref().is_none_or(|it| !it.is_requested) {
+        let after_interval = now.after(setup.peer_timeout * 5 / 2);
+        if !setup.auto_rebalance && self.run.as_ref().is_none_or(|run| !run.is_requested) {
             return self.end_run("is switched off", round);
         }
+
         // A new meta leader has not yet received usage reports for all streams.
-        if *self
-            .next_check_at
-            .get_or_insert_with(|| now.after(check_interval))
-            > now
-        {
+        if *self.next_check_at.get_or_insert(after_interval) > now {
             return;
         }
 
         if reason_to_pause(round).is_some() {
             self.was_uneven = false;
-            self.next_check_at = Some(now.after(check_interval));
+            self.next_check_at = Some(after_interval);
         } else if self.run.is_some() {
             self.advance_run(round, changes);
         } else {
@@ -164,10 +180,11 @@ impl Rebalancing {
                 .retain(|_, at| now.since(*at) < MOVE_COOLDOWN);
             let is_uneven = !self.plan(round, UNEVEN_PERCENT).steps.is_empty();
             // Start a run only after two consecutive checks have found the servers uneven.
-            if std::mem::replace(&mut self.was_uneven, is_uneven) && is_uneven {
-                self.start_run(false, round)
+            let was_uneven = std::mem::replace(&mut self.was_uneven, is_uneven);
+            if was_uneven && is_uneven {
+                self.start_run(false, round);
             } else {
-                self.next_check_at = Some(now.after(check_interval));
+                self.next_check_at = Some(after_interval);
             }
         }
     }
@@ -185,6 +202,7 @@ impl Rebalancing {
             (Some(false), Some(_)) => self.end_run("is stopped", round),
             _ => {}
         }
+
         // Without a run, the response shows what a requested run would do.
         let plan = match self.run {
             Some(_) => self.plan(round, TARGET_PERCENT),
@@ -192,37 +210,27 @@ impl Rebalancing {
         };
 
         let peers = &round.context.known_peers;
-        let load_json = |it: ServerLoad| LoadJson {
-            memory: it.bytes[0],
-            storage: it.bytes[1],
-            leaders: it.leaders,
-        };
-        let server = |(peer, [now, planned]): &(Peer, [ServerLoad; 2])| ServerJson {
-            name: peers.name(*peer),
-            cluster: peers.cluster_of(&[*peer]).to_owned(),
-            now: load_json(*now),
-            planned: load_json(*planned),
-        };
-        let stream_json = |stream: &Assignment| StreamJson {
-            account: stream.account.clone(),
-            stream: stream.name().to_owned(),
-        };
-        let step = |step: &Step| StepJson {
-            stream: stream_json(&round.catalog.streams[&step.number]),
+        let servers = plan.servers.iter().map(|server| ServerJson {
+            name: peers.name(server.peer),
+            cluster: peers.cluster_of(&[server.peer]).to_owned(),
+            now: LoadJson::new(server.now),
+            planned: LoadJson::new(server.planned),
+        });
+        let moves = plan.steps.iter().map(|step| StepJson {
+            stream: StreamJson::new(&round.catalog.streams[&step.number]),
             kind: step.move_kind,
             from: peers.name(step.from),
             to: peers.name(step.to),
             bytes: step.bytes,
-        };
-        let usage = round.view.usage;
-        let streams = round.catalog.streams.values();
-        let unsettled_streams = streams.filter(|it| {
-            it.phase != Phase::Deleted && (!it.is_settled() || usage.get(it.number).is_none())
         });
-        let waiting_for: Vec<_> = unsettled_streams
+        let waiting_for: Vec<_> = round
+            .catalog
+            .existing_streams()
+            .filter(|stream| !stream.is_settled() || round.view.usage.get(stream.number).is_none())
             .take(LISTED_STREAMS_MAX)
-            .map(|it| stream_json(it))
+            .map(|stream| StreamJson::new(stream))
             .collect();
+
         let paused = reason_to_pause(round);
         let is_idle = self.run.is_none() && paused.is_none() && waiting_for.is_empty();
         RebalanceResponse {
@@ -231,9 +239,9 @@ impl Rebalancing {
             moving: unsettled(round).count(),
             waiting_for,
             paused: paused.unwrap_or_default(),
-            servers: plan.servers.iter().map(server).collect(),
+            servers: servers.collect(),
             uneven: plan.uneven.iter().map(|peer| peers.name(*peer)).collect(),
-            moves: plan.steps.iter().map(step).collect(),
+            moves: moves.collect(),
             more: plan.steps.len() == STEPS_MAX,
         }
     }
@@ -250,19 +258,16 @@ impl Rebalancing {
         });
         self.was_uneven = false;
         self.next_check_at = Some(round.context.time.now);
-        (round.context.outbox).log(Level::Info, "Rebalancing started".to_owned());
+        let text = "Rebalancing started";
+        round.context.outbox.log(Level::Info, text.to_owned());
     }
 
     fn end_run(&mut self, outcome: &str, round: &mut RoundContext<'_>) {
         self.next_check_at = None;
-        if let Some(Run {
-            replicas_moved,
-            leaders_moved,
-            ..
-        }) = self.run.take()
-        {
+        if let Some(run) = self.run.take() {
             let text = format!(
-                "Rebalancing {outcome}. Replicas moved: {replicas_moved}, leaders moved: {leaders_moved}"
+                "Rebalancing {outcome}. Replicas moved: {}, leaders moved: {}",
+                run.replicas_moved, run.leaders_moved
             );
             round.context.outbox.log(Level::Info, text);
         }
@@ -271,28 +276,32 @@ impl Rebalancing {
     fn advance_run(&mut self, round: &mut RoundContext<'_>, changes: &mut CatalogChangeSet) {
         let run = self.run.as_mut().expect("a run is active");
         let now = round.context.time.now;
-        let streams = &round.catalog.streams;
-        let is_moving = |number: &u64| {
-            let stream = streams.get(number).filter(|it| it.phase != Phase::Deleted);
-            stream.is_some_and(|it| !it.is_settled())
-        };
-        run.moving.retain(|number, _| is_moving(number));
-        let stuck = run
+        let catalog = &*round.catalog;
+        run.moving.retain(|number, _| {
+            catalog
+                .existing_stream(*number)
+                .is_some_and(|stream| !stream.is_settled())
+        });
+
+        // Drop the steps of stuck streams, and those to the servers on which they are stuck.
+        let stuck: Vec<_> = run
             .moving
             .iter()
-            .filter(|(_, move_deadline)| **move_deadline <= now);
-        let stuck = Vec::from_iter(stuck.map(|(number, _)| &streams[number]));
+            .filter(|(_, deadline)| **deadline <= now)
+            .map(|(number, _)| &catalog.streams[number])
+            .collect();
         run.steps.retain(|step| {
-            let is_stuck_on_target =
-                |it: &Assignment| it.wanted.contains(&step.to) && !it.voters.contains(&step.to);
-            let is_blocked =
-                (stuck.iter()).any(|it| it.number == step.number || is_stuck_on_target(it));
+            let is_blocked = stuck.iter().any(|stream| {
+                stream.number == step.number
+                    || stream.wanted.contains(&step.to) && !stream.voters.contains(&step.to)
+            });
             if is_blocked {
                 self.recent_moves
                     .insert((step.number, step.move_kind, step.to), now);
             }
             !is_blocked
         });
+
         let active_moves = run.moving.len() - stuck.len();
         if run.steps.is_empty() {
             if active_moves == 0 {
@@ -304,29 +313,36 @@ impl Rebalancing {
         // A step waits for any earlier step of the same stream.
         while active_moves < CONCURRENT_MOVES_MAX
             && self.leader_transfers.len() < TRANSFER_BATCH_SIZE
-            && let Some(index) =
-                (run.steps.iter()).position(|it| !run.moving.contains_key(&it.number))
+            && let Some(index) = run
+                .steps
+                .iter()
+                .position(|step| !run.moving.contains_key(&step.number))
         {
             // A configuration reload may change the rate during a run.
             let rate = round.context.setup.rebalance_rate.max(1);
-            let is_early = |(at, bytes)| now.since(at) < Duration::from_millis(bytes * 1000 / rate);
             if run.steps[index].move_kind == MoveKind::Replica
-                && run.last_move.is_some_and(is_early)
+                && let Some((started_at, bytes)) = run.last_move
+                && now.since(started_at) < Duration::from_millis(bytes * 1000 / rate)
             {
                 return;
             }
+
             let step = run
                 .steps
                 .remove(index)
                 .expect("the index comes from `position`");
             self.recent_moves
                 .insert((step.number, step.move_kind, step.to), now);
-            let Some(stream) = streams.get(&step.number).filter(|it| is_movable(it)) else {
+            let Some(stream) = catalog
+                .streams
+                .get(&step.number)
+                .filter(|stream| is_movable(stream))
+            else {
                 continue;
             };
+
             if step.move_kind == MoveKind::Leader {
-                self.leader_transfers
-                    .push((step.from, step.number, step.to));
+                self.leader_transfers.push(step);
                 self.next_check_at = Some(now.after(TRANSFER_BATCH_DELAY));
                 run.leaders_moved += 1;
             } else if let Some(new) = round.placer().move_replica(stream, step.from, step.to) {
@@ -343,51 +359,56 @@ impl Rebalancing {
 
     fn plan_next(&mut self, round: &mut RoundContext<'_>) {
         let run = self.run.as_mut().expect("a run is active");
-        if !std::mem::replace(&mut run.has_settled, true) {
-            return self.next_check_at = Some(round.context.time.now.after(REPLAN_DELAY));
+        if !run.has_settled {
+            run.has_settled = true;
+            self.next_check_at = Some(round.context.time.now.after(REPLAN_DELAY));
+            return;
         }
 
+        // Leaders are moved only once no replica is left to move.
         let mut steps = self.plan(round, TARGET_PERCENT).steps;
-        if steps.iter().any(|it| it.move_kind == MoveKind::Replica) {
-            steps.retain(|it| it.move_kind == MoveKind::Replica);
+        if steps.iter().any(|step| step.move_kind == MoveKind::Replica) {
+            steps.retain(|step| step.move_kind == MoveKind::Replica);
         }
         if steps.is_empty() {
             let outcome = match unsettled(round).next() {
-                Some(it) => format!(
+                Some(stream) => format!(
                     "ended while stream {:?} of account {:?} is still moving",
-                    it.name(),
-                    it.account
+                    stream.name(),
+                    stream.account
                 ),
                 None => "found no further useful move".to_owned(),
             };
             return self.end_run(&outcome, round);
         }
+
         let run = self.run.as_mut().expect("a run is active");
         run.steps = steps.into();
         run.has_settled = false;
         for stream in unsettled(round) {
-            let move_deadline = || move_deadline_for(stream.number, round);
-            run.moving
-                .entry(stream.number)
-                .or_insert_with(move_deadline);
+            let deadline = move_deadline_for(stream.number, round);
+            run.moving.entry(stream.number).or_insert(deadline);
         }
     }
 }
 
 /// The time after which a move that starts now is considered stuck.
 fn move_deadline_for(number: u64, round: &RoundContext<'_>) -> MonoTime {
-    let bytes = round.view.usage.get(number).map_or(0, |(it, _)| it.bytes);
+    let bytes = round
+        .view
+        .usage
+        .get(number)
+        .map_or(0, |(usage, _)| usage.bytes);
     let copy_time = Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
-    let context = &round.context;
-    context
-        .time
-        .now
-        .after(context.setup.peer_timeout * MOVE_PEER_TIMEOUTS + copy_time)
+    let timeout = round.context.setup.peer_timeout * MOVE_PEER_TIMEOUTS + copy_time;
+    round.context.time.now.after(timeout)
 }
 
 fn unsettled<'a>(round: &'a RoundContext<'_>) -> impl Iterator<Item = &'a Arc<Assignment>> {
-    let all = round.catalog.streams.values();
-    all.filter(|it| it.phase != Phase::Deleted && !it.is_settled())
+    round
+        .catalog
+        .existing_streams()
+        .filter(|stream| !stream.is_settled())
 }
 
 fn reason_to_pause(round: &RoundContext<'_>) -> Option<String> {

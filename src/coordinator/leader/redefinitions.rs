@@ -31,7 +31,7 @@ impl Redefinitions {
         if self.bytes < PENDING_BYTES_MAX {
             self.bytes += update.bytes();
             let earlier = self.pending.insert(update.number, (from, update));
-            self.bytes -= earlier.map_or(0, |(_, it)| it.bytes());
+            self.bytes -= earlier.map_or(0, |(_, earlier)| earlier.bytes());
         }
     }
 
@@ -45,19 +45,25 @@ impl Redefinitions {
         let Redefinitions { pending, bytes } = std::mem::take(self);
         debug_assert_eq!(
             bytes,
-            pending.values().map(|(_, it)| it.bytes()).sum::<usize>()
+            pending
+                .values()
+                .map(|(_, update)| update.bytes())
+                .sum::<usize>()
         );
+
         let log = &catalog.log;
         let mut has_rejected = false;
         let is_full = log.files().states_bytes() > CATALOG_BYTES_MAX;
         for (number, (from, update)) in pending {
             let stream = catalog.streams.get(&number);
-            if !stream.is_some_and(|it| it.group == update.group && it.is_active_on(from)) {
+            if !stream
+                .is_some_and(|stream| stream.group == update.group && stream.is_active_on(from))
+            {
                 continue;
             }
             for (name, new) in update.consumers {
                 let old = definitions::get(log, number, &name);
-                let new = new.map(|it| it.0);
+                let new = new.map(|definition| definition.0);
                 // A full catalog still accepts removals, and definitions that do not grow. `None`
                 // is less than any length.
                 if is_full && new.as_ref().map(Vec::len) > old.map(<[u8]>::len) {
@@ -68,14 +74,15 @@ impl Redefinitions {
                 }
             }
         }
-        let orphans = catalog.definitions.orphaned.iter().flat_map(|number| {
+
+        let removals = catalog.definitions.orphaned.iter().flat_map(|number| {
             definitions::for_stream(log, *number)
-                .map(|(it, _)| definitions::state_name(*number, it))
+                .map(|(name, _)| (definitions::state_name(*number, name), None))
         });
-        let removals = orphans
-            .take(REMOVALS_PER_ROUND_MAX)
-            .map(|state_name| (state_name, None));
-        changes.definitions.extend(removals);
+        changes
+            .definitions
+            .extend(removals.take(REMOVALS_PER_ROUND_MAX));
+
         if has_rejected {
             outbox.log_once(
                 "The cluster metadata has no space for more consumer definitions. These consumers \

@@ -81,13 +81,15 @@ impl RestartSituation<'_> {
         if let Some(wait) = self.wait_for_election(newest, quorum, &absent) {
             return Verdict::Wait(wait);
         }
+
         let has_won_vote = self.has_won_vote(newest);
-        if let Some(verdict) = self
-            .restart_without_absent()
-            .filter(|_| !absent.is_empty() || !has_won_vote)
+        if (!absent.is_empty() || !has_won_vote)
+            && let Some(verdict) = self.restart_without_absent()
         {
             return verdict;
         }
+
+        // A new group needs a founder, and the support of enough replicas.
         let Some((founder, best_replica)) = self.best_replica() else {
             return Verdict::Wait(Wait::Files);
         };
@@ -102,9 +104,11 @@ impl RestartSituation<'_> {
             return self.restart(founder, newest, None);
         }
 
+        // Data may be lost. Wait for the absent replicas, or for an operator.
         let stream = self.stream;
-        let (with_data, empty): (Vec<Peer>, Vec<Peer>) =
-            (present.into_iter()).partition(|it| self.statuses[it].applied > 0);
+        let (with_data, empty): (Vec<Peer>, Vec<Peer>) = present
+            .into_iter()
+            .partition(|peer| self.statuses[peer].applied > 0);
         let may_lose_data = self.continues_without_majority
             || stream.is_forced
             || stream.config.storage == Storage::Memory
@@ -116,7 +120,8 @@ impl RestartSituation<'_> {
         if !absent.is_empty() && !self.is_overdue {
             return Verdict::Wait(Wait::Absent(absent));
         }
-        let is_flushed = |it: &ReplicaStatus| !it.is_torn || absent.is_empty();
+
+        let is_flushed = |status: &ReplicaStatus| !status.is_torn || absent.is_empty();
         let loss = if self.has_all_committed(newest, best_replica, is_flushed, &[]) {
             Some(TailLoss::Unflushed)
         } else if stream.config.storage == Storage::Memory && best_replica.applied == 0 {
@@ -132,13 +137,14 @@ impl RestartSituation<'_> {
     pub(super) fn witnesses(&self) -> Option<Witnesses> {
         let (newest, (_, best_replica)) = self.newest().zip(self.best_replica())?;
         let absent = self.absent_voters(newest);
-        let members = newest
+        let members: Vec<u64> = newest
             .members
             .voters()
-            .filter(|it| absent.contains(&it.peer));
-        let members: Vec<u64> = members.map(|it| it.id).collect();
+            .filter(|voter| absent.contains(&voter.peer))
+            .map(|voter| voter.id)
+            .collect();
         let would_prove =
-            self.has_all_committed(newest, best_replica, |it| !it.is_suspect, &members);
+            self.has_all_committed(newest, best_replica, |status| !status.is_suspect, &members);
         (!absent.is_empty() && members.len() == absent.len() && would_prove).then_some(Witnesses {
             survivor: best_replica.reach()?,
             term: u64::MAX,
@@ -148,13 +154,14 @@ impl RestartSituation<'_> {
 
     /// The status with the most recent log, and therefore the most recent membership.
     fn newest(&self) -> Option<&ReplicaStatus> {
-        let last_entry = |status: &ReplicaStatus| status.log.map(|(_, last_entry)| last_entry);
-        (self.statuses.values()).max_by_key(|status| {
+        self.statuses.values().max_by_key(|status| {
+            let has_data = status.applied > 0;
             (
-                status.applied > 0,
+                has_data,
                 status.group,
-                last_entry(status),
-                status.rank(),
+                status.last_entry(),
+                status.reach(),
+                status.applied,
             )
         })
     }
@@ -171,9 +178,11 @@ impl RestartSituation<'_> {
     /// without the catalog's knowledge, so the vote includes all servers that run a replica.
     fn has_won_vote(&self, newest: &ReplicaStatus) -> bool {
         let silent: Vec<Peer> = self.silent_servers().collect();
-        let memberships = known_memberships(newest).map(|it| it.voters().count());
+        let memberships = known_memberships(newest).map(|members| members.voters().count());
         let min_voters = memberships.fold(self.stream.min_replicas(), usize::min);
-        is_vote_won(&self.stream.active, min_voters, |it| !silent.contains(&it))
+        is_vote_won(&self.stream.active, min_voters, |peer| {
+            !silent.contains(&peer)
+        })
     }
 
     /// The number of voters, including placeholders, which count towards the majority size.
@@ -219,15 +228,16 @@ impl RestartSituation<'_> {
         assumed: &[u64],
     ) -> bool {
         let is_covered = |members: &Members| {
-            let logs = self.statuses.values().filter(|it| it.group == newest.group);
-            let trusted = logs.filter(|it| it.is_voter_of(members) && is_trusted(it));
-            let known_logs =
-                trusted.count() + assumed.iter().filter(|it| members.is_voter(**it)).count();
+            let trusted = self.statuses.values().filter(|status| {
+                status.group == newest.group && status.is_voter_of(members) && is_trusted(status)
+            });
+            let assumed = assumed.iter().filter(|id| members.is_voter(**id));
             let count = members.voters().count();
-            count.saturating_sub(known_logs) < majority(count)
+            count.saturating_sub(trusted.count() + assumed.count()) < majority(count)
         };
+
         let reaches_end =
-            best_replica.group == newest.group && best_replica.reach() >= newest.log.map(|it| it.1);
+            best_replica.group == newest.group && best_replica.reach() >= newest.last_entry();
         let mut memberships = known_memberships(newest).peekable();
         reaches_end
             && best_replica.applied > 0
@@ -256,17 +266,17 @@ impl RestartSituation<'_> {
     /// Returns `CloseGroup` first, and `FoundGroup` only once the statuses are promises.
     fn restart(&self, founder: Peer, newest: &ReplicaStatus, loss: Option<TailLoss>) -> Verdict {
         let stream = self.stream;
-        let is_running = |it: &&ReplicaStatus| {
-            it.is_whole && it.group == stream.group && it.is_voter_of(&newest.members)
-        };
-        let running = self.statuses.values().filter(is_running).count();
+        let running = self.statuses.values().filter(|status| {
+            status.is_whole && status.group == stream.group && status.is_voter_of(&newest.members)
+        });
         let silent = stream
             .active
             .iter()
-            .filter(|it| !self.statuses.contains_key(it));
+            .filter(|peer| !self.statuses.contains_key(peer));
+
         // The members of an unfinished restart serve no clients, but may still commit entries.
         let may_commit = newest.group == stream.group
-            && running + silent.count() >= majority(self.voter_count(newest));
+            && running.count() + silent.count() >= majority(self.voter_count(newest));
         if stream.phase != Phase::Restarting || may_commit {
             return Verdict::CloseGroup;
         }
@@ -285,45 +295,45 @@ impl RestartSituation<'_> {
         quorum: usize,
         absent: &[Peer],
     ) -> Option<Wait> {
-        let all = self.statuses.values();
-        let members = all.clone().filter(|status| {
+        let members = self.statuses.values().filter(|status| {
             status.group == newest.group && status.is_whole && status.is_voter_of(&newest.members)
         });
         if newest.group != self.stream.group || members.clone().count() < quorum {
             return None;
         }
-        if members
-            .filter(|status| !status.is_suspect && !status.is_torn)
-            .count()
-            >= quorum
-        {
+
+        let trusted = members.filter(|status| !status.is_suspect && !status.is_torn);
+        if trusted.count() >= quorum {
             return Some(Wait::Election);
         }
+
         // Suspect members (those whose logs may have lost entries) cannot compare their logs with a
         // stale replica's.
-        let has_stale_data = all
-            .into_iter()
-            .any(|status| !status.is_whole && status.applied > 0);
-        (!has_stale_data).then(|| match absent {
-            [] => Wait::Election,
-            _ => Wait::Absent(absent.to_vec()),
-        })
+        let mut statuses = self.statuses.values();
+        if statuses.any(|status| !status.is_whole && status.applied > 0) {
+            None
+        } else if absent.is_empty() {
+            Some(Wait::Election)
+        } else {
+            Some(Wait::Absent(absent.to_vec()))
+        }
     }
 
     /// The replica from which a new group would retain the most data.
     fn best_replica(&self) -> Option<(Peer, &ReplicaStatus)> {
         let candidates = || self.statuses.iter().filter(|(_, status)| status.can_found);
         let (peer, candidate) = candidates().max_by_key(|(_, status)| {
-            let (has_data, group, reach, applied) = status.rank();
+            let has_data = status.applied > 0;
+            let condition = (!status.is_damaged, status.is_whole);
             (
                 has_data,
-                group,
-                reach,
-                !status.is_damaged,
-                status.is_whole,
-                applied,
+                status.group,
+                status.reach(),
+                condition,
+                status.applied,
             )
         })?;
+
         // Stream files contain only committed entries, even if no remaining Raft log knows their
         // terms.
         let reached = candidate
@@ -345,37 +355,36 @@ impl RestartSituation<'_> {
         let stream = self.stream;
         let statuses = self.statuses;
         let group = stream.closed_group.unwrap_or(stream.group);
-        let group_statuses = || statuses.iter().filter(|(_, it)| it.group == group);
-        let last_entry = |it: &ReplicaStatus| it.log.map(|(_, last_entry)| last_entry);
-        let (founder, newest) =
-            group_statuses().max_by_key(|(_, it)| (last_entry(it), it.is_whole, it.applied))?;
+        let group_statuses = || statuses.iter().filter(|(_, status)| status.group == group);
+        let (founder, newest) = group_statuses()
+            .max_by_key(|(_, status)| (status.last_entry(), status.is_whole, status.applied))?;
+
         // A truncated or stale log may list too few voters.
-        let is_recent = last_entry(newest).is_some_and(|(_, index)| index >= stream.committed);
-        let intact_voters = |members: &Members| {
-            let trusted =
-                group_statuses().filter(|(_, it)| it.is_whole && !it.is_suspect && !it.is_torn);
-            trusted.filter(|(_, it)| it.is_voter_of(members)).count()
-        };
-        // Each committed entry is on a majority of one of these two lists.
-        let has_all_committed = [&newest.members, newest.last_members.as_ref()?]
-            .into_iter()
-            .all(|members| {
-                let count = members.voters().count();
-                let mut absent = members
-                    .voters()
-                    .filter(|it| !statuses.contains_key(&it.peer));
-                count > 0
-                    && count.saturating_sub(intact_voters(members)) < majority(count)
-                    && !absent.any(|it| (self.may_return)(it.peer))
-            });
-        if !(has_all_committed
-            && is_recent
-            && newest.is_whole
-            && newest.can_found
-            && newest.applied > 0)
-        {
+        let is_recent = newest
+            .last_entry()
+            .is_some_and(|(_, index)| index >= stream.committed);
+        if !is_recent || !newest.is_whole || !newest.can_found || newest.applied == 0 {
             return None;
         }
+
+        // Each committed entry is on a majority of one of these two lists.
+        let intact_voters = |members: &Members| {
+            group_statuses()
+                .filter(|(_, status)| status.is_whole && !status.is_suspect && !status.is_torn)
+                .filter(|(_, status)| status.is_voter_of(members))
+                .count()
+        };
+        for members in [&newest.members, newest.last_members.as_ref()?] {
+            let count = members.voters().count();
+            let unknown_logs = count.saturating_sub(intact_voters(members));
+            let may_return = members
+                .voters()
+                .any(|voter| !statuses.contains_key(&voter.peer) && (self.may_return)(voter.peer));
+            if count == 0 || unknown_logs >= majority(count) || may_return {
+                return None;
+            }
+        }
+
         if stream.closed_group.is_some() {
             return Some(Verdict::FoundGroup {
                 founder: *founder,
@@ -383,8 +392,12 @@ impl RestartSituation<'_> {
                 loss: None,
             });
         }
+
         let can_elect = intact_voters(&newest.members) >= majority(newest.members.voters().count());
-        let present = stream.wanted.iter().filter(|it| statuses.contains_key(it));
+        let present = stream
+            .wanted
+            .iter()
+            .filter(|peer| statuses.contains_key(peer));
         (!can_elect && present.count() >= majority(stream.wanted.len()))
             .then_some(Verdict::CloseGroup)
     }

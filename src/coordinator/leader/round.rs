@@ -8,8 +8,7 @@ use crate::catalog::{Catalog, CatalogChangeSet};
 use crate::context::Context;
 use crate::detector::FailureDetector;
 use crate::found::FoundStreams;
-use crate::membership::Founding;
-use crate::membership::FoundingQuorum;
+use crate::membership::{Founding, FoundingQuorum};
 use crate::setup::Network;
 use crate::usage::Usage;
 use std::time::Duration;
@@ -27,7 +26,7 @@ pub(crate) struct ClusterView<'a> {
 
 pub(super) struct RoundContext<'a> {
     /// A round changes the catalog only through a `CatalogChangeSet`. The reference is mutable
-    /// because checking subjects claims them temporarily.
+    /// because checking a stream's subjects releases its own claims temporarily.
     pub(super) catalog: &'a mut Catalog,
     pub(super) group: &'a Group,
     pub(super) view: ClusterView<'a>,
@@ -72,10 +71,8 @@ impl RoundContext<'_> {
         number: u64,
         changes: &'a CatalogChangeSet,
     ) -> Option<&'a Assignment> {
-        changes
-            .streams
-            .get(&number)
-            .or_else(|| self.catalog.streams.get(&number).map(|it| &**it))
+        let committed = self.catalog.streams.get(&number).map(|stream| &**stream);
+        changes.streams.get(&number).or(committed)
     }
 
     /// Whether a stream has a leader that is serving requests.
@@ -86,20 +83,15 @@ impl RoundContext<'_> {
     /// Whether some servers of a replicated stream are down while others are up. If it has no
     /// leader, moving it to other servers may be exactly what it needs.
     pub(super) fn is_partly_down(&self, stream: &Assignment) -> bool {
-        let up = stream
-            .active
-            .iter()
-            .filter(|it| self.context.known_peers.is_up(**it));
-        (1..stream.active.len()).contains(&up.count())
+        let live_count = stream.live_servers(&self.context.known_peers).count();
+        (1..stream.active.len()).contains(&live_count)
     }
 
     /// Whether a server is up, or went down only moments ago.
     pub(super) fn may_return(&self, server: Peer) -> bool {
-        let silence = self
-            .view
-            .detector
-            .time_since_heartbeat(server, self.context.time.now);
-        let silence = silence.unwrap_or(self.time_as_leader);
-        self.context.known_peers.is_up(server) || silence < RETURN_TIMEOUT
+        let now = self.context.time.now;
+        let silence = self.view.detector.time_since_heartbeat(server, now);
+        self.context.known_peers.is_up(server)
+            || silence.unwrap_or(self.time_as_leader) < RETURN_TIMEOUT
     }
 }

@@ -16,65 +16,53 @@ pub(super) fn admit_servers(round: &RoundContext<'_>, changes: &mut CatalogChang
     let group = round.group;
     let now = round.context.time.now;
     // Founders start at index 1, so a higher index shows that a member has received an entry.
-    let has_entries =
-        |id: u64| id == group.identity().member || group.progress(id, now).matched > 1;
-    let founders = group
-        .members()
-        .voters()
-        .filter(|voter| has_entries(voter.id));
+    let founders = group.members().voters().filter(|voter| {
+        voter.id == group.identity().member || group.progress(voter.id, now).matched > 1
+    });
     if records.is_empty() && !round.quorum().may_found(founders.map(|voter| voter.peer)) {
         return;
     }
-    for (peer, server) in round
-        .context
-        .known_peers
+
+    let known_peers = &round.context.known_peers;
+    for (peer, server) in known_peers
         .servers
         .iter()
         .filter(|(_, server)| server.is_up)
     {
         // A dismissed server (one that an operator has removed or evacuated) is readmitted after
         // its next restart.
-        let has_restarted =
-            |record: &ServerRecord| record.dismissed.is_some_and(|boot| boot != server.boot);
-        if records.get(peer).is_none_or(has_restarted) {
-            changes.servers.insert(
-                *peer,
-                ServerRecord {
-                    name: server.name.clone(),
-                    cluster_name: server.cluster_name.clone(),
-                    declined: records
-                        .get(peer)
-                        .map(|record| record.declined.clone())
-                        .unwrap_or_default(),
-                    ..ServerRecord::default()
-                },
-            );
-        } else if let Some(record) = records.get(peer)
-            && record.cluster_name != server.cluster_name
+        let old = records.get(peer);
+        if old.is_none_or(|old| old.dismissed.is_some_and(|boot| boot != server.boot)) {
+            let record = ServerRecord {
+                name: server.name.clone(),
+                cluster_name: server.cluster_name.clone(),
+                declined: old.map(|old| old.declined.clone()).unwrap_or_default(),
+                ..ServerRecord::default()
+            };
+            changes.servers.insert(*peer, record);
+        } else if let Some(old) = old
+            && old.cluster_name != server.cluster_name
             && !server.cluster_name.is_empty()
         {
-            let mut record = record.clone();
+            let mut record = old.clone();
             record.cluster_name.clone_from(&server.cluster_name);
             changes.servers.insert(*peer, record);
         }
     }
+
     // In the first round, give every founding member of the meta group a record, even if its
     // heartbeats have not arrived yet. Otherwise it would be removed from the group as unknown.
     if records.is_empty() {
         for member in &group.members().0 {
-            let name = round
-                .view
-                .detector
-                .last_heartbeat(member.peer)
-                .map(|heartbeat| heartbeat.name.clone());
-            let name = name.unwrap_or_else(|| round.context.known_peers.name(member.peer));
-            changes
-                .servers
-                .entry(member.peer)
-                .or_insert_with(|| ServerRecord {
-                    name,
-                    ..ServerRecord::default()
-                });
+            let name = match round.view.detector.last_heartbeat(member.peer) {
+                Some(heartbeat) => heartbeat.name.clone(),
+                None => known_peers.name(member.peer),
+            };
+            let record = ServerRecord {
+                name,
+                ..ServerRecord::default()
+            };
+            changes.servers.entry(member.peer).or_insert(record);
         }
     }
 }
@@ -86,25 +74,21 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, changes: &mut CatalogChan
     let catalog = &*round.catalog;
     let placer = round.placer();
     let dismissed_record = |peer: &Peer| {
-        catalog
-            .servers
-            .get(peer)
-            .filter(|record| record.dismissed.is_some())
+        let record = catalog.servers.get(peer);
+        record.filter(|record| record.dismissed.is_some())
     };
     let is_gone = |peer: &Peer| {
         dismissed_record(peer).is_some_and(|record| record.is_removed)
             && !round.context.known_peers.is_up(*peer)
     };
+
     // A stream that never gets a leader must not hold up the others for ever.
     let awaits_sizes = round.time_as_leader < ABSENT_WAIT && placer.lacks_sizes();
     let mut is_waiting = false;
     let mut is_placement_done = false;
     for stream in catalog.streams.values() {
-        let dismissed = stream
-            .wanted
-            .iter()
-            .find(|peer| dismissed_record(peer).is_some())
-            .copied();
+        let mut wanted = stream.wanted.iter().copied();
+        let dismissed = wanted.find(|peer| dismissed_record(peer).is_some());
         let size = placer.size_of(stream).ok();
         // The replica of a server that is gone is given up at once, because the stream may have no
         // leader until then.
@@ -112,21 +96,13 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, changes: &mut CatalogChan
             Some(peer) => !is_gone(&peer),
             None => stream.wanted.len() < stream.replicas(),
         };
+
+        let is_lost_holder = |peer: &Peer| is_gone(peer) && !stream.is_active_on(*peer);
         let mut new = None;
-        if stream
-            .holders
-            .iter()
-            .any(|peer| is_gone(peer) && !stream.is_active_on(*peer))
-        {
-            let holders = stream
-                .holders
-                .iter()
-                .copied()
-                .filter(|peer| !is_gone(peer) || stream.is_active_on(*peer));
-            new = Some(Assignment {
-                holders: holders.collect(),
-                ..(**stream).clone()
-            });
+        if stream.holders.iter().any(is_lost_holder) {
+            let mut cleaned = Assignment::clone(stream);
+            cleaned.holders.retain(|peer| !is_lost_holder(peer));
+            new = Some(cleaned);
         } else if matches!(stream.phase, Phase::Creating | Phase::Deleted) || is_placement_done {
             continue;
         } else if needs_space && (awaits_sizes || size.is_none()) {
@@ -134,22 +110,10 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, changes: &mut CatalogChan
         } else if let Some(peer) = dismissed {
             new = placer.remove_server(stream, peer, is_gone(&peer));
         } else if stream.wanted.len() < stream.replicas() {
-            let retained = &stream.wanted;
+            let size = size.expect("a stream of unknown size waits");
             let cluster = round.context.known_peers.cluster_of(&stream.wanted);
-            new = placer
-                .place_one(
-                    &stream.config,
-                    size.expect("a stream of unknown size waits"),
-                    retained,
-                    &[],
-                    &[cluster],
-                )
-                .ok()
-                .map(|targets| {
-                    let mut new = (**stream).clone();
-                    new.move_to(targets, |peer| round.context.boot_id_of(peer));
-                    new
-                });
+            let targets = placer.place_one(&stream.config, size, &stream.wanted, &[], &[cluster]);
+            new = targets.ok().map(|targets| placer.moved_to(stream, targets));
         } else if stream.phase == Phase::Ready {
             new = placer.keep_running_replicas(stream);
         }

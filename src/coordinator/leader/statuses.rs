@@ -46,7 +46,7 @@ const LOG_DELAY: Duration = Duration::from_secs(3);
 impl ReplicaStatuses {
     pub(super) fn contains(&self, number: u64) -> bool {
         let stream = self.streams.get(&number);
-        debug_assert!(stream.is_none_or(|it| !it.statuses.is_empty()));
+        debug_assert!(stream.is_none_or(|stream| !stream.statuses.is_empty()));
         stream.is_some()
     }
 
@@ -56,7 +56,7 @@ impl ReplicaStatuses {
     }
 
     pub(super) fn expire(&mut self, now: MonoTime) {
-        self.restarts.retain(|_, it| !it.has_expired(now));
+        self.restarts.retain(|_, backoff| !backoff.has_expired(now));
         self.streams.retain(|_, stream| {
             stream
                 .statuses
@@ -69,7 +69,7 @@ impl ReplicaStatuses {
     pub(super) fn waits(&self) -> impl Iterator<Item = &LeaderlessReport> {
         self.streams
             .values()
-            .filter_map(|it| it.reported_wait.as_ref())
+            .filter_map(|stream| stream.reported_wait.as_ref())
     }
 
     /// Records a status. Returns the stream's new assignment if its group can now make progress.
@@ -84,6 +84,7 @@ impl ReplicaStatuses {
             self.remove(status.number);
             return None;
         }
+
         let stream = round.pending_stream(status.number, changes)?.clone();
         let current_version = (stream.revision, stream.group);
         if status.knows != current_version || !stream.is_active_on(from) {
@@ -97,33 +98,34 @@ impl ReplicaStatuses {
                 ..stream
             });
         }
+
         let now = round.context.time.now;
         let entry = self.streams.entry(stream.number).or_default();
         entry.statuses.insert(from, (status, now));
-        let statuses = entry
+        let statuses: BTreeMap<Peer, ReplicaStatus> = entry
             .statuses
             .iter()
-            .filter(|(_, (it, _))| it.knows == current_version);
-        let statuses: BTreeMap<Peer, ReplicaStatus> = statuses
-            .map(|(peer, (it, _))| (*peer, it.clone()))
+            .filter(|(_, (status, _))| status.knows == current_version)
+            .map(|(peer, (status, _))| (*peer, status.clone()))
             .collect();
+
         let known_peers = &round.context.known_peers;
         let has_waited = entry
             .absent_since
-            .is_some_and(|it| it.after(ABSENT_WAIT) <= now);
-        let mut silent = stream.active.iter().filter(|it| !statuses.contains_key(it));
+            .is_some_and(|since| since.after(ABSENT_WAIT) <= now);
+        let mut silent = stream
+            .active
+            .iter()
+            .filter(|peer| !statuses.contains_key(peer));
         let situation = RestartSituation {
             stream: &stream,
             statuses: &statuses,
-            may_return: &|it| round.may_return(it),
-            is_overdue: has_waited || silent.all(|it| known_peers.is_overdue(*it)),
+            may_return: &|peer| round.may_return(peer),
+            is_overdue: has_waited || silent.all(|peer| known_peers.is_overdue(*peer)),
             continues_without_majority: known_peers.continues_without_majority,
         };
-        let verdict = situation.decide();
-        // Witnesses are the absent voters whose logs could later rule out the loss. If the stream
-        // already has a loss, they cannot rule out both, so none are recorded.
-        let witnesses = situation.witnesses().filter(|_| stream.loss.is_none());
-        match verdict {
+
+        match situation.decide() {
             Verdict::Wait(wait) => {
                 entry.record_wait(wait, &stream, round);
                 None
@@ -139,44 +141,57 @@ impl ReplicaStatuses {
                 group,
                 loss,
             } => {
-                if !self
-                    .restarts
-                    .entry(stream.number)
-                    .or_default()
-                    .try_attempt(now)
-                {
+                let backoff = self.restarts.entry(stream.number).or_default();
+                if !backoff.try_attempt(now) {
                     return None;
                 }
                 self.streams.remove(&stream.number);
-                let name = stream.name();
-                let account = &stream.account;
-                let server = known_peers.name(founder);
-                let risk = loss.map_or("", |_| ", which may lack acknowledged messages");
-                let text = format!(
-                    "Stream {name:?} of account {account:?} continues from its replica on {server:?}{risk}"
-                );
-                round.context.outbox.log(Level::Warn, text);
-                let silent_holders = stream
-                    .holders
-                    .iter()
-                    .filter(|it| !statuses.contains_key(it));
-                let mut bypassed = stream.bypassed.clone();
-                bypassed.extend(
-                    silent_holders.filter(|it| loss.is_some() && !stream.bypassed.contains(it)),
-                );
-                Some(Assignment {
+
+                let mut new = Assignment {
                     phase: Phase::Restarting,
                     committed: 0,
                     group,
                     founder: Some((founder, round.context.boot_id_of(founder))),
                     loss,
-                    witnesses: witnesses.filter(|_| loss.is_some()),
-                    bypassed,
-                    ..stream
-                })
+                    witnesses: None,
+                    ..stream.clone()
+                };
+                if loss.is_some() {
+                    record_absent(&mut new, &situation);
+                }
+                log_restart(&new, founder, round);
+                Some(new)
             }
         }
     }
+}
+
+/// Records in `new` the replicas that a restart with a loss leaves behind.
+fn record_absent(new: &mut Assignment, situation: &RestartSituation<'_>) {
+    let old = situation.stream;
+    for peer in &old.holders {
+        if !situation.statuses.contains_key(peer) && !old.bypassed.contains(peer) {
+            new.bypassed.push(*peer);
+        }
+    }
+
+    // Witnesses are the absent voters whose logs could later rule out the loss. If the stream
+    // already has a loss, they cannot rule out both, so none are recorded.
+    if old.loss.is_none() {
+        new.witnesses = situation.witnesses();
+    }
+}
+
+fn log_restart(stream: &Assignment, founder: Peer, round: &mut RoundContext<'_>) {
+    let name = stream.name();
+    let account = &stream.account;
+    let server = round.context.known_peers.name(founder);
+    let mut text =
+        format!("Stream {name:?} of account {account:?} continues from its replica on {server:?}");
+    if stream.loss.is_some() {
+        text += ", which may lack acknowledged messages";
+    }
+    round.context.outbox.log(Level::Warn, text);
 }
 
 impl LeaderlessStream {
@@ -186,11 +201,11 @@ impl LeaderlessStream {
         // After the group is closed, the replicas need a moment to resend their statuses.
         let is_still_absent = matches!(wait, Wait::Absent(_)) || stream.closed_group.is_some();
         self.absent_since = is_still_absent.then(|| self.absent_since.unwrap_or(now));
-        if self
-            .wait
-            .take_if(|(previous, _)| *previous != wait)
-            .is_some()
+
+        if let Some((previous, _)) = &self.wait
+            && *previous != wait
         {
+            self.wait = None;
             self.reported_wait = None;
         }
         let (wait, since) = self.wait.get_or_insert((wait, now));
@@ -240,7 +255,7 @@ fn describe_wait(wait: &Wait, known_peers: &Peers) -> Option<String> {
         }
         Wait::Files => {
             "is waiting until one of its servers can open its files. If they are damaged on all \
- servers, put intact files back, or delete the stream and restore a backup"
+             servers, put intact files back, or delete the stream and restore a backup"
                 .to_owned()
         }
     })

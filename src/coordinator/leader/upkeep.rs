@@ -86,6 +86,7 @@ impl Upkeep {
         if !changes.is_empty() || round.catalog.servers.is_empty() {
             return;
         }
+
         adoption::update_offers(&mut self.offers, round);
         self.statuses.expire(round.context.time.now);
         let count = self.updates.len().min(CHANGES_PER_ROUND_MAX);
@@ -106,6 +107,7 @@ impl Upkeep {
             self.size_wait = is_waiting.then_some(size_wait);
             self.needs_repair = !changes.is_empty();
         }
+
         self.redefinitions
             .add_to_round(round.catalog, changes, &mut round.context.outbox);
     }
@@ -120,40 +122,26 @@ impl Upkeep {
     ) {
         let new = match update {
             StatusUpdate::Report(report) => {
-                let new = round
-                    .pending_stream(report.number, changes)
-                    .and_then(|it| it.apply_report(&report));
+                let stream = round.pending_stream(report.number, changes);
+                let new = stream.and_then(|stream| stream.apply_report(&report));
                 self.statuses.remove(report.number);
-                if let Some(error) = report.refusal.filter(|_| new.is_some()) {
+                if new.is_some()
+                    && let Some(error) = report.refusal
+                {
                     pending_responses.record_rejection(report.number, error);
                 }
                 new
             }
             StatusUpdate::Gone(number) => {
                 let stream = round.pending_stream(number, changes);
-                stream
-                    .filter(|it| it.holders.contains(&from) && !it.is_active_on(from))
-                    .map(|it| {
-                        let holders = it
-                            .holders
-                            .iter()
-                            .copied()
-                            .filter(|peer| *peer != from)
-                            .collect();
-                        Assignment {
-                            holders,
-                            ..it.clone()
-                        }
-                    })
+                stream.and_then(|stream| without_holder(stream, from))
             }
             StatusUpdate::Decline(number) => {
-                let record = changes
-                    .servers
-                    .get(&from)
-                    .or_else(|| round.catalog.servers.get(&from));
-                if let Some(mut record) =
-                    record.filter(|it| !it.declined.contains(&number)).cloned()
+                let committed = round.catalog.servers.get(&from);
+                if let Some(record) = changes.servers.get(&from).or(committed)
+                    && !record.declined.contains(&number)
                 {
+                    let mut record = record.clone();
                     record.declined.push(number);
                     changes.servers.insert(from, record);
                 }
@@ -172,11 +160,14 @@ impl Upkeep {
                     changes,
                 );
                 // A stream restored from the archive arrives with one replica, and may need more.
-                self.needs_repair |= new.as_ref().is_some_and(|it| it.replicas() > 1);
+                self.needs_repair |= new.as_ref().is_some_and(|stream| stream.replicas() > 1);
                 new
             }
         };
-        new.into_iter().for_each(|new| changes.put(new));
+
+        if let Some(new) = new {
+            changes.put(new);
+        }
     }
 
     /// Gives up on founders that have failed. A stream that is still being created can be deleted,
@@ -186,45 +177,54 @@ impl Upkeep {
         let now = round.context.time.now;
         self.founder_wait_since
             .retain(|number, _| catalog.unfounded.contains(number));
-        for stream in catalog
-            .unfounded
-            .iter()
-            .filter_map(|it| catalog.streams.get(it))
-        {
-            let Some((founder, boot_id)) = stream
-                .founder
-                .filter(|_| !changes.streams.contains_key(&stream.number))
-            else {
+
+        for number in &catalog.unfounded {
+            let Some(stream) = catalog.streams.get(number) else {
                 continue;
             };
-            let server = round
-                .context
-                .known_peers
-                .servers
-                .get(&founder)
-                .filter(|server| server.is_up);
+            let Some((founder, boot_id)) = stream.founder else {
+                continue;
+            };
+            if changes.streams.contains_key(number) {
+                continue;
+            }
+
+            let servers = &round.context.known_peers.servers;
+            let server = servers.get(&founder).filter(|server| server.is_up);
+            let is_down = server.is_none();
             let has_restarted = server.is_some_and(|server| server.boot != boot_id);
-            let since = self.founder_wait_since.entry(stream.number).or_insert(now);
+
             // Founding a new group for an existing stream may take a long time, so count only the
             // time during which the founder is down.
-            if stream.phase != Phase::Creating && server.is_some() {
+            let since = self.founder_wait_since.entry(*number).or_insert(now);
+            if stream.phase != Phase::Creating && !is_down {
                 *since = now;
             }
-            let since = *since;
-            let has_timed_out = now.since(since) > CREATION_TIMEOUT && stream.restore_for.is_none();
-            if stream.phase == Phase::Creating
-                && (has_restarted || server.is_none() || has_timed_out)
-            {
+            let waited = now.since(*since);
+
+            let has_timed_out = waited > CREATION_TIMEOUT && stream.restore_for.is_none();
+            if stream.phase == Phase::Creating && (has_restarted || is_down || has_timed_out) {
                 changes.put(Assignment {
                     phase: Phase::Deleted,
-                    ..(**stream).clone()
+                    ..Assignment::clone(stream)
                 });
-            } else if has_restarted || server.is_none() && now.since(since) > ABSENT_WAIT {
+            } else if has_restarted || is_down && waited > ABSENT_WAIT {
                 changes.put(Assignment {
                     founder: None,
-                    ..(**stream).clone()
+                    ..Assignment::clone(stream)
                 });
             }
         }
     }
+}
+
+/// The stream after `server` has removed its files. Returns `None` if that changes nothing, or if
+/// the server must run a replica again.
+fn without_holder(stream: &Assignment, server: Peer) -> Option<Assignment> {
+    if !stream.holders.contains(&server) || stream.is_active_on(server) {
+        return None;
+    }
+    let mut new = stream.clone();
+    new.holders.retain(|peer| *peer != server);
+    Some(new)
 }

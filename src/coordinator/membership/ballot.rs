@@ -8,11 +8,9 @@
 //!
 //! Invariant: a server is never both a candidate and bound by a promise.
 
+use crate::heartbeat::Position;
 use serde::{Deserialize, Serialize};
 use trunkline_consensus::Peer;
-
-/// A meta group's number, and the term and index of its last entry.
-pub(crate) type Position = (u64, u64, u64);
 
 /// Sent in heartbeats, so field names must not change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -80,30 +78,34 @@ impl Voter {
 
     /// Releases the promise if `other` is its candidate and has abandoned that ballot.
     pub(super) fn release_if_abandoned(&mut self, other: &Voter) {
+        let Some(promise) = self.ballot.promise else {
+            return;
+        };
         let Ballot { number, stage, .. } = other.ballot;
-        self.ballot.promise.take_if(|promise| {
-            let is_closed = if other.boot == promise.boot {
-                number > promise.number || number == promise.number && stage == Stage::Closed
-            } else {
-                // The candidate has restarted, which closes its ballot. But if it has lost its
-                // store, it cannot know whether it had won, so the promise stays.
-                other.position >= promise.position
-            };
-            // A different group number also shows that the candidate has won, and has started the
-            // new group.
-            let has_won = stage == Stage::Won || other.position.0 != promise.position.0;
-            other.peer == promise.candidate && is_closed && !has_won
-        });
+        let is_closed = if other.boot == promise.boot {
+            number > promise.number || number == promise.number && stage == Stage::Closed
+        } else {
+            // The candidate has restarted, which closes its ballot. But if it has lost its store,
+            // it cannot know whether it had won, so the promise stays.
+            other.position >= promise.position
+        };
+
+        // A different group number also shows that the candidate has won, and has started the new
+        // group.
+        let has_won = stage == Stage::Won || other.position.group != promise.position.group;
+        if other.peer == promise.candidate && is_closed && !has_won {
+            self.ballot.promise = None;
+        }
     }
 
     /// Whether `other` has made a promise for this server's open ballot.
     pub(super) fn is_backed_by(&self, other: &Voter) -> bool {
-        let ballot_id = (self.peer, self.boot, self.ballot.number);
-        let promised = other
-            .ballot
-            .promise
-            .map(|promise| (promise.candidate, promise.boot, promise.number));
-        self.ballot.stage == Stage::Open && promised == Some(ballot_id)
+        self.ballot.stage == Stage::Open
+            && other.ballot.promise.is_some_and(|promise| {
+                promise.candidate == self.peer
+                    && promise.boot == self.boot
+                    && promise.number == self.ballot.number
+            })
     }
 
     fn as_promise(&self) -> Promise {

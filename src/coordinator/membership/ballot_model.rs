@@ -31,7 +31,7 @@ impl State {
         let server = |place: usize| Voter {
             peer: Peer(place as u64),
             boot: 0,
-            position: (1, 1, 1),
+            position: [1, 1, 1].into(),
             ballot: Ballot::default(),
         };
         State {

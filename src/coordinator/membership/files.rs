@@ -7,6 +7,7 @@
 use crate::catalog;
 use crate::catalog_replica::{CATALOG, CatalogReplica};
 use crate::context::Context;
+use crate::heartbeat::Position;
 use crate::removals::Removals;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,12 +48,12 @@ pub(super) struct StaleCatalog {
 impl StaleCatalog {
     /// Like [`CatalogReplica::position`]. Returns `None` unless a rescue can continue from these
     /// files.
-    pub(super) fn position(&self) -> Option<(u64, u64, u64)> {
-        let last_applied = self.last_applied?;
-        let (term, index) = self.continuation().map_or((0, last_applied.index), |it| {
-            it.last_intact(last_applied.index)
-        });
-        Some((last_applied.group, term, index))
+    pub(super) fn position(&self) -> Option<Position> {
+        let Applied { group, index, .. } = self.last_applied?;
+        let (term, index) = self
+            .continuation()
+            .map_or((0, index), |saved| saved.last_intact(index));
+        Some(Position { group, term, index })
     }
 
     pub(super) fn members(&self) -> &Members {
@@ -96,32 +97,27 @@ impl StaleCatalog {
             .expect("only a catalog with a position is rescued");
         let rng = &mut context.rng;
         self.log.start_replication(last_applied, Some(last_applied));
+
         let local_peer = context.known_peers.me;
-        let found_log = self
-            .member
-            .as_ref()
-            .map(|it| RaftLog::recovered(CATALOG, it).0);
-        let raft_log = Some(found_log.unwrap_or_else(|| RaftLog::new(CATALOG)));
+        let raft_log = Some(match &self.member {
+            Some(member) => RaftLog::recovered(CATALOG, member).0,
+            None => RaftLog::new(CATALOG),
+        });
         let has_entries = self.continuation().is_some();
-        let group = match self.saved.map(|it| *it) {
+        let group = match self.saved {
             Some(saved) if has_entries => {
-                Group::from_saved(saved, local_peer, raft_log, rng.next_u64())
+                Group::from_saved(*saved, local_peer, raft_log, rng.next_u64())
             }
             saved => {
+                // Ids are never 0.
+                let cluster = saved.map(|saved| saved.identity.cluster).or(cluster);
                 let identity = Identity {
-                    cluster: (saved.map(|it| it.identity.cluster).or(cluster))
-                        .unwrap_or_else(|| rng.next_u64() | 1),
+                    cluster: cluster.unwrap_or_else(|| rng.next_u64() | 1),
                     group: last_applied.group,
-                    // Ids are never 0.
                     member: rng.next_u64() | 1,
                 };
-                Group::new(
-                    identity,
-                    local_peer,
-                    Members::default(),
-                    raft_log,
-                    rng.next_u64(),
-                )
+                let members = Members::default();
+                Group::new(identity, local_peer, members, raft_log, rng.next_u64())
             }
         };
         CatalogReplica::new(self.log, group, rng.next_u64())
@@ -149,23 +145,24 @@ pub(super) fn open(
     context: &mut Context,
 ) -> OpenedCatalog {
     let (directory, restored) = found.unzip();
-    let (log, is_intact) = match restored {
-        Some(Restored::Read(opened)) => {
-            // Damage to a superseded record loses nothing.
-            let is_intact = !opened.report.has_losses();
-            let log = (Applied::from_states(&opened.states), opened.log);
-            (Some(log), is_intact)
-        }
-        other => (None, other.is_none()),
+    // Damage to a superseded record loses nothing.
+    let is_intact = match &restored {
+        Some(Restored::Read(opened)) => !opened.report.has_losses(),
+        other => other.is_none(),
     };
-    let recovered_raft = member.as_ref().map(|it| RaftLog::recovered(CATALOG, it));
     let seed = context.rng.next_u64();
-    let (mut last_applied, mut log) =
-        log.unwrap_or_else(|| (None, Log::in_files(CatalogReplica::directory(), 1, seed)));
-    let had_entries = last_applied.is_some_and(|last_applied| last_applied.index > 1) || !is_intact;
+    let (mut last_applied, mut log) = match restored {
+        Some(Restored::Read(opened)) => (Applied::from_states(&opened.states), opened.log),
+        _ => (None, Log::in_files(CatalogReplica::directory(), 1, seed)),
+    };
+    let had_entries = last_applied.is_some_and(|applied| applied.index > 1) || !is_intact;
+
+    // Open a replica if the Raft log continues the catalog's log.
     let mut former_cluster = 0;
     let mut unusable_member = None;
-    if let Some((raft_log, Some(saved))) = recovered_raft {
+    if let Some(member) = &member
+        && let (raft_log, Some(saved)) = RaftLog::recovered(CATALOG, member)
+    {
         let Identity { cluster, group, .. } = saved.identity;
         former_cluster = cluster;
         // The first entry of the first group is empty.
@@ -175,39 +172,44 @@ pub(super) fn open(
             index: saved.base(),
             erased_at: 0,
         });
-        let is_rescued =
-            |last_applied: &Applied| last_applied.group > group && last_applied.index == 1;
-        let is_consistent = |last_applied: &Applied| {
-            last_applied.group == group && last_applied.index >= saved.base()
-                || is_rescued(last_applied)
-        };
-        let is_complete = is_intact && !saved.has_holes();
-        if let Some(applied) = last_applied
-            .or(initial_applied)
-            .filter(|last_applied| is_complete && is_consistent(last_applied))
+        if is_intact
+            && !saved.has_holes()
+            && let Some(applied) = last_applied.or(initial_applied)
+            && let is_rescued = (applied.group > group && applied.index == 1)
+            && (is_rescued || applied.group == group && applied.index >= saved.base())
         {
-            let rescued_group = is_rescued(&applied).then_some(applied.group);
             log.start_replication(applied, last_applied);
             let group = Group::from_saved(saved, context.known_peers.me, Some(raft_log), seed);
             let replica = Some(CatalogReplica::new(log, group, context.rng.next_u64()));
             return OpenedCatalog {
                 replica,
-                rescued_group,
+                rescued_group: is_rescued.then_some(applied.group),
                 ..OpenedCatalog::default()
             };
         }
+
         // A newly founded catalog's files may still be empty, while its Raft log has everything.
-        last_applied = last_applied.or_else(|| initial_applied.filter(|_| saved.has_holes()));
+        if saved.has_holes() {
+            last_applied = last_applied.or(initial_applied);
+        }
         unusable_member = Some(Box::new(saved));
     }
-    if had_entries || unusable_member.as_ref().is_some_and(|it| it.has_holes()) {
+
+    // Keep damaged files, because they may be the best remaining copy.
+    if had_entries
+        || unusable_member
+            .as_ref()
+            .is_some_and(|saved| saved.has_holes())
+    {
         let text =
             "The JetStream cluster metadata on this server is damaged, and will be fetched again";
         context.outbox.log(Level::Error, text.to_owned());
-        let last_applied = last_applied.filter(|_| is_intact);
+        if !is_intact {
+            last_applied = None;
+        }
         let members = unusable_member
             .as_ref()
-            .map_or_else(|| recorded_voters(&log), |it| it.members());
+            .map_or_else(|| recorded_voters(&log), |saved| saved.members());
         return OpenedCatalog {
             former_cluster,
             stale: Some(StaleCatalog {
@@ -220,6 +222,8 @@ pub(super) fn open(
             ..OpenedCatalog::default()
         };
     }
+
+    // The files hold nothing worth keeping.
     if let Some(member) = member {
         removals.remove_member(CATALOG, &member);
     }
@@ -263,6 +267,7 @@ impl WriteTimers {
         let CatalogReplica { catalog, replica } = catalog_replica;
         let log = &mut catalog.log;
         let mut ops = Vec::new();
+
         if self.retry_at <= now && self.retry_at < MonoTime::NEVER {
             self.retry_at = MonoTime::NEVER;
             log.retry();
@@ -275,6 +280,7 @@ impl WriteTimers {
             log.flush();
             log.cache().evict(EvictionReason::Periodic);
         }
+
         log.take_requests(&mut ops);
         if log.local_durable() < log.local_end() {
             self.flush_at = self.flush_at.min(context.time.now.after(FLUSH_DELAY));
@@ -282,10 +288,11 @@ impl WriteTimers {
         if log.needs_retry() {
             self.retry_at = self.retry_at.min(context.time.now.after(RETRY_DELAY));
         }
+
         let outbox = &mut context.outbox;
         outbox.submit(LogId::Stream(StreamId::CATALOG), ops);
         replica
             .group
-            .take_updates(SHARD, |it| outbox.update_wal(it));
+            .take_updates(SHARD, |update| outbox.update_wal(update));
     }
 }

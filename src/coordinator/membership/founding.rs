@@ -36,19 +36,26 @@ use trunkline_consensus::{Member, Members, Peer};
 pub(crate) struct Founding {
     /// The id of this server's next member of the meta group.
     next_member_id: u64,
-    /// A hash of the proposed founders, and when it last changed. The hash is 0 while waiting for
-    /// more servers.
-    proposal: (u64, MonoTime),
+    /// A hash of the proposed founders, or 0 while waiting for more servers.
+    proposal: u64,
+    /// When `proposal` last changed.
+    proposed_at: MonoTime,
     /// For each configured cluster with a gateway link, when the link came up.
     gateway_linked_at: BTreeMap<String, MonoTime>,
-    /// Set while there are enough founders but other servers are absent: the number of founders,
-    /// and a description of the absent servers.
-    waiting: Option<(usize, String)>,
+    /// Set while there are enough founders but other servers are absent.
+    waiting: Option<Waiting>,
     /// When the wait started, and when the last warning was logged.
     waiting_since: Option<MonoTime>,
     warned_at: Option<MonoTime>,
     /// The wait is over, regardless of which servers are absent.
     is_wait_over: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Waiting {
+    founder_count: usize,
+    /// Describes the absent servers.
+    absent: String,
 }
 
 /// How long founders wait for more to appear, unless all configured servers are present.
@@ -63,7 +70,8 @@ impl Founding {
     pub(crate) fn new(context: &mut Context) -> Founding {
         Founding {
             next_member_id: context.rng.next_u64() | 1,
-            proposal: (0, context.time.now),
+            proposal: 0,
+            proposed_at: context.time.now,
             gateway_linked_at: BTreeMap::new(),
             waiting: None,
             waiting_since: None,
@@ -74,14 +82,14 @@ impl Founding {
 
     /// The next member id and the hash of the proposed founders, for a heartbeat.
     pub(crate) fn offer(&self) -> (u64, u64) {
-        (self.next_member_id, self.proposal.0)
+        (self.next_member_id, self.proposal)
     }
 
     /// Describes the absent servers. Returns `None` until the first warning, because they may just
     /// be starting slightly later.
     pub(crate) fn absent_servers(&self) -> Option<&str> {
-        let waiting = self.waiting.as_ref().filter(|_| self.warned_at.is_some());
-        waiting.map(|(_, absent)| absent.as_str())
+        self.warned_at?;
+        Some(&self.waiting.as_ref()?.absent)
     }
 
     pub(crate) fn quorum<'a>(
@@ -113,10 +121,12 @@ impl Founding {
         self.waiting = None;
 
         let previous = std::mem::take(&mut self.gateway_linked_at);
-        let now = context.time.now;
-        for (name, _) in context.setup.gateways.iter().filter(|_| !is_established) {
+        if is_established {
+            return;
+        }
+        for (name, _) in &context.setup.gateways {
             if network.has_gateway(name) {
-                let since = previous.get(name).copied().unwrap_or(now);
+                let since = previous.get(name).copied().unwrap_or(context.time.now);
                 self.gateway_linked_at.insert(name.clone(), since);
             }
         }
@@ -133,65 +143,61 @@ impl Founding {
     ) -> Option<(u64, Members)> {
         let now = context.time.now;
         let member_id = self.next_member_id;
+
         // Another server may already have founded the cluster, with this server as a founder.
-        let inviter = detector
-            .up()
-            .find(|(_, heartbeat)| heartbeat.founders.is_voter(member_id));
-        if let Some((cluster, founders)) =
-            inviter.map(|(_, heartbeat)| (heartbeat.cluster, heartbeat.founders.clone()))
-        {
-            return Some((cluster, founders));
+        for (_, heartbeat) in detector.up() {
+            if heartbeat.founders.is_voter(member_id) {
+                return Some((heartbeat.cluster, heartbeat.founders.clone()));
+            }
         }
-        let unclustered = || {
-            detector
-                .up()
-                .filter(|(_, heartbeat)| heartbeat.cluster == 0 && heartbeat.offer.0 != 0)
-        };
-        let mut candidates: Vec<(Peer, u64)> = unclustered()
-            .map(|(peer, heartbeat)| (peer, heartbeat.offer.0))
-            .collect();
-        candidates.push((context.known_peers.me, member_id));
+
+        // The candidates are all servers that have no cluster, and offer to found one.
+        let mut candidates = vec![(context.known_peers.me, member_id)];
+        let mut their_proposals = Vec::new();
+        for (peer, heartbeat) in detector.up_in(0) {
+            let (id, proposal) = heartbeat.offer;
+            if id != 0 {
+                candidates.push((peer, id));
+                their_proposals.push(proposal);
+            }
+        }
         candidates.sort_cold();
-        let mut bytes = Vec::new();
-        candidates
-            .iter()
-            .for_each(|(peer, id)| bytes.put_varints(&[peer.0, *id]));
-        // The hash is never 0, which means that there is no proposal. It also becomes the cluster's
-        // id.
-        let hash = fnv_1a_64(&bytes) | 1;
-        let is_agreed = unclustered().all(|(_, heartbeat)| heartbeat.offer.1 == hash);
+
+        let hash = hash_founders(&candidates);
         let peers: Vec<Peer> = candidates.iter().map(|(peer, _)| *peer).collect();
         let is_accepted = self.agrees_to_found(&peers, found, detector, context);
-        let proposed = if is_accepted { hash } else { 0 };
-        if self.proposal.0 != proposed {
-            self.proposal = (proposed, now);
+        let proposal = if is_accepted { hash } else { 0 };
+        if self.proposal != proposal {
+            self.proposal = proposal;
+            self.proposed_at = now;
             context.heartbeat_timer.send_soon();
         }
+
         let quorum = self.quorum(detector, context);
+        if !quorum.may_found(peers.into_iter()) {
+            if is_overdue {
+                let text = quorum.describe_missing_quorum();
+                context.outbox.log_once(&text);
+            }
+            return None;
+        }
+
+        let is_agreed = is_accepted && their_proposals.iter().all(|theirs| *theirs == hash);
         let is_settled = candidates.len() >= quorum.servers_expected().max(3)
-            || self.proposal.1.after(SETTLE_TIME) <= now;
-        let has_distinct_ids = candidates
-            .iter()
-            .map(|(_, id)| id)
-            .collect::<BTreeSet<_>>()
-            .len()
-            == candidates.len();
-        let has_quorum = quorum.may_found(peers.into_iter());
-        if is_accepted && is_agreed && is_settled && has_distinct_ids && has_quorum {
-            let founders = candidates.into_iter().map(|(peer, id)| Member {
-                id,
-                peer,
-                is_voter: true,
-            });
-            let founders = Members(founders.collect());
-            debug_assert!(founders.is_voter(member_id));
-            return Some((hash, founders));
+            || self.proposed_at.after(SETTLE_TIME) <= now;
+        let distinct_ids: BTreeSet<u64> = candidates.iter().map(|(_, id)| *id).collect();
+        if !is_agreed || !is_settled || distinct_ids.len() != candidates.len() {
+            return None;
         }
-        if !has_quorum && is_overdue {
-            let text = quorum.describe_missing_quorum();
-            context.outbox.log_once(&text);
-        }
-        None
+
+        let founders = candidates.into_iter().map(|(peer, id)| Member {
+            id,
+            peer,
+            is_voter: true,
+        });
+        let founders = Members(founders.collect());
+        debug_assert!(founders.is_voter(member_id));
+        Some((hash, founders))
     }
 
     /// Whether this server agrees to found a cluster with `founders`. If not, logs why.
@@ -211,11 +217,13 @@ impl Founding {
         if !quorum.may_found(founders.iter().copied()) {
             return false;
         }
+
         let waited = now.since(*self.waiting_since.get_or_insert(now));
         if waited >= ABSENCE_TIMEOUT {
             self.stop_waiting(&absent, &mut context.outbox);
             return true;
         }
+
         let warned_at = self.warned_at;
         if waited >= STARTUP_GRACE && warned_at.is_none_or(|at| now.since(at) >= WARN_INTERVAL) {
             let remaining_secs = ABSENCE_TIMEOUT.saturating_sub(waited).as_secs();
@@ -232,7 +240,10 @@ impl Founding {
             }
             self.warned_at = Some(now);
         }
-        self.waiting = Some((founders.len(), absent));
+        self.waiting = Some(Waiting {
+            founder_count: founders.len(),
+            absent,
+        });
         false
     }
 
@@ -241,14 +252,17 @@ impl Founding {
     /// # Errors
     /// The reason why no cluster can be founded.
     pub(super) fn end_wait(&mut self, needed: usize, outbox: &mut Outbox) -> Result<(), String> {
-        match self.waiting.clone() {
-            None => Err("the server has not joined a cluster".to_owned()),
-            Some((count, _)) if count < needed => Err(format!("only {count} servers are running")),
-            Some((_, absent)) => {
-                self.stop_waiting(&absent, outbox);
-                Ok(())
-            }
+        let Some(waiting) = self.waiting.clone() else {
+            return Err("the server has not joined a cluster".to_owned());
+        };
+        if waiting.founder_count < needed {
+            return Err(format!(
+                "only {} servers are running",
+                waiting.founder_count
+            ));
         }
+        self.stop_waiting(&waiting.absent, outbox);
+        Ok(())
     }
 
     /// Founds the next cluster without absent servers, because an operator has given them up.
@@ -261,4 +275,14 @@ impl Founding {
         let text = format!("Forming a new JetStream cluster without {absent}");
         outbox.log(Level::Warn, text);
     }
+}
+
+/// Hashes the founders, each with its member id. The hash also becomes the cluster's id. It is
+/// never 0, which means that there is no proposal.
+fn hash_founders(founders: &[(Peer, u64)]) -> u64 {
+    let mut bytes = Vec::new();
+    for (peer, id) in founders {
+        bytes.put_varints(&[peer.0, *id]);
+    }
+    fnv_1a_64(&bytes) | 1
 }

@@ -67,22 +67,20 @@ impl LeaderWatch {
             context.outbox.log(Level::Warn, text.to_owned());
         }
         debug_assert!(!self.has_logged_leaderless || self.logged_leader.is_none());
+
         let Some(leader) = leader.filter(|leader| self.logged_leader != Some(*leader)) else {
             return false;
         };
         self.logged_leader = Some(leader);
-        context.outbox.log(
-            Level::Info,
-            if leader == context.known_peers.me {
-                "Self is new JetStream cluster metadata leader".to_owned()
-            } else {
-                format!(
-                    "JetStream cluster new metadata leader: {}/{}",
-                    context.known_peers.name(leader),
-                    context.known_peers.cluster_of(&[leader])
-                )
-            },
-        );
+        let known_peers = &context.known_peers;
+        let text = if leader == known_peers.me {
+            "Self is new JetStream cluster metadata leader".to_owned()
+        } else {
+            let name = known_peers.name(leader);
+            let cluster = known_peers.cluster_of(&[leader]);
+            format!("JetStream cluster new metadata leader: {name}/{cluster}")
+        };
+        context.outbox.log(Level::Info, text);
         true
     }
 }

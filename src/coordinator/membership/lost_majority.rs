@@ -7,10 +7,10 @@
 
 use crate::context::Context;
 use crate::detector::FailureDetector;
-use crate::heartbeat::Heartbeat;
+use crate::heartbeat::Position;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
-use trunkline_consensus::{ABSENT_WAIT, Member, Members, Peer, is_vote_won, majority};
+use trunkline_consensus::{ABSENT_WAIT, Members, Peer, is_vote_won, majority};
 
 /// The state of this server's own catalog.
 #[derive(Clone, Copy, Debug)]
@@ -18,8 +18,7 @@ pub(super) struct LocalCatalog<'a> {
     pub(super) members: &'a Members,
     /// The membership as of its last entry, which may be committed without its knowledge.
     pub(super) last_members: Option<&'a Members>,
-    /// The meta group's number, and the term and index of the last entry.
-    pub(super) position: (u64, u64, u64),
+    pub(super) position: Position,
     /// The member id under which it votes, or 0.
     pub(super) member: u64,
     /// The server does not vote, but has a Raft log.
@@ -32,8 +31,8 @@ impl LocalCatalog<'_> {
     pub(super) fn is_won_by(&self, supporters: &[Peer]) -> bool {
         let mut memberships = [self.members].into_iter().chain(self.last_members);
         memberships.all(|members| {
-            let servers: Vec<Peer> = members.voters().map(|it| it.peer).collect();
-            is_vote_won(&servers, servers.len(), |it| supporters.contains(&it))
+            let servers: Vec<Peer> = members.voters().map(|voter| voter.peer).collect();
+            is_vote_won(&servers, servers.len(), |peer| supporters.contains(&peer))
         })
     }
 }
@@ -46,12 +45,13 @@ pub(super) struct LostMajority {
     wait_reason: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum VoterState {
-    Voting,
-    Damaged,
-    Empty,
-    Absent,
+/// The servers of the meta group's voters, by the state of their catalog.
+#[derive(Debug, Default)]
+struct Voters {
+    voting: usize,
+    damaged: usize,
+    empty: Vec<Peer>,
+    absent: Vec<Peer>,
 }
 
 /// Servers that start together have exchanged their state within this time.
@@ -77,54 +77,35 @@ impl LostMajority {
         };
         let known_peers = &context.known_peers;
         let now = context.time.now;
-        let running = || {
-            let up = detector.up();
-            up.filter(|(_, heartbeat)| {
-                known_peers.cluster == 0 || [0, known_peers.cluster].contains(&heartbeat.cluster)
-            })
-        };
+
         // No vote is needed if another server leads, or is already in a later group.
-        if running()
-            .any(|(_, heartbeat)| heartbeat.lead.is_some() || heartbeat.log.0 > local.position.0)
-        {
+        let running = || detector.up_in_no_other(known_peers.cluster);
+        if running().any(|(_, heartbeat)| {
+            heartbeat.lead.is_some() || heartbeat.log.group > local.position.group
+        }) {
             return false;
         }
-        let state_of = |voter: Member| match running().find(|(peer, _)| *peer == voter.peer) {
-            _ if voter.peer == known_peers.me && voter.id == local.member => VoterState::Voting,
-            _ if voter.peer == known_peers.me && local.is_damaged => VoterState::Damaged,
-            _ if voter.peer == known_peers.me => VoterState::Empty,
-            Some((_, heartbeat)) => voter_state(heartbeat, voter),
-            None => VoterState::Absent,
-        };
-        let voters: Vec<(Peer, VoterState)> = local
-            .members
-            .voters()
-            .map(|it| (it.peer, state_of(it)))
-            .collect();
-        let servers = |state| {
-            let matching = voters.iter().filter(|(_, it)| *it == state);
-            matching.map(|(peer, _)| *peer).collect::<Vec<Peer>>()
-        };
-        let [voting, damaged, empty, absent] = [
-            VoterState::Voting,
-            VoterState::Damaged,
-            VoterState::Empty,
-            VoterState::Absent,
-        ]
-        .map(servers);
-        let quorum = majority(voters.len());
+
         // Either an ordinary election can succeed, or too few servers are running for a vote.
-        if voting.len() >= quorum || voters.len() - absent.len() < quorum {
+        let Voters {
+            voting,
+            damaged,
+            empty,
+            absent,
+        } = Voters::classify(&local, detector, context);
+        let voter_count = local.members.voters().count();
+        let quorum = majority(voter_count);
+        if voting >= quorum || voter_count - absent.len() < quorum {
             return false;
         }
-        let may_continue =
-            voting.len() + damaged.len() >= quorum || known_peers.continues_without_majority;
+
         let since = since.unwrap_or(now);
         self.since = Some(since);
         if now.since(since) < SETTLE_TIME {
             return false;
         }
-        if !may_continue {
+
+        if voting + damaged < quorum && !known_peers.continues_without_majority {
             self.wait_reason = Some(format!(
                 "A majority of the JetStream servers has lost its data, so the cluster is waiting \
                  for the data of {}. To continue with the remaining data, request a rescue, or set \
@@ -141,17 +122,34 @@ impl LostMajority {
             ));
             return false;
         }
+
         // Only the server with the newest log is a candidate. The peer id breaks a tie.
         running().all(|(peer, heartbeat)| (heartbeat.log, peer) < (local.position, known_peers.me))
     }
 }
 
-fn voter_state(heartbeat: &Heartbeat, voter: Member) -> VoterState {
-    if heartbeat.member == voter.id {
-        VoterState::Voting
-    } else if heartbeat.has_damaged_catalog {
-        VoterState::Damaged
-    } else {
-        VoterState::Empty
+impl Voters {
+    fn classify(local: &LocalCatalog<'_>, detector: &FailureDetector, context: &Context) -> Voters {
+        let mut voters = Voters::default();
+        for voter in local.members.voters() {
+            let mut running = detector.up_in_no_other(context.known_peers.cluster);
+            let (member, is_damaged) = if voter.peer == context.known_peers.me {
+                (local.member, local.is_damaged)
+            } else if let Some((_, heartbeat)) = running.find(|(peer, _)| *peer == voter.peer) {
+                (heartbeat.member, heartbeat.has_damaged_catalog)
+            } else {
+                voters.absent.push(voter.peer);
+                continue;
+            };
+
+            if member == voter.id {
+                voters.voting += 1;
+            } else if is_damaged {
+                voters.damaged += 1;
+            } else {
+                voters.empty.push(voter.peer);
+            }
+        }
+        voters
     }
 }

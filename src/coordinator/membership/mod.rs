@@ -46,7 +46,8 @@ use super::catalog::Catalog;
 use super::catalog_replica::{CATALOG, CatalogReplica};
 use super::context::Context;
 use super::detector::FailureDetector;
-use super::operator_request::RescueRequest;
+use super::heartbeat::Position;
+use super::operator_request::{Quorums, RescueRequest};
 use super::removals::Removals;
 use super::setup::Network;
 use files::{StaleCatalog, WriteTimers};
@@ -80,7 +81,8 @@ pub(super) struct Membership {
     /// When the replica was created or opened.
     joined_at: MonoTime,
     /// The subscription for Raft frames, and the cluster that it is for.
-    inbox: (InterestId, u64),
+    inbox: InterestId,
+    inbox_cluster: u64,
     rescue: Rescue,
     lost_majority: LostMajority,
     vote: Vote,
@@ -99,6 +101,48 @@ pub(super) struct Membership {
 pub(super) struct CatalogChanges {
     pub(super) have_servers_changed: bool,
     pub(super) has_new_leader: bool,
+}
+
+/// What the other servers' heartbeats and links show about the clusters that exist.
+struct Surroundings {
+    /// The newest established group of this server's cluster, or of any cluster if it has none.
+    newest: Option<GroupId>,
+    /// The name of a server in another established cluster.
+    foreign_server: Option<String>,
+    /// A nats-server with JetStream is among the routes.
+    has_nats_server: bool,
+}
+
+/// Identifies a meta group. Each rescue starts one with a higher number.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct GroupId {
+    number: u64,
+    cluster: u64,
+}
+
+impl Surroundings {
+    fn observe(cluster: u64, detector: &FailureDetector, network: &mut dyn Network) -> Self {
+        let mut newest = None;
+        let mut foreign_server = None;
+        for (_, heartbeat) in detector
+            .up()
+            .filter(|(_, heartbeat)| heartbeat.is_established)
+        {
+            if cluster == 0 || heartbeat.cluster == cluster {
+                newest = newest.max(Some(GroupId {
+                    number: heartbeat.log.group,
+                    cluster: heartbeat.cluster,
+                }));
+            } else if foreign_server.is_none() {
+                foreign_server = Some(heartbeat.name.clone());
+            }
+        }
+        Surroundings {
+            newest,
+            foreign_server,
+            has_nats_server: network.has_foreign_jetstream(),
+        }
+    }
 }
 
 /// A cluster that is not established is abandoned after this long without a leader.
@@ -129,7 +173,8 @@ impl Membership {
             stale: opened.stale,
             former_cluster: opened.former_cluster,
             joined_at: now,
-            inbox: (inbox, 0),
+            inbox,
+            inbox_cluster: 0,
             rescue,
             lost_majority: LostMajority::default(),
             vote: Vote::new(promise.as_ref()),
@@ -151,21 +196,22 @@ impl Membership {
 
     /// The replica, unless it has left its group or has promised to take no part in it.
     pub(super) fn running_replica(&mut self) -> Option<&mut CatalogReplica> {
-        let is_running = self.is_running();
-        self.replica.as_mut().filter(|_| is_running)
+        if !self.is_running() {
+            return None;
+        }
+        self.replica.as_mut()
     }
 
     pub(super) fn is_running(&self) -> bool {
-        !self.rescue.is_between_groups() && self.vote.promised_in(self.position().0).is_none()
+        !self.rescue.is_between_groups() && self.vote.promised_in(self.position().group).is_none()
     }
 
-    /// The group number, last term and last index of the replica, or else of the files that a
-    /// rescue could continue from.
-    fn position(&self) -> (u64, u64, u64) {
-        let replica_position = self.replica().map(CatalogReplica::position);
-        replica_position
-            .or_else(|| self.stale_position())
-            .unwrap_or_default()
+    /// The position of the replica, or else of the files that a rescue could continue from.
+    fn position(&self) -> Position {
+        match self.replica() {
+            Some(replica) => replica.position(),
+            None => self.stale_position().unwrap_or_default(),
+        }
     }
 
     pub(super) fn ballot(&self) -> Ballot {
@@ -177,21 +223,19 @@ impl Membership {
     }
 
     pub(super) fn catalog(&self) -> Option<&Catalog> {
-        self.replica
-            .as_ref()
-            .map(|catalog_replica| &catalog_replica.catalog)
+        Some(&self.replica()?.catalog)
     }
 
     /// The id of the server's JetStream cluster, or 0.
     pub(super) fn cluster(&self) -> u64 {
-        self.replica()
-            .map_or(self.former_cluster, |catalog_replica| {
-                catalog_replica.group().identity().cluster
-            })
+        match self.replica() {
+            Some(replica) => replica.group().identity().cluster,
+            None => self.former_cluster,
+        }
     }
 
     /// The position of a catalog without a usable Raft log, from which a rescue could continue.
-    pub(super) fn stale_position(&self) -> Option<(u64, u64, u64)> {
+    pub(super) fn stale_position(&self) -> Option<Position> {
         self.stale.as_ref()?.position()
     }
 
@@ -226,19 +270,21 @@ impl Membership {
         detector: &FailureDetector,
         known_peers: &Peers,
     ) -> Option<Peer> {
-        let group_leader = self
-            .replica()
-            .and_then(|catalog_replica| catalog_replica.group().leader());
+        if let Some(CatalogReplica { catalog, replica }) = &self.replica {
+            let record = catalog.servers.get(&known_peers.me);
+            let is_member =
+                replica.group.is_voter() && record.is_none_or(|record| !record.is_removed);
+            if is_member || replica.group.leader().is_some() {
+                return replica.group.leader();
+            }
+        }
+
         // A server that is not a member learns the leader from heartbeats.
-        let is_member = self.replica().is_some_and(|catalog_replica| {
-            let record = catalog_replica.catalog.servers.get(&known_peers.me);
-            catalog_replica.group().is_voter() && !record.is_some_and(|record| record.is_removed)
-        });
-        let leaders = detector.up_in(known_peers.cluster);
-        let leaders = leaders
+        let (_, leader) = detector
+            .up_in(known_peers.cluster)
             .filter_map(|(peer, heartbeat)| Some((heartbeat.lead?, peer)))
-            .max();
-        group_leader.or_else(|| leaders.filter(|_| !is_member).map(|(_, peer)| peer))
+            .max()?;
+        Some(leader)
     }
 
     /// Whether the catalog has everything that the meta leader had applied at its last heartbeat.
@@ -276,78 +322,22 @@ impl Membership {
     ) {
         let is_established = self.replica().is_some_and(CatalogReplica::is_established);
         founding.start_run(is_established, context, network);
-        let cluster = context.known_peers.cluster;
+
         let now = context.time.now;
-        let established = detector
-            .up()
-            .filter(|(_, heartbeat)| heartbeat.is_established);
-        let foreign = established
-            .clone()
-            .find(|(_, heartbeat)| cluster != 0 && heartbeat.cluster != cluster);
-        let foreign = foreign.map(|(_, heartbeat)| heartbeat.name.clone());
-        let newest_group =
-            established.filter(|(_, heartbeat)| cluster == 0 || heartbeat.cluster == cluster);
-        let newest_group = newest_group
-            .map(|(_, heartbeat)| (heartbeat.log.0, heartbeat.cluster))
-            .max();
-        self.is_shut_out = foreign.is_some()
+        let surroundings = Surroundings::observe(context.known_peers.cluster, detector, network);
+        self.is_shut_out = surroundings.foreign_server.is_some()
             && !self.has_been_current
             && self.leader_watch.is_leaderless_for(FOUNDING_TIMEOUT, now);
-        let has_nats_server = network.has_foreign_jetstream();
         let has_won_vote = self.run_vote(detector, context);
-        let candidate = self.vote.promised_in(self.position().0);
-        // The candidate to which this server has made a promise is down, or has no log entries any
-        // more.
-        let lost_candidate = candidate.filter(|candidate| {
-            !detector
-                .up()
-                .any(|(peer, heartbeat)| peer == *candidate && heartbeat.log.2 > 0)
-        });
-        let alert = match &self.replica {
-            _ if has_nats_server => Some(
-                "A nats-server with JetStream is among the routes. The two cannot share a JetStream \
-                 cluster: turn JetStream off there, or remove the route".to_owned(),
-            ),
-            Some(catalog_replica) if catalog_replica.is_established() && foreign.is_some() => foreign.map(|name| {
-                format!(
-                    "Server {name:?} belongs to another JetStream cluster, and is excluded from \
-                     this one. If the route or gateway is a mistake, remove it. To let a server \
-                     join the other cluster with its streams, stop it, run \"trunkline store \
-                     detach\" on its store, and start it again"
-                )
-            }),
-            Some(catalog_replica) if !catalog_replica.catalog.unreadable.is_empty() => {
-                Some("The cluster metadata has entries of a newer version: \
-                      upgrade this server".to_owned())
-            }
-            None if newest_group.is_none() && self.stale_position().is_some() && !self.has_damaged_catalog() => self.leader_watch.is_overdue(now).then(||
-                "This server has the metadata of a JetStream cluster, but not its write-ahead log. \
-                 It is waiting for a server that has both. If none has, stop all servers and put \
-                 their directories %wal back. To continue without them, request a \
-                 rescue".to_owned(),
-            ),
-            _ if lost_candidate.is_some() => lost_candidate.map(|peer| {
-                format!(
-                    "This server voted to continue from the metadata of server {:?}, and is \
-                     waiting for it. If that server or its store is permanently lost, request a \
-                     rescue",
-                    context.known_peers.name(peer)
-                )
-            }),
-            _ if self.lost_majority.wait_reason().is_some() => self.lost_majority.wait_reason().map(str::to_owned),
-            None if newest_group.is_none() && (cluster != 0 || assignments.has_clustered_streams()) => self.leader_watch.is_overdue(now).then(||
-                "This server has streams of a JetStream cluster, but not its metadata. It is \
-                 waiting for a server that has it. To continue without it, run \"trunkline store \
-                 detach\"".to_owned(),
-            ),
-            _ => None,
-        };
+
+        let alert = self.find_alert(&surroundings, assignments, detector, context);
         if alert != self.alert {
             if let Some(text) = &alert {
                 context.outbox.log(Level::Error, text.clone());
             }
             self.alert = alert;
         }
+
         if self.has_joined_lost_cluster(founding, detector, context) {
             let text = "No running server has the metadata of the JetStream cluster: their stores \
                         were lost. They form a new, empty cluster";
@@ -360,42 +350,122 @@ impl Membership {
             if has_won_vote {
                 self.rescue.start();
             }
-            self.check_replica(
-                newest_group.map(|(group, _)| group),
-                removals,
-                detector,
-                context,
-            );
-        } else if !removals.is_removing(CATALOG) && !has_nats_server {
-            let mut to_join =
-                newest_group.map(|(group, cluster)| (cluster, group, Members::default()));
-            if to_join.is_none() && cluster == 0 && !assignments.has_clustered_streams() {
-                let is_overdue = self.leader_watch.is_overdue(now);
-                let agreed = founding.negotiate(is_overdue, &assignments.found, detector, context);
-                // A new cluster starts with group number 1.
-                to_join = agreed.map(|(cluster, founders)| (cluster, 1, founders));
-            }
+            let known_group = surroundings.newest.map(|group| group.number);
+            self.check_replica(known_group, removals, detector, context);
+        } else if !removals.is_removing(CATALOG) && !surroundings.has_nats_server {
+            let to_join = match surroundings.newest {
+                Some(group) => Some((group, Members::default())),
+                None => self.try_to_found(founding, assignments, detector, context),
+            };
             match (to_join, self.stale.take()) {
-                (Some((cluster, group, founders)), None) => {
-                    self.join(cluster, group, founders, founding, context);
-                }
-                (Some((cluster, ..)), Some(stale)) => {
-                    let has_leader = detector.up_in(cluster).any(|(_, it)| it.lead.is_some());
+                (Some((group, founders)), None) => self.join(group, founders, founding, context),
+                (Some((group, _)), Some(stale)) => {
+                    let mut servers = detector.up_in(group.cluster);
+                    let has_leader = servers.any(|(_, heartbeat)| heartbeat.lead.is_some());
                     // Without a leader, the cluster may have to continue from these files.
                     if has_leader || !stale.has_raft_log() {
-                        stale.discard(has_leader && newest_group.is_some(), removals)
+                        stale.discard(has_leader && surroundings.newest.is_some(), removals);
                     } else {
-                        self.keep_or_rescue(stale, has_won_vote, detector, context)
+                        self.keep_or_rescue(stale, has_won_vote, detector, context);
                     }
                 }
                 (None, Some(stale)) => self.keep_or_rescue(stale, has_won_vote, detector, context),
                 (None, None) => {}
             }
         }
+
         match self.replica {
             Some(_) => assert_eq!(self.former_cluster, 0),
             None => assert!(!self.has_been_current && !self.rescue.is_between_groups()),
         }
+    }
+
+    /// Returns the first group of a new cluster and its founders, once they agree.
+    fn try_to_found(
+        &self,
+        founding: &mut Founding,
+        assignments: &LocalAssignments,
+        detector: &FailureDetector,
+        context: &mut Context,
+    ) -> Option<(GroupId, Members)> {
+        if context.known_peers.cluster != 0 || assignments.has_clustered_streams() {
+            return None;
+        }
+        let is_overdue = self.leader_watch.is_overdue(context.time.now);
+        let (cluster, founders) =
+            founding.negotiate(is_overdue, &assignments.found, detector, context)?;
+        Some((GroupId { number: 1, cluster }, founders))
+    }
+
+    /// The most important problem that an operator must fix, if any.
+    fn find_alert(
+        &self,
+        surroundings: &Surroundings,
+        assignments: &LocalAssignments,
+        detector: &FailureDetector,
+        context: &Context,
+    ) -> Option<String> {
+        if surroundings.has_nats_server {
+            let text = "A nats-server with JetStream is among the routes. The two cannot share a \
+                        JetStream cluster: turn JetStream off there, or remove the route";
+            return Some(text.to_owned());
+        }
+
+        if let Some(replica) = &self.replica {
+            if replica.is_established()
+                && let Some(name) = &surroundings.foreign_server
+            {
+                return Some(format!(
+                    "Server {name:?} belongs to another JetStream cluster, and is excluded from \
+                     this one. If the route or gateway is a mistake, remove it. To let a server \
+                     join the other cluster with its streams, stop it, run \"trunkline store \
+                     detach\" on its store, and start it again"
+                ));
+            }
+            if !replica.catalog.unreadable.is_empty() {
+                let text =
+                    "The cluster metadata has entries of a newer version: upgrade this server";
+                return Some(text.to_owned());
+            }
+        }
+
+        let lacks_catalog = self.replica.is_none() && surroundings.newest.is_none();
+        let is_overdue = self.leader_watch.is_overdue(context.time.now);
+        if lacks_catalog && self.stale_position().is_some() && !self.has_damaged_catalog() {
+            let text = "This server has the metadata of a JetStream cluster, but not its \
+                        write-ahead log. It is waiting for a server that has both. If none has, \
+                        stop all servers and put their directories %wal back. To continue without \
+                        them, request a rescue";
+            return is_overdue.then(|| text.to_owned());
+        }
+
+        // The candidate to which this server has made a promise is down, or has no log entries any
+        // more.
+        if let Some(candidate) = self.vote.promised_in(self.position().group)
+            && !detector
+                .up()
+                .any(|(peer, heartbeat)| peer == candidate && heartbeat.log.index > 0)
+        {
+            return Some(format!(
+                "This server voted to continue from the metadata of server {:?}, and is waiting \
+                 for it. If that server or its store is permanently lost, request a rescue",
+                context.known_peers.name(candidate)
+            ));
+        }
+        if let Some(reason) = self.lost_majority.wait_reason() {
+            return Some(reason.to_owned());
+        }
+
+        if lacks_catalog
+            && is_overdue
+            && (context.known_peers.cluster != 0 || assignments.has_clustered_streams())
+        {
+            let text = "This server has streams of a JetStream cluster, but not its metadata. It \
+                        is waiting for a server that has it. To continue without it, run \
+                        \"trunkline store detach\"";
+            return Some(text.to_owned());
+        }
+        None
     }
 
     /// Whether this server has joined a cluster whose last copy of the catalog was lost before any
@@ -416,21 +486,18 @@ impl Membership {
         }
 
         let has_copy = detector.up().any(|(_, heartbeat)| {
-            let (_, _, last_index) = heartbeat.log;
-            last_index > 0 || heartbeat.is_established || heartbeat.has_damaged_catalog
+            heartbeat.log.index > 0 || heartbeat.is_established || heartbeat.has_damaged_catalog
         });
         let mut running: Vec<Peer> = detector.up().map(|(peer, _)| peer).collect();
         running.push(context.known_peers.me);
-        let is_complete = founding
-            .quorum(detector, context)
-            .absent(&running)
-            .is_empty();
-        !has_copy && (is_complete || self.rescue.is_requested(now))
+        let absent = founding.quorum(detector, context).absent(&running);
+        !has_copy && (absent.is_empty() || self.rescue.is_requested(now))
     }
 
     /// Takes part in a vote on a new group, as candidate or by promising. Returns whether this
     /// server has won.
     fn run_vote(&mut self, detector: &FailureDetector, context: &mut Context) -> bool {
+        // A candidate would continue from its leaderless replica, or else from its stale files.
         let from_replica = self.replica.as_ref().filter(|local| {
             local.is_established()
                 && local.group().leader().is_none()
@@ -456,6 +523,7 @@ impl Membership {
             })
         };
         let local = from_replica.or_else(from_stale);
+
         let is_allowed_by_policy = self.lost_majority.is_candidate(local, detector, context);
         let is_requested =
             local.is_some_and(|log| self.rescue.is_due(log.position, detector, context));
@@ -467,6 +535,7 @@ impl Membership {
             is_candidate: is_allowed_by_policy || is_requested,
             has_won: self.rescue.is_between_groups(),
         };
+
         let supporters = self.vote.update(status, detector, context);
         let wins_by_policy =
             is_allowed_by_policy && local.is_some_and(|log| log.is_won_by(&supporters));
@@ -515,6 +584,7 @@ impl Membership {
             || group.leader().is_some()
                 && detector.up().any(|(_, heartbeat)| heartbeat.is_established);
         let is_founder = group.identity().group == 1 && group.last().0 > 0;
+
         if group.is_broken() || known_group.is_some_and(|number| number > group.identity().group) {
             let text = "The JetStream cluster metadata on this server is out of date, and \
                         will be fetched again";
@@ -536,18 +606,16 @@ impl Membership {
     /// `founders` is empty.
     fn join(
         &mut self,
-        cluster: u64,
-        group: u64,
+        group: GroupId,
         founders: Members,
         founding: &mut Founding,
         context: &mut Context,
     ) {
         assert!(self.replica.is_none(), "a server has one replica");
-        let member = founding.take_member_id(&mut context.rng);
         let identity = Identity {
-            cluster,
-            group,
-            member,
+            cluster: group.cluster,
+            group: group.number,
+            member: founding.take_member_id(&mut context.rng),
         };
         self.replica = Some(CatalogReplica::empty(identity, founders, context));
         self.former_cluster = 0;
@@ -567,41 +635,38 @@ impl Membership {
     /// Subscribes to the frames of the server's current cluster. Returns whether the cluster has
     /// changed.
     pub(super) fn update_inbox(&mut self, context: &mut Context) -> bool {
-        let (id, previous) = self.inbox;
         let cluster = self.cluster();
-        if previous == cluster {
+        if self.inbox_cluster == cluster {
             return false;
         }
-        context
-            .outbox
-            .change_interest(InterestChange::Remove { id });
-        let id = InterestId(id.0 + 1);
+
+        let id = InterestId(self.inbox.0 + 1);
         let pattern = subjects::coordinator(cluster, context.known_peers.me).into();
-        context
-            .outbox
-            .change_interest(InterestChange::AddInSystem { id, pattern });
-        self.inbox = (id, cluster);
+        let outbox = &mut context.outbox;
+        outbox.change_interest(InterestChange::Remove { id: self.inbox });
+        outbox.change_interest(InterestChange::AddInSystem { id, pattern });
+        self.inbox = id;
+        self.inbox_cluster = cluster;
         true
     }
 
     /// Handles an operator's rescue request. Without a catalog, this ends the wait for founders.
-    /// Returns the previous quorum and the quorum of the rescue.
     pub(super) fn handle_rescue(
         &mut self,
         body: &[u8],
         founding: &mut Founding,
         detector: &FailureDetector,
         context: &mut Context,
-    ) -> Result<(usize, usize), ApiError> {
+    ) -> Result<Quorums, ApiError> {
         if json::is_empty(body) {
             return Err(errors::BAD_REQUEST);
         }
         let RescueRequest { quorum_needed } = read(body, &context.setup.server)?;
-        let new_quorum = usize::try_from(quorum_needed)
-            .ok()
-            .filter(|it| *it > 0)
-            .ok_or(errors::BAD_REQUEST)?;
+        let Ok(new_quorum @ 1..) = usize::try_from(quorum_needed) else {
+            return Err(errors::BAD_REQUEST);
+        };
         self.vote.handle_rescue(detector, context);
+
         let expected = founding.quorum(detector, context).servers_expected();
         let old_quorum = match self.replica().map(CatalogReplica::group) {
             Some(group) if group.leader().is_some() => {
@@ -614,39 +679,42 @@ impl Membership {
             None => {
                 let result = founding.end_wait(new_quorum, &mut context.outbox);
                 result.map_err(|reason| errors::CLUSTER_RESCUE.with(reason))?;
-                return Ok((expected, new_quorum));
+                return Ok(Quorums {
+                    old: expected,
+                    new: new_quorum,
+                });
             }
         };
+
         self.rescue.request(new_quorum, context.time.now);
         context.heartbeat_timer.send_soon();
-        context.outbox.log(
-            Level::Warn,
-            format!(
-                "JetStream rescue requested: the meta group will continue with a quorum of {new_quorum}"
-            ),
+        let text = format!(
+            "JetStream rescue requested: the meta group will continue with a quorum of {new_quorum}"
         );
+        context.outbox.log(Level::Warn, text);
         let server = context.setup.server.name.clone();
         context.publish_advisory(&ClusterEvent::Rescue {
             server: &server,
             previous_quorum: old_quorum,
             new_quorum,
         });
-        Ok((old_quorum, new_quorum))
+        Ok(Quorums {
+            old: old_quorum,
+            new: new_quorum,
+        })
     }
 
     /// Applies committed entries, and keeps the group's membership in sync with the server records.
     pub(super) fn run_replica(&mut self, context: &mut Context) -> CatalogChanges {
-        let is_running = self.is_running();
-        let Some(catalog_replica) = self.replica.as_mut().filter(|_| is_running) else {
-            return CatalogChanges::default();
-        };
-        let have_servers_changed = catalog_replica.apply(context);
-        catalog_replica.change_membership(&context.known_peers, context.time.now);
-        let has_new_leader = self.leader_watch.observe(catalog_replica.group(), context);
-        CatalogChanges {
-            have_servers_changed,
-            has_new_leader,
+        let mut changes = CatalogChanges::default();
+        if self.is_running()
+            && let Some(replica) = &mut self.replica
+        {
+            changes.have_servers_changed = replica.apply(context);
+            replica.change_membership(&context.known_peers, context.time.now);
+            changes.has_new_leader = self.leader_watch.observe(replica.group(), context);
         }
+        changes
     }
 
     pub(super) fn finish_run(&mut self, context: &mut Context) {

@@ -34,22 +34,21 @@ impl FoundingQuorum<'_> {
     fn other_clusters(&self) -> impl Iterator<Item = &(String, usize)> {
         self.context.setup.gateways.iter().filter(|(name, _)| {
             let linked_at = self.gateway_linked_at.get(name);
-            let deadline = linked_at.map(|it| it.after(FIRST_HEARTBEAT_TIMEOUT));
+            let deadline = linked_at.map(|at| at.after(FIRST_HEARTBEAT_TIMEOUT));
             deadline.is_none_or(|at| !self.detector.has_waited_for(at, self.context.time.now))
                 || self.heartbeats_from(name).next().is_some()
         })
     }
 
     fn heartbeats_from(&self, cluster: &str) -> impl Iterator<Item = (Peer, &Heartbeat)> {
-        let heartbeats = self
-            .detector
+        self.detector
             .all()
-            .map(|(peer, heartbeat, _)| (peer, heartbeat));
-        heartbeats.filter(move |(_, heartbeat)| heartbeat.cluster_name == cluster)
+            .map(|(peer, heartbeat, _)| (peer, heartbeat))
+            .filter(move |(_, heartbeat)| heartbeat.cluster_name == cluster)
     }
 
     /// The number of JetStream servers that another cluster's URLs represent.
-    fn expected_in(&self, (cluster, urls): &(String, usize)) -> usize {
+    fn expected_in(&self, cluster: &str, urls: usize) -> usize {
         let without_jetstream = self
             .heartbeats_from(cluster)
             .map(|(_, heartbeat)| heartbeat.plain_servers);
@@ -58,7 +57,9 @@ impl FoundingQuorum<'_> {
     }
 
     pub(crate) fn servers_expected(&self) -> usize {
-        let others = self.other_clusters().map(|it| self.expected_in(it));
+        let others = self
+            .other_clusters()
+            .map(|(name, urls)| self.expected_in(name, *urls));
         let without_jetstream = self.context.setup.routed.routes_without_jetstream;
         self.context.setup.routes.saturating_sub(without_jetstream) + others.sum::<usize>()
     }
@@ -66,21 +67,24 @@ impl FoundingQuorum<'_> {
     /// Describes the known servers that are not among `founders`.
     pub(super) fn absent(&self, founders: &[Peer]) -> Vec<String> {
         let routed = &self.context.setup.routed;
-        let unreachable = routed.unreachable_routes.iter();
-        let linked = routed.with_jetstream.iter();
-        let linked = linked.filter(|name| !founders.contains(&Peer::named(name)));
-        let clusters = self.other_clusters().filter(|cluster| {
-            let heartbeats = self.heartbeats_from(&cluster.0);
-            heartbeats
-                .filter(|(peer, _)| founders.contains(peer))
-                .count()
-                < self.expected_in(cluster)
-        });
-        unreachable
-            .map(|address| format!("the server at {address}"))
-            .chain(linked.map(|name| format!("server {name:?}")))
-            .chain(clusters.map(|(name, _)| format!("servers of cluster {name:?}")))
-            .collect()
+        let mut absent = Vec::new();
+        for address in &routed.unreachable_routes {
+            absent.push(format!("the server at {address}"));
+        }
+        for name in &routed.with_jetstream {
+            if !founders.contains(&Peer::named(name)) {
+                absent.push(format!("server {name:?}"));
+            }
+        }
+        for (name, urls) in self.other_clusters() {
+            let present = self
+                .heartbeats_from(name)
+                .filter(|(peer, _)| founders.contains(peer));
+            if present.count() < self.expected_in(name, *urls) {
+                absent.push(format!("servers of cluster {name:?}"));
+            }
+        }
+        absent
     }
 
     /// The minimum number of founders, and of clusters that they must come from.
@@ -92,13 +96,15 @@ impl FoundingQuorum<'_> {
     /// Whether `founders`, which includes this server, is enough.
     pub(crate) fn may_found(&self, founders: impl Iterator<Item = Peer>) -> bool {
         let last_heartbeats: Vec<_> = founders
-            .map(|it| self.detector.last_heartbeat(it))
+            .map(|peer| self.detector.last_heartbeat(peer))
             .collect();
         let heartbeats = last_heartbeats.iter().flatten();
         let names: BTreeSet<&String> = heartbeats
             .map(|heartbeat| &heartbeat.cluster_name)
             .collect();
-        let others = self.other_clusters().filter(|(it, _)| names.contains(it));
+        let others = self
+            .other_clusters()
+            .filter(|(name, _)| names.contains(name));
         let (servers, clusters) = self.founders_needed();
         last_heartbeats.len() >= servers && others.count() + 1 >= clusters
     }

@@ -10,7 +10,7 @@
 use crate::catalog_replica::CatalogReplica;
 use crate::context::Context;
 use crate::detector::FailureDetector;
-use crate::heartbeat::Heartbeat;
+use crate::heartbeat::Position;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
@@ -21,8 +21,7 @@ use trunkline_log::Applied;
 
 #[derive(Debug, Default)]
 pub(super) struct Rescue {
-    /// An operator's request: when it expires, and how many servers it requires.
-    request: Option<(MonoTime, usize)>,
+    request: Option<Request>,
     /// The group to start once the catalog's log has persisted that number.
     next_group: Option<u64>,
     /// The replica is applying its entries, and will then leave its group.
@@ -31,15 +30,24 @@ pub(super) struct Rescue {
     pub(super) rescued_at: Option<MonoTime>,
 }
 
+/// An operator's request for a rescue.
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    expires_at: MonoTime,
+    /// The number of servers that must take part.
+    needed: usize,
+}
+
 const REQUEST_TTL: Duration = Duration::from_secs(300);
 
 impl Rescue {
     pub(super) fn request(&mut self, needed: usize, now: MonoTime) {
-        self.request = Some((now.after(REQUEST_TTL), needed));
+        let expires_at = now.after(REQUEST_TTL);
+        self.request = Some(Request { expires_at, needed });
     }
 
     pub(super) fn is_requested(&self, now: MonoTime) -> bool {
-        self.request.is_some_and(|(expires_at, _)| expires_at > now)
+        self.request.is_some_and(|request| request.expires_at > now)
     }
 
     /// Ends an operator's request, and returns whether there was one.
@@ -70,95 +78,93 @@ impl Rescue {
     /// log.
     pub(super) fn is_due(
         &self,
-        position: (u64, u64, u64),
+        position: Position,
         detector: &FailureDetector,
         context: &Context,
     ) -> bool {
-        let rescue = self
-            .request
-            .filter(|(expires_at, _)| *expires_at > context.time.now);
-        let others = || detector.up_in(context.known_peers.cluster);
-        let is_behind = |(peer, heartbeat): (Peer, &Heartbeat)| {
+        let Some(request) = self.request else {
+            return false;
+        };
+        let mut others = detector.up_in(context.known_peers.cluster);
+        if request.expires_at <= context.time.now || others.clone().count() + 1 < request.needed {
+            return false;
+        }
+
+        others.all(|(peer, heartbeat)| {
             // A server without a catalog rejects the rescue request, so it counts as taking part
             // without it.
             let takes_part =
-                heartbeat.is_rescuing || heartbeat.cluster == 0 && heartbeat.log.0 == 0;
+                heartbeat.is_rescuing || heartbeat.cluster == 0 && heartbeat.log.group == 0;
             takes_part && (heartbeat.log, peer) < (position, context.known_peers.me)
-        };
-        rescue.is_some_and(|(_, needed)| others().count() + 1 >= needed) && others().all(is_behind)
+        })
     }
 
     /// Whether as many servers support this one as the operator required.
     pub(super) fn is_won_by(&self, supporters: &[Peer]) -> bool {
         self.request
-            .is_some_and(|(_, needed)| supporters.len() >= needed)
+            .is_some_and(|request| supporters.len() >= request.needed)
     }
 
     /// Writes the next group's number to the catalog's log.
     fn leave_group(&mut self, catalog_replica: &mut CatalogReplica) {
-        let group = catalog_replica.position().0 + 1;
+        let group = catalog_replica.position().group + 1;
         let first_entry = Applied {
             group,
             index: 1,
             erased_at: 0,
         };
-        catalog_replica
-            .catalog
-            .log
-            .start_replication(first_entry, None);
-        catalog_replica.catalog.log.persist_applied();
+        let log = &mut catalog_replica.catalog.log;
+        log.start_replication(first_entry, None);
+        log.persist_applied();
         self.set_next_group(Some(group));
     }
 
     /// Takes the next step towards the new group, after [`Rescue::start`].
     pub(super) fn run(&mut self, catalog_replica: &mut CatalogReplica, context: &mut Context) {
-        let local_peer = context.known_peers.me;
-        if catalog_replica.replica.group.leader().is_some() {
+        if catalog_replica.group().leader().is_some() {
             self.request = None;
         }
+
+        // Apply every entry, whether it is committed or not, before leaving the old group.
         if self.is_leaving_group {
             context.has_work = true;
-            if catalog_replica.replica.apply_up_to(
-                catalog_replica.replica.group.last().0,
-                &mut catalog_replica.catalog,
-            ) == SliceStatus::Idle
-            {
+            let CatalogReplica { catalog, replica } = catalog_replica;
+            let (last_index, _) = replica.group.last();
+            if replica.apply_up_to(last_index, catalog) == SliceStatus::Idle {
                 self.leave_group(catalog_replica);
             }
         }
-        let Some(group) = self
-            .next_group
-            .take_if(|group| catalog_replica.catalog.log.stored().group == *group)
-        else {
-            return;
-        };
-        debug_assert!(group > catalog_replica.group().identity().group);
-        let member_id = context.rng.next_u64() | 1;
+
+        let stored_group = catalog_replica.catalog.log.stored().group;
+        if self.next_group == Some(stored_group) {
+            self.next_group = None;
+            self.start_group(stored_group, &mut catalog_replica.replica, context);
+        }
+    }
+
+    /// Replaces the replica's group with a new one, in which this server is the only member.
+    fn start_group(&mut self, number: u64, replica: &mut Replica, context: &mut Context) {
+        debug_assert!(number > replica.group.identity().group);
+        let peer = context.known_peers.me;
+        let id = context.rng.next_u64() | 1;
         let identity = Identity {
-            group,
-            member: member_id,
-            ..catalog_replica.replica.group.identity()
+            group: number,
+            member: id,
+            ..replica.group.identity()
         };
         let members = Members(vec![Member {
-            id: member_id,
-            peer: local_peer,
+            id,
+            peer,
             is_voter: true,
         }]);
-        let raft_log = catalog_replica.replica.group.raft_log.take();
-        let group = Group::new(
-            identity,
-            local_peer,
-            members,
-            raft_log,
-            context.rng.next_u64(),
-        );
-        catalog_replica.replica = Replica::new(group, context.rng.next_u64());
+        let raft_log = replica.group.raft_log.take();
+        let group = Group::new(identity, peer, members, raft_log, context.rng.next_u64());
+        *replica = Replica::new(group, context.rng.next_u64());
+
         self.request = None;
         self.rescued_at = Some(context.time.now);
         context.heartbeat_timer.send_soon();
-        context.outbox.log(
-            Level::Warn,
-            "JetStream cluster rescued: continuing from this server's metadata".to_owned(),
-        );
+        let text = "JetStream cluster rescued: continuing from this server's metadata";
+        context.outbox.log(Level::Warn, text.to_owned());
     }
 }

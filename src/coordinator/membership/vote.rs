@@ -7,10 +7,10 @@
 //!
 //! Invariant: a heartbeat shows a promise only once it is durable.
 
-use super::ballot::{Ballot, Position, Promise, Stage, Voter};
+use super::ballot::{Ballot, Promise, Stage, Voter};
 use crate::context::Context;
 use crate::detector::FailureDetector;
-use crate::heartbeat::Heartbeat;
+use crate::heartbeat::Position;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::log::Level;
@@ -50,7 +50,7 @@ impl Vote {
     /// `stored` is the member found under [`StreamId::PROMISE`] at startup.
     pub(super) fn new(stored: Option<&Member>) -> Vote {
         let ballot = Ballot {
-            promise: stored.and_then(|it| messages::decode(&it.state.head)),
+            promise: stored.and_then(|member| messages::decode(&member.state.head)),
             ..Ballot::default()
         };
         Vote {
@@ -61,19 +61,17 @@ impl Vote {
     }
 
     pub(super) fn for_heartbeat(&self) -> Ballot {
-        Ballot {
-            promise: self
-                .ballot
-                .promise
-                .filter(|_| self.durable_count == self.submitted_count),
-            ..self.ballot
+        let mut ballot = self.ballot;
+        if self.durable_count != self.submitted_count {
+            ballot.promise = None;
         }
+        ballot
     }
 
     /// The candidate to which this server has promised to take no part in `group`.
     pub(super) fn promised_in(&self, group: u64) -> Option<Peer> {
-        let promise = self.ballot.promise.filter(|it| group <= it.position.0);
-        promise.map(|it| it.candidate)
+        let promise = self.ballot.promise?;
+        (group <= promise.position.group).then_some(promise.candidate)
     }
 
     /// Updates the ballot. Returns the servers that support this server's ballot, including itself.
@@ -89,12 +87,11 @@ impl Vote {
             position: status.position,
             ballot: self.ballot,
         };
-        let cluster = context.known_peers.cluster;
-        let is_same_cluster = |it: &Heartbeat| cluster == 0 || [0, cluster].contains(&it.cluster);
-        let others = detector
-            .up()
-            .filter(|(_, heartbeat)| is_same_cluster(heartbeat));
-        let sees_leader = status.has_leader || others.clone().any(|(_, it)| it.lead.is_some());
+        let others = detector.up_in_no_other(context.known_peers.cluster);
+        let sees_leader = status.has_leader
+            || others
+                .clone()
+                .any(|(_, heartbeat)| heartbeat.lead.is_some());
         let others = others.map(|(peer, heartbeat)| Voter {
             peer,
             boot: heartbeat.boot,
@@ -104,15 +101,18 @@ impl Vote {
 
         // A promise ends once this server is in a later group than the one that the promise is
         // about.
-        local
-            .ballot
-            .promise
-            .take_if(|it| status.position.0 > it.position.0);
-        others
-            .clone()
-            .for_each(|other| local.release_if_abandoned(&other));
+        let promise = &mut local.ballot.promise;
+        promise.take_if(|promise| status.position.group > promise.position.group);
+        for other in others.clone() {
+            local.release_if_abandoned(&other);
+        }
+
         self.update_candidacy(&mut local, status, context);
-        if !sees_leader && let Some(best) = others.clone().max_by_key(|it| (it.position, it.peer)) {
+        if !sees_leader
+            && let Some(best) = others
+                .clone()
+                .max_by_key(|other| (other.position, other.peer))
+        {
             local.promise_to(&best);
         }
         self.set_ballot(local.ballot, context);
@@ -120,8 +120,11 @@ impl Vote {
         if local.ballot.stage != Stage::Open {
             return Vec::new();
         }
-        let supporters = others.filter(|it| local.is_backed_by(it)).map(|it| it.peer);
-        supporters.chain([local.peer]).collect()
+        others
+            .filter(|other| local.is_backed_by(other))
+            .map(|other| other.peer)
+            .chain([local.peer])
+            .collect()
     }
 
     fn update_candidacy(
@@ -130,10 +133,14 @@ impl Vote {
         status: CandidacyStatus,
         context: &mut Context,
     ) {
+        if status.has_won {
+            local.ballot.stage = Stage::Won;
+            return;
+        }
+
         let now = context.time.now;
         let after = |millis: u32| now.after(Duration::from_millis(millis.into()));
         match local.ballot.stage {
-            _ if status.has_won => local.ballot.stage = Stage::Won,
             Stage::Won => local.ballot.stage = Stage::Closed,
             Stage::Open if !status.is_candidate || self.due_at <= now => {
                 local.withdraw();
@@ -171,30 +178,26 @@ impl Vote {
     }
 
     fn store(&mut self, promise: Option<Promise>, context: &mut Context) {
-        let previous_receipt = self.receipt;
-        let change = promise.map_or(
-            MemberChange::End {
-                previous: previous_receipt,
-            },
-            |promise| {
-                let name = context.known_peers.name(promise.candidate);
-                let text = format!(
-                    "This server votes to continue from the JetStream metadata of server {name:?}"
-                );
-                context.outbox.log(Level::Warn, text);
-                let state = MemberState {
-                    member: 1,
-                    head: messages::encode(&promise).into(),
-                    ..MemberState::default()
-                };
-                let entries = Vec::new();
-                let member = Member { state, entries };
-                MemberChange::Replace {
-                    member,
-                    previous: previous_receipt,
-                }
-            },
-        );
+        let previous = self.receipt;
+        let change = if let Some(promise) = promise {
+            let name = context.known_peers.name(promise.candidate);
+            let text = format!(
+                "This server votes to continue from the JetStream metadata of server {name:?}"
+            );
+            context.outbox.log(Level::Warn, text);
+
+            let state = MemberState {
+                member: 1,
+                head: messages::encode(&promise).into(),
+                ..MemberState::default()
+            };
+            let entries = Vec::new();
+            let member = Member { state, entries };
+            MemberChange::Replace { member, previous }
+        } else {
+            MemberChange::End { previous }
+        };
+
         self.submitted_count += 1;
         context.outbox.update_wal(MemberUpdate {
             stream: StreamId::PROMISE.0,

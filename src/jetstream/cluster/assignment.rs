@@ -215,24 +215,25 @@ impl Assignment {
         if is_same {
             return;
         }
+
         // A stream without a Raft group needs one in order to move. Its only server founds that
         // group.
         if let (0, Some(sole_server)) = (self.group, self.active.first().copied()) {
             self.group = 1;
             self.founder = Some((sole_server, boot_id_of(sole_server)));
         }
+
         if self.origin.is_some() {
             self.fewest_wanted = Some(self.min_replicas());
         }
         self.origin
             .get_or_insert_with(|| (self.wanted.clone(), self.config.clone()));
         for list in [&mut self.active, &mut self.holders] {
-            let added: Vec<Peer> = wanted
-                .iter()
-                .copied()
-                .filter(|peer| !list.contains(peer))
-                .collect();
-            list.extend(added);
+            for peer in &wanted {
+                if !list.contains(peer) {
+                    list.push(*peer);
+                }
+            }
         }
         self.wanted = wanted;
         self.revision += 1;
@@ -243,8 +244,11 @@ impl Assignment {
     /// record. The most recently added servers are preferred, because the others may be about to
     /// leave.
     fn fit_wanted_to_replicas(&mut self) {
-        let spare = self.active.iter().rev();
-        let spare = spare.filter(|peer| !self.wanted.contains(peer));
+        let spare = self
+            .active
+            .iter()
+            .rev()
+            .filter(|peer| !self.wanted.contains(peer));
         let mut candidates: Vec<Peer> = self.wanted.iter().chain(spare).copied().collect();
         // Among the wanted servers, voters sort first, so that truncation keeps them.
         candidates[..self.wanted.len()].sort_cold_by_key(|peer| !self.voters.contains(peer));
@@ -260,6 +264,7 @@ impl Assignment {
         if !is_current || self.phase == Phase::Deleted {
             return None;
         }
+
         let mut updated = self.clone();
         if let Some((revision, config)) = &report.later_config {
             // The meta leader, not the stream, chooses the servers.
@@ -272,31 +277,13 @@ impl Assignment {
             updated.previous = None;
             return Some(updated);
         }
-        // The leader has rejected the configuration: delete a new stream, or revert an update.
         if report.refusal.is_some() {
-            match (self.phase, updated.previous.take()) {
-                (Phase::Creating, _) => updated.phase = Phase::Deleted,
-                (_, Some(previous)) => {
-                    // Scaling that was part of the same update is reverted with it.
-                    let origin = self
-                        .origin
-                        .as_ref()
-                        .filter(|(_, config)| *config == previous);
-                    updated.fewest_wanted = self.origin.as_ref().map(|_| self.min_replicas());
-                    updated.wanted = origin.map_or(updated.wanted, |(wanted, _)| wanted.clone());
-                    updated.config = previous;
-                    updated.revision = self.revision + 1;
-                    if origin.is_none() && updated.replicas() != self.replicas() {
-                        updated.fit_wanted_to_replicas();
-                    }
-                }
-                (_, None) => return None,
-            }
-            return Some(updated);
+            return self.after_rejection();
         }
         if self.phase != Phase::Ready && !report.is_established {
             return None;
         }
+
         updated.phase = Phase::Ready;
         updated.previous = None;
         updated.founder = None;
@@ -310,11 +297,14 @@ impl Assignment {
             .bypassed
             .retain(|peer| updated.holders.contains(peer) && !report.voters.contains(peer));
         updated.voters.clone_from(&report.voters);
+
         if report.is_done {
-            let may_have_more_data =
-                |peer: &&Peer| report.has_damage_loss && !self.wanted.contains(peer);
-            for peer in self.active.iter().filter(may_have_more_data) {
-                if !updated.bypassed.contains(peer) {
+            // After a loss to corruption, a departing server may have more data than the others.
+            for peer in &self.active {
+                if report.has_damage_loss
+                    && !self.wanted.contains(peer)
+                    && !updated.bypassed.contains(peer)
+                {
                     updated.bypassed.push(*peer);
                 }
             }
@@ -322,10 +312,36 @@ impl Assignment {
             updated.origin = None;
             updated.fewest_wanted = None;
         }
+
         (updated != *self).then_some(Assignment {
             committed: report.committed,
             reached: report.last_sequence.max(self.reached),
             ..updated
         })
+    }
+
+    /// The record after the leader has rejected the configuration: a new stream is deleted, and an
+    /// update is reverted.
+    fn after_rejection(&self) -> Option<Assignment> {
+        let mut updated = self.clone();
+        let previous = updated.previous.take();
+        if self.phase == Phase::Creating {
+            updated.phase = Phase::Deleted;
+            return Some(updated);
+        }
+
+        updated.config = previous?;
+        updated.revision = self.revision + 1;
+        updated.fewest_wanted = self.origin.is_some().then(|| self.min_replicas());
+
+        // Scaling that was part of the same update is reverted with it.
+        if let Some((wanted, config)) = &self.origin
+            && *config == updated.config
+        {
+            updated.wanted = wanted.clone();
+        } else if updated.replicas() != self.replicas() {
+            updated.fit_wanted_to_replicas();
+        }
+        Some(updated)
     }
 }

@@ -35,27 +35,28 @@ pub fn detach(
 ) -> Option<DetachOutcome> {
     let mut outcome = DetachOutcome::Complete;
     if let Some(applied) = Applied::from_states(log.states()) {
-        let matches_log = |saved: &SavedMember| {
-            saved.identity.group == applied.group && saved.base() <= applied.index
-        };
         log.start_replication(applied, Some(applied));
-        let is_suspect = saved
-            .as_ref()
-            .is_some_and(|it| it.suspicion() == Suspicion::Unflushed);
-        let applied_all = match saved.filter(matches_log) {
-            Some(saved) => apply_entries(log, &saved, &mut run_io)? && !saved.has_holes(),
-            None => false,
+        let applied_all = if let Some(saved) = &saved
+            && saved.identity.group == applied.group
+            && saved.base() <= applied.index
+        {
+            apply_entries(log, saved, &mut run_io)? && !saved.has_holes()
+        } else {
+            false
         };
+
         if !applied_all {
             outcome = DetachOutcome::MissingEntries;
             log.put_state(PENDING_LOSS_STATE, LossCause::LostMajority.as_state());
-        } else if is_suspect {
+        } else if saved.is_some_and(|saved| saved.suspicion() == Suspicion::Unflushed) {
             log.put_state(PENDING_LOSS_STATE, LossCause::PowerCut.as_state());
         }
+
         log.persist_applied();
         run_io(log)?;
         log.end_replication();
     }
+
     if !save_as_standalone(log) {
         return Some(DetachOutcome::Unusable);
     }
@@ -84,6 +85,7 @@ fn apply_entries(
             };
             changes.push(change);
         }
+
         log.replicator().set_mid_entry(true);
         for change in &changes {
             loop {

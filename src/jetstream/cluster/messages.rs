@@ -212,15 +212,17 @@ pub struct ReplicaStatus {
 }
 
 impl ReplicaStatus {
-    /// A sort key that ranks replicas by how much of the history they can give a new group.
-    pub fn rank(&self) -> (bool, u64, Option<(u64, u64)>, u64) {
-        (self.applied > 0, self.group, self.reach(), self.applied)
+    /// The term and index of the last entry in the replica's Raft log.
+    pub fn last_entry(&self) -> Option<(u64, u64)> {
+        self.log.map(|(_, last_entry)| last_entry)
     }
 
     /// The field `reach` or, for a voting replica that reports none, the end of its Raft log.
     pub fn reach(&self) -> Option<(u64, u64)> {
-        let intact_log = self.log.filter(|_| self.is_whole);
-        self.reach.or_else(|| intact_log.map(|(_, last)| last))
+        if self.reach.is_none() && self.is_whole {
+            return self.last_entry();
+        }
+        self.reach
     }
 
     pub fn is_voter_of(&self, members: &Members) -> bool {

@@ -1,6 +1,7 @@
 //! Describes a replica for the API and the monitor. *Control path.*
 
 use crate::api::{Cluster, PeerInfo};
+use crate::cluster::HEARTBEAT_INTERVAL;
 use crate::cluster::report::{GroupReport, MemberReport};
 use crate::json::{Nanos, Time};
 use trunkline_base::clock::MonoTime;
@@ -42,14 +43,15 @@ impl ReplicaView<'_> {
         known_peers: &Peers,
         now: MonoTime,
     ) -> Cluster {
-        let group = &self.0.group;
-        let other_peers = servers.iter().filter(|peer| Some(**peer) != leader);
-        let other_peers = other_peers
-            .filter(|peer| leader.is_none() || **peer != known_peers.me || !group.is_leader());
-        let mut replicas: Vec<_> = other_peers
-            .map(|peer| self.describe_peer(*peer, leader.is_some(), known_peers, now))
+        let has_leader = leader.is_some();
+        let leads_here = has_leader && self.0.group.is_leader();
+        let mut replicas: Vec<_> = servers
+            .iter()
+            .filter(|peer| Some(**peer) != leader && !(leads_here && **peer == known_peers.me))
+            .map(|peer| self.describe_peer(*peer, has_leader, known_peers, now))
             .collect();
         replicas.sort_cold_by(|a, b| a.name.cmp(&b.name));
+
         Cluster {
             name: known_peers.cluster_name.clone(),
             raft_group: group_name,
@@ -74,31 +76,32 @@ impl ReplicaView<'_> {
         let is_up = known_peers.is_up(peer);
         let member = group.members().0.iter().rfind(|member| member.peer == peer);
         let progress = member.map(|member| group.progress(member.id, now));
+
         // Only the leader knows the other members' progress.
-        let lag = match progress {
-            _ if !group.is_leader() => 0,
-            Some(progress) => group.committed().saturating_sub(progress.matched),
-            None => group.committed(),
+        let lag = if group.is_leader() {
+            let matched = progress.map_or(0, |progress| progress.matched);
+            group.committed().saturating_sub(matched)
+        } else {
+            0
         };
-        let is_voter = member.is_some_and(|member| member.is_voter);
-        let is_joining = group.is_joining(peer);
+
         // A quiescent (idle) group sends no Raft heartbeats, so a server's own heartbeats count as
         // activity of its members.
-        let since_contact = progress
+        let mut since_contact = progress
             .and_then(|progress| progress.silence)
             .unwrap_or_default();
-        let since_contact = if is_up && (group.is_quiescent() || !group.is_leader()) {
-            since_contact.min(crate::cluster::HEARTBEAT_INTERVAL)
+        if is_up && (group.is_quiescent() || !group.is_leader()) {
+            since_contact = since_contact.min(HEARTBEAT_INTERVAL);
         } else if is_up {
-            since_contact.min(crate::cluster::HEARTBEAT_INTERVAL + group.awake_for(now))
-        } else {
-            since_contact
-        };
+            since_contact = since_contact.min(HEARTBEAT_INTERVAL + group.awake_for(now));
+        }
+
         let has_responded = !group.is_leader()
             || progress.is_some_and(|progress| progress.matched > 0 && progress.is_replicating);
         let is_in_sync =
             has_responded && lag <= MAX_CURRENT_LAG && since_contact <= CONTACT_TIMEOUT;
-        let current = is_up && is_voter && !is_joining && is_in_sync && has_leader;
+        let is_voter = member.is_some_and(|member| member.is_voter);
+        let current = is_up && is_voter && !group.is_joining(peer) && is_in_sync && has_leader;
         PeerInfo {
             name: known_peers.name(peer),
             current,
@@ -143,11 +146,8 @@ impl ReplicaView<'_> {
         let (cache_base, bytes) = group.cache_extent();
         let format_peer =
             |peer: Option<Peer>| peer.map(|peer| peer.to_string()).unwrap_or_default();
-        let other_members = group
-            .members()
-            .0
-            .iter()
-            .filter(|member| member.id != group.identity().member);
+        let members = group.members().0.iter();
+        let other_members = members.filter(|member| member.id != group.identity().member);
         let peers = other_members.map(|member| {
             let progress = group.progress(member.id, now);
             MemberReport {
@@ -158,6 +158,7 @@ impl ReplicaView<'_> {
                 last_seen: progress.silence,
             }
         });
+
         GroupReport {
             name: group_name,
             peer: known_peers.me.to_string(),
@@ -176,7 +177,11 @@ impl ReplicaView<'_> {
             is_catching_up: !group.is_voter() || self.0.is_receiving(),
             is_quiescent: group.is_quiescent(),
             leader: format_peer(group.leader()),
-            leader_since: leader_since.filter(|_| group.is_leader()),
+            leader_since: if group.is_leader() {
+                leader_since
+            } else {
+                None
+            },
             ever_had_leader: group.ever_had_leader(),
             term: group.term(),
             voted_for: format_peer(group.voted_for()),

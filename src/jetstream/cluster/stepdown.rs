@@ -1,10 +1,9 @@
 //! Chooses the successor of a leader that is asked to step down. *Control path.*
 
 use crate::api::Server;
-use crate::catalog::read;
+use crate::catalog::read_options;
 use crate::config::Placement;
 use crate::errors::{ApiError, CLUSTER_NO_PEERS};
-use crate::json;
 use serde::Deserialize;
 use trunkline_base::clock::MonoTime;
 use trunkline_consensus::{Group, Peer, Peers};
@@ -27,47 +26,43 @@ pub fn successor(
     server: &Server,
     now: MonoTime,
 ) -> Result<Option<u64>, ApiError> {
-    let mut request = StepdownRequest::default();
-    if json::has_options(body) {
-        request = read(body, server)?;
-    }
-    let Some(Placement {
-        cluster,
-        tags,
-        preferred,
-    }) = request.placement
-    else {
-        return Ok(group
-            .successor(known_peers, now, |_| true)
-            .map(|member| member.id));
+    let request: StepdownRequest = read_options(body, server)?;
+    let Some(placement) = request.placement else {
+        let member = group.successor(known_peers, now, |_| true);
+        return Ok(member.map(|member| member.id));
     };
-    let reject = |description: String| ApiError {
+
+    let member = if placement.preferred.is_empty() {
+        group.successor(known_peers, now, |peer| {
+            known_peers.servers.get(&peer).is_some_and(|info| {
+                placement.tags.iter().all(|tag| info.has_tag(tag))
+                    && (placement.cluster.is_empty() || placement.cluster == info.cluster_name)
+            })
+        })
+    } else {
+        let preferred = find_preferred(&placement.preferred, group, known_peers)?;
+        group.successor(known_peers, now, |peer| peer == preferred)
+    };
+    let member = member.ok_or_else(|| no_peers("no replacement peer connected".to_owned()))?;
+    Ok(Some(member.id))
+}
+
+/// Finds the voter that a request names as the preferred leader.
+fn find_preferred(name: &str, group: &Group, known_peers: &Peers) -> Result<Peer, ApiError> {
+    let peer = known_peers
+        .find(name)
+        .filter(|peer| group.members().voters().any(|voter| voter.peer == *peer))
+        .ok_or_else(|| no_peers(format!("preferred server {name:?} not known")))?;
+    if peer == known_peers.me {
+        let text = format!("preferred server {name:?} is already leader");
+        return Err(no_peers(text));
+    }
+    Ok(peer)
+}
+
+fn no_peers(description: String) -> ApiError {
+    ApiError {
         description: description.into(),
         ..CLUSTER_NO_PEERS
-    };
-    let mut preferred_peer = None;
-    if !preferred.is_empty() {
-        let is_voter = |peer: &Peer| group.members().voters().any(|voter| voter.peer == *peer);
-        preferred_peer = known_peers.find(&preferred).filter(is_voter);
-        match preferred_peer {
-            None => return Err(reject(format!("preferred server {preferred:?} not known"))),
-            Some(peer) if peer == known_peers.me => {
-                return Err(reject(format!(
-                    "preferred server {preferred:?} is already leader"
-                )));
-            }
-            Some(_) => {}
-        }
     }
-    let is_eligible = |peer: Peer| match preferred_peer {
-        Some(preferred_peer) => peer == preferred_peer,
-        None => known_peers.servers.get(&peer).is_some_and(|info| {
-            tags.iter().all(|tag| info.has_tag(tag))
-                && (cluster.is_empty() || cluster == info.cluster_name)
-        }),
-    };
-    let member = group.successor(known_peers, now, is_eligible);
-    member
-        .map(|member| Some(member.id))
-        .ok_or_else(|| reject("no replacement peer connected".to_owned()))
 }

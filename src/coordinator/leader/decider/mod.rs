@@ -147,7 +147,11 @@ impl RoundDecider<'_> {
             }
             Decision::Exists => {
                 let stream = stream?;
-                Ok(Outcome::AwaitRevision(stream.number, stream.revision, None))
+                Ok(Outcome::AwaitRevision {
+                    number: stream.number,
+                    revision: stream.revision,
+                    event: None,
+                })
             }
             Decision::Update(config) => {
                 let stream = stream?;
@@ -160,11 +164,11 @@ impl RoundDecider<'_> {
             Decision::Delete => {
                 let stream = stream?;
                 let event = self.delete(client_request, stream, changes);
-                Ok(Outcome::AwaitRemoval(
-                    vec![stream.number],
-                    success_response(call),
-                    vec![event],
-                ))
+                Ok(Outcome::AwaitRemoval {
+                    numbers: vec![stream.number],
+                    payload: success_response(call),
+                    events: vec![event],
+                })
             }
             Decision::List { page, names } => {
                 let streams = names

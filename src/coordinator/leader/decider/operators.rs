@@ -2,7 +2,7 @@
 //! path.*
 
 use super::RoundDecider;
-use crate::catalog::{CatalogChangeSet, ServerRecord};
+use crate::catalog::CatalogChangeSet;
 use crate::leader::outcome::Outcome;
 use crate::leader::rebalancing::RebalanceRequest;
 use crate::operator_request::{OperatorRequest, PurgeResponse, ServerRequest};
@@ -13,6 +13,7 @@ use trunkline_api::json::{self, Time};
 use trunkline_base::log::Level;
 use trunkline_jetstream::api::{self, StreamInfo, Success};
 use trunkline_jetstream::catalog::read;
+use trunkline_jetstream::cluster::Assignment;
 use trunkline_jetstream::cluster::messages::ClientRequest;
 use trunkline_jetstream::cluster::stepdown::successor;
 
@@ -23,94 +24,83 @@ impl RoundDecider<'_> {
         changes: &mut CatalogChangeSet,
         network: &mut dyn Network,
     ) -> Result<Outcome, ApiError> {
-        let request = OperatorRequest::parse(&client_request.subject)
-            .filter(|_| client_request.account == self.round.context.setup.system_account);
-        let (request, response_type) = request.ok_or(errors::BAD_REQUEST)?;
+        let context = &*self.round.context;
+        if client_request.account != context.setup.system_account {
+            return Err(errors::BAD_REQUEST);
+        }
+        let (request, response_type) =
+            OperatorRequest::parse(&client_request.subject).ok_or(errors::BAD_REQUEST)?;
         let body = &client_request.body.0[..];
+        let server = &context.setup.server;
+        let success = api::serialize_response(response_type, Ok(Success::DONE));
+
         match request {
             OperatorRequest::StepDown => {
-                let now = self.round.context.time.now;
-                let successor_id = successor(
-                    self.round.group,
-                    body,
-                    &self.round.context.known_peers,
-                    &self.round.context.setup.server,
-                    now,
-                )?;
-                return Ok(Outcome::StepDown(
-                    successor_id,
-                    api::serialize_response(response_type, Ok(Success::DONE)),
-                ));
+                let now = context.time.now;
+                Ok(Outcome::StepDown {
+                    successor: successor(
+                        self.round.group,
+                        body,
+                        &context.known_peers,
+                        server,
+                        now,
+                    )?,
+                    payload: success,
+                })
             }
-            OperatorRequest::RemoveServer => self.remove_or_evacuate(body, true, changes)?,
-            OperatorRequest::EvacuateServer => self.remove_or_evacuate(body, false, changes)?,
+            OperatorRequest::RemoveServer | OperatorRequest::EvacuateServer => {
+                let is_removal = matches!(request, OperatorRequest::RemoveServer);
+                self.remove_or_evacuate(body, is_removal, changes)?;
+                Ok(Outcome::Respond(success))
+            }
             OperatorRequest::Purge(account) => {
-                self.round.context.outbox.log(
-                    Level::Info,
-                    format!("Purge request for account {account:?}"),
-                );
+                let text = format!("Purge request for account {account:?}");
+                self.round.context.outbox.log(Level::Info, text);
                 let mut events = Vec::new();
                 for stream in self.round.catalog.account_streams(account) {
                     events.push(self.delete(client_request, stream, changes));
                 }
-                let payload =
-                    api::serialize_response(response_type, Ok(PurgeResponse { initiated: true }));
-                return Ok(Outcome::AwaitRemoval(
-                    changes.streams.keys().copied().collect(),
-                    payload,
+
+                let response = PurgeResponse { initiated: true };
+                Ok(Outcome::AwaitRemoval {
+                    numbers: changes.streams.keys().copied().collect(),
+                    payload: api::serialize_response(response_type, Ok(response)),
                     events,
-                ));
+                })
             }
             OperatorRequest::Move(account, name) | OperatorRequest::CancelMove(account, name) => {
-                let stream = self
-                    .round
+                let round = &self.round;
+                let stream = round
                     .catalog
                     .stream_by_name(account, name)
                     .ok_or(errors::STREAM_NOT_FOUND)?;
-                let can_change =
-                    self.round.has_leader(stream, network) || self.round.is_partly_down(stream);
+                let can_change = round.has_leader(stream, network) || round.is_partly_down(stream);
                 if stream.previous.is_some() || !can_change {
                     return Ok(Outcome::RetryLater);
                 }
+
                 let new = match request {
                     OperatorRequest::Move(..) => {
-                        self.round.placer().handle_move_request(stream, body)?
+                        round.placer().handle_move_request(stream, body)?
                     }
-                    _ => self.round.placer().cancel_move(stream)?,
+                    _ => round.placer().cancel_move(stream)?,
                 };
-                let config = new.config.clone();
-                let created = new.created;
-                let time = Time::since_epoch(self.round.context.time.wall);
+                let payload = move_response(response_type, &new, context.time.wall);
                 changes.put(new);
-                let info = StreamInfo {
-                    config,
-                    created,
-                    time,
-                    ..StreamInfo::default()
-                };
-                return Ok(Outcome::Respond(api::serialize_response(
-                    response_type,
-                    Ok(Some(info.for_client())),
-                )));
+                Ok(Outcome::Respond(payload))
             }
             OperatorRequest::Rebalance => {
                 let request = if json::is_empty(body) {
                     RebalanceRequest::default()
                 } else {
-                    read(body, &self.round.context.setup.server)?
+                    read(body, server)?
                 };
                 let response = self.rebalancing.handle_request(&request, &mut self.round);
-                return Ok(Outcome::Respond(api::serialize_response(
-                    response_type,
-                    Ok(response),
-                )));
+                let payload = api::serialize_response(response_type, Ok(response));
+                Ok(Outcome::Respond(payload))
             }
-            OperatorRequest::Rescue => return Err(errors::BAD_REQUEST),
+            OperatorRequest::Rescue => Err(errors::BAD_REQUEST),
         }
-        Ok(Outcome::Respond(api::serialize_response(
-            response_type,
-            Ok(Success::DONE),
-        )))
     }
 
     /// Removes a server from the cluster if `is_removal` is set, and otherwise only evacuates it.
@@ -124,49 +114,44 @@ impl RoundDecider<'_> {
         if json::is_empty(body) {
             return Err(errors::BAD_REQUEST);
         }
-        let ServerRequest { peer, peer_id } = read(body, &self.round.context.setup.server)?;
-        let peer =
-            self.round
-                .context
-                .known_peers
-                .find(if peer_id.is_empty() { &peer } else { &peer_id });
-        let record = peer
-            .and_then(|peer| self.round.catalog.servers.get(&peer))
-            .filter(|entry| !entry.is_removed);
-        let (peer, record) = peer
-            .zip(record.cloned())
+        let context = &mut *self.round.context;
+        let ServerRequest { peer, peer_id } = read(body, &context.setup.server)?;
+        let name = if peer_id.is_empty() { peer } else { peer_id };
+        let peer = context
+            .known_peers
+            .find(&name)
             .ok_or(errors::CLUSTER_SERVER_NOT_MEMBER)?;
-        // The last server cannot be removed.
-        if is_removal
-            && self
-                .round
-                .catalog
-                .servers
-                .values()
-                .filter(|entry| !entry.is_removed)
-                .count()
-                == 1
-        {
-            return Err(errors::BAD_REQUEST);
-        }
+        let records = &self.round.catalog.servers;
+        let record = records.get(&peer).filter(|record| !record.is_removed);
+        let mut record = record.ok_or(errors::CLUSTER_SERVER_NOT_MEMBER)?.clone();
+
         if is_removal {
-            self.round
-                .context
-                .publish_advisory(&ClusterEvent::ServerRemoved {
-                    server: &record.name,
-                    peer: &peer.to_string(),
-                });
+            // The last server cannot be removed.
+            if records.values().filter(|record| !record.is_removed).count() == 1 {
+                return Err(errors::BAD_REQUEST);
+            }
+            context.publish_advisory(&ClusterEvent::ServerRemoved {
+                server: &record.name,
+                peer: &peer.to_string(),
+            });
         } else {
             self.round.placer().check_evacuation(peer)?;
         }
-        changes.servers.insert(
-            peer,
-            ServerRecord {
-                dismissed: Some(self.round.context.boot_id_of(peer)),
-                is_removed: is_removal,
-                ..record
-            },
-        );
+
+        record.dismissed = Some(self.round.context.boot_id_of(peer));
+        record.is_removed = is_removal;
+        changes.servers.insert(peer, record);
         Ok(())
     }
+}
+
+/// The response to a move: the stream's info, without its state.
+fn move_response(response_type: &'static str, stream: &Assignment, wall_time: u64) -> Vec<u8> {
+    let info = StreamInfo {
+        config: stream.config.clone(),
+        created: stream.created,
+        time: Time::since_epoch(wall_time),
+        ..StreamInfo::default()
+    };
+    api::serialize_response(response_type, Ok(Some(info.for_client())))
 }

@@ -7,8 +7,7 @@ use crate::setup::Network;
 use serde::Deserialize;
 use trunkline_api::errors::{self, ApiError};
 use trunkline_api::json;
-use trunkline_jetstream::api::{self, Success};
-use trunkline_jetstream::catalog::read;
+use trunkline_jetstream::catalog::{read, success_response};
 use trunkline_jetstream::cluster::{Assignment, Phase};
 use trunkline_jetstream::stream::Request;
 
@@ -40,45 +39,55 @@ impl RoundDecider<'_> {
         {
             return Ok(Outcome::RetryLater);
         }
-        let new = if let Some(peer) = peer {
-            let is_removal = response_type.ends_with("remove_peer_response");
-            let must_abandon = is_removal && self.is_stranded(stream, network);
-            let peer = self.round.context.known_peers.find(&peer);
-            let peer = peer.ok_or(errors::CLUSTER_PEER_NOT_MEMBER)?;
-            // A leaderless stream may be waiting for a replica that is no longer among its desired
-            // servers (`wanted`).
-            let is_awaited = is_removal
-                && stream.active.contains(&peer)
-                && !self.round.has_leader(stream, network);
-            match (stream.wanted.contains(&peer), is_awaited) {
-                (false, false) => return Err(errors::CLUSTER_PEER_NOT_MEMBER),
-                // The replicas have not yet reported that they have no leader.
-                (false, true) if !must_abandon => return Ok(Outcome::RetryLater),
-                _ => {}
+
+        let new = match peer {
+            None => self.round.placer().cancel_move(stream)?,
+            Some(name) => {
+                let is_removal = response_type.ends_with("remove_peer_response");
+                let Some(new) = self.take_off_peer(stream, &name, is_removal, network)? else {
+                    return Ok(Outcome::RetryLater);
+                };
+                new
             }
-            let replaced = if stream.wanted.contains(&peer) {
-                self.round
-                    .placer()
-                    .replace_peer(stream, &stream.config, peer)
-            } else {
-                Ok(stream.clone())
-            };
-            let replaced = replaced.map_err(|_| errors::PEER_REMAP);
-            if must_abandon {
-                self.round
-                    .placer()
-                    .abandon_replica(stream, peer, replaced)?
-            } else {
-                replaced?
-            }
-        } else {
-            self.round.placer().cancel_move(stream)?
         };
         changes.put(new);
-        Ok(Outcome::Respond(api::serialize_response(
-            response_type,
-            Ok(Success::DONE),
-        )))
+        Ok(Outcome::Respond(success_response(&request.call)))
+    }
+
+    /// Returns the stream without the named peer, which is removed or else evacuated. Returns
+    /// `None` if the request must be retried later.
+    fn take_off_peer(
+        &self,
+        stream: &Assignment,
+        name: &str,
+        is_removal: bool,
+        network: &mut dyn Network,
+    ) -> Result<Option<Assignment>, ApiError> {
+        let peer = self.round.context.known_peers.find(name);
+        let peer = peer.ok_or(errors::CLUSTER_PEER_NOT_MEMBER)?;
+        let is_leaderless_removal = is_removal && !self.round.has_leader(stream, network);
+        let must_abandon = is_leaderless_removal && self.is_stranded(stream);
+        let placer = self.round.placer();
+
+        // A leaderless stream may be waiting for a replica that is no longer among its desired
+        // servers (`wanted`).
+        let replaced = if stream.wanted.contains(&peer) {
+            let replaced = placer.replace_peer(stream, &stream.config, peer);
+            replaced.map_err(|_| errors::PEER_REMAP)
+        } else if !is_leaderless_removal || !stream.active.contains(&peer) {
+            return Err(errors::CLUSTER_PEER_NOT_MEMBER);
+        } else if must_abandon {
+            Ok(stream.clone())
+        } else {
+            // The replicas have not yet reported that they have no leader.
+            return Ok(None);
+        };
+
+        if must_abandon {
+            placer.abandon_replica(stream, peer, replaced).map(Some)
+        } else {
+            replaced.map(Some)
+        }
     }
 
     fn parse_peer(&self, request: &Request<'_>) -> Result<String, ApiError> {
@@ -93,15 +102,12 @@ impl RoundDecider<'_> {
         }
     }
 
-    /// Whether a stream has no leader, and will not get one by waiting for an election.
-    fn is_stranded(&self, stream: &Assignment, network: &mut dyn Network) -> bool {
-        let has_statuses = self.statuses.contains(stream.number);
-        let is_down = !stream
-            .active
-            .iter()
-            .any(|peer| self.round.context.known_peers.is_up(*peer));
+    /// Whether a leaderless stream will not get a leader by waiting for an election.
+    fn is_stranded(&self, stream: &Assignment) -> bool {
         // Only leaderless replicas send statuses. Group 0 means that the stream is not replicated,
         // and holds no elections.
-        !self.round.has_leader(stream, network) && (has_statuses || is_down || stream.group == 0)
+        self.statuses.contains(stream.number)
+            || stream.is_offline(&self.round.context.known_peers)
+            || stream.group == 0
     }
 }

@@ -65,7 +65,11 @@ impl RoundDecider<'_> {
         Ok(if is_restore {
             Outcome::FounderResponds(event)
         } else {
-            Outcome::AwaitRevision(number, 1, Some(event))
+            Outcome::AwaitRevision {
+                number,
+                revision: 1,
+                event: Some(event),
+            }
         })
     }
 
@@ -87,16 +91,20 @@ impl RoundDecider<'_> {
 
         // Programs repeat an update each time they start. One that changes nothing is not written.
         if new == *old && config.eq_with_time_zones(&old.config) {
-            return Ok(Outcome::AwaitRevision(
-                old.number,
-                old.revision,
-                Some(event),
-            ));
+            return Ok(Outcome::AwaitRevision {
+                number: old.number,
+                revision: old.revision,
+                event: Some(event),
+            });
         }
 
         new.previous = Some(std::mem::replace(&mut new.config, config));
         new.revision = old.revision + 1;
-        let outcome = Outcome::AwaitRevision(new.number, new.revision, Some(event));
+        let outcome = Outcome::AwaitRevision {
+            number: new.number,
+            revision: new.revision,
+            event: Some(event),
+        };
         changes.put(new);
         Ok(outcome)
     }
