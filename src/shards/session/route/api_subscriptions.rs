@@ -37,11 +37,9 @@ impl Route {
         {
             return false;
         }
-        let is_system = update.account
-            == settings
-                .accounts
-                .name(settings.accounts.system())
-                .as_bytes();
+
+        let system = settings.accounts.name(settings.accounts.system());
+        let is_system = update.account == system.as_bytes();
         let ApiSubscriptions { accounts, patterns } =
             &mut self.api_subscriptions[usize::from(is_system)];
         let is_short = update.account.len().max(update.pattern.len()) <= MAX_NAME_BYTES;
@@ -51,27 +49,27 @@ impl Route {
             accounts.insert(update.account.into());
             patterns.insert(update.pattern.into());
         }
+
         settings.options.is_replicated()
     }
 
     /// Applies or withdraws the deferred subscriptions after a reload has disabled or enabled
     /// JetStream.
     pub(super) fn reapply_api_subscriptions(&mut self, context: &mut Context<'_>) {
-        let deferred = self.api_subscriptions.clone();
-        for (name, patterns) in deferred
-            .iter()
-            .flat_map(|it| it.accounts.iter().map(|name| (name, &it.patterns)))
-        {
-            let account = self.account_named(name, context);
-            for pattern in patterns {
-                let update = InterestOp {
-                    origin: b"",
-                    account: name,
-                    pattern,
-                    queue: SYSTEM_QUEUE,
-                    weight: u32::from(!context.settings.options.is_replicated()),
-                };
-                self.apply_peer_interest(account, update, context);
+        let weight = u32::from(!context.settings.options.is_replicated());
+        for deferred in self.api_subscriptions.clone() {
+            for name in &deferred.accounts {
+                let account = self.account_named(name, context);
+                for pattern in &deferred.patterns {
+                    let update = InterestOp {
+                        origin: b"",
+                        account: name,
+                        pattern,
+                        queue: SYSTEM_QUEUE,
+                        weight,
+                    };
+                    self.apply_peer_interest(account, update, context);
+                }
             }
         }
     }
@@ -82,19 +80,14 @@ impl Route {
 fn is_api_subscription(update: &InterestOp<'_>, domain: &str) -> bool {
     const DIRECT_GET: &[u8] = b".DIRECT.GET.";
     let mut windows = update.pattern.windows(DIRECT_GET.len());
-    let is_of_other_domain = |rest: &[u8]| {
+    let is_of_other_domain = update.pattern.strip_prefix(b"$JS.").is_some_and(|rest| {
         let mut tokens = subject::tokens(rest);
-        tokens
-            .next()
-            .is_some_and(|first| first != domain.as_bytes())
-            && tokens.next() == Some(b"API")
-    };
+        tokens.next() != Some(domain.as_bytes()) && tokens.next() == Some(b"API")
+    });
+
     update.queue == SYSTEM_QUEUE
         && marker_subject(update.pattern, update.queue).is_none()
         && update.origin.is_empty()
         && !windows.any(|part| part == DIRECT_GET)
-        && !update
-            .pattern
-            .strip_prefix(b"$JS.")
-            .is_some_and(is_of_other_domain)
+        && !is_of_other_domain
 }

@@ -13,7 +13,7 @@ use trunkline_protocols::protocol::route::QueueGroups;
 use trunkline_protocols::protocol::tail::Tail;
 use trunkline_routing::interest::{Audience, Scope};
 use trunkline_routing::links::LinkKind;
-use trunkline_routing::router::{DeliveryBatch, Router, Sender};
+use trunkline_routing::router::{DeliveryBatch, Router};
 
 impl Route {
     /// Routes a message in the route's delivery batch. Returns whether it was delivered that way.
@@ -29,11 +29,12 @@ impl Route {
         if self.kind != LinkKind::Route || !groups.is_empty() {
             return false;
         }
+
+        // Start a new batch if the current one is for another account or sender.
         let scope = Scope::new(account, Audience::ROUTED);
-        let sender = Sender::link(router.lanes.shard(), self.endpoint.id);
-        if (self.delivery_batch.as_ref()).is_some_and(|batch| !batch.is_for(scope, sender)) {
-            self.delivery_batch = None;
-        }
+        let sender = self.sender(router);
+        self.delivery_batch
+            .take_if(|batch| !batch.is_for(scope, sender));
         let batch = self
             .delivery_batch
             .get_or_insert_with(|| DeliveryBatch::new(scope, sender));

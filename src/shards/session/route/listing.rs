@@ -76,15 +76,11 @@ impl Listing {
 
     /// Sends the next pattern over the link. Returns `false` at the end.
     pub(super) fn send_next(&mut self, slot: Slot, router: &mut Router) -> bool {
-        if let Some(cursor) = &mut self.relayed {
-            return interest_updates::send_next_relayed_interest(
-                router,
-                slot,
-                cursor,
-                self.old_policy.as_ref(),
-            );
-        }
         let old = self.old_policy.as_ref();
+        if let Some(cursor) = &mut self.relayed {
+            return interest_updates::send_next_relayed_interest(router, slot, cursor, old);
+        }
+
         let mut steps = 0;
         let is_skipped = |entry: AnnouncedPattern<'_>| match &self.scope {
             ListingScope::All => false,
@@ -94,20 +90,25 @@ impl Listing {
             ListingScope::NewlyExported(permissions) => {
                 let [old, new] = &**permissions;
                 steps += 2 * (old.subscribe_check_cost() + new.subscribe_check_cost());
+
                 // nats-server ignores the queue group, and allows more wildcards.
                 // Each subscription is checked both without and with its queue group.
                 let verdicts = |rules: &Permissions| {
                     [&b""[..], entry.queue].map(|queue| rules.may_subscribe(entry.pattern, queue))
                 };
                 let is_literal = Pattern::new(entry.pattern).is_some_and(Pattern::is_literal);
+
                 // Skip a subscription that was already exported, or a literal one that still is
                 // not.
                 verdicts(old) == [true; 2] || is_literal && verdicts(new) == [false; 2]
             }
         };
+
         let has_more =
             announcer::send_next_interest(router, slot, &mut self.cursor, old, is_skipped);
         router.charge(steps);
+
+        // The relayed subscriptions follow those of this server's own clients.
         self.relayed = (!has_more && router.links.relays()).then(RelayCursor::default);
         has_more || self.relayed.is_some()
     }
@@ -123,6 +124,7 @@ fn compile_rules(rules: Option<&Rules>) -> Option<Permissions> {
     if !allow.iter().chain(&deny).all(is_valid) {
         return None;
     }
+
     Some(Permissions::new(&model::Permissions {
         subscribe: SubjectRules {
             allow: Some(allow).filter(|allow| !allow.is_empty()),

@@ -1,34 +1,44 @@
 //! Passes a link's parsed messages to the router. *Hot path.*
+//!
 //! Messages arrive in uniform batches: consecutive messages that differ only in their payloads. A
-//! reply mark is a subject prefix that names the requester's cluster and server, so that the reply
-//! finds its way back across a gateway.
+//! step that returns a number may handle only that many messages of its batch, and the caller
+//! parses the rest again.
+//!
+//! | step | what it does |
+//! |---|---|
+//! | `publish` | finds the account and counts traffic; hands marked messages to `marked` |
+//! | `publish_unmarked` | hands a leaf node's messages to `leaf_messages`, which rejoins below |
+//! | `dispatch` | singles out JetStream deliveries, traced messages and small replies |
+//! | `route`, `route_one` | deliver within the account |
+//! | `forward_to_other_accounts` | continues through the account's imports |
+//!
+//! In all of them, `groups` are the queue groups that the remote server picked for the message, and
+//! `shared` is the message's tail as a slice of a shared buffer, if it has one.
 
 use super::delivery_batch::is_small_reply;
-use super::{Route, traces};
+use super::{CachedAccount, Route, traces};
 use crate::session::failures;
 use crate::session::role::Context;
 use bytes::Bytes;
 use trunkline_base::budget::cost;
 use trunkline_base::ids::AccountId;
-use trunkline_base::log::Level;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
-use trunkline_protocols::protocol::mqtt::copies::{CopyState, may_have_copies};
-use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::reply::quoted;
-use trunkline_protocols::protocol::route::marks::{ReplyMark, may_be_marked};
+use trunkline_protocols::protocol::route::marks::may_be_marked;
 use trunkline_protocols::protocol::route::{QueueGroups, delivery};
 use trunkline_protocols::protocol::tail::TailParts;
 use trunkline_routing::interest::{Audience, CacheHint, Scope};
 use trunkline_routing::links::LinkKind;
-use trunkline_routing::router::relay::{message_origin, reply_routes};
 use trunkline_routing::router::{Published, Publisher, Router, Sender, ShownSubject, Unwatched};
 use trunkline_routing::services::{LeafSource, is_measured};
 
-/// The kind of a message that crosses into another account.
+/// The special treatment that a message needs while it is routed.
 #[derive(Clone, Copy)]
-pub(super) enum CrossingKind<'a> {
+pub(super) enum MessageKind<'a> {
     Plain,
+    /// A JetStream delivery. Subscribers see this subject, under which the message was stored.
     Delivery(&'a [u8]),
+    /// A message whose path is recorded in the current trace.
     Traced,
 }
 
@@ -44,84 +54,55 @@ impl Route {
         groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
-        let mut count = uniform.count;
         let first = &uniform.first;
-        if let Some(account) = self.account_named(account, context) {
-            let is_marked = || may_be_marked(first.subject) || may_be_marked(first.reply());
-            count = if context.router.links.relays() && is_marked() {
+        let count = if let Some(account) = self.account_named(account, context) {
+            let is_marked = context.router.links.relays()
+                && (may_be_marked(first.subject) || may_be_marked(first.reply()));
+            let count = if is_marked {
                 self.publish_marked(account, first, groups, context);
                 1
             } else {
                 self.publish_unmarked(account, uniform, shared, groups, context)
             };
-            if context.router.links.awaits_responses() {
-                context
-                    .router
-                    .record_responses(self.endpoint.id.slot, account, first, count);
+
+            let router = &mut *context.router;
+            if router.links.awaits_responses() {
+                router.record_responses(self.endpoint.id.slot, account, first, count);
             }
-            let traffic = context
-                .router
-                .links
-                .traffic_mut(account, self.kind.family());
+            let traffic = router.links.traffic_mut(account, self.kind.family());
             traffic.received.count_many(count, first.size());
-        } else if self.forward_unloaded(account, first, context) {
-            count = 1;
+            count
+        } else if self.forward_unloaded(account, *first, context) {
+            1
         } else {
-            context.router.counters.dropped_no_interest += count as u64;
-            let text = format!("Unknown account {} for a routed message", quoted(account));
-            self.endpoint.log_rate_limited(&text, context);
-            let failure = failures::dropped(
-                "unknown_account",
-                "another server sent them in an account that this server does not have",
-            );
-            self.endpoint
-                .record_failure(failure.with_count(count as u64).with_detail(&text), context);
-            context.router.charge(cost::ERROR);
-        }
-        context.router.charge(count * cost::OPERATION);
-        context
-            .router
-            .counters
-            .from_links
-            .count_many(count, first.size());
+            self.drop_for_unknown_account(account, uniform.count as u64, context);
+            uniform.count
+        };
+
+        let router = &mut *context.router;
+        router.charge(count * cost::OPERATION);
+        router.counters.from_links.count_many(count, first.size());
         self.received.count_many(count, first.size());
         count
     }
 
-    /// Forwards another cluster's marked reply to the requester's server, if this server has not
-    /// loaded the account yet. Returns whether it did.
     #[cold]
-    fn forward_unloaded(
-        &self,
-        account: &[u8],
-        message: &Message<'_>,
-        context: &mut Context<'_>,
-    ) -> bool {
-        let marked = ReplyMark::split(message.subject).filter(|_| self.kind == LinkKind::GatewayIn);
-        let (Some((reply_mark, subject)), Ok(account)) = (marked, std::str::from_utf8(account))
-        else {
-            return false;
-        };
-        context.router.charge(cost::LOOKUP);
-        // A Trunkline server has already sent the reply to the other recipients.
-        let subject = if self.info.is_trunkline {
-            subject
-        } else {
-            message.subject
-        };
-        let message = Message {
-            subject,
-            ..*message
-        };
-        context
-            .router
-            .forward_reply(account, reply_mark, &message, None)
+    fn drop_for_unknown_account(&mut self, account: &[u8], count: u64, context: &mut Context<'_>) {
+        context.router.counters.dropped_no_interest += count;
+        let text = format!("Unknown account {} for a routed message", quoted(account));
+        self.endpoint.log_rate_limited(&text, context);
+
+        let reason = "another server sent them in an account that this server does not have";
+        let failure = failures::dropped("unknown_account", reason).with_count(count);
+        self.endpoint
+            .record_failure(failure.with_detail(&text), context);
+        context.router.charge(cost::ERROR);
     }
 
     /// Publishes messages that carry no reply mark. Returns the number handled before the budget
     /// ran out.
     #[inline]
-    fn publish_unmarked(
+    pub(super) fn publish_unmarked(
         &mut self,
         account: AccountId,
         uniform: &UniformBatch<'_>,
@@ -135,6 +116,8 @@ impl Route {
             }
             return self.publish_from_leaf(account, uniform, shared, groups, context);
         }
+
+        // Latency tracking: a measured request, or another server's half of a measurement.
         let router = &mut *context.router;
         let services = &mut *context.services;
         let first = &uniform.first;
@@ -145,169 +128,8 @@ impl Route {
             services.handle_remote_half(router, first.payload());
             return 1;
         }
+
         self.dispatch(account, uniform, shared, groups, context)
-    }
-
-    /// The status of these messages' copies, if they are MQTT messages and the link forbids their
-    /// copies.
-    #[inline]
-    fn forbidden_copies(
-        &self,
-        account: AccountId,
-        uniform: &UniformBatch<'_>,
-        router: &Router,
-    ) -> Option<CopyState> {
-        // An MQTT message always has headers.
-        uniform.first.header_len?;
-        let policy = &router.links.get(self.endpoint.id.slot)?.policy;
-        let subject = uniform.first.subject;
-        (policy.permissions.is_some()
-            && may_have_copies(uniform)
-            && policy.imports(account, subject))
-        .then(|| policy.incoming_copy(account, subject))
-        .filter(|copy_state| *copy_state != CopyState::Forwarded)
-    }
-
-    /// Publishes MQTT messages with a header that tells local sessions not to expect copies.
-    /// Returns the number handled before the budget ran out.
-    #[inline(never)]
-    fn publish_without_copies(
-        &mut self,
-        account: AccountId,
-        uniform: &UniformBatch<'_>,
-        copy_state: CopyState,
-        groups: QueueGroups<'_>,
-        context: &mut Context<'_>,
-    ) -> usize {
-        self.warn_of_missing_copy(account, &uniform.first, context);
-        let payload_max = context.settings.payload_max;
-        let limit = self.local_size_limit();
-        let mut count = 0;
-        for single in uniform.iter_single() {
-            context
-                .router
-                .charge(single.first.tail.len() / cost::COPIED_BYTES_PER_STEP);
-            let mut tail = Vec::new();
-            let annotated = copy_state.annotate(&single.first, &mut tail);
-            let annotated = annotated.filter(|annotated| {
-                annotated.size() <= payload_max && limit.is_none_or(|limit| limit.allows(annotated))
-            });
-            let single = UniformBatch::single(annotated.unwrap_or(single.first));
-            self.publish_from_leaf(account, &single, None, groups, context);
-            count += 1;
-            if context.router.is_spent() || self.failure.is_some() {
-                break;
-            }
-        }
-        count
-    }
-
-    fn warn_of_missing_copy(
-        &self,
-        account: AccountId,
-        message: &Message<'_>,
-        context: &mut Context<'_>,
-    ) {
-        let options = &context.settings.options;
-        let name = context.settings.accounts.name(account);
-        if options.mqtt.is_some()
-            && Envelope::read(message.headers()).has_copy(message.subject)
-            && !delivery::is_ack(message.reply())
-            && (self.info.edge.as_ref()).is_some_and(|edge| edge.has_jetstream)
-            && !options.has_remote_mqtt_store(name)
-        {
-            let text = "Persistent MQTT sessions miss the QoS 1 and 2 messages of the other side: \
-                        the permissions of this leaf node link do not allow \"$MQTT.>\"";
-            context.log.add_rate_limited_for_client(
-                context.now,
-                Level::Warn,
-                self.endpoint.log_line(text),
-            );
-        }
-    }
-
-    /// Publishes a cross-cluster request or reply, stripping the marks, which clients must not see.
-    #[cold]
-    fn publish_marked(
-        &mut self,
-        account: AccountId,
-        message: &Message<'_>,
-        groups: QueueGroups<'_>,
-        context: &mut Context<'_>,
-    ) {
-        let name = context.settings.accounts.name(account);
-        let router = &mut *context.router;
-        let slot = self.endpoint.id.slot;
-        router.charge(cost::LOOKUP + message.tail.len() / cost::COPIED_BYTES_PER_STEP);
-        let (reply_mark, subject) = ReplyMark::split(message.subject).unzip();
-        let local_mark = router.links.local_mark();
-        let is_leaf = self.kind.is_leaf();
-        let reply_mark = reply_mark.filter(|_| !is_leaf);
-        let is_from_gateway = self.kind == LinkKind::GatewayIn;
-        // A Trunkline server has already sent the reply to the other recipients.
-        let is_from_trunkline = is_from_gateway && self.info.is_trunkline;
-        if let Some(reply_mark) = reply_mark {
-            if local_mark.is_none_or(|local_mark| local_mark.cluster() != reply_mark.cluster()) {
-                // No failure: the requester is in another cluster, which gets its own copy.
-                router.counters.dropped_no_interest += 1;
-                return;
-            }
-            if is_from_gateway
-                && !is_from_trunkline
-                && router.forward_reply(name, reply_mark, message, None)
-            {
-                return;
-            }
-        }
-        let (reply_to_mark, reply) = ReplyMark::split(message.reply()).unzip();
-        let subject = subject.unwrap_or(message.subject);
-        let reply = reply.unwrap_or_else(|| message.reply());
-        if may_be_marked(subject) || may_be_marked(reply) {
-            router.counters.dropped_no_interest += 1;
-            return self
-                .endpoint
-                .record_failure(failures::misaddressed(subject), context);
-        }
-        // Ignore a mark from an inbound leaf node. Routes would forward it, which would let the
-        // leaf node direct replies to a cluster of its choice.
-        let reply_to_mark =
-            reply_to_mark.filter(|_| self.kind != LinkKind::Spoke || self.info.is_dialled);
-        if let Some(reply_to_mark) = reply_to_mark {
-            reply_routes::start_reply_route(router, slot, account, reply, reply_to_mark);
-        }
-        let mut tail = Vec::with_capacity(message.tail.len());
-        let unmarked = Message::write(
-            subject,
-            reply,
-            message.headers(),
-            message.payload(),
-            &mut tail,
-        );
-        message_origin::set_mark(context.router, reply_to_mark);
-        if reply_mark.is_some() && !is_from_trunkline {
-            self.publish_mapped(account, subject, &unmarked, context);
-        } else {
-            self.publish_unmarked(
-                account,
-                &UniformBatch::single(unmarked),
-                None,
-                groups,
-                context,
-            );
-        }
-        // The requester's server may not have announced its subscription to this one yet.
-        if let Some(reply_mark) =
-            reply_mark.filter(|_| is_from_trunkline && self.includes_plain_subs(groups))
-        {
-            let message = Message {
-                subject,
-                ..*message
-            };
-            context
-                .router
-                .forward_reply(name, reply_mark, &message, Some(account));
-        }
-        message_origin::set_mark(context.router, None);
     }
 
     /// Publishes a message for which the remote server picked no queue groups. This is either a
@@ -319,55 +141,60 @@ impl Route {
         message: &Message<'_>,
         context: &mut Context<'_>,
     ) {
-        let (reply, stored_subject) = delivery::split_reply(message.reply()).unzip();
-        let mut tail = Vec::new();
-        let mut cache_hint = CacheHint::default();
-        let headers = message.headers();
-        let payload = message.payload();
-        let message = reply.map_or(*message, |it| {
-            Message::write(message.subject, it, headers, payload, &mut tail)
-        });
         let router = &mut *context.router;
         let services = &mut *context.services;
+
+        // A JetStream delivery carries its stored subject inside its reply subject.
+        let mut tail = Vec::new();
+        let mut message = *message;
+        let (reply, stored_subject) = delivery::split_reply(message.reply()).unzip();
+        if let Some(reply) = reply {
+            let headers = message.headers();
+            message = Message::write(
+                message.subject,
+                reply,
+                headers,
+                message.payload(),
+                &mut tail,
+            );
+        }
+
         let sender = match self.leaf {
-            Some(_) => Sender::link(router.lanes.shard(), self.endpoint.id),
+            Some(_) => self.sender(router),
             None => Sender::server(router.lanes.shard()),
         };
-        let publisher = |cache_hint| Publisher {
+        let publisher = |hint| Publisher {
             sender,
             scope: Scope::published(account),
             echo: true,
-            hint: cache_hint,
+            hint,
         };
+        let describe = |detail| match &self.leaf {
+            Some(leaf) => leaf.user().info(detail, context.settings, context.status),
+            None => Default::default(),
+        };
+
+        let mut cache_hint = CacheHint::default();
         if let Some(journal) = context.traces.journal() {
-            let describe = |detail| {
-                let user = self.leaf.as_ref().map(|leaf| leaf.user());
-                let info = user.map(|it| it.info(detail, context.settings, context.status));
-                info.unwrap_or_default()
-            };
             let publisher = publisher(&mut cache_hint);
             services.publish_traced(router, Some(journal), publisher, &message, None, &describe);
             return;
         }
-        if router.publish_for_stream(publisher(&mut cache_hint), message, stored_subject)
-            != Published::Imported
-        {
+
+        let outcome =
+            router.publish_for_stream(publisher(&mut cache_hint), message, stored_subject);
+        if outcome != Published::Imported {
             return;
         }
-        let mut cache_hint = CacheHint::default();
-        match self.leaf.as_ref().filter(|_| stored_subject.is_none()) {
-            Some(leaf) => {
-                let describe = |detail| leaf.user().info(detail, context.settings, context.status);
-                services.publish(
-                    router,
-                    publisher(&mut cache_hint),
-                    &UniformBatch::single(message),
-                    None,
-                    &describe,
-                )
-            }
-            None => services.publish_shown(router, account, sender, &message, stored_subject),
-        };
+
+        // The subject is imported, so the services publish the message.
+        if self.leaf.is_some() && stored_subject.is_none() {
+            let mut cache_hint = CacheHint::default();
+            let single = UniformBatch::single(message);
+            services.publish(router, publisher(&mut cache_hint), &single, None, &describe);
+        } else {
+            services.publish_shown(router, account, sender, &message, stored_subject);
+        }
     }
 
     /// Routes messages whose subject is final. Returns the number handled before the budget ran
@@ -381,35 +208,26 @@ impl Route {
         groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
-        if let Some((reply, stored_subject)) = delivery::split_reply(uniform.first.reply()) {
-            self.route_delivery(
-                account,
-                &uniform.first,
-                reply,
-                stored_subject,
-                groups,
-                context,
-            );
-            1
-        } else if uniform.first.header_len.is_some()
-            && traces::may_request_trace(account, uniform, context)
-        {
-            self.route_with_trace_check(account, uniform, shared, groups, context)
-        } else if is_small_reply(uniform)
-            && self.route_in_delivery_batch(
-                account,
-                groups,
-                (uniform.first.subject, None),
-                &uniform.first,
-                context.router,
-            )
-        {
-            1
-        } else {
-            self.route(account, uniform, shared, groups, context)
+        let first = &uniform.first;
+        if let Some((reply, stored_subject)) = delivery::split_reply(first.reply()) {
+            self.route_delivery(account, first, reply, stored_subject, groups, context);
+            return 1;
         }
+        if first.header_len.is_some() && traces::may_request_trace(account, uniform, context) {
+            return self.route_with_trace_check(account, uniform, shared, groups, context);
+        }
+
+        let subjects = (first.subject, None);
+        if is_small_reply(uniform)
+            && self.route_in_delivery_batch(account, groups, subjects, first, context.router)
+        {
+            return 1;
+        }
+
+        self.route(account, uniform, shared, groups, context)
     }
 
+    /// Routes plain messages. Returns the number handled before the budget ran out.
     #[inline]
     pub(super) fn route(
         &mut self,
@@ -419,29 +237,22 @@ impl Route {
         groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
-        let includes_plain = self.includes_plain_subs(groups);
-        let publisher = self.publisher(account, context.router);
-        let routed = (context.router).publish_routed(
-            publisher,
-            uniform,
-            shared,
-            groups,
-            includes_plain,
-            Unwatched,
-        );
-        for single in uniform
-            .iter_single()
-            .take(routed.count)
-            .take_while(|_| routed.is_response)
-        {
-            self.forward_to_other_accounts(
-                account,
-                &single.first,
-                shared,
-                routed.has_recipient,
-                CrossingKind::Plain,
-                context,
-            );
+        let router = &mut *context.router;
+        let plain = self.includes_plain_subs(groups);
+        let publisher = self.publisher(account, router);
+        let routed = router.publish_routed(publisher, uniform, shared, groups, plain, Unwatched);
+
+        if routed.is_response {
+            for single in uniform.iter_single().take(routed.count) {
+                self.forward_to_other_accounts(
+                    account,
+                    &single.first,
+                    shared,
+                    routed.has_recipient,
+                    MessageKind::Plain,
+                    context,
+                );
+            }
         }
         routed.count
     }
@@ -458,6 +269,7 @@ impl Route {
     ) {
         let router = &mut *context.router;
         router.charge(message.tail.len() / cost::COPIED_BYTES_PER_STEP);
+
         let headers = message.headers();
         let payload = message.payload();
         let parts = TailParts {
@@ -465,82 +277,83 @@ impl Route {
             headers,
             payload,
         };
-        if self.route_in_delivery_batch(
-            account,
-            groups,
-            (message.subject, Some(stored_subject)),
-            &parts,
-            router,
-        ) {
+        let subjects = (message.subject, Some(stored_subject));
+        if self.route_in_delivery_batch(account, groups, subjects, &parts, router) {
             return;
         }
+
+        // Outside a delivery batch, the router needs the tail in one piece.
         let mut tail = Vec::with_capacity(message.tail.len());
         let message = Message::write(message.subject, reply, headers, payload, &mut tail);
-        let uniform = UniformBatch::single(message);
-        let includes_plain = self.includes_plain_subs(groups);
+        let single = UniformBatch::single(message);
+        let kind = MessageKind::Delivery(stored_subject);
+        self.route_one(account, &single, None, groups, kind, context);
+    }
+
+    /// Routes a single message of any kind.
+    #[inline]
+    pub(super) fn route_one(
+        &mut self,
+        account: AccountId,
+        single: &UniformBatch<'_>,
+        shared: Option<&Bytes>,
+        groups: QueueGroups<'_>,
+        kind: MessageKind<'_>,
+        context: &mut Context<'_>,
+    ) {
+        let router = &mut *context.router;
+        let plain = self.includes_plain_subs(groups);
         let publisher = self.publisher(account, router);
-        let routed = router.publish_routed(
-            publisher,
-            &uniform,
-            None,
-            groups,
-            includes_plain,
-            ShownSubject(stored_subject),
-        );
+        let routed = if let MessageKind::Delivery(stored_subject) = kind {
+            let watch = ShownSubject(stored_subject);
+            router.publish_routed(publisher, single, shared, groups, plain, watch)
+        } else if let MessageKind::Traced = kind
+            && let Some(journal) = context.traces.journal()
+        {
+            router.publish_routed(publisher, single, shared, groups, plain, journal)
+        } else {
+            router.publish_routed(publisher, single, shared, groups, plain, Unwatched)
+        };
+
         if routed.is_response {
-            self.forward_to_other_accounts(
-                account,
-                &message,
-                None,
-                routed.has_recipient,
-                CrossingKind::Delivery(stored_subject),
-                context,
-            );
+            let is_delivered = routed.has_recipient;
+            let message = &single.first;
+            self.forward_to_other_accounts(account, message, shared, is_delivered, kind, context);
         }
     }
 
     /// Forwards a message that was delivered in its own account into other accounts.
     #[cold]
-    pub(super) fn forward_to_other_accounts(
+    fn forward_to_other_accounts(
         &mut self,
         account: AccountId,
         message: &Message<'_>,
         shared: Option<&Bytes>,
         is_delivered: bool,
-        kind: CrossingKind<'_>,
+        kind: MessageKind<'_>,
         context: &mut Context<'_>,
     ) {
         let router = &mut *context.router;
         let services = &mut *context.services;
         let (stored_subject, journal) = match kind {
-            CrossingKind::Plain => (None, None),
-            CrossingKind::Delivery(stored_subject) => (Some(stored_subject), None),
-            CrossingKind::Traced => (None, context.traces.journal()),
+            MessageKind::Plain => (None, None),
+            MessageKind::Delivery(stored_subject) => (Some(stored_subject), None),
+            MessageKind::Traced => (None, context.traces.journal()),
         };
-        let sender = Sender::link(router.lanes.shard(), self.endpoint.id);
-        match (&self.leaf, stored_subject) {
-            (Some(leaf), _) => {
-                let describe = |detail| leaf.user().info(detail, context.settings, context.status);
-                let source = LeafSource {
-                    account,
-                    sender,
-                    is_reached: is_delivered,
-                };
-                services.cross_from_leaf(
-                    router,
-                    source,
-                    message,
-                    stored_subject,
-                    &describe,
-                    journal,
-                );
-            }
-            (None, Some(stored_subject)) => {
-                services.respond_shown_from_link(router, account, sender, message, stored_subject)
-            }
-            (None, None) => {
-                services.respond_from_link(router, account, sender, message, shared, journal)
-            }
+
+        let sender = self.sender(router);
+        if let Some(leaf) = &self.leaf {
+            let describe = |detail| leaf.user().info(detail, context.settings, context.status);
+            let source = LeafSource {
+                account,
+                sender,
+                is_reached: is_delivered,
+            };
+            services.cross_from_leaf(router, source, message, stored_subject, &describe, journal);
+        } else if let Some(stored_subject) = stored_subject {
+            services.respond_shown_from_link(router, account, sender, message, stored_subject);
+        } else {
+            services.respond_from_link(router, account, sender, message, shared, journal);
         }
     }
 
@@ -550,6 +363,13 @@ impl Route {
         groups.is_empty() || !self.info.is_trunkline || groups.repetitions() == 0
     }
 
+    /// This link as the sender of a message.
+    #[inline]
+    pub(super) fn sender(&self, router: &Router) -> Sender {
+        Sender::link(router.lanes.shard(), self.endpoint.id)
+    }
+
+    /// This link as a publisher. Its kind decides which recipients its messages may reach.
     #[inline]
     pub(super) fn publisher(&mut self, account: AccountId, router: &Router) -> Publisher<'_> {
         let audience = match self.kind {
@@ -558,7 +378,7 @@ impl Route {
             LinkKind::GatewayIn | LinkKind::GatewayOut => Audience::RELAYED,
         };
         Publisher {
-            sender: Sender::link(router.lanes.shard(), self.endpoint.id),
+            sender: self.sender(router),
             scope: Scope::new(account, audience),
             echo: true,
             hint: &mut self.cache_hint,
@@ -572,18 +392,18 @@ impl Route {
         name: &[u8],
         context: &mut Context<'_>,
     ) -> Option<AccountId> {
-        match &self.cached_account {
-            Some((cached_name, account)) if cached_name == name => Some(*account),
-            _ => {
-                context.router.charge(cost::LOOKUP);
-                let pinned = self.info.share.pinned_account().map(str::as_bytes);
-                let account = context
-                    .settings
-                    .accounts
-                    .find_by_name(pinned.unwrap_or(name))?;
-                self.cached_account = Some((name.to_vec(), account));
-                Some(account)
-            }
+        if let Some(cached) = &self.cached_account
+            && cached.name == name
+        {
+            return Some(cached.id);
         }
+
+        context.router.charge(cost::LOOKUP);
+        let pinned = self.info.share.pinned_account().map(str::as_bytes);
+        let accounts = &context.settings.accounts;
+        let id = accounts.find_by_name(pinned.unwrap_or(name))?;
+        let name = name.to_vec();
+        self.cached_account = Some(CachedAccount { name, id });
+        Some(id)
     }
 }

@@ -16,6 +16,7 @@
 //! | `listing` | the progress of sending this server's subscriptions |
 //! | `remote_interest` | the subscriptions that the remote server has announced |
 //! | `messages`, `traces` | passes parsed messages to the router, untraced and traced |
+//! | `marked` | requests and replies that cross a gateway |
 //! | `delivery_batch` | consecutive deliveries and replies for one client |
 //! | `publish_batch` | publishes and acks that go to a stream together |
 //! | `pings` | detects a server that has gone silent |
@@ -26,6 +27,8 @@
 //! | leaf node links | |
 //! |---|---|
 //! | `leaf` | the link's user, its permissions, and loop detection |
+//! | `leaf_messages` | checks, stamps and maps the leaf node's messages |
+//! | `mqtt_copies` | MQTT messages whose copies the link forbids |
 //! | `twins` | links that lead from one account to the same cluster |
 //! | `sizes` | message size limits |
 //! | `system_api` | JetStream requests on a link of the system account |
@@ -39,10 +42,13 @@
 mod api_subscriptions;
 mod delivery_batch;
 mod leaf;
+mod leaf_messages;
 mod listing;
 mod lost_requests;
+mod marked;
 mod messages;
 mod monitoring;
+mod mqtt_copies;
 mod opening;
 mod peer_monitor;
 mod pings;
@@ -79,8 +85,7 @@ use trunkline_base::log::Level;
 use trunkline_configuration::config::cluster::Compression;
 use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::reply::{self, quoted};
-use trunkline_protocols::protocol::route::greeting::GATEWAY_GOSSIP;
-use trunkline_protocols::protocol::route::greeting::RouteInfo;
+use trunkline_protocols::protocol::route::greeting::{GATEWAY_GOSSIP, RouteInfo};
 use trunkline_protocols::protocol::route::parser::{self, RouteLimits, RouteStep};
 use trunkline_protocols::protocol::route::{InterestOp, QueueGroups, RouteOp};
 use trunkline_protocols::wire::tls::revocation;
@@ -126,8 +131,7 @@ pub struct Route {
     monitor: PeerMonitor,
     /// Number of `PONG`s that are waiting for the end of the listing.
     pongs_owed: u64,
-    /// The account name in the last control line, and the account that it resolved to.
-    cached_account: Option<(Vec<u8>, AccountId)>,
+    cached_account: Option<CachedAccount>,
     cache_hint: CacheHint,
     /// The destination of the last delivery or reply in the input being handled.
     delivery_batch: Option<DeliveryBatch>,
@@ -138,9 +142,17 @@ pub struct Route {
     active_at: MonoTime,
     /// The `INFO` bytes received since the last ping.
     info_bytes: usize,
+    /// Index 1 holds those of the system account, and index 0 those of all other accounts.
     api_subscriptions: [api_subscriptions::ApiSubscriptions; 2],
     /// Number of dropped messages that have been logged.
     drops_logged: u64,
+}
+
+/// The account name in the last control line, and the account that it resolved to.
+#[derive(Debug)]
+struct CachedAccount {
+    name: Vec<u8>,
+    id: AccountId,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -188,39 +200,36 @@ impl RemoteSubscription {
 impl Route {
     /// Executes a command from the cluster membership.
     pub fn handle_command(&mut self, command: &LinkCommand, context: &mut Context<'_>) -> Handled {
-        match command {
-            LinkCommand::Send(line) => self.send(line, context),
-            LinkCommand::Close(LinkCloseReason::Replaced) => {
-                return Err(CloseReason::DuplicateRoute);
+        let reason = match command {
+            LinkCommand::Send(line) => {
+                self.send(line, context);
+                return Ok(());
             }
-            LinkCommand::Close(LinkCloseReason::Removed) if self.kind != LinkKind::Route => {
+            LinkCommand::Close(reason) => reason,
+        };
+
+        Err(match reason {
+            LinkCloseReason::Replaced => CloseReason::DuplicateRoute,
+            LinkCloseReason::Renamed => CloseReason::ClusterNameConflict,
+            LinkCloseReason::Removed if self.kind == LinkKind::Route => CloseReason::RouteRemoved,
+            LinkCloseReason::Removed => {
                 self.log(Level::Info, "Removed from the configuration", context);
-                return Err(CloseReason::Reconfigured);
+                CloseReason::Reconfigured
             }
-            LinkCommand::Close(LinkCloseReason::Removed) => return Err(CloseReason::RouteRemoved),
-            LinkCommand::Close(LinkCloseReason::Renamed) => {
-                return Err(CloseReason::ClusterNameConflict);
-            }
-            LinkCommand::Close(LinkCloseReason::Unauthorized) => {
+            LinkCloseReason::Unauthorized => {
                 self.log(Level::Error, "authentication error", context);
-                return Err(CloseReason::AuthenticationFailure(
-                    LoginFailure::Credentials,
-                ));
+                CloseReason::AuthenticationFailure(LoginFailure::Credentials)
             }
-            LinkCommand::Close(LinkCloseReason::Revoked) => {
+            LinkCloseReason::Revoked => {
                 self.log(Level::Info, revocation::DISCONNECTED, context);
-                return Err(CloseReason::TlsHandshakeFailure);
+                CloseReason::TlsHandshakeFailure
             }
-            LinkCommand::Close(LinkCloseReason::Unpinned) => {
-                self.log(
-                    Level::Info,
-                    "Disconnected due to pinned certs reload",
-                    context,
-                );
-                return Err(CloseReason::TlsHandshakeFailure);
+            LinkCloseReason::Unpinned => {
+                let text = "Disconnected due to pinned certs reload";
+                self.log(Level::Info, text, context);
+                CloseReason::TlsHandshakeFailure
             }
-        }
-        Ok(())
+        })
     }
 
     /// Applies the remote server's subscriptions that were waiting for these new or changed
@@ -285,12 +294,10 @@ impl Route {
         let mut subscriptions = Vec::new();
         let applied = self.remote_interest.applied();
         let next = applied.scan(&router.interest, from, count, |account, pattern, queue| {
-            let pattern = pattern.into();
-            let queue = queue.into();
             subscriptions.push(RemoteSubscription {
                 account,
-                pattern,
-                queue,
+                pattern: pattern.into(),
+                queue: queue.into(),
             });
         });
         (subscriptions, next)
@@ -298,6 +305,7 @@ impl Route {
 
     fn handle_op(&mut self, op: RouteOp<'_>, context: &mut Context<'_>) -> Handled {
         context.router.charge(cost::OPERATION);
+
         match op {
             RouteOp::Messages { account, uniform } => {
                 self.publish(account, &uniform, None, QueueGroups::default(), context);
@@ -319,9 +327,11 @@ impl Route {
                 context
                     .router
                     .charge(uniform.first.tail.len() / cost::COPIED_BYTES_PER_STEP);
+
                 message_origin::set_origin(context.router, origin);
                 self.publish(account, &uniform, None, groups, context);
                 message_origin::set_origin(context.router, b"");
+
                 if tail.capacity() <= BATCH_BYTES {
                     self.tail_buffer = tail;
                 }
@@ -338,12 +348,8 @@ impl Route {
                 return self.handle_remote_error(text, context);
             }
             RouteOp::Err(text) => {
-                let text = format!(
-                    "{} Error {}",
-                    self.kind_name(),
-                    String::from_utf8_lossy(text)
-                );
-                self.log_close_reason(&text, context);
+                let text = String::from_utf8_lossy(text);
+                self.log_close_reason(&format!("{} Error {text}", self.kind_name()), context);
                 return Err(CloseReason::ParseError);
             }
             RouteOp::Connect(_) => return Err(self.reject("CONNECT on an open route", context)),
@@ -353,30 +359,27 @@ impl Route {
 
     fn handle_interest(&mut self, update: InterestOp<'_>, context: &mut Context<'_>) -> Handled {
         let account = self.account_named(update.account, context);
-        match account {
-            // An inbound gateway is never sent messages.
-            _ if self.kind == LinkKind::GatewayIn => return Ok(()),
-            Some(account) if self.kind.is_leaf() => {
-                self.handle_leaf_interest(account, update, context)?
-            }
-            _ => self.handle_peer_interest(account, update, context),
+        // An inbound gateway is never sent messages.
+        if self.kind == LinkKind::GatewayIn {
+            return Ok(());
         }
-        if let Some(account) = account.filter(|_| update.weight > 0 && update.queue.is_empty()) {
+
+        if self.kind.is_leaf()
+            && let Some(account) = account
+        {
+            self.handle_leaf_interest(account, update, context)?;
+        } else if !self.defer_api_subscription(&update, context) {
+            self.apply_peer_interest(account, update, context);
+        }
+
+        if update.weight > 0
+            && update.queue.is_empty()
+            && let Some(account) = account
+        {
             let slot = self.endpoint.id.slot;
             reply_routes::replace_reply_routes(context.router, slot, account, update.pattern);
         }
         Ok(())
-    }
-
-    fn handle_peer_interest(
-        &mut self,
-        account: Option<AccountId>,
-        update: InterestOp<'_>,
-        context: &mut Context<'_>,
-    ) {
-        if !self.defer_api_subscription(&update, context) {
-            self.apply_peer_interest(account, update, context);
-        }
     }
 
     fn apply_peer_interest(
@@ -386,6 +389,7 @@ impl Route {
         context: &mut Context<'_>,
     ) {
         let policy = &context.settings.link_settings(&self.info).policy;
+
         // The JetStream of a remote nats-server cluster is not part of this one.
         if self.kind == LinkKind::GatewayOut && update.pattern == NATS_META_VOTE_SUBJECT {
             if update.weight > 0 && account.is_some() && account == policy.replication_account {
@@ -396,6 +400,7 @@ impl Route {
             }
             return;
         }
+
         // An account that is not loaded yet is not the system account.
         let effective_account = account.unwrap_or(AccountId::GLOBAL);
         if update.weight > 0 && !policy.exports(effective_account, update.pattern, update.queue) {
@@ -407,6 +412,7 @@ impl Route {
                 self.endpoint.log_line(&text)
             });
         }
+
         let pinned = self.info.share.pinned_account();
         let update = InterestOp {
             account: pinned.map_or(update.account, str::as_bytes),
@@ -417,6 +423,7 @@ impl Route {
         let result = self
             .remote_interest
             .handle_update(&update, account, context.router);
+
         if is_new_unloaded_account && result.is_ok() && update.weight > 0 {
             self.request_account_load(update.account, context);
         }
@@ -439,6 +446,7 @@ impl Route {
             context.router.charge(cost::ERROR);
             let text = format!("A subscription of the remote server is ignored: {reason}");
             self.endpoint.log_rate_limited(&text, context);
+
             let failure = failures::rejected_subscription(
                 "link_limit",
                 "a subscription of another server is ignored",
@@ -458,11 +466,15 @@ impl Route {
         if self.kind == LinkKind::GatewayOut && info.gateway_cmd > GATEWAY_GOSSIP {
             return Ok(());
         }
+
         self.info_bytes += size_of::<RouteInfo>() + json.len();
         if self.info_bytes > MAX_INFO_BYTES {
             return Err(self.reject("Too many INFO protocols", context));
         }
+
         self.handle_size_limit(&info, context);
+
+        // A route's own `INFO` carries its current permissions.
         let is_from_peer = self.kind == LinkKind::Route && info.server_id == self.info.server_id;
         if is_from_peer && info.route_acc_add_reqid.is_empty() && info.gateway_cmd == 0 {
             self.info.import.clone_from(&info.import);
@@ -474,6 +486,7 @@ impl Route {
                 self.restart_listing(listing, context);
             }
         }
+
         self.report(LinkEvent::Info(info), context);
         Ok(())
     }
@@ -499,6 +512,7 @@ impl Route {
             }
             self.choose_compression(context);
         }
+
         if self.pings.record_pong() && self.pings.pongs == 1 {
             self.report(LinkEvent::Synced, context);
         }
@@ -510,20 +524,17 @@ impl Route {
     fn choose_compression(&mut self, context: &mut Context<'_>) {
         let info = &mut self.info;
         let options = &context.settings.options;
-        let configured = match self.kind {
-            LinkKind::Route => options
-                .cluster
-                .as_ref()
-                .map(|configured| configured.compression),
-            _ if info.is_dialled => None,
-            _ => options
-                .leafnodes
-                .as_ref()
-                .map(|configured| configured.compression),
+        let configured = if self.kind == LinkKind::Route {
+            options.cluster.as_ref().map(|cluster| cluster.compression)
+        } else if info.is_dialled {
+            None
+        } else {
+            options.leafnodes.as_ref().map(|leafs| leafs.compression)
         };
         let chosen = configured.map_or(Compression::Off, |configured| {
             configured.negotiate(info.compression, info.round_trip)
         });
+
         if chosen != info.compression && chosen != Compression::Off {
             info.compression = chosen;
             let is_compressed = chosen != Compression::Uncompressed;
@@ -573,13 +584,12 @@ impl Route {
             let router = &mut *context.router;
             if self.state != LinkState::Open {
                 break MonoTime::NEVER;
-            } else if !self.changed_names.is_empty() {
+            }
+
+            // Do one step of the most urgent work. `PONG`s come last, since each confirms the rest.
+            if !self.changed_names.is_empty() {
                 link_move::resend_changed_interest(router, slot, &mut self.changed_names);
-            } else if self
-                .leaf
-                .as_ref()
-                .is_some_and(|leaf| leaf.has_stale_imports)
-            {
+            } else if self.has_stale_imports() {
                 self.refresh_imported(context);
             } else if self.remote_interest.has_pending_work(router) {
                 if router.lanes.is_congested() {
@@ -600,10 +610,23 @@ impl Route {
             } else {
                 break MonoTime::NEVER;
             }
+
             if context.router.is_spent() {
                 break context.now;
             }
         };
+    }
+
+    fn has_stale_imports(&self) -> bool {
+        self.leaf
+            .as_ref()
+            .is_some_and(|leaf| leaf.has_stale_imports)
+    }
+
+    /// The limit on this link's output buffer, which also limits an incoming message.
+    fn pending_max(&self, context: &Context<'_>) -> usize {
+        let settings = context.settings.link_settings(&self.info);
+        settings.policy.pending_max
     }
 
     /// Logs why the link is being closed, and sends the reason to the remote server.
@@ -682,13 +705,7 @@ impl Ingest for Route {
                 Some(limit) => limit.size_max(),
                 // An outbound gateway carries no incoming messages.
                 None if self.kind == LinkKind::GatewayOut => 0,
-                None => {
-                    context
-                        .settings
-                        .link_settings(&self.info)
-                        .policy
-                        .pending_max
-                }
+                None => self.pending_max(context),
             },
             uniform_batches: shared_buf.is_none() && !context.log.trace,
         };
@@ -696,6 +713,7 @@ impl Ingest for Route {
         let mut consumed = 0;
         let received_before = self.received.messages;
         self.delivery_batch = None;
+
         while consumed < bytes.len() {
             let (op, len) = match parser::parse_as(&bytes[consumed..], &limits, self.kind.is_leaf())
             {
@@ -706,10 +724,13 @@ impl Ingest for Route {
                 }
                 Err(error) => return Err(self.reject(&error.to_string(), context)),
             };
+
             if context.log.trace && !matches!(op, RouteOp::Connect(_)) {
                 self.trace(&bytes[consumed..], context);
             }
+
             if let RouteOp::Messages { account, uniform } = op {
+                // Publishes and acks for a stream can go to it together.
                 if backoff.is_due(&uniform, consumed, len, bytes.len()) && limits.uniform_batches {
                     let batch = self.publish_batch(
                         &bytes[consumed..],
@@ -720,20 +741,17 @@ impl Ingest for Route {
                     );
                     backoff.record_attempt(&batch, consumed, len);
                     consumed += batch.len;
-                    match batch.len {
-                        0 => {}
-                        _ if context.router.is_spent() => break,
-                        _ => continue,
+                    if batch.len > 0 {
+                        if context.router.is_spent() {
+                            break;
+                        }
+                        continue;
                     }
                 }
+
                 let shared = shared_buf.map(|shared_buf| shared_buf.slice_ref(uniform.first.tail));
-                let count = self.publish(
-                    account,
-                    &uniform,
-                    shared.as_ref(),
-                    QueueGroups::default(),
-                    context,
-                );
+                let groups = QueueGroups::default();
+                let count = self.publish(account, &uniform, shared.as_ref(), groups, context);
                 consumed += if count == uniform.count {
                     len
                 } else {
@@ -745,11 +763,13 @@ impl Ingest for Route {
                 self.delivery_batch = None;
                 consumed += len;
             }
+
             self.take_failure()?;
             if context.router.is_spent() {
                 break;
             }
         }
+
         if self.received.messages != received_before {
             self.active_at = context.now;
         }

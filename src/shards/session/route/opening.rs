@@ -56,20 +56,23 @@ impl Route {
         let now = context.now;
         let settings = context.settings.link_settings(&info);
         let kind = info.kind();
+
         let address = PeerAddress::Network(info.address);
         let endpoint = Endpoint {
             link: Some(kind.family()),
             identity: client
                 .as_ref()
-                .and_then(|it| it.user().endpoint.identity.clone()),
+                .and_then(|client| client.user().endpoint.identity.clone()),
             ..Endpoint::new(id, info.link.number, address, now)
         };
+
         let first_ping_delay = if info.is_trunkline {
             Duration::ZERO
         } else {
             FIRST_PING_DELAY.min(settings.ping_interval)
         };
         let has_pinged = info.is_dialled && kind == LinkKind::Route;
+
         Route {
             endpoint,
             kind,
@@ -143,6 +146,7 @@ impl Route {
             link_preparation::prepare(context.router);
             return Ok(());
         }
+
         self.state = LinkState::Open;
         self.open(context)?;
         self.has_early_bytes = !self.carry.is_empty();
@@ -162,14 +166,14 @@ impl Route {
         if self.kind != LinkKind::Route && !context.router.links.relays() {
             return Err(self.reject("This server takes no leaf nodes or gateways here", context));
         }
+
         let (policy, opened_at) = if self.kind.is_leaf() {
             self.admit_leaf(&origin, context)?
         } else {
-            (
-                context.settings.link_settings(&self.info).policy.clone(),
-                context.now,
-            )
+            let settings = context.settings.link_settings(&self.info);
+            (settings.policy.clone(), context.now)
         };
+
         let info = &self.info;
         let edge = info.edge.as_ref().map(|edge| Edge {
             account: self.leaf.as_ref().map(|leaf| leaf.account()),
@@ -186,22 +190,21 @@ impl Route {
             announced_accounts: BTreeSet::new(),
         });
         let cluster = info.edge.as_ref().map(|edge| &edge.cluster);
-        link_directory::open_link(
-            context.router,
-            OpenLink {
-                id: self.endpoint.id,
-                number: info.link.number,
-                kind: self.kind,
-                edge,
-                hash: name_hash(cluster.unwrap_or(&info.server_id)),
-                share: info.share.clone(),
-                has_headers: info.has_headers,
-                is_trunkline: info.is_trunkline,
-                has_traces: info.has_traces,
-                policy,
-                dropped: 0,
-            },
-        );
+        let link = OpenLink {
+            id: self.endpoint.id,
+            number: info.link.number,
+            kind: self.kind,
+            edge,
+            hash: name_hash(cluster.unwrap_or(&info.server_id)),
+            share: info.share.clone(),
+            has_headers: info.has_headers,
+            is_trunkline: info.is_trunkline,
+            has_traces: info.has_traces,
+            policy,
+            dropped: 0,
+        };
+        link_directory::open_link(context.router, link);
+
         let name = &info.server_name;
         let cluster = cluster.map_or("", String::as_str);
         let text = match self.kind {
@@ -239,6 +242,7 @@ fn origin_of(info: &LinkInfo) -> Arc<[u8]> {
     if !cluster.is_empty() && are_valid_args([cluster, b"", b""]) {
         return cluster.into();
     }
+
     let generated = if info.server_id.is_empty() && info.server_name.is_empty() {
         server_hash(&info.link.number.0.to_string())
     } else {

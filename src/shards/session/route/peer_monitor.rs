@@ -27,19 +27,16 @@ impl PeerMonitor {
     /// The monitor is inactive for a link that cannot lead to a server of the same JetStream
     /// cluster.
     pub(super) fn new(info: &LinkInfo, settings: &Settings, now: MonoTime) -> PeerMonitor {
+        let mut monitor = PeerMonitor {
+            liveness: PeerLiveness::default(),
+            check_at: MonoTime::NEVER,
+            is_down: None,
+        };
         if settings.options.has_replicas() && info.is_trunkline && !info.kind().is_leaf() {
-            PeerMonitor {
-                liveness: settings.capacity.liveness.handle_for(&info.server_name),
-                check_at: now.after(PROBE_DELAY),
-                is_down: None,
-            }
-        } else {
-            PeerMonitor {
-                liveness: PeerLiveness::default(),
-                check_at: MonoTime::NEVER,
-                is_down: None,
-            }
+            monitor.liveness = settings.capacity.liveness.handle_for(&info.server_name);
+            monitor.check_at = now.after(PROBE_DELAY);
         }
+        monitor
     }
 
     #[inline]
@@ -57,6 +54,7 @@ impl PeerMonitor {
         if self.check_at > now {
             return false;
         }
+
         let silent_at = if self.liveness.is_watched() {
             self.liveness.last_received_at().after(PROBE_DELAY)
         } else {
@@ -71,6 +69,7 @@ impl PeerMonitor {
     pub(super) fn poll_down_change(&mut self, now: MonoTime) -> Option<bool> {
         let is_watched = self.liveness.is_watched();
         let was_down = self.is_down.or_else(|| is_watched.then_some(false))?;
+
         let is_down = !is_watched && self.liveness.last_received_at().after(PROBE_DELAY) <= now;
         self.is_down = Some(is_down);
         if is_down {

@@ -82,11 +82,11 @@ impl Pings {
     pub(super) fn record_pong(&mut self) -> bool {
         let is_response = self.pongs < self.sent;
         self.pongs += u64::from(is_response);
-        let completes_trip = self
-            .flush_ping
-            .take_if(|ping| *ping == self.pongs)
-            .is_some();
-        self.trips_done += u64::from(completes_trip);
+
+        if self.flush_ping == Some(self.pongs) {
+            self.flush_ping = None;
+            self.trips_done += 1;
+        }
         is_response
     }
 

@@ -32,13 +32,15 @@ impl Route {
         context: &mut Context<'_>,
     ) -> ConsumedBatch {
         let settings = context.settings;
-        let account = self.account_named(account_name, context);
-        let allows_batches = |id: &_| self.kind == LinkKind::Route && settings.system != Some(*id);
-        let Some(account) = account.filter(allows_batches) else {
+        let Some(account) = self.account_named(account_name, context) else {
             return ConsumedBatch::default();
         };
-        let account_traces =
-            (settings.accounts.get(account)).is_some_and(|it| it.message_trace.is_some());
+        if self.kind != LinkKind::Route || settings.system == Some(account) {
+            return ConsumedBatch::default();
+        }
+
+        let config = settings.accounts.get(account);
+        let account_traces = config.is_some_and(|config| config.message_trace.is_some());
         // Deliveries, measured requests and requests from other clusters have reserved reply
         // subjects.
         let is_batchable = |message: &Message<'_>, _: &mut Budget| {
@@ -46,6 +48,7 @@ impl Route {
                 && (message.header_len.is_none()
                     || !TraceRequest::may_be_in(message.headers(), account_traces))
         };
+
         let limits = Limits {
             control_line: LINE_BYTES_MAX.saturating_sub(account_name.len() + FRAME_BYTES),
             payload: payload_max,
@@ -55,6 +58,7 @@ impl Route {
         let router = &mut *context.router;
         let publisher = self.publisher(account, router);
         let consumed = router.publish_batch(publisher, subject, reader, is_batchable);
+
         let account_traffic = router.links.traffic_mut(account, self.kind.family());
         account_traffic.received.add(consumed.traffic);
         router.counters.from_links.add(consumed.traffic);

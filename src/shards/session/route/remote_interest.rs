@@ -157,6 +157,8 @@ impl RemoteInterest {
             pattern,
             queue,
         });
+
+        // The common case, a direct subscription in a known account, is not kept by name.
         let name = || InterestKey {
             account: update.account.into(),
             pattern: update.pattern.into(),
@@ -170,17 +172,14 @@ impl RemoteInterest {
                 self.track_by_name(name(), update, subscription.as_ref(), &router.interest)?
             }
         };
+
         let Some(subscription) = subscription else {
             return Ok(());
         };
         self.apply(&subscription, weight, router)?;
-        remote_subscriptions::relay(
-            router,
-            &mut self.relayed,
-            entry_of(&subscription),
-            update.origin,
-            update.weight,
-        );
+        let entry = entry_of(&subscription);
+        let relayed = &mut self.relayed;
+        remote_subscriptions::relay(router, relayed, entry, update.origin, update.weight);
         Ok(())
     }
 
@@ -202,6 +201,7 @@ impl RemoteInterest {
             self.bytes += name_bytes * usize::from(origins.set(b"", direct_weight));
             origins
         });
+
         let bytes = name_bytes + update.origin.len();
         let existed = origins.weights.contains_key(update.origin);
         let has_capacity = existed || update.weight == 0 || self.bytes + bytes <= self.max_bytes;
@@ -209,6 +209,7 @@ impl RemoteInterest {
             self.bytes += bytes * usize::from(origins.set(update.origin, update.weight));
             self.bytes -= bytes * usize::from(existed);
         }
+
         let weight = origins.weight();
         if origins.sum > 0 {
             self.by_name.insert(name, origins);
@@ -222,28 +223,27 @@ impl RemoteInterest {
         weight: u32,
         router: &mut Router,
     ) -> Result<(), IgnoreReason> {
-        if let Some(subject) = marker_subject(subscription.pattern.as_bytes(), subscription.queue) {
+        let pattern = subscription.pattern.as_bytes();
+        if let Some(subject) = marker_subject(pattern, subscription.queue) {
             return self.apply_leader_marker(subscription.account, subject, weight > 0, router);
         }
-        let is_exported = self.exports(
-            subscription.account,
-            subscription.pattern.as_bytes(),
-            subscription.queue,
-            router,
-        );
+
+        let is_exported = self.exports(subscription.account, pattern, subscription.queue, router);
         let weight = match weight {
             1.. if !is_exported => 0,
             // `FAR` gives queue members behind a leaf node or gateway a lower priority.
             1.. if self.kind != LinkKind::Route => weight | FAR,
             _ => weight,
         };
+
         let tokens = if subscription.pattern.is_literal() {
             0
         } else {
             subscription.pattern.token_count()
         };
-        let name_bytes = subscription.pattern.as_bytes().len() + subscription.queue.len();
-        let bytes = ENTRY_BYTES + name_bytes + tokens * TOKEN_BYTES;
+        let bytes = ENTRY_BYTES + pattern.len() + subscription.queue.len() + tokens * TOKEN_BYTES;
+
+        // A full link accepts no new pattern beyond its account's guaranteed share.
         let account_bytes = self
             .bytes_by_account
             .entry(subscription.account)
@@ -253,13 +253,14 @@ impl RemoteInterest {
         if is_full && self.applied.weight(&router.interest, subscription) == 0 {
             return Err(TOO_MANY_BYTES);
         }
+
         let existed = remote_subscriptions::set_link_interest(
             router,
             &mut self.applied,
             subscription,
             weight,
-        );
-        let existed = existed.map_err(|_| "there are too many wildcards or queue groups")?;
+        )
+        .map_err(|_| "there are too many wildcards or queue groups")?;
         for sum in [account_bytes, &mut self.bytes] {
             *sum += bytes * usize::from(weight > 0);
             *sum -= bytes * usize::from(existed);
@@ -281,6 +282,7 @@ impl RemoteInterest {
         if self.kind != LinkKind::Route || self.led_subjects.contains(&key) == is_leader {
             return Ok(());
         }
+
         if !is_leader {
             self.led_subjects.remove(&key);
             self.bytes -= bytes;
@@ -322,6 +324,7 @@ impl RemoteInterest {
             .applied
             .scan(&router.interest, from, CHECK_BATCH_SIZE, check);
         router.charge(steps);
+
         for (account, pattern, queue) in &rejected {
             let subscription = RemoteSubscription {
                 account: *account,
@@ -336,19 +339,12 @@ impl RemoteInterest {
 
     /// Whether any interest is kept by name for this account.
     pub(super) fn tracks_account(&self, account: &[u8]) -> bool {
-        let first_key = InterestKey {
-            account: account.into(),
-            ..InterestKey::default()
-        };
-        self.next_tracked(&first_key).is_some()
+        self.next_tracked(&InterestKey::first_of(account)).is_some()
     }
 
     /// Schedules the kept interest of a newly added account to be applied.
     pub(super) fn handle_account_added(&mut self, account: &str) {
-        let first_key = InterestKey {
-            account: account.as_bytes().into(),
-            ..InterestKey::default()
-        };
+        let first_key = InterestKey::first_of(account.as_bytes());
         if self.next_tracked(&first_key).is_some() {
             self.apply_cursors.push(first_key);
         }
@@ -382,6 +378,7 @@ impl RemoteInterest {
         if let Some(from) = self.check_cursor {
             return self.check_exports_from(from, router);
         }
+
         router.charge(cost::SUBSCRIPTION);
         let last = self.apply_cursors.pop();
         let Some((name, origins)) = last.and_then(|last| self.next_tracked(&last)) else {
@@ -390,6 +387,7 @@ impl RemoteInterest {
         let name = name.clone();
         let weight = origins.weight();
         let origins = origins.weights.clone();
+
         let account = router.interest.accounts().find_by_name(&name.account);
         let mut result = Ok(());
         if let (Some(account), Some(pattern)) = (account, Pattern::new(&name.pattern)) {
@@ -399,16 +397,14 @@ impl RemoteInterest {
                 queue: &name.queue,
             };
             result = self.apply(&subscription, weight, router);
-            for (origin, weight) in origins.iter().filter(|_| result.is_ok()) {
-                remote_subscriptions::relay(
-                    router,
-                    &mut self.relayed,
-                    entry_of(&subscription),
-                    origin,
-                    *weight,
-                );
+            if result.is_ok() {
+                for (origin, weight) in &origins {
+                    let entry = entry_of(&subscription);
+                    remote_subscriptions::relay(router, &mut self.relayed, entry, origin, *weight);
+                }
             }
         }
+
         self.apply_cursors.push(name);
         result
     }
@@ -433,6 +429,7 @@ impl RemoteInterest {
         {
             router.set_leader(account, &subject, self.link, false);
         }
+
         let has_ended = remote_subscriptions::remove_link_interest(router, &mut self.applied)
             && self.led_subjects.is_empty();
         remote_subscriptions::withdraw_relayed(router, &mut self.relayed)
@@ -479,6 +476,16 @@ fn entry_of<'a>(subscription: &RemoteSubscription<'a>) -> AnnouncedPattern<'a> {
         account: subscription.account,
         pattern: subscription.pattern.as_bytes(),
         queue: subscription.queue,
+    }
+}
+
+impl InterestKey {
+    /// A key that sorts before all subscriptions of `account`.
+    fn first_of(account: &[u8]) -> InterestKey {
+        InterestKey {
+            account: account.into(),
+            ..InterestKey::default()
+        }
     }
 }
 

@@ -14,8 +14,7 @@ use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
 use trunkline_protocols::protocol::info::ServerInfo;
-use trunkline_routing::links::LinkEvent;
-use trunkline_routing::links::LinkKind;
+use trunkline_routing::links::{LinkEvent, LinkKind};
 use trunkline_routing::router::{DeliveredRequest, link_directory};
 
 impl Route {
@@ -26,6 +25,7 @@ impl Route {
         if self.pings.pings_out > settings.ping_max {
             return Err(CloseReason::StaleConnection);
         }
+
         self.pings.pings_out += 1;
         self.pings.next_at = context.now.after(settings.ping_interval);
         self.info_bytes = 0;
@@ -38,14 +38,11 @@ impl Route {
     fn log_drops(&mut self, context: &mut Context<'_>) {
         let link = context.router.links.get(self.endpoint.id.slot);
         let dropped = link.map_or(0, |link| link.dropped);
-        let newly_dropped =
-            dropped.saturating_sub(std::mem::replace(&mut self.drops_logged, dropped));
+        let newly_dropped = dropped.saturating_sub(self.drops_logged);
+        self.drops_logged = dropped;
+
         if newly_dropped > 0 {
-            let max = context
-                .settings
-                .link_settings(&self.info)
-                .policy
-                .pending_max;
+            let max = self.pending_max(context);
             let text = format!(
                 "Slow {}: {newly_dropped} messages dropped at a MaxPending of {max}",
                 self.kind_name()
@@ -104,18 +101,17 @@ impl Role for Route {
 
     fn tick(&mut self, context: &mut Context<'_>) -> Handled {
         self.take_failure()?;
-        if let Some((_, reason)) = self
-            .leaf
-            .as_ref()
-            .map(Leaf::login_expiry)
-            .filter(|(at, _)| *at <= context.now)
+        if let Some((expires_at, reason)) = self.leaf.as_ref().map(Leaf::login_expiry)
+            && expires_at <= context.now
         {
             return Err(reason);
         }
+
         self.open_if_prepared(context)?;
         if self.state == LinkState::Waiting {
             return Ok(());
         }
+
         if self.has_early_bytes {
             self.ingest_early(context)?;
         }
@@ -123,17 +119,18 @@ impl Role for Route {
         if self.has_early_bytes {
             self.schedule_work(context);
         }
+
         if self.monitor.poll_probe(context.now) {
             context.requests.send_queue_probes.push(self.endpoint.id);
         }
         if let Some(is_down) = self.monitor.poll_down_change(context.now) {
             context.router.set_link_down(self.endpoint.id.slot, is_down);
         }
+
         if self.pings.next_at <= context.now {
-            self.ping(context)
-        } else {
-            Ok(())
+            self.ping(context)?;
         }
+        Ok(())
     }
 
     fn write_deadline(&self, settings: &Settings) -> Option<Duration> {
@@ -143,20 +140,22 @@ impl Role for Route {
     fn reload(&mut self, old_settings: &Settings, context: &mut Context<'_>) -> Handled {
         let settings = context.settings.link_settings(&self.info);
         self.remote_interest.max_bytes = settings.interest_max;
-        self.pings.next_at = self
-            .pings
-            .next_at
-            .min(context.now.after(settings.ping_interval));
+        let next_ping_at = context.now.after(settings.ping_interval);
+        self.pings.next_at = self.pings.next_at.min(next_ping_at);
+
         if self.kind.is_leaf() {
             return self.reload_leaf(old_settings, context);
         }
+
         if let Some(link) = context.router.links.get_mut(self.endpoint.id.slot) {
             link.policy = settings.policy.clone();
         }
         link_directory::publish_link(context.router, self.endpoint.id.slot);
+
         if old_settings.options.is_replicated() != context.settings.options.is_replicated() {
             self.reapply_api_subscriptions(context);
         }
+
         if self.kind != LinkKind::Route {
             // When leaf nodes are first configured, the relay needs the interest of other clusters.
             if self.remote_interest.has_pending_work(context.router) {
@@ -164,11 +163,10 @@ impl Role for Route {
             }
             return Ok(());
         }
+
         if settings.import() != old_settings.routes.import() {
-            self.restart_listing(
-                Listing::for_import_change(old_settings.routes.policy.clone()),
-                context,
-            );
+            let listing = Listing::for_import_change(old_settings.routes.policy.clone());
+            self.restart_listing(listing, context);
         }
         if settings.policy.export_rules() != old_settings.routes.policy.export_rules() {
             self.remote_interest.schedule_export_check();
@@ -203,8 +201,10 @@ impl Role for Route {
         if reason == CloseReason::DuplicateLeafnode && !self.info.is_dialled {
             self.send(format!("-ERR '{reason}'\r\n").as_bytes(), context);
         }
+
         link_directory::close_link(context.router, self.endpoint.id.slot);
         self.end_leaf(close_info, context);
+
         let remote = &self.info.server_name;
         let text = match self.kind {
             LinkKind::Route => format!("Router connection closed: {reason} - Remote: {remote}"),

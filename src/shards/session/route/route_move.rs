@@ -35,13 +35,11 @@ impl Route {
         if count > MOVED_LINK_SUBSCRIPTIONS_MAX {
             return Err(MoveError::LinkTooLarge);
         }
+
         let has_work = self.listing.is_some()
             || !self.changed_names.is_empty()
             || self.remote_interest.has_pending_work(router)
-            || self
-                .leaf
-                .as_ref()
-                .is_some_and(|leaf| leaf.has_stale_imports);
+            || self.has_stale_imports();
         let is_movable = self.state == LinkState::Open
             && !self.has_early_bytes
             && self.failure.is_none()
@@ -57,11 +55,9 @@ impl Route {
     /// stays behind, and the link's final monitoring record on this shard.
     pub(crate) fn depart(&mut self, router: &mut Router) -> (MovedLink, DepartedLink, RouteRecord) {
         let record = self.record(router);
-        let moved = link_move::detach_link(
-            router,
-            self.endpoint.id.slot,
-            self.remote_interest.applied(),
-        );
+        let slot = self.endpoint.id.slot;
+        let moved = link_move::detach_link(router, slot, self.remote_interest.applied());
+
         self.state = LinkState::Arriving;
         self.cache_hint = CacheHint::default();
         self.delivery_batch = None;
@@ -70,15 +66,17 @@ impl Route {
 
     /// Attaches the session to the context's shard.
     pub(crate) fn attach(&mut self, arrival: (Migration, MovedLink), context: &mut Context<'_>) {
-        let id = arrival.0.new_id;
+        let (migration, moved_link) = arrival;
+        let id = migration.new_id;
         let settings = context.settings;
         self.endpoint.id = id;
-        self.info.link.shard = arrival.0.to;
+        self.info.link.shard = migration.to;
+
         if let Some(leaf) = &mut self.leaf {
             leaf.client().finish_migration(id, &[], context);
         }
+
         let account = self.leaf.as_ref().map(|leaf| leaf.account());
-        let (migration, moved_link) = arrival;
         let interest = context.router.adopt_link(migration, moved_link, |router| {
             if let Some(account) = account {
                 renew_implicit_interest(account, settings, router);
@@ -120,6 +118,7 @@ impl Route {
             .router
             .links
             .complete_link_move(self.endpoint.id.slot, remainder);
+
         self.run_pending_work(context);
         context.requests.changed.push(self.endpoint.id);
         self.check_twins(context)

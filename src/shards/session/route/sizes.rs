@@ -39,11 +39,12 @@ impl Route {
 
     /// Sends this end's limit to a Trunkline server, unless it equals `last_sent`.
     pub(super) fn send_size_limit(&mut self, last_sent: usize, context: &mut Context<'_>) {
-        let local = self.local_size_limit();
         // Only a Trunkline server allows header growth.
-        let local =
-            local.filter(|local| local.allows_header_growth && local.payload_max != last_sent);
-        if let Some((local, leaf)) = local.zip(self.leaf.as_mut()) {
+        if let Some(local) = self.local_size_limit()
+            && local.allows_header_growth
+            && local.payload_max != last_sent
+            && let Some(leaf) = &mut self.leaf
+        {
             let info = RouteInfo {
                 trunkline_max_payload: local.payload_max,
                 ..leaf.client().leaf_info(context)
@@ -54,11 +55,10 @@ impl Route {
 
     /// Handles an `INFO` from [`Route::send_size_limit`].
     pub(super) fn handle_size_limit(&mut self, info: &RouteInfo, context: &mut Context<'_>) {
-        let limit = SizeLimit::from_trunkline(info.trunkline_max_payload);
-        let link = context.router.links.get_mut(self.endpoint.id.slot);
-        let leaf_policy = link.and_then(|link| link.policy.leaf.as_mut());
-        if let (Some(limit), Some(leaf_policy), Some(edge)) =
-            (limit, leaf_policy, &mut self.info.edge)
+        if let Some(limit) = SizeLimit::from_trunkline(info.trunkline_max_payload)
+            && let Some(link) = context.router.links.get_mut(self.endpoint.id.slot)
+            && let Some(leaf_policy) = &mut link.policy.leaf
+            && let Some(edge) = &mut self.info.edge
         {
             leaf_policy.size_limit = limit;
             edge.size_limit = Some(limit);
@@ -73,16 +73,18 @@ impl Route {
             quoted(&oversized.subject),
             oversized.payload_max
         );
+
         let reason = "they exceed the max_payload of a leaf node or a hub";
         let detail = format!(
             "It has {} bytes, and {} accepts {}",
             oversized.size, self.info.server_name, oversized.payload_max
         );
-        let failure = failures::dropped("link_max_payload", reason).with_count(oversized.count);
-        let failure = failure
+        let failure = failures::dropped("link_max_payload", reason)
+            .with_count(oversized.count)
             .with_message(&oversized.subject, b"")
             .with_detail(&detail);
         self.endpoint.record_failure(failure, context);
+
         let key = "Dropped a message for max_payload";
         let line = self.endpoint.log_line(&text);
         context

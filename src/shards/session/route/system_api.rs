@@ -30,7 +30,7 @@ use trunkline_jetstream::stream::error_response;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::route::QueueGroups;
 use trunkline_routing::links::LinkKind;
-use trunkline_routing::router::{Sender, SystemApi};
+use trunkline_routing::router::SystemApi;
 use trunkline_routing::services::{NamedAccount, is_for_jetstream};
 
 impl Route {
@@ -45,6 +45,7 @@ impl Route {
         let is_shared = leaf.account() == settings.accounts.system()
             && edge.domain == settings.info.domain
             && !options.default_js_domains.values().any(String::is_empty);
+
         match self.kind {
             LinkKind::Hub if is_shared && options.asks_hub => SystemApi::Sends,
             LinkKind::Spoke if is_shared && options.jetstream.is_some() => SystemApi::Serves,
@@ -65,6 +66,7 @@ impl Route {
         let headers = message.headers();
         let steps = cost::LOOKUP + headers.len() * cost::JSON_BYTE;
         context.router.charge(steps);
+
         // A leaf node that is a nats-server with JetStream also executes the request itself, so
         // this server drops it.
         let is_served_remotely = self.leaf.as_ref().is_none_or(|leaf| leaf.serves_system_api);
@@ -73,6 +75,7 @@ impl Route {
             || !self.includes_plain_subs(groups)
             || is_for_jetstream(message.reply())
             || call.as_ref().is_some_and(Call::is_served_by_asset);
+
         let account_name = match NamedAccount::from_headers(headers) {
             NamedAccount::Name(account_name)
                 if !is_dropped && account_name != settings.accounts.name(system) =>
@@ -80,13 +83,8 @@ impl Route {
                 account_name
             }
             NamedAccount::Name(_) | NamedAccount::None if !is_dropped => {
-                self.dispatch(
-                    system,
-                    &UniformBatch::single(*message),
-                    None,
-                    groups,
-                    context,
-                );
+                let single = UniformBatch::single(*message);
+                self.dispatch(system, &single, None, groups, context);
                 return;
             }
             _ => {
@@ -98,6 +96,7 @@ impl Route {
                 return;
             }
         };
+
         let account = settings.accounts.find_by_name(account_name.as_bytes());
         let has_jetstream = |id| {
             let config = settings.accounts.get(id);
@@ -108,9 +107,10 @@ impl Route {
             // Request the account even if it is already loaded, so that it stays loaded.
             context.requests.accounts_to_load.push(account_name);
         }
+
         let router = &mut *context.router;
         let services = &mut *context.services;
-        let sender = Sender::link(router.lanes.shard(), self.endpoint.id);
+        let sender = self.sender(router);
         let error = match account {
             Some(id) if has_jetstream(id) => {
                 if services.request_in_account(router, id, sender, message) {
@@ -121,17 +121,16 @@ impl Route {
             None if is_loaded_on_demand => CLUSTER_NOT_AVAILABLE,
             _ => NOT_ENABLED_FOR_ACCOUNT,
         };
+
         let failure =
             from_error(Outcome::RejectedRequest, &error).with_message(message.subject, b"");
-        match call.filter(|_| !message.reply().is_empty()) {
-            Some(call) => services.publish_server_message(
-                router,
-                system,
-                message.reply(),
-                b"",
-                &error_response(&call, error),
-            ),
-            None => router.counters.dropped_no_interest += 1,
+        if !message.reply().is_empty()
+            && let Some(call) = call
+        {
+            let response = error_response(&call, error);
+            services.publish_server_message(router, system, message.reply(), b"", &response);
+        } else {
+            router.counters.dropped_no_interest += 1;
         }
         self.endpoint.record_failure(failure, context);
     }

@@ -4,7 +4,7 @@
 //! server checks it against the cluster's import permissions (nats-server's `initMsgTrace`).
 
 use super::Route;
-use super::messages::CrossingKind;
+use super::messages::MessageKind;
 use crate::session::failures;
 use crate::session::role::Context;
 use bytes::Bytes;
@@ -17,7 +17,6 @@ use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::protocol::route::QueueGroups;
 use trunkline_protocols::protocol::route::delivery::is_ack;
-use trunkline_routing::router::Unwatched;
 use trunkline_routing::tracing::request::{TraceRequest, is_server_subject};
 use trunkline_routing::tracing::{Connection, TracedMessage};
 
@@ -66,6 +65,7 @@ impl Route {
             let header_bytes = single.first.headers().len().min(TRACE_HEADERS_BYTES_MAX);
             let steps = cost::ERROR + cost::TRACE_HEADER_BYTE * header_bytes;
             context.router.charge(steps);
+
             match self.trace_action_for(account, &single.first, context) {
                 TraceAction::Drop => {}
                 TraceAction::Untraced => {
@@ -73,10 +73,18 @@ impl Route {
                 }
                 TraceAction::Traced(traced) => {
                     context.traces.start(*traced, context.now);
-                    self.route_traced(account, &single, shared, groups, context);
+                    self.route_one(
+                        account,
+                        &single,
+                        shared,
+                        groups,
+                        MessageKind::Traced,
+                        context,
+                    );
                     context.traces.end(context.router);
                 }
             }
+
             if context.router.is_spent() {
                 return count;
             }
@@ -99,6 +107,7 @@ impl Route {
         if is_ack(message.reply()) || !may_request_trace(account, &original, context) {
             return self.publish_to_all(account, message, context);
         }
+
         context.router.charge(cost::ERROR);
         match self.trace_action_for(account, &original.first, context) {
             TraceAction::Drop => {}
@@ -114,43 +123,6 @@ impl Route {
         }
     }
 
-    fn route_traced(
-        &mut self,
-        account: AccountId,
-        single: &UniformBatch<'_>,
-        shared: Option<&Bytes>,
-        groups: QueueGroups<'_>,
-        context: &mut Context<'_>,
-    ) {
-        let router = &mut *context.router;
-        let mut journal = context.traces.journal();
-        let includes_plain = self.includes_plain_subs(groups);
-        let publisher = self.publisher(account, router);
-        let routed = match &mut journal {
-            Some(journal) => router.publish_routed(
-                publisher,
-                single,
-                shared,
-                groups,
-                includes_plain,
-                &mut **journal,
-            ),
-            None => {
-                router.publish_routed(publisher, single, shared, groups, includes_plain, Unwatched)
-            }
-        };
-        if routed.is_response {
-            self.forward_to_other_accounts(
-                account,
-                &single.first,
-                shared,
-                routed.has_recipient,
-                CrossingKind::Traced,
-                context,
-            );
-        }
-    }
-
     fn trace_action_for(
         &self,
         account: AccountId,
@@ -160,24 +132,26 @@ impl Route {
         let Some(request) = TraceRequest::read(message.headers()) else {
             return TraceAction::Untraced;
         };
+
         let is_trace_only = request.is_trace_only();
         let accounts = &context.settings.accounts;
+
         // Without a destination in the request, the account's applies. No sampling is needed here,
         // because the publisher's server has already marked any message that it did not sample.
         let destination = request.destination.clone().or_else(|| {
             let trace = accounts.get(account)?.message_trace.as_ref()?;
             Some(trace.destination.clone().into_bytes())
         });
-        let is_usable_destination = |subject_bytes: &Vec<u8>| {
-            request.origin_account().is_none() && is_publishable(subject_bytes)
-        };
-        let Some(destination) = destination.filter(is_usable_destination) else {
+        let Some(destination) = destination
+            .filter(|subject| request.origin_account().is_none() && is_publishable(subject))
+        else {
             return if is_trace_only {
                 TraceAction::Drop
             } else {
                 TraceAction::Untraced
             };
         };
+
         let link = context.router.links.get(self.endpoint.id.slot);
         if is_server_subject(&destination, account == accounts.system())
             || !link.is_some_and(|link| link.policy.imports(account, &destination))
@@ -188,6 +162,7 @@ impl Route {
             self.endpoint.record_failure(failure, context);
             return TraceAction::Drop;
         }
+
         TraceAction::Traced(Box::new(TracedMessage {
             account,
             destination,

@@ -59,6 +59,7 @@ impl<'a> TwinInfo<'a> {
             && (self.kind == LinkKind::Hub || is_same_server);
         // The old connection may be dead without this server having noticed.
         let has_redialled = is_same_server && !older.is_dialled && !self.is_dialled;
+
         if older.kind != self.kind {
             TwinVerdict::Loop
         } else if !is_same_target {
@@ -82,10 +83,13 @@ fn opened_at(link: &OpenLink) -> MonoTime {
 /// # Errors
 /// If `other` replaces `link`.
 fn compare_links(link: &OpenLink, other: &OpenLink) -> Result<TwinVerdict, CloseReason> {
-    let pair = TwinInfo::from_link(link).zip(TwinInfo::from_link(other));
-    let Some((this, twin)) = pair.filter(|_| other.key() != link.key()) else {
+    let (Some(this), Some(twin)) = (TwinInfo::from_link(link), TwinInfo::from_link(other)) else {
         return Ok(TwinVerdict::Coexist);
     };
+    if other.key() == link.key() {
+        return Ok(TwinVerdict::Coexist);
+    }
+
     // `link` is the newer one. The names break a tie.
     if (opened_at(other), other.key()) < (opened_at(link), link.key()) {
         return Ok(this.verdict_against(twin));
@@ -112,6 +116,7 @@ impl Route {
             remote_account: edge.map_or("", |edge| &edge.remote_account),
             is_dialled: self.info.is_dialled,
         };
+
         let mut worst_verdict = TwinVerdict::Coexist;
         let mut opening_time = context.now;
         let mut replaced = Vec::new();
@@ -121,10 +126,13 @@ impl Route {
                 .map_or(TwinVerdict::Coexist, |other| this.verdict_against(other));
             worst_verdict = worst_verdict.max(verdict);
             opening_time = opening_time.max(opened_at(other).after(Duration::from_nanos(1)));
-            let local = links.find_by_key(other.key());
-            let local = local.filter(|_| verdict == TwinVerdict::Replace);
-            replaced.extend(local.map(|link| (link.id, CloseReason::DuplicateLeafnode)));
+            if verdict == TwinVerdict::Replace
+                && let Some(local) = links.find_by_key(other.key())
+            {
+                replaced.push((local.id, CloseReason::DuplicateLeafnode));
+            }
         }
+
         self.apply_verdict(worst_verdict, context)?;
         context.requests.to_close.extend(replaced);
         Ok(opening_time)
@@ -140,15 +148,17 @@ impl Route {
     /// Checks a link against all its twins, since it may have missed some while it was moving.
     pub(super) fn check_twins(&self, context: &mut Context<'_>) -> Handled {
         let links = &context.router.links;
-        let link = links.get(self.endpoint.id.slot);
         let mut worst_verdict = TwinVerdict::Coexist;
         let mut steps = 0;
-        if let Some((link, (account, origin))) = link.zip(link.and_then(OpenLink::leaf_identity)) {
+        if let Some(link) = links.get(self.endpoint.id.slot)
+            && let Some((account, origin)) = link.leaf_identity()
+        {
             for twin in links.leafs_with_origin(account, origin) {
                 worst_verdict = worst_verdict.max(compare_links(link, twin)?);
                 steps += cost::OPERATION;
             }
         }
+
         context.router.charge(steps);
         self.apply_verdict(worst_verdict, context)
     }
