@@ -32,7 +32,9 @@ impl AccountDirectories {
         let mut dir_names = DirectoryNames::default();
         for (name, path) in entries {
             dir_names.used_names.insert(fold_case(name));
-            if let Some((account, variant)) = names::account(name).filter(|_| !path.is_file()) {
+            if let Some((account, variant)) = names::account(name)
+                && !path.is_file()
+            {
                 // If an account has two directories, the one with the higher variant was created
                 // later.
                 let highest = dir_names.variants.entry(account).or_default();
@@ -48,6 +50,7 @@ impl AccountDirectories {
         if let Some(variant) = dir_names.variants.get(account) {
             return store.join(names::account_dir_name(account, *variant));
         }
+
         let mut variant = 0;
         loop {
             let name = names::account_dir_name(account, variant);

@@ -53,6 +53,7 @@ impl StoreFaults {
             failing.remove(&directory.number);
             return;
         };
+
         let is_repeated = failing.contains_key(&directory.number);
         if is_repeated && error == FileError::Full && first_disk_full(&failing).is_none() {
             self.disk_became_full.notify_one();

@@ -127,20 +127,21 @@ impl Format {
         let head = text.get(..HEAD_BYTES).unwrap_or(text);
         let head = head.trim_end_matches(['\n', '\0', ' ']);
         let number = (1..=NEWEST_FORMAT).find(|number| header_line(*number).trim_end() == head);
+
         if number.is_some() && has_feature(text, "wal") {
-            let is_known = |line: &str| {
-                FEATURES
-                    .iter()
-                    .any(|feature| line.strip_prefix('+') == Some(feature))
-            };
             let mut present = lines(text).filter(|(_, line)| !line.starts_with('-'));
-            if let Some((_, unknown)) = present.find(|(_, line)| !is_known(line)) {
+            let unknown = present.find(|(_, line)| {
+                line.strip_prefix('+')
+                    .is_none_or(|name| !FEATURES.contains(&name))
+            });
+            if let Some((_, unknown)) = unknown {
                 return Err(format!(
                     "The store directory {store} has the feature {:?}, which this version of \
                      Trunkline does not know",
                     unknown.trim_start_matches('+')
                 ));
             }
+
             let [
                 is_replicated,
                 has_layers,
@@ -160,6 +161,7 @@ impl Format {
                 has_wal,
             });
         }
+
         match number.filter(|number| *number <= LAST_NUMBERED) {
             Some(number) => {
                 // Formats 3 to 10 are 3 plus a bit mask of three features.
@@ -168,10 +170,7 @@ impl Format {
                     is_replicated: bits & 1 != 0,
                     has_layers: bits & 2 != 0,
                     has_mqtt_sessions: bits & 4 != 0,
-                    has_extra_session_stores: false,
-                    has_wal: false,
-                    has_early_logs: false,
-                    has_unsynced_batches: false,
+                    ..Format::default()
                 })
             }
             None if is_unfinished(text) => Ok(Format::default()),
@@ -219,9 +218,8 @@ impl Format {
 
     /// Returns the lines for this format's features that are missing from `text`.
     fn missing_lines(self, text: &str) -> String {
-        let missing = self.features();
-        let missing = missing.filter(|(feature, enabled)| *enabled && !has_feature(text, feature));
-        missing
+        self.features()
+            .filter(|(feature, enabled)| *enabled && !has_feature(text, feature))
             .flat_map(|(feature, _)| ["+", feature, "\n"])
             .collect()
     }
@@ -232,29 +230,15 @@ impl Format {
         if !self.has_wal {
             return self.steps_to_numbered_format(text, has_named_features);
         }
+
         let mut steps = Vec::new();
         if has_named_features {
-            let end = lines(text)
-                .last()
-                .map(|(offset, line)| offset + line.len() + 1);
-            let end = end.unwrap_or(HEAD_BYTES);
-            steps.extend((end < text.len()).then_some(Step::Truncate(end)));
-            let mut added = self.missing_lines(text);
-            for (offset, line) in lines(text) {
-                let (sign, name) = line.split_at_checked(1).unwrap_or_default();
-                match (sign, self.features().find(|(feature, _)| *feature == name)) {
-                    ("+", Some((_, false))) => steps.push(Step::Write(offset, "-".to_owned())),
-                    ("-", Some((_, true))) => {
-                        added = added.replace(&format!("+{name}\n"), "");
-                        steps.push(Step::Write(offset, "+".to_owned()));
-                    }
-                    _ => {}
-                }
-            }
-            steps.extend((!added.is_empty()).then_some(Step::Write(end, added)));
+            steps = self.steps_to_change_features(text);
         } else if is_unfinished(text) && Format::parse(text, Path::new("")) == Ok(Format::default())
         {
-            steps.extend((!text.is_empty()).then_some(Step::Truncate(0)));
+            if !text.is_empty() {
+                steps.push(Step::Truncate(0));
+            }
             steps.push(Step::Write(0, newest_header() + &self.missing_lines("")));
             return steps;
         } else {
@@ -263,11 +247,43 @@ impl Format {
             let number = text.split(['\n', '\0']).next().unwrap_or_default();
             let mut rest = padded(&format!("{number}\n")).split_off(number.len());
             rest += &self.missing_lines("");
-            steps.extend((text.len() > HEAD_BYTES).then_some(Step::Truncate(HEAD_BYTES)));
+            if text.len() > HEAD_BYTES {
+                steps.push(Step::Truncate(HEAD_BYTES));
+            }
             steps.push(Step::Write(number.len(), rest));
         }
+
         if !text.starts_with(&newest_header()) {
             steps.push(Step::Write(0, newest_header()));
+        }
+        steps
+    }
+
+    /// Plans the changes to the feature lines of a file that already has named features.
+    fn steps_to_change_features(self, text: &str) -> Vec<Step> {
+        // Cut off an incomplete last line.
+        let mut steps = Vec::new();
+        let last_line = lines(text).last();
+        let end = last_line.map_or(HEAD_BYTES, |(offset, line)| offset + line.len() + 1);
+        if end < text.len() {
+            steps.push(Step::Truncate(end));
+        }
+
+        // Flip the sign of a feature that has a line, and append the others.
+        let mut added = self.missing_lines(text);
+        for (offset, line) in lines(text) {
+            let (sign, name) = line.split_at_checked(1).unwrap_or_default();
+            match (sign, self.features().find(|(feature, _)| *feature == name)) {
+                ("+", Some((_, false))) => steps.push(Step::Write(offset, "-".to_owned())),
+                ("-", Some((_, true))) => {
+                    added = added.replace(&format!("+{name}\n"), "");
+                    steps.push(Step::Write(offset, "+".to_owned()));
+                }
+                _ => {}
+            }
+        }
+        if !added.is_empty() {
+            steps.push(Step::Write(end, added));
         }
         steps
     }
@@ -280,8 +296,12 @@ impl Format {
             let offset = PREFIX.len() + 1;
             steps.push(Step::Write(offset, target[offset..].to_owned()));
         }
-        steps.extend((!text.starts_with(&target)).then(|| Step::Write(0, target.clone())));
-        steps.extend((text.len() > target.len()).then_some(Step::Truncate(target.len())));
+        if !text.starts_with(&target) {
+            steps.push(Step::Write(0, target.clone()));
+        }
+        if text.len() > target.len() {
+            steps.push(Step::Truncate(target.len()));
+        }
         steps
     }
 }

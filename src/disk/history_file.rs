@@ -13,8 +13,9 @@
 
 use super::layers::StoreKey;
 use super::layers::encrypted::{FileCipher, HEADER_BYTES, Header};
+use super::removal::remove_file;
 use super::server_name::{replace_with, temp_name};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Seek, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -78,10 +79,7 @@ impl HistoryFile {
     /// Leaves no plaintext from before the store had a key, not even in the temporary file of an
     /// interrupted write.
     pub(super) fn encrypt(&mut self) -> io::Result<()> {
-        match fs::remove_file(self.store.join(temp_name(NAME))) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        remove_file(&self.store.join(temp_name(NAME)))?;
         if self.key.is_some()
             && let Some(mut content) = self.open()?
             && content.cipher.is_none()
@@ -172,6 +170,7 @@ impl HistoryFile {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             file => file?,
         };
+
         let mut start = Vec::new();
         (&file).take(HEADER_BYTES.into()).read_to_end(&mut start)?;
         let cipher = self.cipher_for(Header::parse(&start));

@@ -104,17 +104,18 @@ impl FileJob {
         let is_write = kind == JobKind::CommitBatch
             || self.any_op(|op| matches!(op, FileOpKind::RemoveStream));
         let needs_space = kind != JobKind::CommitBatch || self.allocates();
+
         let report = |path: &Path, error| disk.log_error(path, &error);
         let stats = &disk.stats;
         let reserve = Some(&disk.reserve);
         let report_results = |results: Vec<(Ticket, FileResult)>| {
-            let to_completion = |(ticket, result)| FileCompletion {
+            let completions = results.into_iter().map(|(ticket, result)| FileCompletion {
                 session: self.session,
                 log: self.log,
                 ticket,
                 result,
-            };
-            on_done(results.into_iter().map(to_completion).collect());
+            });
+            on_done(completions.collect());
         };
         let results = work::perform_with_reserve(
             &disk.store,
@@ -124,10 +125,12 @@ impl FileJob {
             report,
             report_results,
         );
+
         stats.record_done(kind, bytes, started_at.elapsed());
         if kind == JobKind::CommitBatch {
             disk.space.end_commit_batch();
         }
+
         let error = results.iter().find_map(|(_, result)| result.as_ref().err());
         // `Closed` only means that the log must continue in a new file, so it is not a failure.
         let error = error.filter(|error| **error != FileError::Closed);
@@ -136,6 +139,7 @@ impl FileJob {
             stats.count_failure();
             display_directory = Arc::new(raft_logs::display_directory(&disk.store, &directory));
         }
+
         if kind == JobKind::Read {
             stats.record_read(display_directory, error.is_some());
         } else {
@@ -166,10 +170,9 @@ impl FileJob {
                 _ => {}
             }
         }
-        match (
-            self.is_low_priority(),
-            is_synced || self.requests[0].is_append,
-        ) {
+
+        let is_commit = is_synced || self.requests[0].is_append;
+        match (self.is_low_priority(), is_commit) {
             (true, true) => (JobKind::Copy, written_bytes as u64),
             (false, true) if written_bytes > 0 => (JobKind::CommitBatch, written_bytes as u64),
             (false, _) if read_bytes > 0 => (JobKind::Read, read_bytes as u64),

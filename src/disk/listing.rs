@@ -53,13 +53,15 @@ impl StoreDirectory {
             {
                 continue;
             }
+
             let account = names::account(&name).map(|(account, _)| account);
-            let account = account.filter(|_| may_have_streams(&name, &path));
-            let is_account_dir = |account: &String| self.account_path(account) == path;
-            let Some(account) = account.filter(is_account_dir) else {
+            let Some(account) = account.filter(|account| {
+                may_have_streams(&name, &path) && self.account_path(account) == path
+            }) else {
                 listing.foreign.push(path);
                 continue;
             };
+
             let streams = path.join("streams");
             match fs::read_dir(&streams).and_then(entries) {
                 Ok(stream_entries) => listing.add_streams(self, &account, stream_entries),
@@ -141,6 +143,7 @@ pub fn find_files(
         other_files: Vec::new(),
         temp_files: Vec::new(),
     };
+
     let mut indexes = Vec::new();
     for (name, path) in entries(fs::read_dir(path)?)? {
         match FileNumber::parse(&name) {
@@ -153,16 +156,16 @@ pub fn find_files(
         progress::advance();
     }
     listing.files.sort_cold();
+
     for (name, path) in indexes {
         // An index file is removed before its segment, so an index without a segment means that
         // another program removed the segment.
         let segment = FileNumber::parse_index(&name);
-        let position = listing
-            .files
-            .binary_search_by_key(&segment, |file| Some(file.0));
-        listing
-            .other_files
-            .extend(position.is_err().then_some(path));
+        let files = &listing.files;
+        let position = files.binary_search_by_key(&segment, |(number, _)| Some(*number));
+        if position.is_err() {
+            listing.other_files.push(path);
+        }
     }
     Ok(listing)
 }

@@ -31,11 +31,14 @@ pub(super) fn is_legacy(store: &StoreDirectory, directory: &StreamDirectory) -> 
 
 /// The directories of the Raft logs.
 pub(super) fn list(store: &StoreDirectory) -> io::Result<Vec<StreamDirectory>> {
+    if !store.is_replicated() {
+        return Ok(Vec::new());
+    }
     let entries = match fs::read_dir(raft_streams_dir(store)) {
-        _ if !store.is_replicated() => return Ok(Vec::new()),
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
+
     let mut directories = Vec::new();
     for entry in entries {
         let directory = names::stream(RAFT_ACCOUNT, &entry?.file_name().to_string_lossy());
@@ -56,6 +59,7 @@ pub(super) fn read_all(
         if path.join(super::removal::DELETED_FILE).exists() {
             continue;
         }
+
         let files = LogFiles {
             store,
             path,
@@ -77,6 +81,7 @@ pub(super) fn remove_all(store: &StoreDirectory) -> io::Result<()> {
         fs::remove_dir_all(store.stream_path(directory))?;
         progress::advance();
     }
+
     if directories.is_empty() {
         Ok(())
     } else {

@@ -69,6 +69,7 @@ pub fn recover(
     let store_path = store.path().display();
     let to_message =
         |error: io::Error| format!("Could not read the store directory {store_path}: {error}");
+
     let mut replay = super::replay::replay(store, logger)?;
     sweep::run(store, logger)?;
     let store_listing = list_with_retries(store).map_err(to_message)?;
@@ -76,20 +77,18 @@ pub fn recover(
         check_accounts_listed(store, &store_listing)?;
     }
     let recovered = recover_listed(store, store_listing, seed, logger)?;
-    if !store.is_replicated() {
+
+    if store.is_replicated() {
+        let streams = recovered.iter().map(|entry| entry.directory.number);
+        retain_members(&mut replay, streams);
+    } else {
         // On a standalone server, no WAL file of an earlier run remains, so only the run number is
         // kept.
-        let run = replay.run;
-        return Ok((
-            recovered,
-            Replay {
-                run,
-                ..Replay::default()
-            },
-        ));
+        replay = Replay {
+            run: replay.run,
+            ..Replay::default()
+        };
     }
-    let streams = recovered.iter().map(|entry| entry.directory.number);
-    retain_members(&mut replay, streams);
     Ok((recovered, replay))
 }
 
@@ -99,14 +98,12 @@ pub(super) fn check_accounts_listed(
     store: &StoreDirectory,
     store_listing: &StoreListing,
 ) -> Result<(), String> {
-    let is_account = |path: &Path| matches!(store.owner_of(path), Some((_, None)));
-    let Some((path, error)) = store_listing
-        .unreadable
-        .iter()
-        .find(|(path, _)| is_account(path))
-    else {
+    let mut unreadable = store_listing.unreadable.iter();
+    let first = unreadable.find(|(path, _)| matches!(store.owner_of(path), Some((_, None))));
+    let Some((path, error)) = first else {
         return Ok(());
     };
+
     let advice = ownership::advice(path, error);
     Err(format!(
         "Could not list {}: {error}{advice}. A server of a cluster needs the directories of all \
@@ -124,20 +121,20 @@ pub fn recover_listed(
 ) -> Result<Vec<Recovered>, String> {
     let started_at = Instant::now();
     let store_path = store.path().display();
+
     for path in store_listing.deleted {
         let _ = remove_leftovers(&path);
         progress::advance();
     }
-    for path in store_listing
-        .streams
-        .iter()
-        .flat_map(|stream_listing| &stream_listing.temp_files)
-    {
-        let _ = fs::remove_file(path);
+    for stream_listing in &store_listing.streams {
+        for path in &stream_listing.temp_files {
+            let _ = fs::remove_file(path);
+        }
     }
     for path in store_listing.foreign {
         log_foreign_path(&path, logger);
     }
+
     let is_internal = |stream_listing: &StreamListing| store.is_internal(&stream_listing.directory);
     let (mut internal_listings, streams): (Vec<_>, Vec<_>) =
         store_listing.streams.into_iter().partition(is_internal);
@@ -157,6 +154,7 @@ pub fn recover_listed(
         })
     };
     let mut recovered = open_all(streams, rng.next_u64(), recover_one);
+
     for (path, error) in store_listing.unreadable {
         let advice = ownership::advice(&path, &error);
         let text = format!("Store: {} cannot be read: {error}{advice}", path.display());
@@ -166,19 +164,34 @@ pub fn recover_listed(
     if recovered.is_empty() && internal_listings.is_empty() {
         return Ok(recovered);
     }
+
     let is_internal = |entry: &Recovered| store.is_internal(&entry.directory);
     let (mut internal, streams): (Vec<_>, Vec<_>) = recovered.into_iter().partition(is_internal);
     let mut recovered = set_aside_superseded(store, streams, logger);
     internal_listings.retain(|log| !raft_logs::is_legacy(store, &log.directory));
     internal.extend(open_all(internal_listings, rng.next_u64(), recover_one));
+
     let synced = File::open(store.path()).and_then(|root| Ok(rustix::fs::syncfs(root)?));
     synced
         .map_err(|error| format!("Could not write to the store directory {store_path}: {error}"))?;
     progress::advance();
+
+    log_restored(store, &recovered, started_at, logger);
+    recovered.append(&mut internal);
+    Ok(recovered)
+}
+
+/// Logs how many streams were restored, and how many of them are not loaded yet.
+fn log_restored(
+    store: &StoreDirectory,
+    streams: &[Recovered],
+    started_at: Instant,
+    logger: &Logger,
+) {
     let mut count = 0;
     let mut loading_count = 0;
     let mut deferred_count = 0;
-    for entry in &recovered {
+    for entry in streams {
         match &entry.restored {
             Restored::Unread(_, state) if state.loads_at_startup.is_some() => loading_count += 1,
             Restored::Unread(..) => deferred_count += 1,
@@ -187,19 +200,18 @@ pub fn recover_listed(
         }
         count += 1;
     }
-    let details = [
-        (loading_count, "still loading in the background"),
-        (deferred_count, "to be loaded on first use"),
-    ];
-    let details = details.into_iter().filter(|(count, _)| *count > 0);
-    let details = details.map(|(count, description)| format!("; {count} {description}"));
-    let details = details.collect::<Vec<_>>().concat();
+
+    let store_path = store.path().display();
     let seconds = started_at.elapsed().as_secs_f64();
     let noun = if count == 1 { "stream" } else { "streams" };
-    let text = format!("Restored {count} {noun} from {store_path} in {seconds:.3} s{details}");
+    let mut text = format!("Restored {count} {noun} from {store_path} in {seconds:.3} s");
+    if loading_count > 0 {
+        text += &format!("; {loading_count} still loading in the background");
+    }
+    if deferred_count > 0 {
+        text += &format!("; {deferred_count} to be loaded on first use");
+    }
     logger.log(Record::new(Level::Info, text));
-    recovered.append(&mut internal);
-    Ok(recovered)
 }
 
 /// Lists the store, retrying while parts of it are unreadable.
@@ -238,9 +250,8 @@ fn open_all(
     let threads = THREADS.min(found.len());
     let found = Mutex::new((found, Rng::from_seed(seed)));
     let next_job = || {
-        let mut found = found.lock().unwrap_or_else(PoisonError::into_inner);
-        let seed = found.1.next_u64();
-        found.0.pop().map(|found| (found, seed))
+        let (listings, rng) = &mut *found.lock().unwrap_or_else(PoisonError::into_inner);
+        Some((listings.pop()?, rng.next_u64()))
     };
     let worker = || {
         let mut recovered = Vec::new();
@@ -250,6 +261,7 @@ fn open_all(
         }
         recovered
     };
+
     thread::scope(|scope| {
         let threads: Vec<_> = (0..threads).map(|_| scope.spawn(worker)).collect();
         let results = threads.into_iter().map(|thread| thread.join());
@@ -266,17 +278,16 @@ fn set_aside_superseded(
     streams: Vec<Recovered>,
     logger: &Logger,
 ) -> Vec<Recovered> {
-    let superseded = superseded(
-        streams
-            .iter()
-            .map(|entry| (&*entry.directory, &entry.restored)),
-    );
+    let entries = streams.iter();
+    let superseded = superseded(entries.map(|entry| (&*entry.directory, &entry.restored)));
+
     let mut remaining = Vec::new();
     for (index, entry) in streams.into_iter().enumerate() {
         if !superseded.contains(&index) {
             remaining.push(entry);
             continue;
         }
+
         let path = store.stream_path(&entry.directory);
         let outcome = match set_aside(&path) {
             Ok(new_path) => format!("is set aside as {}", new_path.display()),

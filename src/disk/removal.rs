@@ -35,6 +35,7 @@ pub(super) fn remove(stream: &Path) -> io::Result<()> {
             _ => return Err(error),
         },
     };
+
     match stream.parent().map(File::open) {
         Some(Err(error)) if error.kind() == ErrorKind::NotFound => {}
         Some(parent) => parent?.sync_all()?,

@@ -25,7 +25,7 @@
 use super::directory::StoreDirectory;
 use super::raft_logs;
 use super::stats::StoreStats;
-use rustix::fs::{AtFlags, CWD, FallocateFlags, fallocate, linkat, statvfs};
+use rustix::fs::{AtFlags, CWD, FallocateFlags, StatVfs, fallocate, linkat, statvfs};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 use std::fs::{self, File, OpenOptions};
@@ -153,12 +153,13 @@ impl Reserve {
     pub(super) fn release(&self, parts: u64) -> bool {
         let mut state = self.lock();
         let full = state.full_file.take().map(|file| {
-            let bytes = file.metadata().map_or(0, |it| it.len());
+            let bytes = file.metadata().map_or(0, |metadata| metadata.len());
             (file, bytes)
         });
         let Some((file, bytes)) = full.or_else(|| state.partial_file.take()) else {
             return false;
         };
+
         let remaining = bytes.saturating_sub(PART_BYTES.saturating_mul(parts));
         // Closing the file would also free the space, but perhaps not immediately.
         if file.set_len(remaining).is_ok() && remaining > 0 {
@@ -208,26 +209,31 @@ impl Reserve {
     }
 
     fn report_fault(&self, state: &mut ReserveState) {
-        if self.space.is_full() && state.fault.is_none() {
-            let writer = state.last_writer.as_ref();
-            let writer = writer.map(|it| raft_logs::display_directory(&self.store, it));
-            let (account, stream) = writer.map(|it| (it.account, it.stream)).unwrap_or_default();
-            // The fault belongs to the disk, so it gets its own key. It must outlive the stream's
-            // later writes and the stream's deletion.
-            let fault = Arc::new(StreamDirectory {
-                account,
-                stream,
-                number: 0,
-            });
-            // Record the failure twice, because a fault is reported only once it repeats.
-            for _ in 0..2 {
-                self.stats
-                    .faults
-                    .record_write(&fault, Some(FileError::Full));
-            }
-            self.stats.count_failure();
-            state.fault = Some(fault);
+        if !self.space.is_full() || state.fault.is_some() {
+            return;
         }
+
+        let (account, stream) = match &state.last_writer {
+            Some(writer) => {
+                let writer = raft_logs::display_directory(&self.store, writer);
+                (writer.account, writer.stream)
+            }
+            None => Default::default(),
+        };
+        // The fault belongs to the disk, so it gets its own key. It must outlive the stream's later
+        // writes and the stream's deletion.
+        let fault = Arc::new(StreamDirectory {
+            account,
+            stream,
+            number: 0,
+        });
+
+        // Record the failure twice, because a fault is reported only once it repeats.
+        let faults = &self.stats.faults;
+        faults.record_write(&fault, Some(FileError::Full));
+        faults.record_write(&fault, Some(FileError::Full));
+        self.stats.count_failure();
+        state.fault = Some(fault);
     }
 
     /// Polls the disk whenever it is low on space, until [`Reserve::close`].
@@ -255,21 +261,20 @@ impl Reserve {
     /// streams.
     fn measure(&self, state: &mut ReserveState) {
         // Some file systems do not report their size.
-        let Some(disk) = statvfs(self.store.path())
-            .ok()
-            .filter(|disk| disk.f_blocks > 0)
-        else {
+        let Ok(disk @ StatVfs { f_blocks: 1.., .. }) = statvfs(self.store.path()) else {
             return;
         };
         let disk_size = disk.f_blocks.saturating_mul(disk.f_frsize);
         let reserve_size = reserve_bytes(disk_size);
         let headroom = headroom_bytes(disk_size);
         let mut free = disk.f_bavail.saturating_mul(disk.f_frsize);
+
         if state.is_linked && free >= 2 * LOW_BYTES && state.full_file.is_some() {
             // Treat the linked file as partial, so that the code below replaces it with an
             // anonymous one.
             state.partial_file = state.full_file.take().map(|file| (file, reserve_size));
         }
+
         // Compute the space that would be free with a full reserve, and restore the reserve if that
         // leaves enough headroom.
         if state.full_file.is_none() {
@@ -290,14 +295,16 @@ impl Reserve {
                 }
             }
         }
+
         let is_full = free < headroom.max(1);
         if is_full != self.space.is_full() {
             self.log_fullness(is_full);
         }
         self.space.set_free(if is_full { 0 } else { free });
-        if let Some(fault) = state.fault.take_if(|_| !is_full) {
+        if !is_full && let Some(fault) = state.fault.take() {
             self.stats.faults.record_write(&fault, None);
         }
+
         let was_low = std::mem::replace(&mut state.is_low, free < LOW_BYTES);
         if state.is_low && !was_low {
             self.changed.notify_all();
@@ -309,23 +316,21 @@ impl Reserve {
 
     fn log_fullness(&self, is_full: bool) {
         let store = self.store.path().display();
-        self.logger.log(if is_full {
-            Record::new(
-                Level::Error,
-                format!("Store: the disk of {store} is full: file streams are rejecting messages"),
-            )
+        if is_full {
+            let text =
+                format!("Store: the disk of {store} is full: file streams are rejecting messages");
+            self.logger.log(Record::new(Level::Error, text));
         } else {
-            Record::new(
-                Level::Info,
-                format!("Store: the disk of {store} has space again"),
-            )
-        });
+            let text = format!("Store: the disk of {store} has space again");
+            self.logger.log(Record::new(Level::Info, text));
+        }
     }
 
     /// Creates an anonymous file that occupies `bytes`.
     fn allocate_file(&self, bytes: u64) -> io::Result<File> {
         // Stay within the file size limit, since exceeding it does not mean that the disk is full.
         let bytes = bytes.min(getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX));
+
         let mut options = OpenOptions::new();
         options.write(true).mode(0o600);
         let anonymous = options
@@ -341,6 +346,7 @@ impl Reserve {
             }
             result => result?,
         };
+
         match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
                 fill_with_random_data(&file, bytes).map(|()| file)
@@ -356,6 +362,7 @@ fn fill_with_random_data(mut file: &File, bytes: u64) -> io::Result<()> {
     if file.metadata()?.blocks() * 512 >= bytes {
         return Ok(());
     }
+
     let mut rng = Rng::from_seed(bytes);
     for start in (0..bytes).step_by(1 << 16) {
         let words = (bytes - start).min(1 << 16) / 8;

@@ -84,6 +84,7 @@ impl StreamFiles for DiskFiles<'_> {
         let Ok(checkpoint_time) = modified_time(FileNumber::CHECKPOINT) else {
             return true;
         };
+
         // A segment counts as modified if it is newer than the checkpoint, or if its mtime cannot
         // be read.
         let mut segments = files.iter().filter(|(file, _)| file.is_segment());
@@ -96,6 +97,7 @@ impl StreamFiles for DiskFiles<'_> {
             let advice = ownership::advice(path, &error);
             self.log(Level::Error, &format!("{error}{advice}"));
         };
+
         loop {
             let mut requests = Vec::new();
             opener.take_requests(&mut requests);
@@ -106,6 +108,7 @@ impl StreamFiles for DiskFiles<'_> {
                     progress::advance();
                 }
             }
+
             match opener.step() {
                 OpenStep::More | OpenStep::Waiting => {}
                 OpenStep::Failed(_) => return None,

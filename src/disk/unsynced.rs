@@ -78,6 +78,7 @@ impl UnsyncedFiles {
         let mut pending = self.lock();
         let is_same_stream = |failed: &PathBuf| failed.parent() == path.parent();
         let has_failed = pending.failed.iter().any(is_same_stream);
+
         pending.write_count += 1;
         let write_number = pending.write_count;
         if let Some((_, last_write)) = pending.files.get_mut(&path) {
@@ -90,6 +91,7 @@ impl UnsyncedFiles {
             drop(pending);
             file.sync_data()?;
         }
+
         if has_failed {
             Err(io::Error::other("earlier writes could not be synced"))
         } else {
@@ -112,12 +114,8 @@ impl UnsyncedFiles {
 
     /// Fsyncs a stream's pending files.
     pub(super) fn sync_stream(&self, directory: &Path) -> io::Result<()> {
-        let is_in_stream = |path: &&PathBuf| path.parent() == Some(directory);
-        let files: Vec<PathBuf> = self
-            .lock()
-            .files
-            .keys()
-            .filter(is_in_stream)
+        let files: Vec<PathBuf> = (self.lock().files.keys())
+            .filter(|path| path.parent() == Some(directory))
             .cloned()
             .collect();
         files.iter().try_for_each(|file| self.sync(file))
@@ -134,6 +132,7 @@ impl UnsyncedFiles {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             result => result?,
         }
+
         let mut pending = self.lock();
         pending.failed.remove(path);
         if pending.files.get(path).map(|(_, last_write)| *last_write) == write_number {
@@ -150,6 +149,7 @@ impl UnsyncedFiles {
         if has_failed {
             self.rewrite(&file)?;
         }
+
         // A compressed or compacted copy may have replaced the file. Use the old descriptor only if
         // it still refers to the same inode.
         let inode = file.metadata()?.ino();
@@ -158,6 +158,7 @@ impl UnsyncedFiles {
                 .metadata()
                 .is_ok_and(|metadata| metadata.ino() == inode)
         });
+
         open_file.unwrap_or(&file).sync_data().inspect_err(|_| {
             self.lock().failed.insert(path.to_owned());
             self.changed.notify_all();
@@ -204,6 +205,7 @@ impl UnsyncedFiles {
                 .changed
                 .wait_timeout_while(self.lock(), delay, should_wait);
             let is_closed = waited.unwrap_or_else(PoisonError::into_inner).0.is_closed;
+
             // Retry a single failure immediately.
             let is_synced = self.sync_all(logger) || self.sync_all(logger);
             if is_closed {
@@ -225,6 +227,7 @@ impl UnsyncedFiles {
             .cloned()
             .collect();
         drop(pending);
+
         let mut is_synced = true;
         for path in files {
             if let Err(error) = self.sync(&path) {

@@ -81,41 +81,33 @@ pub(super) fn perform_with_reserve(
         temp_path: None,
         progress_mark: None,
     };
+
     let mut report = Some(report);
-    let mut first_error = None;
-    let mut perform = |request: FileOp| {
-        if let Some(error) = first_error {
-            return Err(error);
-        }
-        chain.perform(&request).map_err(|error| {
-            let file_error = classify_error(&error);
-            first_error = Some(file_error);
-            if let Some(report) = report.take().filter(|_| file_error != FileError::Closed) {
-                match request.kind {
-                    FileOpKind::SyncDirectory
-                    | FileOpKind::RemoveStream
-                    | FileOpKind::QuarantineStream => report(&chain.stream_dir, error),
-                    FileOpKind::WriteIndex { .. } | FileOpKind::ReadIndex { .. } => {
-                        report(&chain.index_path(request.file), error);
-                    }
-                    _ => report(&chain.path(request.file), error),
-                }
-            }
-            file_error
-        })
-    };
     let mut on_early_results = Some(on_early_results);
+    let mut first_error = None;
     let mut results = Vec::with_capacity(requests.len());
     for request in requests {
-        let is_early = request.reports_early && request.is_linked;
-        let ticket = request.ticket;
-        let result = perform(request);
-        let on_early_results = on_early_results.take_if(|_| is_early && result.is_ok());
-        results.push((ticket, result));
-        if let Some(on_early_results) = on_early_results {
+        let result = match first_error {
+            Some(error) => Err(error),
+            None => chain.perform(&request).map_err(|error| {
+                let file_error = classify_error(&error);
+                if file_error != FileError::Closed
+                    && let Some(report) = report.take()
+                {
+                    report(&chain.path_of(&request), error);
+                }
+                file_error
+            }),
+        };
+        first_error = result.as_ref().err().copied();
+
+        let is_early = request.reports_early && request.is_linked && result.is_ok();
+        results.push((request.ticket, result));
+        if is_early && let Some(on_early_results) = on_early_results.take() {
             on_early_results(std::mem::take(&mut results));
         }
     }
+
     if let Some(temp_path) = chain.temp_path {
         // If this fails, the next start removes the file.
         drop(fs::remove_file(temp_path));
@@ -142,12 +134,18 @@ struct ChainRunner<'a> {
     stream_dir: PathBuf,
     /// The most recently used file. A write and its fsync must share a descriptor, so that the
     /// fsync fails even if another chain's fsync saw the error first.
-    open_file: Option<(FileNumber, Access, LogFile)>,
+    open_file: Option<OpenFile>,
     /// The temporary path of `open_file`, while that file is a new segment whose first commit batch
     /// is not durable.
     temp_path: Option<PathBuf>,
     /// The mark to write once the chain's commit batch is durable.
     progress_mark: Option<Vec<u8>>,
+}
+
+struct OpenFile {
+    number: FileNumber,
+    access: Access,
+    file: LogFile,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,13 +164,24 @@ impl ChainRunner<'_> {
         self.stream_dir.join(segment.index_name())
     }
 
+    /// The file or directory that `request` acts on.
+    fn path_of(&self, request: &FileOp) -> PathBuf {
+        use FileOpKind::{QuarantineStream, ReadIndex, RemoveStream, SyncDirectory, WriteIndex};
+        match request.kind {
+            SyncDirectory | RemoveStream | QuarantineStream => self.stream_dir.clone(),
+            WriteIndex { .. } | ReadIndex { .. } => self.index_path(request.file),
+            _ => self.path(request.file),
+        }
+    }
+
     fn perform(&mut self, request: &FileOp) -> io::Result<Bytes> {
         let kind = &request.kind;
         let mut result = self.attempt(request);
         let is_optional = matches!(kind, FileOpKind::WriteIndex { .. } | FileOpKind::Compress);
-        let Some(reserve) = self.reserve.filter(|_| !is_optional) else {
+        let (Some(reserve), false) = (self.reserve, is_optional) else {
             return result;
         };
+
         // Never retry an fsync, which may succeed without writing anything.
         let is_sync = matches!(
             kind,
@@ -198,6 +207,7 @@ impl ChainRunner<'_> {
             ) => Some(unsynced.change_guard()),
             _ => None,
         };
+
         if number.is_segment()
             && matches!(
                 kind,
@@ -206,6 +216,7 @@ impl ChainRunner<'_> {
         {
             index_files::remove(&self.index_path(number))?;
         }
+
         match *kind {
             FileOpKind::Create => {
                 store.prepare_for_stream(&request.directory)?;
@@ -232,21 +243,7 @@ impl ChainRunner<'_> {
                 }
             }
             FileOpKind::Sync => {
-                let is_new_segment = self.temp_path.is_some();
-                match self.sync_mode {
-                    _ if is_new_segment => self.finish_new_segment(number)?,
-                    SyncMode::Immediate { .. } => {
-                        self.open(number, Access::Write)?.file().sync_data()?
-                    }
-                    SyncMode::Deferred(unsynced) => {
-                        let path = self.path(number);
-                        unsynced.add(path, self.open(number, Access::Write)?.file())?;
-                    }
-                    SyncMode::ByCaller => {}
-                }
-                if let Some(mark) = self.progress_mark.take() {
-                    progress_marks::write(&self.stream_dir, &mark, is_new_segment);
-                }
+                self.sync(number)?;
                 return Ok(self.wal_receipt(request).unwrap_or_default());
             }
             FileOpKind::Truncate { bytes } => self.writable(request)?.truncate(store, bytes)?,
@@ -254,10 +251,8 @@ impl ChainRunner<'_> {
                 return self.open(number, Access::Read)?.read(offset, bytes);
             }
             FileOpKind::List => {
-                return Ok(FileNumber::encode_listing(&list_log_files(
-                    store,
-                    &self.stream_dir,
-                )?));
+                let files = list_log_files(store, &self.stream_dir)?;
+                return Ok(FileNumber::encode_listing(&files));
             }
             FileOpKind::Compress => rewriting::compress(store, &self.path(number))?,
             FileOpKind::Remove => {
@@ -299,6 +294,24 @@ impl ChainRunner<'_> {
         Ok(Bytes::new())
     }
 
+    /// Syncs a file as the sync mode requires, and then writes the pending progress mark.
+    fn sync(&mut self, number: FileNumber) -> io::Result<()> {
+        let is_new_segment = self.temp_path.is_some();
+        if is_new_segment {
+            self.finish_new_segment(number)?;
+        } else if let SyncMode::Immediate { .. } = self.sync_mode {
+            self.open(number, Access::Write)?.file().sync_data()?;
+        } else if let SyncMode::Deferred(unsynced) = self.sync_mode {
+            let path = self.path(number);
+            unsynced.add(path, self.open(number, Access::Write)?.file())?;
+        }
+
+        if let Some(mark) = self.progress_mark.take() {
+            progress_marks::write(&self.stream_dir, &mark, is_new_segment);
+        }
+        Ok(())
+    }
+
     /// Returns the receipt that allows a segment's next commit batches to go through a WAL. The
     /// segment and the WAL must be on one device, so that a snapshot of the segment's volume
     /// contains everything acknowledged.
@@ -306,12 +319,13 @@ impl ChainRunner<'_> {
         let SyncMode::Immediate { wal_device } = self.sync_mode else {
             return None;
         };
-        let device = wal_device.filter(|_| request.is_append)?;
-        let (.., file) = self
-            .open_file
-            .as_ref()
-            .filter(|open| open.0 == request.file)?;
-        let metadata = file.file().metadata().ok()?;
+        let device = wal_device?;
+        let open = self.open_file.as_ref()?;
+        if !request.is_append || open.number != request.file {
+            return None;
+        }
+
+        let metadata = open.file.file().metadata().ok()?;
         (metadata.dev() == device)
             .then(|| trunkline_wal::eligible_sync_result(file_identity(&metadata)))
     }
@@ -353,8 +367,13 @@ impl ChainRunner<'_> {
         };
         self.temp_path = uses_temp_name.then(|| rewriting::temp_path(&self.path(number)));
         let path = self.temp_path.clone().unwrap_or_else(|| self.path(number));
+
         // The end mark holds no secrets and is overwritten in place, so it is not encrypted.
-        let key = self.store.key().filter(|_| number != FileNumber::END_MARK);
+        let key = if number == FileNumber::END_MARK {
+            None
+        } else {
+            self.store.key()
+        };
         let create = || LogFile::create(key, &path, true);
         let file = match create() {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -363,7 +382,12 @@ impl ChainRunner<'_> {
             }
             result => result?,
         };
-        self.open_file = Some((number, Access::Write, file));
+
+        self.open_file = Some(OpenFile {
+            number,
+            access: Access::Write,
+            file,
+        });
         if request.is_append && !uses_temp_name {
             spare_headers::refresh(self.store, &path);
         }
@@ -371,15 +395,19 @@ impl ChainRunner<'_> {
     }
 
     fn open(&mut self, number: FileNumber, access: Access) -> io::Result<&LogFile> {
-        let is_open = |open: &(FileNumber, Access, LogFile)| (open.0, open.1) == (number, access);
-        if !self.open_file.as_ref().is_some_and(is_open) {
-            // Close the previous file first, since descriptors may be scarce.
-            self.open_file = None;
-            let file = LogFile::open(self.store, &self.path(number), access == Access::Write)?;
-            self.open_file = Some((number, access, file));
-        }
-        let file = self.open_file.as_ref().map(|(.., file)| file);
-        file.ok_or_else(|| io::Error::from(ErrorKind::NotFound))
+        // Any other file is closed first, since descriptors may be scarce.
+        let current = self.open_file.take();
+        let file = match current.filter(|open| open.number == number && open.access == access) {
+            Some(open) => open.file,
+            None => LogFile::open(self.store, &self.path(number), access == Access::Write)?,
+        };
+
+        let open = OpenFile {
+            number,
+            access,
+            file,
+        };
+        Ok(&self.open_file.insert(open).file)
     }
 
     /// Opens the file that `request` modifies, decompressing it if necessary.

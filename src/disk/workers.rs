@@ -107,16 +107,20 @@ impl TaskQueues {
     }
 
     fn take(&mut self) -> Option<Task> {
-        let next_task = self
+        if let Some(task) = self
             .wal_tasks
             .pop_front()
-            .or_else(|| self.normal_priority.pop_front());
-        if next_task.is_none() && self.low_priority_threads < LOW_PRIORITY_THREADS {
-            let task = self.low_priority.pop_front()?;
-            self.low_priority_threads += 1;
+            .or_else(|| self.normal_priority.pop_front())
+        {
             return Some(task);
         }
-        next_task
+        if self.low_priority_threads >= LOW_PRIORITY_THREADS {
+            return None;
+        }
+
+        let task = self.low_priority.pop_front()?;
+        self.low_priority_threads += 1;
+        Some(task)
     }
 }
 
@@ -157,6 +161,7 @@ impl Drop for StopOnDrop {
         if let Some(sync_thread) = self.sync_thread.take() {
             let _ = sync_thread.join();
         }
+
         let Ok(mut wal_directory) = WalDirectory::list(disk.store.path()) else {
             return;
         };
@@ -188,16 +193,18 @@ impl StoreWorkers {
         // By default, a write beyond the process's file size limit kills the server. With any
         // handler installed, the write just fails.
         signal_hook::flag::register(libc::SIGXFSZ, Arc::default())?;
+
         let stats = Arc::new(StoreStats::default());
+        let reserve = Reserve::new(
+            store,
+            Arc::clone(&space),
+            Arc::clone(&stats),
+            logger.clone(),
+        );
         let shared = Arc::new(Shared {
             disk: Disk {
                 store: Arc::clone(store),
-                reserve: Reserve::new(
-                    store,
-                    Arc::clone(&space),
-                    Arc::clone(&stats),
-                    logger.clone(),
-                ),
+                reserve,
                 space,
                 stats,
                 logger: logger.clone(),
@@ -209,6 +216,7 @@ impl StoreWorkers {
             unsynced: (sync_interval != SyncInterval::Always)
                 .then(|| UnsyncedFiles::new(descriptors_max() / 16)),
         });
+
         shared.spawn("store-space", |shared| shared.disk.reserve.watch())?;
         let sync_thread = match sync_interval {
             SyncInterval::Always => None,
@@ -226,6 +234,7 @@ impl StoreWorkers {
                 shared.run_worker(&on_done)
             })?;
         }
+
         Ok(StoreWorkers {
             threads: Arc::new(StopOnDrop {
                 shared,
@@ -242,7 +251,10 @@ impl StoreWorkers {
     /// The number of file descriptors to reserve for the store, given the number of shards.
     pub fn descriptors(&self, shards: u64) -> u64 {
         let shared = &self.threads.shared;
-        let unsynced_files = shared.unsynced.as_ref().map_or(0, |it| it.files_max);
+        let unsynced_files = shared
+            .unsynced
+            .as_ref()
+            .map_or(0, |unsynced| unsynced.files_max);
         shared.thread_count as u64 * DESCRIPTORS_PER_THREAD
             + shards * DESCRIPTORS_PER_WAL
             + unsynced_files
@@ -306,8 +318,8 @@ impl Shared {
                 Task::FileOps(job) => {
                     let shard = job.shard;
                     let is_low_priority = job.is_low_priority();
-                    job.perform(&self.disk, self.sync_mode(), |it| {
-                        on_done(shard, Completion::Files(it))
+                    job.perform(&self.disk, self.sync_mode(), |completions| {
+                        on_done(shard, Completion::Files(completions))
                     });
                     if is_low_priority {
                         // This thread polls for more work next, so no other needs waking.
@@ -330,6 +342,7 @@ impl Shared {
                         });
                         writer_queue.lock().work.is_running = thread.is_ok();
                     }
+
                     on_done(shard, job.perform(&self.disk));
                 }
             }

@@ -102,6 +102,8 @@ impl StoreDirectory {
             let advice = ownership::advice(&format_path, &error);
             format!("Could not use the store directory {path_display}: {error}{advice}")
         };
+
+        // Do not create a store where the files of another store or server are.
         let is_new = !format_path.try_exists().map_err(to_message)?;
         if is_new && is_store(parent) {
             return Err(format!(
@@ -127,6 +129,7 @@ impl StoreDirectory {
                  FROM TO`. Otherwise use another directory"
             ));
         }
+
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -145,6 +148,7 @@ impl StoreDirectory {
             Err(TryLockError::Error(error)) => return Err(to_message(error)),
         }
         let file = LockedFile(file);
+
         let text = format::read(&file.0).map_err(to_message)?;
         if format::is_unfinished(&text) {
             // Every start repeats this until the format file is complete.
@@ -154,6 +158,7 @@ impl StoreDirectory {
         let unlocked = unlock(&path, stored_format, keys)?;
         let mut store = StoreDirectory::from_locked(&path, Arc::new(file), stored_format)
             .map_err(to_message)?;
+
         match server_name_in_cluster {
             Some(name) => store.claim_for_server(name)?,
             None if store.is_replicated => {
@@ -166,13 +171,13 @@ impl StoreDirectory {
             }
             None => {}
         }
+
+        // Upgrade the format before anything that needs the new features is written.
         store.is_replicated = server_name_in_cluster.is_some();
         *store.has_layers.get_mut() |= keys.key.is_some();
         store.has_wal = true;
-        store
-            .format()
-            .write(&store.format_file.0)
-            .map_err(to_message)?;
+        store.write_format().map_err(to_message)?;
+
         if let Some(key) = &keys.key {
             let unlocked = unlocked
                 .map_or_else(|| UnlockedKey::create(&path), Ok)
@@ -188,6 +193,7 @@ impl StoreDirectory {
         let path_display = self.path.display();
         let to_message =
             |error| format!("Could not use the store directory {path_display}: {error}");
+
         if self.is_replicated {
             match server_name::read(&self.path).map_err(to_message)? {
                 Some(owner) if owner == name => return Ok(()),
@@ -219,20 +225,20 @@ impl StoreDirectory {
     /// Converts the store's format to that of a standalone server.
     pub(super) fn disable_replication(&mut self) -> io::Result<()> {
         self.is_replicated = false;
-        self.format().write(&self.format_file.0)
+        self.write_format()
     }
 
     /// Removes the feature `unsynced-batches`. Every stream must have been stopped cleanly, so that
     /// its log ends at its end mark.
     pub(super) fn disable_unsynced_batches(&mut self) -> io::Result<()> {
         *self.has_unsynced_batches.get_mut() = false;
-        self.format().write(&self.format_file.0)
+        self.write_format()
     }
 
     /// Removes the feature `written`. The store must have no write-ahead log.
     pub(super) fn disable_early_logs(&mut self) -> io::Result<()> {
         *self.has_early_logs.get_mut() = false;
-        self.format().write(&self.format_file.0)
+        self.write_format()
     }
 
     /// Downgrades the store to a numbered format of earlier versions, and returns the number.
@@ -240,8 +246,12 @@ impl StoreDirectory {
         self.has_wal = false;
         *self.has_extra_session_stores.get_mut() = false;
         *self.has_early_logs.get_mut() = false;
-        self.format().write(&self.format_file.0)?;
+        self.write_format()?;
         Ok(self.format().number())
+    }
+
+    fn write_format(&self) -> io::Result<()> {
+        self.format().write(&self.format_file.0)
     }
 
     fn format(&self) -> Format {
@@ -282,16 +292,15 @@ impl StoreDirectory {
     /// one.
     pub(super) fn prepare_for_catalog(&self, chunks: &[Bytes]) -> io::Result<()> {
         let name = format!("\"name\":\"{EXTRA_STREAM_PREFIX}1\"");
-        let contains_name = |chunk: &Bytes| {
+        let has_name = |chunk: &Bytes| {
             chunk
                 .windows(name.len())
-                .any(|window| window == name.as_bytes())
+                .any(|part| part == name.as_bytes())
         };
-        if !self.has_extra_session_stores() && chunks.iter().any(contains_name) {
-            self.enable_extra_session_stores()
-        } else {
-            Ok(())
+        if !self.has_extra_session_stores() && chunks.iter().any(has_name) {
+            self.enable_extra_session_stores()?;
         }
+        Ok(())
     }
 
     pub(super) fn has_extra_session_stores(&self) -> bool {
@@ -402,11 +411,13 @@ impl StoreDirectory {
             io::ErrorKind::NotFound => format!("{} contains no Trunkline store", parent.display()),
             _ => format!("{path_display} cannot be read: {error}"),
         };
+
         let file = OpenOptions::new()
             .read(true)
             .write(will_write)
-            .open(path.join(format::FILE));
-        let file = file.map_err(to_message)?;
+            .open(path.join(format::FILE))
+            .map_err(to_message)?;
+
         // NFS grants an exclusive lock only on a file that is open for writing.
         let lock = if will_write {
             File::try_lock
@@ -420,6 +431,7 @@ impl StoreDirectory {
             }
             Err(TryLockError::Error(error)) => return Err(to_message(error)),
         }
+
         let file = LockedFile(file);
         let stored_format = Format::parse(&format::read(&file.0).map_err(to_message)?, &path)?;
         let key = unlock(&path, stored_format, keys)?.map(|unlocked| unlocked.to_store_key(keys));

@@ -68,10 +68,12 @@ fn read_frame_offsets(
         offsets.first() >= Some(&(HEAD_BYTES + table_bytes(length)))
             && offsets.is_sorted_by(is_frame)
     };
+
     let offsets = read(HEAD_BYTES)?;
     if are_plausible(&offsets) {
         return Ok(offsets);
     }
+
     // The first table is damaged, so try the copy at the end of the file.
     let end = u32::try_from(file.decrypted_length()?).unwrap_or(0);
     let backup = read(end.saturating_sub(HEAD_BYTES + table_bytes(length)))?;
@@ -91,11 +93,10 @@ pub(super) fn content_length(
     if is_uncompressed(start) || is_head(start) {
         return Ok(parse_length(start));
     }
+
     let end = u32::try_from(file.decrypted_length()?).unwrap_or(0);
-    Ok(parse_length(&file.read_decrypted(
-        end.saturating_sub(HEAD_BYTES),
-        HEAD_BYTES,
-    )?))
+    let head_copy = file.read_decrypted(end.saturating_sub(HEAD_BYTES), HEAD_BYTES)?;
+    Ok(parse_length(&head_copy))
 }
 
 /// Reads a range of the content, whose uncompressed size is `length`.
@@ -109,18 +110,19 @@ pub(super) fn read(
     if offset >= end {
         return Ok(Vec::new());
     }
+
     let first = offset / FRAME_BYTES;
     let last = (end - 1) / FRAME_BYTES;
     let offsets = read_frame_offsets(file, length, first, last)?;
     let frames_start = first * FRAME_BYTES;
-    let mut content =
-        vec![0; ((last + 1).saturating_mul(FRAME_BYTES).min(length) - frames_start) as usize];
-    for (frame, range) in content
-        .chunks_mut(FRAME_BYTES as usize)
-        .zip(offsets.windows(2))
-    {
+    let frames_end = (last + 1).saturating_mul(FRAME_BYTES).min(length);
+
+    // Decompress whole frames, and trim them to the range afterwards.
+    let mut content = vec![0; (frames_end - frames_start) as usize];
+    let frames = content.chunks_mut(FRAME_BYTES as usize);
+    for (frame, [start, next]) in frames.zip(offsets.array_windows()) {
         let compressed =
-            file.read_decrypted(range[0], range[1].saturating_sub(range[0]).min(FRAME_BYTES))?;
+            file.read_decrypted(*start, next.saturating_sub(*start).min(FRAME_BYTES))?;
         // A frame that has its full length was stored uncompressed.
         if compressed.len() == frame.len() {
             frame.copy_from_slice(&compressed);
@@ -128,6 +130,7 @@ pub(super) fn read(
             frame.fill(0);
         }
     }
+
     content.truncate((end - frames_start) as usize);
     content.drain(..(offset - frames_start) as usize);
     Ok(content)
@@ -154,11 +157,13 @@ pub(super) fn write(source: &LogFile, length: u32, target: &LogFile) -> io::Resu
     let end_offset = |position: u32, out: &[u8]| {
         position + u32::try_from(out.len()).expect("the length of one slice fits in a u32")
     };
+
     for offset in (0..length).step_by(SLICE_BYTES as usize) {
         let slice = source.read_decrypted(offset, SLICE_BYTES)?;
         if end_offset(0, &slice) != SLICE_BYTES.min(length - offset) {
             return Err(io::Error::other("its length changed in the meantime"));
         }
+
         out.clear();
         for frame in slice.chunks(FRAME_BYTES as usize) {
             head_and_table.extend(end_offset(position, &out).to_le_bytes());
@@ -167,6 +172,7 @@ pub(super) fn write(source: &LogFile, length: u32, target: &LogFile) -> io::Resu
         target.encrypt_and_write(position, &mut out)?;
         position = end_offset(position, &out);
     }
+
     head_and_table.extend(position.to_le_bytes());
     let (head_bytes, table) = head_and_table.split_at(HEAD_BYTES as usize);
     target.encrypt_and_write(position, &mut [table, head_bytes].concat())?;

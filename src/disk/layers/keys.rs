@@ -66,9 +66,11 @@ pub(crate) fn unlock(
             Err(error) => return Err(format!("has a file {name} that cannot be read: {error}")),
         }
     }
+
     if files.is_empty() && !(has_layers && sweep::has_encrypted_files(store)) {
         return Ok(None);
     }
+
     files.retain(|file| split_key_file(file).is_some());
     if files.is_empty() {
         let [primary, backup] = KEY_FILES;
@@ -79,6 +81,7 @@ pub(crate) fn unlock(
     let Some(key) = &keys.key else {
         return Err("is encrypted, and no key is configured: it needs `key` in the block `jetstream` of the file that -c names".to_owned());
     };
+
     let unseal_with = |key: &String| files.iter().find_map(|file| unseal(file, key));
     let (secret, is_current) = match unseal_with(key) {
         Some(secret) => (Some(secret), files.len() == 2 && files[0] == files[1]),
@@ -107,16 +110,15 @@ impl UnlockedKey {
         if self.is_current {
             return Ok(());
         }
+
         let salt = random()?;
         let mut sealed = self.secret.to_vec();
-        let sealing = sealing_key(key, &salt).seal_in_place_append_tag(
-            nonce(),
-            Aad::from(MAGIC),
-            &mut sealed,
-        );
-        sealing.map_err(|_| io::Error::other("the key could not be sealed"))?;
+        sealing_key(key, &salt)
+            .seal_in_place_append_tag(nonce(), Aad::from(MAGIC), &mut sealed)
+            .map_err(|_| io::Error::other("the key could not be sealed"))?;
         let mut bytes = [&MAGIC[..], &salt, &sealed].concat();
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+
         for name in KEY_FILES {
             let mut options = OpenOptions::new();
             options.write(true).create(true).truncate(true).mode(0o600);
@@ -136,8 +138,10 @@ impl UnlockedKey {
 /// Returns the salt and the sealed key, if the file is intact.
 fn split_key_file(file: &[u8]) -> Option<(&[u8; 16], &[u8])> {
     let (fields, crc) = file.split_last_chunk()?;
-    let salt_and_sealed = fields.strip_prefix(MAGIC)?.split_first_chunk();
-    salt_and_sealed.filter(|_| crc32c::crc32c(fields) == u32::from_le_bytes(*crc))
+    if crc32c::crc32c(fields) != u32::from_le_bytes(*crc) {
+        return None;
+    }
+    fields.strip_prefix(MAGIC)?.split_first_chunk()
 }
 
 fn unseal(file: &[u8], key: &str) -> Option<[u8; 32]> {

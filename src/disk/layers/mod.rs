@@ -67,16 +67,15 @@ impl RawFile for File {
 impl<S: RawFile> LogFile<S> {
     /// Detects the layers of an open file.
     pub(super) fn detect(store: &StoreDirectory, path: &Path, raw: S) -> io::Result<LogFile<S>> {
-        let cipher = None;
-        let uncompressed_len = None;
         let mut file = LogFile {
             raw,
-            cipher,
-            uncompressed_len,
+            cipher: None,
+            uncompressed_len: None,
         };
         if !store.has_layers() {
             return Ok(file);
         }
+
         let mut prefix = file
             .raw
             .read_range(0, HEADER_BYTES + compressed::HEAD_BYTES)?;
@@ -84,6 +83,7 @@ impl<S: RawFile> LogFile<S> {
         if header.is_none() && store.key().is_some() && !is_plain(&prefix) {
             header = spare_headers::find(path, &file.raw)?;
         }
+
         if let Some(header) = header {
             let cipher = store.key().and_then(|key| key.cipher_for(header));
             let cipher = cipher.ok_or_else(foreign_file_error)?;
@@ -91,6 +91,7 @@ impl<S: RawFile> LogFile<S> {
             cipher.apply(0, &mut prefix);
             file.cipher = Some(cipher);
         }
+
         file.uncompressed_len = compressed::content_length(&prefix, &file)?;
         Ok(file)
     }
@@ -117,17 +118,14 @@ impl<S: RawFile> LogFile<S> {
 
     fn read_decrypted(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>> {
         let mut content = self.raw.read_range(self.stored_offset(offset), bytes)?;
-        self.cipher
-            .iter()
-            .for_each(|cipher| cipher.apply(offset, &mut content));
+        // The stream cipher is its own inverse.
+        self.encrypt(offset, &mut content);
         Ok(content)
     }
 
     fn decrypted_length(&self) -> io::Result<u64> {
-        Ok(self
-            .raw
-            .length()?
-            .saturating_sub(self.stored_offset(0).into()))
+        let header_bytes = self.stored_offset(0).into();
+        Ok(self.raw.length()?.saturating_sub(header_bytes))
     }
 
     pub(super) fn is_compressed(&self) -> bool {
@@ -137,9 +135,9 @@ impl<S: RawFile> LogFile<S> {
     /// Encrypts, in place, the content bytes at `offset`. The result belongs at
     /// [`LogFile::stored_offset`] in the file.
     pub(super) fn encrypt(&self, offset: u32, bytes: &mut [u8]) {
-        self.cipher
-            .iter()
-            .for_each(|cipher| cipher.apply(offset, bytes));
+        if let Some(cipher) = &self.cipher {
+            cipher.apply(offset, bytes);
+        }
     }
 
     /// Converts an offset below the compression layer to a file offset.
@@ -163,11 +161,8 @@ impl LogFile {
         path: &Path,
         will_write: bool,
     ) -> io::Result<LogFile> {
-        LogFile::detect(
-            store,
-            path,
-            OpenOptions::new().read(true).write(will_write).open(path)?,
-        )
+        let file = OpenOptions::new().read(true).write(will_write).open(path)?;
+        LogFile::detect(store, path, file)
     }
 
     /// Creates or truncates a file, encrypted if there is a key. Only a file that
@@ -220,10 +215,8 @@ impl LogFile {
 
     /// Writes `chunks` consecutively, starting at `offset`.
     pub(super) fn write(&self, offset: u32, chunks: &[Bytes]) -> io::Result<()> {
-        assert!(
-            self.uncompressed_len.is_none(),
-            "a file is unpacked for a write"
-        );
+        assert!(!self.is_compressed(), "a file is unpacked for a write");
+
         if self.cipher.is_some() {
             let mut bytes = chunks.concat();
             let mut fill_result = Ok(());
@@ -234,6 +227,7 @@ impl LogFile {
             });
             return fill_result.and_then(|()| self.encrypt_and_write(offset, &mut bytes));
         }
+
         let mut offset = u64::from(offset);
         for chunk in chunks {
             self.raw.write_all_at(chunk, offset)?;
@@ -250,10 +244,8 @@ impl LogFile {
     }
 
     pub(super) fn truncate(&self, store: &StoreDirectory, bytes: u32) -> io::Result<()> {
-        assert!(
-            self.uncompressed_len.is_none(),
-            "a file is unpacked for a cut"
-        );
+        assert!(!self.is_compressed(), "a file is unpacked for a cut");
+
         if let Some((key, cipher)) = store.key().zip(self.cipher.as_ref())
             && self.length()? > bytes.into()
         {

@@ -6,6 +6,7 @@
 
 use super::{LogFile, RawFile, compressed, spare_headers};
 use crate::directory::StoreDirectory;
+use crate::removal::with_suffix;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,9 +18,7 @@ const SLICE_BYTES: u32 = 1 << 20;
 
 /// The path of the temporary file for `path`.
 pub(crate) fn temp_path(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(TEMP_SUFFIX);
-    name.into()
+    with_suffix(path, TEMP_SUFFIX)
 }
 
 /// Encrypts a file unless it already is. Returns the number of bytes written.
@@ -41,6 +40,7 @@ pub(crate) fn compress(store: &StoreDirectory, path: &Path) -> io::Result<()> {
     if old.is_compressed() || !compressed::is_worth_compressing(&old, length)? {
         return Ok(());
     }
+
     store.enable_layers()?;
     replace(store, path, &old, |new| {
         compressed::write(&old, length, new)
@@ -53,12 +53,12 @@ pub(crate) fn decompress(store: &StoreDirectory, path: &Path) -> io::Result<()> 
     replace(store, path, &old, |new| {
         copy(new, |offset| old.read(offset, SLICE_BYTES).map(Vec::from))
     })?;
+
     // Make the rename durable, or later writes could go to a file that a crash rolls back.
-    File::open(
-        path.parent()
-            .expect("a segment is inside its stream's directory"),
-    )?
-    .sync_all()
+    let stream = path
+        .parent()
+        .expect("a segment is inside its stream's directory");
+    File::open(stream)?.sync_all()
 }
 
 fn copy(target: &LogFile, read: impl Fn(u32) -> io::Result<Vec<u8>>) -> io::Result<()> {

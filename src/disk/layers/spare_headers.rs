@@ -51,6 +51,7 @@ pub(super) fn find(file: &Path, raw_file: &impl RawFile) -> io::Result<Option<He
     let Some(header) = read(file)? else {
         return Ok(None);
     };
+
     // A crash can leave a file that was never written full of zeros. Such a file has nothing to
     // decrypt, so the spare is returned only if some byte is nonzero.
     for offset in (HEADER_BYTES..u32::MAX).step_by(SLICE_BYTES as usize) {
@@ -76,8 +77,9 @@ pub(crate) fn refresh(store: &StoreDirectory, file: &Path) {
 
 /// Writes a segment's spare, unless it already matches `header`.
 pub(super) fn save(file: &Path, header: Header) {
-    let is_current = || read(file).is_ok_and(|spare| spare == Some(header));
-    if let Some(path) = path_of(file).filter(|_| !is_current()) {
+    if let Some(path) = path_of(file)
+        && !read(file).is_ok_and(|spare| spare == Some(header))
+    {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
         let spare = options.open(path);
@@ -87,7 +89,9 @@ pub(super) fn save(file: &Path, header: Header) {
 
 /// Renames the spare along with its segment, or removes it if `to` is `None`.
 pub(crate) fn move_with_segment(store: &StoreDirectory, file: &Path, to: Option<&Path>) {
-    if let Some(path) = store.key().and_then(|_| path_of(file)) {
+    if store.key().is_some()
+        && let Some(path) = path_of(file)
+    {
         drop(match to.and_then(path_of) {
             Some(to) => fs::rename(path, to),
             None => fs::remove_file(path),

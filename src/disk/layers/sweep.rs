@@ -36,6 +36,8 @@ pub(crate) fn run(store: &StoreDirectory, logger: &Logger) -> Result<(), String>
     if store.key().is_none() {
         return Ok(());
     }
+
+    // Repair the headers, and find the files to encrypt.
     let root = store.path();
     let is_initial_encryption = root.join(PLAINTEXT_MARKER).exists();
     let mut plaintext_files = Vec::new();
@@ -49,13 +51,17 @@ pub(crate) fn run(store: &StoreDirectory, logger: &Logger) -> Result<(), String>
             has_plaintext |= repair_header(path, logger).unwrap_or(false);
             progress::advance();
         }
+
         // If one file is plaintext, queue all files of the directory, because a damaged plaintext
         // file may not be recognisable as such.
-        plaintext_files.extend(files.into_iter().filter(|_| has_plaintext));
+        if has_plaintext {
+            plaintext_files.extend(files);
+        }
     }
     if plaintext_files.is_empty() && !is_initial_encryption {
         return Ok(());
     }
+
     let mut bytes = 0;
     for (done, path) in plaintext_files.iter().enumerate() {
         let bytes_before = bytes;
@@ -71,18 +77,20 @@ pub(crate) fn run(store: &StoreDirectory, logger: &Logger) -> Result<(), String>
         }
         progress::advance();
     }
-    let finish = || -> io::Result<()> {
-        if is_initial_encryption {
-            store.history_file().encrypt()?;
-        }
-        rustix::fs::syncfs(File::open(root)?)?;
-        if is_initial_encryption {
-            fs::remove_file(root.join(PLAINTEXT_MARKER))
-        } else {
-            Ok(())
-        }
-    };
-    finish().map_err(|error| failure_message(root, &error))
+
+    finish(store, is_initial_encryption).map_err(|error| failure_message(root, &error))
+}
+
+/// Makes the encrypted files durable, and only then removes the marker of the initial encryption.
+fn finish(store: &StoreDirectory, is_initial_encryption: bool) -> io::Result<()> {
+    if is_initial_encryption {
+        store.history_file().encrypt()?;
+    }
+    rustix::fs::syncfs(File::open(store.path())?)?;
+    if is_initial_encryption {
+        fs::remove_file(store.path().join(PLAINTEXT_MARKER))?;
+    }
+    Ok(())
 }
 
 fn failure_message(path: &Path, error: &io::Error) -> String {
@@ -97,6 +105,7 @@ fn repair_header(path: &Path, logger: &Logger) -> io::Result<bool> {
     if is_plain(&start) {
         return Ok(true);
     }
+
     if let Some(header) = Header::parse(&start) {
         spare_headers::save(path, header);
     } else if let Some(header) = spare_headers::find(path, &file)? {
@@ -151,7 +160,7 @@ fn list_log_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
         let full_name = path.file_name().unwrap_or_default().to_string_lossy();
         let name = full_name
             .split_once(".damaged-")
-            .map_or(&*full_name, |parts| parts.0);
+            .map_or(&*full_name, |(name, _)| name);
         let number = FileNumber::parse(name).or_else(|| FileNumber::parse_index(name));
         number.is_some_and(|number| number != FileNumber::END_MARK)
             && !spare_headers::is_spare_file(&full_name)

@@ -18,7 +18,7 @@ use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_jetstream::stream::{has_unresolved_damage, is_readable};
 use trunkline_log::{
     Checkpoint, DamageReport, FileError, FileNumber, FileOp, FileOpKind, FileResult, LogOpener,
-    LogState, LossCause, OpenStep, OpenedLog, Suspicion,
+    LossCause, OpenStep, OpenedLog, StreamDirectory, Suspicion,
 };
 
 /// Checks all streams. Returns whether all are intact.
@@ -29,6 +29,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, print: &mut dyn FnMut(&str)) -> Resu
     for problem in replay.problems() {
         print(&format!("{store_path}: {problem}"));
     }
+
     let listing = store.list();
     let StoreListing {
         mut streams,
@@ -41,77 +42,57 @@ pub fn run(parent: &Path, keys: &StoreKeys, print: &mut dyn FnMut(&str)) -> Resu
     }
     for path in deleted {
         let path = path.display();
-        print(&format!(
-            "{path} is left over from a deleted stream. The next start removes it"
-        ));
+        let text = format!("{path} is left over from a deleted stream. The next start removes it");
+        print(&text);
     }
     for path in foreign {
         print(&format!("{} is not part of the store", path.display()));
     }
+
     streams.sort_cold_by(|a, b| {
-        let name = |stream_listing: &StreamListing| {
-            (
-                stream_listing.directory.account.clone(),
-                stream_listing.directory.stream.clone(),
-            )
-        };
-        name(a).cmp(&name(b))
+        let name_of_a = (&a.directory.account, &a.directory.stream);
+        name_of_a.cmp(&(&b.directory.account, &b.directory.stream))
     });
     let is_stream = |stream_listing: &&StreamListing| !store.is_internal(&stream_listing.directory);
     let stream_count = streams.iter().filter(is_stream).count();
+
     let mut damaged = unreadable.len();
     let mut all_encrypted = true;
     for stream_listing in streams {
-        let account = &stream_listing.directory.account;
-        let stream = &stream_listing.directory.stream;
         let is_internal = store.is_internal(&stream_listing.directory);
-        let name = match LogId::from_directory(&stream_listing.directory) {
-            _ if !is_internal => format!("Stream {stream:?} of account {account:?}"),
-            LogId::Stream(_) => "The catalog".to_owned(),
-            LogId::Raft(StreamId::CATALOG) => "The Raft log of the meta group".to_owned(),
-            LogId::Raft(StreamId(number)) => {
-                format!("The Raft log of the stream with the number {number:016x}")
-            }
-        };
+        let name = describe_log(&store, &stream_listing.directory);
         let path = store.stream_path(&stream_listing.directory);
         let is_raft_log_lost = replay.wal.lost.contains(&stream_listing.directory.number);
-        let CheckResult {
-            opened,
-            problems,
-            lost_tail,
-            notes,
-        } = check_log(
-            stream_listing,
-            LogFiles {
-                store: &store,
-                path: &path,
-                replay: &replay,
-            },
-        );
-        let state = opened.map(|opened| opened.log.state()).unwrap_or_default();
+        let files = LogFiles {
+            store: &store,
+            path: &path,
+            replay: &replay,
+        };
+        let check = check_log(stream_listing, files);
+        let problems = &check.problems;
+
         let has_plaintext = sweep::has_plaintext_files(&store, &path);
         let verdict = match (problems.is_empty(), has_plaintext) {
             (false, _) => "DAMAGED",
             (true, true) => "NOT ENCRYPTED",
             (true, false) => "good",
         };
-        let LogState {
-            messages,
-            first,
-            last,
-            ..
-        } = state;
-        print(&if is_internal {
-            format!("{name}: {verdict}")
+        if is_internal {
+            print(&format!("{name}: {verdict}"));
         } else {
-            let content = super::describe_content(first, last, messages);
-            format!("{name}: {verdict}, {content}")
-        });
+            let state = check
+                .opened
+                .map(|opened| opened.log.state())
+                .unwrap_or_default();
+            let content = super::describe_content(state.first, state.last, state.messages);
+            print(&format!("{name}: {verdict}, {content}"));
+        }
+
         if !problems.is_empty() {
             damaged += 1;
             print(&format!("    in {}", path.display()));
         }
-        for line in problems.iter().chain(&lost_tail).chain(&notes) {
+        for line in problems.iter().chain(&check.lost_tail).chain(&check.notes) {
             print(&format!("    {line}"));
         }
         if is_raft_log_lost {
@@ -122,10 +103,29 @@ pub fn run(parent: &Path, keys: &StoreKeys, print: &mut dyn FnMut(&str)) -> Resu
             print("    some of its files are not encrypted. The next start encrypts them");
         }
     }
+
     print(&format!(
         "{store_path}: streams: {stream_count}, damaged: {damaged}"
     ));
     Ok(damaged == 0 && all_encrypted && replay.problems().next().is_none())
+}
+
+/// The name of a log in the report.
+fn describe_log(store: &StoreDirectory, directory: &StreamDirectory) -> String {
+    if !store.is_internal(directory) {
+        let StreamDirectory {
+            account, stream, ..
+        } = directory;
+        return format!("Stream {stream:?} of account {account:?}");
+    }
+
+    match LogId::from_directory(directory) {
+        LogId::Stream(_) => "The catalog".to_owned(),
+        LogId::Raft(StreamId::CATALOG) => "The Raft log of the meta group".to_owned(),
+        LogId::Raft(StreamId(number)) => {
+            format!("The Raft log of the stream with the number {number:016x}")
+        }
+    }
 }
 
 /// The result of checking a stream's files.
@@ -154,26 +154,25 @@ impl LogFiles<'_> {
     pub(super) fn read(self, name: &str, offset: u32, bytes: u32) -> io::Result<Bytes> {
         let file = self.replay.open(self.store, &self.path.join(name))?;
         let remaining = file.length()?.saturating_sub(offset.into());
-        file.read(
-            offset,
-            u32::try_from(remaining).map_or(bytes, |remaining| remaining.min(bytes)),
-        )
+        let bytes = u32::try_from(remaining).unwrap_or(u32::MAX).min(bytes);
+        file.read(offset, bytes)
     }
 }
 
 /// Opens one log without changing its files, and collects the findings.
 pub fn check_log(mut stream_listing: StreamListing, log_files: LogFiles<'_>) -> CheckResult {
-    log_files
-        .replay
-        .update_lengths(log_files.store, log_files.path, &mut stream_listing.files);
+    let LogFiles {
+        store,
+        path,
+        replay,
+    } = log_files;
+    replay.update_lengths(store, path, &mut stream_listing.files);
+
     let mut check = CheckResult::default();
-    let mut opener = LogOpener::new(
-        Arc::new(stream_listing.directory.clone()),
-        stream_listing.files.clone(),
-        1,
-        0,
-    )
-    .without_checkpoint();
+    let directory = Arc::new(stream_listing.directory.clone());
+    let files = stream_listing.files.clone();
+    let mut opener = LogOpener::new(directory, files, 1, 0).without_checkpoint();
+
     let opened = loop {
         let mut requests = Vec::new();
         opener.take_requests(&mut requests);
@@ -188,12 +187,14 @@ pub fn check_log(mut stream_listing: StreamListing, log_files: LogFiles<'_>) -> 
             OpenStep::Done(opened) => break *opened,
         }
     };
+
     check.add_report(&opened.report);
-    if !log_files.store.is_internal(&stream_listing.directory) {
+    if !store.is_internal(&stream_listing.directory) {
         check.check_stream(&stream_listing, log_files, &opened);
     }
+
     let pending_loss = opened.pending_loss();
-    if pending_loss.is_some() || log_files.replay.has_unflushed_end(log_files.path) {
+    if pending_loss.is_some() || replay.has_unflushed_end(path) {
         let first = opened.log.next_sequence();
         let next = opened.next_after_lost_tail();
         let reason = if pending_loss == Some(LossCause::Damage) {
@@ -206,6 +207,7 @@ pub fn check_log(mut stream_listing: StreamListing, log_files: LogFiles<'_>) -> 
              {next}"
         ));
     }
+
     for path in stream_listing.other_files {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let note = format!("{name} is not a log file, and may have been set aside earlier");
@@ -223,12 +225,8 @@ impl CheckResult {
         log_files: LogFiles<'_>,
         opened: &OpenedLog,
     ) {
-        self.compare_checkpoint(
-            log_files,
-            stream_listing.directory.number,
-            &stream_listing.files,
-            opened,
-        );
+        self.compare_checkpoint(log_files, stream_listing, opened);
+
         let is_unfinished = opened.states.is_empty() && opened.log.state().last == 0;
         if is_unfinished && self.problems.is_empty() && stream_listing.other_files.is_empty() {
             if stream_listing.files.is_empty() {
@@ -242,6 +240,7 @@ impl CheckResult {
             let problem = "its configuration is lost, so the stream is offline";
             self.problems.push(problem.to_owned());
         }
+
         for (name, saved) in &opened.states {
             if !is_readable(name, saved, crate::SERVICES) {
                 let name = String::from_utf8_lossy(name);
@@ -249,6 +248,7 @@ impl CheckResult {
                 self.problems.push(problem);
             }
         }
+
         if has_unresolved_damage(&opened.states) {
             let problem = "it lost a configuration or a consumer to earlier damage: see /healthz";
             self.problems.push(problem.to_owned());
@@ -314,19 +314,19 @@ impl CheckResult {
     fn compare_checkpoint(
         &mut self,
         log_files: LogFiles<'_>,
-        stream_number: u64,
-        files: &[(FileNumber, u64)],
+        stream_listing: &StreamListing,
         opened: &OpenedLog,
     ) {
         let Ok(bytes) = log_files.read(CHECKPOINT, 0, u32::MAX) else {
             return;
         };
-        match Checkpoint::from_bytes(&bytes, stream_number) {
+
+        match Checkpoint::from_bytes(&bytes, stream_listing.directory.number) {
             None => {
                 let note = "its checkpoint is damaged, so the next start reads all files";
                 self.notes.push(note.to_owned());
             }
-            Some(checkpoint) if checkpoint.matches_files(files) => {
+            Some(checkpoint) if checkpoint.matches_files(&stream_listing.files) => {
                 let is_consistent =
                     checkpoint.state == opened.log.state() && checkpoint.states() == opened.states;
                 if !is_consistent && self.problems.is_empty() {
@@ -346,6 +346,7 @@ impl CheckResult {
             (first, last) => format!("messages {first} to {last} are damaged and lost"),
         });
         self.problems.extend(problems);
+
         for (file, bytes) in &report.damaged {
             let problem = format!("{} has {bytes} damaged bytes", file.name());
             self.problems.push(problem);
@@ -358,20 +359,24 @@ impl CheckResult {
             let problem = format!("{name} is not part of the stream. The next start sets it aside");
             self.problems.push(problem);
         }
+
         for (name, suspicion) in &report.suspect_states {
-            let is_session = trunkline_mqtt::is_state_name(name);
-            let name = String::from_utf8_lossy(name);
-            let description = match name.strip_suffix('.') {
-                _ if is_session => format!("the MQTT session {name:?}"),
-                Some("") => "its configuration".to_owned(),
-                Some(name) => format!("the configuration of consumer {name:?}"),
-                None => format!("the progress of consumer {name:?}"),
+            let text = String::from_utf8_lossy(name);
+            let description = if trunkline_mqtt::is_state_name(name) {
+                format!("the MQTT session {text:?}")
+            } else {
+                match text.strip_suffix('.') {
+                    Some("") => "its configuration".to_owned(),
+                    Some(consumer) => format!("the configuration of consumer {consumer:?}"),
+                    None => format!("the progress of consumer {text:?}"),
+                }
             };
             self.problems.push(match suspicion {
                 Suspicion::Lost => format!("a record of {description} is lost"),
                 Suspicion::Gaps { .. } => format!("a record of {description} may be lost"),
             });
         }
+
         if report.may_lack_removals() {
             self.problems
                 .push(DamageReport::LOST_REMOVAL_TEXT.to_owned());

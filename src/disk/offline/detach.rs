@@ -47,6 +47,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, print: &mut dyn FnMut(&str)) -> Resu
         is_complete = result?;
         store.disable_replication().map_err(path_error(&root))?;
     }
+
     server_name::remove(&root).map_err(path_error(&root))?;
     print(&format!(
         "{} is the store of a single server",
@@ -65,6 +66,7 @@ fn detach_all(
     let listing = list_all_or_fail(store)?;
     server_name::write(root, server_name::DETACHING).map_err(path_error(root))?;
     quarantine_unused_copies(store, listing.streams, logger, print)?;
+
     let listing = list_all_or_fail(store)?;
     let is_internal = |stream_listing: &StreamListing| store.is_internal(&stream_listing.directory);
     let (internal_logs, mut streams): (Vec<_>, Vec<_>) =
@@ -74,6 +76,7 @@ fn detach_all(
         .map(|log| store.stream_path(&log.directory))
         .collect();
     streams.sort_cold_by_key(|stream_listing| store.stream_path(&stream_listing.directory));
+
     let mut is_complete = true;
     for stream_listing in streams {
         let account = &stream_listing.directory.account;
@@ -86,11 +89,13 @@ fn detach_all(
         is_complete &= is_intact;
         print(&format!("{name}: {outcome}"));
     }
+
     let removed = WalDirectory::list(root).and_then(|mut directory| directory.remove());
     removed.map_err(path_error(root))?;
     for path in internal_log_paths {
         store.remove(&path).map_err(path_error(&path))?;
     }
+
     // `remove_dir` fails on a non-empty directory, which leaves an operator's own files in place.
     // Startup reports them.
     let raft_account_path = store.account_path(RAFT_ACCOUNT);
@@ -117,6 +122,7 @@ fn quarantine_unused_copies(
             by_name.entry(name).or_default().push(stream_listing);
         }
     }
+
     for ((account, stream), copies) in by_name.into_iter().filter(|(_, group)| group.len() > 1) {
         let mut has_replica = false;
         let mut unused = Vec::new();
@@ -131,7 +137,11 @@ fn quarantine_unused_copies(
                 unused.push(path)
             }
         }
-        for path in unused.iter().filter(|_| has_replica) {
+        if !has_replica {
+            continue;
+        }
+
+        for path in &unused {
             let new_path = set_aside(path).map_err(path_error(path))?;
             sync(store.path())?;
             print(&format!(
@@ -159,12 +169,14 @@ fn detach_stream(
             .files
             .retain(|(file, _)| *file != FileNumber::CHECKPOINT),
     }
+
     let mut log = open_log(store, stream_listing, logger)?.log;
     sync(&path)?;
     let is_damaged = log.files().has_persistent_damage();
     let detached = detach::detach(&mut log, saved_member, |log| {
         run_file_ops(store, log, logger)
     });
+
     let state = log.state();
     let content = super::describe_content(state.first, state.last, state.messages);
     Ok(match detached.ok_or_else(|| stuck_message(&path))? {
@@ -176,13 +188,9 @@ fn detach_stream(
         }
         DetachOutcome::Unusable => {
             let new_path = set_aside(&path).map_err(path_error(&path))?;
-            (
-                false,
-                format!(
-                    "it is not a complete copy, and is set aside as {}",
-                    new_path.display()
-                ),
-            )
+            let new_path = new_path.display();
+            let line = format!("it is not a complete copy, and is set aside as {new_path}");
+            (false, line)
         }
     })
 }
@@ -197,16 +205,12 @@ pub(super) fn open_log(
     let mut seed = [0; 8];
     getrandom(&mut seed, GetRandomFlags::empty())
         .map_err(|error| path_error(&path)(error.into()))?;
+
     let mut files = DiskFiles::new(store, stream_listing.directory, logger);
     let seed = u64::from_le_bytes(seed);
-    let opened = read_log(
-        &mut files,
-        stream_listing.files,
-        seed,
-        LogOpener::without_checkpoint,
-    );
-    let opened = opened.ok_or_else(|| stuck_message(&path))?;
-    Ok(*opened)
+    let configure = LogOpener::without_checkpoint;
+    let opened = read_log(&mut files, stream_listing.files, seed, configure);
+    Ok(*opened.ok_or_else(|| stuck_message(&path))?)
 }
 
 /// Executes a log's file operations until none are left. Returns whether there were any, or `None`
@@ -221,6 +225,7 @@ pub(super) fn run_file_ops(store: &StoreDirectory, log: &mut Log, logger: &Logge
         if requests.is_empty() {
             return Some(did_work);
         }
+
         for chain in linked::chains(requests) {
             let report = |path: &Path, error| {
                 has_failed = true;
@@ -230,8 +235,10 @@ pub(super) fn run_file_ops(store: &StoreDirectory, log: &mut Log, logger: &Logge
                 log.handle_completion(ticket, result);
             }
         }
-        // Returns `None` if an operation has failed.
-        did_work = (!has_failed).then_some(true)?;
+        if has_failed {
+            return None;
+        }
+        did_work = true;
     }
 }
 

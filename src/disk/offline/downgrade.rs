@@ -54,27 +54,18 @@ pub fn run(
 ) -> Result<bool, String> {
     let mut store = StoreDirectory::open_for_update(parent, keys)?;
     let root = store.path().to_owned();
-    if target == TargetRelease::WithoutWal && store.has_extra_session_stores() {
-        let streams = store.list().map_err(path_error(&root))?.streams;
-        let mut names = streams
-            .iter()
-            .map(|stream_listing| &stream_listing.directory.stream);
-        if store.is_replicated() || names.any(|name| extra_store_index(name).is_some()) {
-            return Err(format!(
-                "{} cannot be downgraded: an account has had several MQTT session stores, which \
-                 release 0.3 cannot use. For 0.4, add --to 0.4",
-                root.display()
-            ));
-        }
-    }
     if target == TargetRelease::WithoutWal {
+        reject_extra_session_stores(&store)?;
         reject_key_order(&store)?;
     }
+
     let logger = Logger::start(&Options::default()).map_err(|error| error.to_string())?;
     let result = drain_wals(&store, &logger)
         .and_then(|is_complete| write_end_marks(&store, &logger).map(|()| is_complete));
     logger.flush_and_stop();
     let is_complete = result?;
+
+    // Each earlier release needs one more feature dropped.
     store
         .disable_unsynced_batches()
         .map_err(path_error(&root))?;
@@ -97,29 +88,44 @@ pub fn run(
     Ok(is_complete)
 }
 
+/// Rejects a store in which an account may have several MQTT session stores.
+fn reject_extra_session_stores(store: &StoreDirectory) -> Result<(), String> {
+    if !store.has_extra_session_stores() {
+        return Ok(());
+    }
+
+    let root = store.path();
+    let streams = store.list().map_err(path_error(root))?.streams;
+    let mut names = streams.iter().map(|listing| &listing.directory.stream);
+    if store.is_replicated() || names.any(|name| extra_store_index(name).is_some()) {
+        return Err(format!(
+            "{} cannot be downgraded: an account has had several MQTT session stores, which \
+             release 0.3 cannot use. For 0.4, add --to 0.4",
+            root.display()
+        ));
+    }
+    Ok(())
+}
+
 /// Rejects a store with a consumer that orders by key, because release 0.3 cannot read such a
 /// consumer's state.
 fn reject_key_order(store: &StoreDirectory) -> Result<(), String> {
     let root = store.path();
     let replay = &Replay::read(store)?;
-    let streams = store.list().map_err(path_error(root))?.streams;
-    for stream_listing in streams
-        .into_iter()
-        .filter(|it| !store.is_internal(&it.directory))
-    {
+    for stream_listing in store.list().map_err(path_error(root))?.streams {
+        if store.is_internal(&stream_listing.directory) {
+            continue;
+        }
+
         let account = stream_listing.directory.account.clone();
         let path = &store.stream_path(&stream_listing.directory);
-        let opened = check_log(
-            stream_listing,
-            LogFiles {
-                store,
-                path,
-                replay,
-            },
-        )
-        .opened;
-        let stream = opened.and_then(|it| read_portable(&it.log, crate::SERVICES));
-        if let Some(stream) = &stream
+        let files = LogFiles {
+            store,
+            path,
+            replay,
+        };
+        if let Some(opened) = check_log(stream_listing, files).opened
+            && let Some(stream) = read_portable(&opened.log, crate::SERVICES)
             && let Some(consumer) = stream.consumers_with_key_order().next()
         {
             return Err(format!(
@@ -138,24 +144,22 @@ fn reject_key_order(store: &StoreDirectory) -> Result<(), String> {
 fn drain_wals(store: &StoreDirectory, logger: &Logger) -> Result<bool, String> {
     let root = store.path();
     let mut replay = Replay::read(store)?;
-    if replay
-        .wal
-        .members
-        .values()
-        .any(|it| it.state.suspicion == trunkline_wal::Suspicion::Unflushed)
-    {
+    let mut members = replay.wal.members.values();
+    if members.any(|member| member.state.suspicion == trunkline_wal::Suspicion::Unflushed) {
         return Err(format!(
             "{} cannot be downgraded yet: a replica may have lost unsynced data in a power \
              failure. Start the server, let its replicas catch up, and stop it again",
             root.display()
         ));
     }
+
     replay.perform(store, logger)?;
     let mut is_complete = replay.problems().next().is_none();
     if store.is_replicated() {
         is_complete &= write_raft_logs(store, &replay.wal.members, logger)?;
         chown_to_store_owner(store, &store.account_path(RAFT_ACCOUNT))?;
     }
+
     sync(root)?;
     let removed = WalDirectory::list(root).and_then(|mut directory| directory.remove());
     removed.map(|()| is_complete).map_err(path_error(root))
@@ -175,6 +179,7 @@ fn write_end_marks(store: &StoreDirectory, logger: &Logger) -> Result<(), String
         {
             continue;
         }
+
         let mut log = open_log(store, stream_listing, logger)?.log;
         log.maintenance().request_end_mark();
         let outcome = run_file_ops(store, &mut log, logger);
@@ -205,6 +210,7 @@ fn write_raft_logs(
     if let Some((path, error)) = listing.unreadable.into_iter().next() {
         return Err(path_error(&path)(error));
     }
+
     let legacy_members = raft_logs::read_all(store, &Replay::default());
     let legacy_members = legacy_members.map_err(|(path, error)| path_error(&path)(error))?;
     // Whether the stream already has a Raft log with the same content as its member in the WAL.
@@ -212,24 +218,29 @@ fn write_raft_logs(
         let member = legacy_members.get(&stream).and_then(Option::as_ref);
         member.is_some() && member == members.get(&stream)
     };
+
     for directory in raft_logs::list(store).map_err(path_error(root))? {
         let path = store.stream_path(&directory);
         if !has_current_log(LogId::from_directory(&directory).stream().0) {
             store.remove(&path).map_err(path_error(&path))?;
         }
     }
-    let streams = listing
-        .streams
-        .iter()
-        .map(|stream_listing| &stream_listing.directory);
-    let streams = streams.filter(|directory| !store.is_internal(directory));
-    let names = streams.map(|directory| (directory.number, directory.stream.as_str()));
-    let names: BTreeMap<u64, &str> = names.chain([(StreamId::CATALOG.0, CATALOG_NAME)]).collect();
+
+    let directories = listing.streams.iter().map(|listing| &listing.directory);
+    let names: BTreeMap<u64, &str> = directories
+        .filter(|directory| !store.is_internal(directory))
+        .map(|directory| (directory.number, directory.stream.as_str()))
+        .chain([(StreamId::CATALOG.0, CATALOG_NAME)])
+        .collect();
     let mut is_complete = true;
     for (stream, name) in names {
-        let Some(member) = members.get(&stream).filter(|_| !has_current_log(stream)) else {
+        let Some(member) = members.get(&stream) else {
             continue;
         };
+        if has_current_log(stream) {
+            continue;
+        }
+
         let directory = legacy_logs::directory_for(name, stream);
         let path = store.stream_path(&directory);
         let seed = random().map_err(|_| "Could not get random bytes".to_owned())?;

@@ -52,19 +52,18 @@ pub fn run(parent: &Path, keys: &StoreKeys, print: &mut dyn FnMut(&str)) -> Resu
     let replayed = replay::replay(&store, &logger);
     logger.flush_and_stop();
     replayed?;
-    let mut listing = store.list().map_err(path_error(root))?;
+
+    let listing = store.list().map_err(path_error(root))?;
     let mut repaired = 0;
     let mut unrepaired = listing.unreadable.len();
     for (path, error) in listing.unreadable {
         print(&path_error(&path)(error));
     }
-    listing
-        .streams
-        .retain(|stream_listing| !store.is_internal(&stream_listing.directory));
-    listing
-        .streams
-        .sort_cold_by_key(|stream_listing| store.stream_path(&stream_listing.directory));
-    for stream_listing in listing.streams {
+
+    let mut streams = listing.streams;
+    streams.retain(|stream_listing| !store.is_internal(&stream_listing.directory));
+    streams.sort_cold_by_key(|stream_listing| store.stream_path(&stream_listing.directory));
+    for stream_listing in streams {
         let directory = &stream_listing.directory;
         let name = &directory.stream;
         let account = &directory.account;
@@ -83,6 +82,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, print: &mut dyn FnMut(&str)) -> Resu
             }
         }
     }
+
     print(&format!(
         "{}: repaired: {repaired}, not repaired: {unrepaired}",
         root.display()
@@ -110,6 +110,8 @@ fn repair(
         return Ok(Vec::new());
     };
     let repaired_states = damaged.repaired_states(&directory.stream)?;
+
+    // Write the repaired stream into a staging store.
     let staging = Staging::create(parent).map_err(CopyError::Target)?;
     let staging_store = staging.create_store().map_err(CopyError::Target)?;
     let staging_store = store
@@ -124,6 +126,8 @@ fn repair(
         repaired_states.save(log);
     })?;
     staging.make_durable().map_err(CopyError::Target)?;
+
+    // Swap it in, and keep the old files.
     let backup_path = unused_backup_path(path);
     let streams_dir = path
         .parent()
@@ -131,26 +135,25 @@ fn repair(
     let swapped = staging::exchange(&new_path, path, &backup_path)
         .and_then(|()| File::open(streams_dir)?.sync_all());
     swapped.map_err(|error| CopyError::Target(path_error(path)(error)))?;
+
     let first = totals.first.unwrap_or(last + 1);
-    let messages = totals.messages;
-    let lost = lost.into_iter().map(|(first, last)| {
-        if first == last {
-            format!("LOST: message {first}")
+    let content = super::describe_content(first, last, totals.messages);
+    let mut lines = vec![format!("{label}: repaired, {content}")];
+    for (first, last) in lost {
+        lines.push(if first == last {
+            format!("    LOST: message {first}")
         } else {
-            format!("LOST: messages {first} to {last}")
-        }
-    });
-    let backup_note = format!(
-        "its old files are in {}: remove them when you no longer need them",
+            format!("    LOST: messages {first} to {last}")
+        });
+    }
+    for note in repaired_states.notes {
+        lines.push(format!("    {note}"));
+    }
+    lines.push(format!(
+        "    its old files are in {}: remove them when you no longer need them",
         backup_path.display()
-    );
-    let notes = lost
-        .chain(repaired_states.notes)
-        .chain([backup_note])
-        .map(|note| format!("    {note}"));
-    let content = super::describe_content(first, last, messages);
-    let line = format!("{label}: repaired, {content}");
-    Ok(std::iter::once(line).chain(notes).collect())
+    ));
+    Ok(lines)
 }
 
 fn unused_backup_path(stream: &Path) -> PathBuf {
@@ -175,7 +178,9 @@ impl DamagedStream {
         let checkpoint = read_checkpoint(files.store, &stream_listing.directory);
         let checkpoint_matches = checkpoint
             .as_ref()
-            .is_some_and(|damaged| damaged.matches_files(&stream_listing.files));
+            .is_some_and(|checkpoint| checkpoint.matches_files(&stream_listing.files));
+
+        // Salvage the segments that were set aside earlier, and those that a start would set aside.
         let names = stream_listing
             .other_files
             .iter()
@@ -185,12 +190,14 @@ impl DamagedStream {
                 .is_some_and(|(name, _)| FileNumber::parse(name).is_some())
         };
         let mut names: Vec<String> = names.filter(is_segment).map(str::to_owned).collect();
+
         let CheckResult {
             opened, problems, ..
         } = check_log(stream_listing, files);
         let opened = opened.ok_or_else(|| problems.join("; "))?;
         names.extend(opened.report.quarantined.iter().map(|file| file.name()));
         names.sort_cold();
+
         let mut salvage = Salvage::default();
         for name in names {
             let bytes = files.read(&name, 0, u32::MAX);
@@ -199,25 +206,25 @@ impl DamagedStream {
         // Unresolved earlier damage adds exactly one entry to `problems`. That entry is ignored,
         // because only a user can resolve it.
         let is_intact = problems.len() == usize::from(has_unresolved_damage(&opened.states));
+
         let damaged = DamagedStream {
             opened,
             salvage,
             checkpoint,
             checkpoint_matches,
         };
-        if is_intact
-            && damaged
-                .salvage
-                .messages()
-                .all(|(sequence, _)| !damaged.may_lack(sequence))
-        {
+        let has_salvaged_messages =
+            (damaged.salvage.messages()).any(|(sequence, _)| damaged.may_lack(sequence));
+        if is_intact && !has_salvaged_messages {
             return Ok(None);
         }
+
         if damaged.opened.states.contains_key(APPLIED_STATE) {
-            Err("it is a replica, and gets a new copy from the others. If none is left, run `trunkline store detach` first".to_owned().into())
-        } else {
-            Ok(Some(damaged))
+            let reason = "it is a replica, and gets a new copy from the others. If none is left, \
+                          run `trunkline store detach` first";
+            return Err(reason.to_owned().into());
         }
+        Ok(Some(damaged))
     }
 
     /// Whether the damage may have removed the message with this sequence from the log.
@@ -233,14 +240,11 @@ impl DamagedStream {
 
     fn last_sequence_and_time(&self) -> (Sequence, u64) {
         let log = &self.opened.log;
-        let checkpointed = self
-            .checkpoint
-            .iter()
-            .map(|item| (item.state.last, item.state.last_time));
-        checkpointed.fold(
-            self.salvage.last.max((log.state().last, log.last_time())),
-            Ord::max,
-        )
+        let last = self.salvage.last.max((log.state().last, log.last_time()));
+        match &self.checkpoint {
+            Some(checkpoint) => last.max((checkpoint.state.last, checkpoint.state.last_time)),
+            None => last,
+        }
     }
 
     fn repaired_states(&self, name: &str) -> Result<RepairedStates, String> {
@@ -254,24 +258,14 @@ impl DamagedStream {
         }
 
         let now = unix_seconds().unsigned_abs() * 1_000_000_000;
+        let services = crate::SERVICES;
         if self.checkpoint_matches {
-            RepairedStates::repair(
-                name,
-                &checkpointed,
-                &DamageReport::default(),
-                &[],
-                now,
-                crate::SERVICES,
-            )
+            let no_damage = DamageReport::default();
+            RepairedStates::repair(name, &checkpointed, &no_damage, &[], now, services)
         } else {
-            RepairedStates::repair(
-                name,
-                &self.opened.states,
-                &self.opened.report,
-                &[&self.salvage.states, &checkpointed],
-                now,
-                crate::SERVICES,
-            )
+            let OpenedLog { states, report, .. } = &self.opened;
+            let fallbacks = [&self.salvage.states, &checkpointed];
+            RepairedStates::repair(name, states, report, &fallbacks, now, services)
         }
     }
 
@@ -295,6 +289,7 @@ impl DamagedStream {
             totals.add(sequence, message);
             writer.append(sequence, message)
         };
+
         read_messages(log, files, &mut |sequence, message| {
             while let Some((sequence, message)) = pending.next_if(|(item, _)| *item < sequence) {
                 add(sequence, &message)?;
@@ -308,19 +303,15 @@ impl DamagedStream {
         for (sequence, message) in pending {
             add(sequence, &message)?;
         }
+
         // The lost ranges are those that the log is missing, minus the salvaged messages and the
         // ranges that were removed anyway.
         let mut lost = Vec::new();
         let mut salvaged_sequences = salvaged().map(|(sequence, _)| sequence).peekable();
-        let ranges = self
-            .opened
-            .report
-            .lost
-            .iter()
-            .map(|range| (*range.start(), *range.end()));
-        for (mut first, last) in
-            ranges.chain([(log.state().last + 1, self.last_sequence_and_time().0)])
-        {
+        let ranges = self.opened.report.lost.iter();
+        let ranges = ranges.map(|range| (*range.start(), *range.end()));
+        let lost_tail = (log.state().last + 1, self.last_sequence_and_time().0);
+        for (mut first, last) in ranges.chain([lost_tail]) {
             while let Some(sequence) = salvaged_sequences.next_if(|item| *item <= last) {
                 lost.push((first, sequence - 1));
                 first = sequence + 1;

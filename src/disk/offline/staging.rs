@@ -50,18 +50,18 @@ pub fn check_empty(to: &Path) -> Result<(), String> {
 /// Checks that `to` has no store, and that writing there does not touch the store `source`.
 pub fn check_target(source: &Path, to: &Path) -> Result<(), String> {
     check_empty(to)?;
+
     let source = source.canonicalize().map_err(path_error(source))?;
     let absolute = std::path::absolute(to).map_err(path_error(to))?;
     let existing = absolute
         .ancestors()
         .find_map(|ancestor| ancestor.canonicalize().ok());
-    let overlaps_source =
-        |real: PathBuf| real.starts_with(&source) || source.starts_with(real.join(STAGING_DIR));
-    if existing.is_some_and(overlaps_source) {
-        Err(format!("{} overlaps with the source", to.display()))
-    } else {
-        Ok(())
+    if let Some(real) = existing
+        && (real.starts_with(&source) || source.starts_with(real.join(STAGING_DIR)))
+    {
+        return Err(format!("{} overlaps with the source", to.display()));
     }
+    Ok(())
 }
 
 /// Checks that the store in `parent` can be renamed.
@@ -88,6 +88,7 @@ pub fn clean_up_leftovers(parent: &Path) -> Result<(), String> {
         // Dropping a `Staging` removes its directory.
         drop(Staging::create(parent)?);
     }
+
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let path = entry.path();
@@ -102,6 +103,7 @@ pub fn clean_up_leftovers(parent: &Path) -> Result<(), String> {
             Some(("jetstream.nats", _)) => false,
             _ => continue,
         };
+
         let _lock = Staging::create(parent)?;
         let is_new_store = if old_store_is_trunkline {
             directory::is_nats_server_store(&path).map_err(path_error(&path))?
@@ -130,6 +132,7 @@ impl Staging {
         if path.is_symlink() {
             return Err(format!("{} is a link: remove it", path.display()));
         }
+
         let mut options = File::options();
         let lock = options.write(true).create(true).truncate(false);
         let lock = lock.open(path.join(LOCK)).map_err(&to_message)?;
@@ -140,6 +143,7 @@ impl Staging {
                 return Err(format!("Another command is writing to {}", path.display()));
             }
         }
+
         match fs::remove_dir_all(path.join(STORE)) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(to_message(error)),
             _ => Ok(Staging {
@@ -176,6 +180,7 @@ impl Staging {
                 }
                 Ok(())
             });
+
             let result = work();
             drop(stop_sender);
             let flushed = flusher.join().expect("the sync thread does not panic");
@@ -213,13 +218,12 @@ impl Staging {
         let root = self.parent.join(STORE);
         let new = self.path.join(STORE);
         let now = jiff::Timestamp::from_second(unix_seconds()).unwrap_or_default();
-        let mut name = format!(
-            "{STORE}.{old_server_kind}-{}",
-            now.strftime("%Y%m%dT%H%M%SZ")
-        );
+        let time = now.strftime("%Y%m%dT%H%M%SZ");
+        let mut name = format!("{STORE}.{old_server_kind}-{time}");
         while fs::symlink_metadata(self.parent.join(&name)).is_ok() {
             name.push('+');
         }
+
         let backup = self.parent.join(name);
         let swapped = exchange(&new, &root, &backup).and_then(|()| self.sync_parent());
         swapped.map_err(path_error(&root))?;
@@ -251,6 +255,7 @@ pub fn exchange(new: &Path, old: &Path, backup: &Path) -> io::Result<()> {
     let Err(error) = renameat_with(CWD, &temp_path, CWD, old, RenameFlags::EXCHANGE) else {
         return fs::rename(temp_path, backup);
     };
+
     fs::rename(temp_path, new)?;
     if ![Errno::INVAL, Errno::NOSYS].contains(&error) {
         return Err(io::Error::from(error));

@@ -66,6 +66,7 @@ impl Extents {
                 write_extents(&path, extents).map_err(|error| (path, error))
             })
         };
+
         let mut batches = files.chunks(files.len().div_ceil(THREADS).max(FILES_PER_THREAD_MIN));
         let local_batch = batches.next().unwrap_or_default();
         thread::scope(|scope| {
@@ -76,6 +77,7 @@ impl Extents {
                     Err(_) => write_files(batch)?,
                 }
             }
+
             write_files(local_batch)?;
             let mut threads = threads.into_iter();
             threads.try_for_each(|thread| thread.join().expect("a panic ends the process"))

@@ -4,7 +4,7 @@
 //! preceding bytes. *At startup, and in the store commands.*
 
 use super::extents::{ANCHOR_BYTES, Extent, Extents, resolve_path};
-use super::journal_format::{Anchor, HALF_BYTES, JournalHeader};
+use super::journal_format::{HALF_BYTES, JournalHeader};
 use super::{PathError, stream_dir_exists};
 use crate::work::{self, file_identity};
 use std::fs::File;
@@ -29,6 +29,7 @@ pub(super) fn read(store: &Path, problems: &mut Vec<String>) -> Result<Extents, 
         Err(error) if error.kind() != ErrorKind::NotFound => return Err((path, error)),
         result => result.ok(),
     };
+
     let mut headers = bytes
         .chunks(HALF_BYTES)
         .filter_map(JournalHeader::from_bytes);
@@ -40,6 +41,7 @@ pub(super) fn read(store: &Path, problems: &mut Vec<String>) -> Result<Extents, 
         problems.push("the journal is damaged: the last messages may be lost".to_owned());
         return Ok(extents);
     }
+
     for (segment, extents) in &mut extents.0 {
         let segment = resolve_path(store, segment);
         let matching = count_matching(&segment, extents, is_original);
@@ -66,6 +68,7 @@ fn parse(bytes: &[u8]) -> (Extents, bool) {
             None => is_damaged |= half.iter().any(|byte| *byte != 0),
         }
     }
+
     halves.sort_cold_by_key(|(header, _)| header.epoch);
     let mut extents = Extents::default();
     for (header, half) in halves {
@@ -88,24 +91,22 @@ fn parse(bytes: &[u8]) -> (Extents, bool) {
 fn count_matching(segment: &Path, extents: &[Extent], is_original: bool) -> io::Result<usize> {
     let file = match File::open(segment) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            return Ok(if stream_dir_exists(segment)? {
-                extents.len()
-            } else {
-                0
-            });
+            let is_removed_by_log = stream_dir_exists(segment)?;
+            return Ok(if is_removed_by_log { extents.len() } else { 0 });
         }
         file => file?,
     };
+
     let identity = file_identity(&file.metadata()?);
     for (index, extent) in extents.iter().enumerate() {
         // Read the bytes that precede the extent.
-        let anchor_bytes = extent.offset.saturating_sub(ANCHOR_BYTES);
-        let anchor_bytes = work::read(&file, anchor_bytes, ANCHOR_BYTES)?;
-        let matches_file = |anchor: Anchor| {
+        let anchor_offset = extent.offset.saturating_sub(ANCHOR_BYTES);
+        let anchor_bytes = work::read(&file, anchor_offset, ANCHOR_BYTES)?;
+        let matches_file = extent.anchor.is_some_and(|anchor| {
             anchor.checksum == crc32c::crc32c(&anchor_bytes)
                 && (anchor.identity == identity || !is_original)
-        };
-        if !extent.anchor.is_some_and(matches_file) {
+        });
+        if !matches_file {
             return Ok(index);
         }
     }

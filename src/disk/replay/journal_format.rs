@@ -98,12 +98,13 @@ impl JournalHeader {
         // Every batch starts with the salt, so searching for the salt also finds the batches after
         // a damaged one.
         for offset in memchr::memmem::find_iter(half, &self.salt.to_le_bytes()) {
-            let Some(mut entries) = self
-                .batch_at(half, offset)
-                .filter(|_| offset >= previous_batch_end)
-            else {
+            if offset < previous_batch_end {
+                continue;
+            }
+            let Some(mut entries) = self.batch_at(half, offset) else {
                 continue;
             };
+
             has_gap |= offset > previous_batch_end;
             previous_batch_end = offset + BATCH_HEADER_BYTES + entries.len();
             while let Some((entry, rest)) = JournalEntry::split_first(entries) {
@@ -132,17 +133,14 @@ impl<'a> JournalEntry<'a> {
         let (data, rest) = rest.split_at_checked(u32_at(bytes, 4)? as usize)?;
         let identity = u32_at(bytes, 12)?;
         let checksum = u32_at(bytes, 16)?;
-        let anchor = (identity != 0).then_some(Anchor { identity, checksum });
-        let offset = u32_at(bytes, 8)?;
-        Some((
-            JournalEntry {
-                path,
-                offset,
-                anchor,
-                data,
-            },
-            rest,
-        ))
+
+        let entry = JournalEntry {
+            path,
+            offset: u32_at(bytes, 8)?,
+            anchor: (identity != 0).then_some(Anchor { identity, checksum }),
+            data,
+        };
+        Some((entry, rest))
     }
 }
 

@@ -59,27 +59,26 @@ impl Replay {
     pub(crate) fn has_unflushed_end(&self, stream: &Path) -> bool {
         self.losses
             .iter()
-            .any(|it| it.stream == stream && !it.is_wal_damaged)
+            .any(|loss| loss.stream == stream && !loss.is_wal_damaged)
     }
 
     pub(super) fn find_losses(&mut self, store: &StoreDirectory) -> Result<(), PathError> {
         if self.wal.damage.is_empty() && self.wal.suspect.is_empty() {
             return Ok(());
         }
+
         let listing = store.list().map_err(|error| (self.store.clone(), error))?;
         for mut stream_listing in listing.streams {
             let number = stream_listing.directory.number;
             let path = store.stream_path(&stream_listing.directory);
-            let is_damaged = self
-                .wal
-                .damage
-                .iter()
-                .any(|it| it.may_have_truncated(number));
+            let damage = &self.wal.damage;
+            let is_damaged = damage.iter().any(|gap| gap.may_have_truncated(number));
             let is_suspect =
                 self.wal.suspect.contains(&number) && !self.wal.members.contains_key(&number);
             if !is_damaged && !is_suspect {
                 continue;
             }
+
             self.update_lengths(store, &path, &mut stream_listing.files);
             let old_end_mark = fs::read(path.join(FileNumber::END_MARK.name())).unwrap_or_default();
             if store.is_internal(&stream_listing.directory)
@@ -87,28 +86,32 @@ impl Replay {
             {
                 continue;
             }
+
             let opened = self.open_read_only(store, &path, &stream_listing)?;
             // The newest segment is damaged too, so its own mark makes the stream skip further.
             if opened.pending_loss() == Some(LossCause::Damage) {
                 continue;
             }
+
             // Only a stream that assigns its own sequences needs the mark. A replica refetches its
             // messages from its group, and a mirror from the stream that it copies.
             let assigns_sequences = Applied::from_states(&opened.states).is_none()
-                && Entry::read(&opened.states).is_some_and(|it| it.config.mirror.is_none());
-            let end_mark = opened
-                .log
-                .end_mark_beyond(DEFERRED_MESSAGES_MAX, is_damaged);
-            if let Some(end_mark) = end_mark.filter(|_| assigns_sequences) {
+                && Entry::read(&opened.states).is_some_and(|entry| entry.config.mirror.is_none());
+            let log = &opened.log;
+            if assigns_sequences
+                && let Some(end_mark) = log.end_mark_beyond(DEFERRED_MESSAGES_MAX, is_damaged)
+            {
                 let name = &stream_listing.directory.stream;
                 let account = &stream_listing.directory.account;
-                let next = opened.log.next_sequence();
+                let next = log.next_sequence();
                 let report = format!(
                     "stream {name:?} of account {account:?} may have lost messages from sequence \
                      {next} on with the write-ahead log. Its next sequence is {}",
                     next + DEFERRED_MESSAGES_MAX
                 );
-                self.loss_reports.extend(is_damaged.then_some(report));
+                if is_damaged {
+                    self.loss_reports.push(report);
+                }
                 self.losses.push(LostTail {
                     stream: path,
                     is_wal_damaged: is_damaged,
@@ -141,10 +144,11 @@ impl Replay {
                     FileOpKind::List => Ok(FileNumber::encode_listing(&stream_listing.files)),
                     _ => Ok(Bytes::new()),
                 };
-                opener
-                    .handle_completion(request.ticket, Ok(result.map_err(|error| (path, error))?));
+                let bytes = result.map_err(|error| (path, error))?;
+                opener.handle_completion(request.ticket, Ok(bytes));
                 progress::advance();
             }
+
             match opener.step() {
                 OpenStep::More | OpenStep::Waiting => {}
                 OpenStep::Done(opened) => return Ok(opened),

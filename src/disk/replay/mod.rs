@@ -66,7 +66,7 @@ pub(crate) fn replay(
     logger: &Logger,
 ) -> Result<trunkline_wal::Replay, String> {
     check_writeback_error(store.path(), logger)
-        .map_err(|it| error_message((store.path().to_owned(), it)))?;
+        .map_err(|error| error_message((store.path().to_owned(), error)))?;
     let mut replay = Replay::read(store)?;
     replay.perform(store, logger)?;
     Ok(replay.wal)
@@ -77,14 +77,18 @@ pub(crate) fn replay(
 /// there is an error, the page cache is not trusted.
 fn check_writeback_error(store: &Path, logger: &Logger) -> io::Result<()> {
     // A store without subdirectories holds no data.
-    if !fs::read_dir(store)?.flatten().any(|it| it.path().is_dir()) {
+    if !fs::read_dir(store)?
+        .flatten()
+        .any(|entry| entry.path().is_dir())
+    {
         return Ok(());
     }
     let Err(error) = rustix::fs::syncfs(File::open(store)?) else {
         return Ok(());
     };
+
     let files = WalDirectory::list(store)?.files.into_iter();
-    for early_log_name in files.filter(|it| it.is_early_log()) {
+    for early_log_name in files.filter(|name| name.is_early_log()) {
         truncate_early_log(store, early_log_name)?;
     }
     let error = io::Error::from(error);
@@ -133,6 +137,7 @@ impl Replay {
                 .map_err(|error| error_message((root.to_owned(), error)))?,
             ..Replay::default()
         };
+
         replay.read_wal(store).map_err(error_message)?;
         replay.find_losses(store).map_err(error_message)?;
         Ok(replay)
@@ -166,11 +171,14 @@ impl Replay {
             let listing = WalDirectory::list(root);
             self.directory = listing.map_err(|error| (root.join(DIRECTORY), error))?;
         }
+
         self.extents.make_durable(root)?;
         for path in &self.removed {
             sync_removal(path).map_err(|error| (path.clone(), error))?;
         }
         self.losses.iter().try_for_each(LostTail::make_durable)?;
+
+        // Only what is durable in the segments may be retired.
         let retired = self.retire_journal(logger);
         retired.map_err(|error| (root.join(journal::NAME), error))?;
         let retired = self.retire_extents(store, logger);
@@ -201,6 +209,7 @@ impl Replay {
         let aside_path = is_preserved.then(|| self.directory.preserve_aside().ok());
         log_problems(&self.wal_problems, aside_path.flatten().as_deref(), logger);
         log_problems(&self.loss_reports, None, logger);
+
         if !self.sentinels.is_empty() {
             sentinel::remove(&self.store, &self.sentinels)?;
         }
@@ -222,11 +231,11 @@ impl Replay {
         store: &StoreDirectory,
         path: &Path,
     ) -> io::Result<LogFile<ReplayedFile<'_>>> {
-        LogFile::detect(
-            store,
-            path,
-            ReplayedFile(File::open(path)?, self.extents_of(path)),
-        )
+        let file = ReplayedFile {
+            file: File::open(path)?,
+            extents: self.extents_of(path),
+        };
+        LogFile::detect(store, path, file)
     }
 
     /// Updates `files` to the lengths that they will have after the replay.
@@ -238,12 +247,11 @@ impl Replay {
     ) {
         for (file, length) in files {
             let path = stream.join(file.name());
-            if !self.extents_of(&path).is_empty() {
-                // A file that cannot be opened is reported by its first read.
-                *length = self
-                    .open(store, &path)
-                    .and_then(|file| file.length())
-                    .unwrap_or(*length);
+            // A file that cannot be opened is reported by its first read.
+            if !self.extents_of(&path).is_empty()
+                && let Ok(replayed) = self.open(store, &path).and_then(|file| file.length())
+            {
+                *length = replayed;
             }
         }
     }
@@ -251,22 +259,23 @@ impl Replay {
 
 /// A file with the replay's extents overlaid.
 #[derive(Debug)]
-pub(crate) struct ReplayedFile<'a>(File, &'a [Extent]);
+pub(crate) struct ReplayedFile<'a> {
+    file: File,
+    extents: &'a [Extent],
+}
 
 impl RawFile for ReplayedFile<'_> {
     fn length(&self) -> io::Result<u64> {
-        Ok(self
-            .1
-            .iter()
-            .map(Extent::end)
-            .fold(self.0.length()?, u64::max))
+        let ends = self.extents.iter().map(Extent::end);
+        Ok(ends.fold(self.file.length()?, u64::max))
     }
 
     fn read_range(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>> {
-        let mut content = self.0.read_range(offset, bytes)?;
+        let mut content = self.file.read_range(offset, bytes)?;
         let offset = offset as usize;
         let bytes = bytes as usize;
-        for extent in self.1 {
+
+        for extent in self.extents {
             let start = extent.offset as usize;
             let end = (start + extent.data.len()).min(offset + bytes);
             if end > offset {
@@ -283,13 +292,10 @@ impl RawFile for ReplayedFile<'_> {
 }
 
 fn log_problems(problems: &[String], aside_path: Option<&Path>, logger: &Logger) {
-    let aside_path =
-        aside_path.map(|aside_path| format!(". It is set aside as {}", aside_path.display()));
+    let aside =
+        aside_path.map_or_default(|path| format!(". It is set aside as {}", path.display()));
     for problem in problems {
-        let text = format!(
-            "Store: {problem}{}",
-            aside_path.as_deref().unwrap_or_default()
-        );
+        let text = format!("Store: {problem}{aside}");
         logger.log(Record::new(Level::Error, text));
     }
 }

@@ -9,6 +9,7 @@ use crate::wal::{has_direct_writes, page_cache_id, sentinel};
 use crate::work::file_identity;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
+use std::path::Path;
 use trunkline_wal::{ANCHOR_BYTES, ReplayReader};
 
 impl Replay {
@@ -18,15 +19,13 @@ impl Replay {
         if self.directory.is_original() {
             reader.set_page_cache(page_cache_id(store.path()));
         }
-        let mut files = self
-            .directory
-            .files
-            .iter()
-            .filter(|name| !name.is_early_log());
+        let names = &self.directory.files;
+        let mut files = names.iter().filter(|name| !name.is_early_log());
         if files.all(|name| has_direct_writes(&self.directory.path.join(name.to_string()))) {
             reader.assume_direct_writes();
         }
-        for name in &self.directory.files {
+
+        for name in names {
             let with_path = |error| (self.directory.path.join(name.to_string()), error);
             if name.is_early_log() && !self.directory.sync_file(*name) {
                 continue;
@@ -37,11 +36,8 @@ impl Replay {
                 .map_err(|_| with_path(io::Error::other("it is encrypted with a different key")))?;
         }
         // Startup has removed the sentinels of earlier runs.
-        let wals = self
-            .directory
-            .files
-            .iter()
-            .map(|name| (name.run, name.wal_id));
+
+        let wals = names.iter().map(|name| (name.run, name.wal_id));
         for (run, wal) in wals.collect::<BTreeSet<_>>() {
             if run >= self.directory.run()
                 && sentinel::may_have_failed_write(store.path(), (run, wal))
@@ -52,12 +48,18 @@ impl Replay {
         for (run, wal) in &self.sentinels {
             reader.expect_wal(*run, *wal);
         }
+
         for (stream, member) in raft_logs::read_all(store, self)? {
             reader.add_legacy(stream, member);
         }
         self.wal = reader.finish();
         let damage = self.wal.damage.iter();
         self.wal_problems.extend(damage.map(ToString::to_string));
+        self.add_extents(store)
+    }
+
+    /// Adds the extents that the WALs hold, and reports the segments that they do not fit.
+    fn add_extents(&mut self, store: &StoreDirectory) -> Result<(), PathError> {
         let mut replaced_segments = BTreeSet::new();
         for extent in std::mem::take(&mut self.wal.extents) {
             let segment = store
@@ -66,18 +68,20 @@ impl Replay {
             if replaced_segments.contains(&segment) {
                 continue;
             }
-            match self.add_extent(store, extent) {
+            match self.add_extent(store, &segment, extent) {
                 Ok(true) => {}
                 Ok(false) => drop(replaced_segments.insert(segment)),
                 Err(error) => return Err((segment, error)),
             }
         }
+
         self.has_unused_extents = !replaced_segments.is_empty();
-        self.wal_problems
-            .extend(replaced_segments.iter().map(|segment| {
-                let segment = segment.display();
-                format!("the write-ahead log has writes for {segment}, which was replaced or moved")
-            }));
+        for segment in &replaced_segments {
+            let segment = segment.display();
+            self.wal_problems.push(format!(
+                "the write-ahead log has writes for {segment}, which was replaced or moved"
+            ));
+        }
         Ok(())
     }
 
@@ -88,18 +92,17 @@ impl Replay {
     fn add_extent(
         &mut self,
         store: &StoreDirectory,
+        segment: &Path,
         mut extent: trunkline_wal::Extent,
     ) -> io::Result<bool> {
-        let segment = store
-            .stream_path(&extent.directory)
-            .join(extent.file.name());
-        let file = match self.open(store, &segment) {
+        let file = match self.open(store, segment) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                self.removed.push(segment.clone());
-                return stream_dir_exists(&segment);
+                self.removed.push(segment.to_owned());
+                return stream_dir_exists(segment);
             }
             file => file?,
         };
+
         let is_same_file = file_identity(&segment.metadata()?) == extent.anchor.identity;
         // If the WAL is damaged, the anchor's bytes may be among the missing data, so they are not
         // compared. The log detects and reports its own gaps.
@@ -111,6 +114,7 @@ impl Replay {
         let matches_segment = (is_same_file || !self.directory.is_original())
             && (may_have_gap || extent.anchor.matches(&anchor_bytes))
             && !file.is_compressed();
+
         if matches_segment {
             file.encrypt(extent.offset, &mut extent.data);
             let stored = Extent {
@@ -118,7 +122,7 @@ impl Replay {
                 anchor: None,
                 data: extent.data,
             };
-            let key = extent_key(store.path(), &segment).to_vec();
+            let key = extent_key(store.path(), segment).to_vec();
             self.extents.0.entry(key).or_default().push(stored);
         }
         Ok(matches_segment)

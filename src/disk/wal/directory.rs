@@ -28,22 +28,30 @@ const READ_ATTEMPTS: usize = 8;
 pub(crate) struct WalDirectory {
     pub(crate) path: PathBuf,
     pub(crate) files: Vec<FileName>,
-    /// The run and identity in the marker's name.
-    marker: Option<(u64, u32)>,
+    marker: Option<Marker>,
     exists: bool,
     /// Whether the marker or a WAL file is a copy of the one that the server created.
     has_copies: bool,
     temp_files: Vec<PathBuf>,
 }
 
-fn marker_name(marker: (u64, u32)) -> String {
-    let (run, identity) = marker;
-    format!("run-{run}-{identity:08x}")
+/// The parts of the marker's name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Marker {
+    run: u64,
+    identity: u32,
 }
 
-fn parse_marker(name: &str) -> Option<(u64, u32)> {
+fn marker_name(marker: Marker) -> String {
+    format!("run-{}-{:08x}", marker.run, marker.identity)
+}
+
+fn parse_marker(name: &str) -> Option<Marker> {
     let (run, identity) = name.strip_prefix("run-")?.split_once('-')?;
-    let marker = (run.parse().ok()?, u32::from_str_radix(identity, 16).ok()?);
+    let marker = Marker {
+        run: run.parse().ok()?,
+        identity: u32::from_str_radix(identity, 16).ok()?,
+    };
     (marker_name(marker) == name).then_some(marker)
 }
 
@@ -84,16 +92,18 @@ impl WalDirectory {
             }
             entries => entries?,
         };
+
         directory.exists = true;
         for entry in entries {
             let path = entry?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             directory.files.extend(FileName::parse(&name));
-            directory.marker = directory.marker.max(parse_marker(&name));
-            directory.has_copies |= fs::metadata(&path).is_ok_and(|it| {
-                let is_other_file = |(_, marker_identity)| marker_identity != file_identity(&it);
-                is_mtime_before_birth(&it) || parse_marker(&name).is_some_and(is_other_file)
-            });
+            let marker = parse_marker(&name);
+            directory.marker = directory.marker.max(marker);
+            if let Ok(metadata) = fs::metadata(&path) {
+                directory.has_copies |= is_mtime_before_birth(&metadata)
+                    || marker.is_some_and(|marker| marker.identity != file_identity(&metadata));
+            }
             if name.ends_with(TEMP_SUFFIX) {
                 directory.temp_files.push(path);
             }
@@ -114,7 +124,7 @@ impl WalDirectory {
 
     /// The run in the marker, or 0.
     pub(crate) fn run(&self) -> u64 {
-        self.marker.map_or(0, |(run, _)| run)
+        self.marker.map_or(0, |marker| marker.run)
     }
 
     /// Whether this is the store that wrote the files, rather than a copy.
@@ -127,11 +137,14 @@ impl WalDirectory {
         if !self.exists {
             return Ok(());
         }
+
         let old_path = self.path.join(marker_name(self.marker.unwrap_or_default()));
         let mut options = OpenOptions::new();
         // Truncating updates the mtime of a copied marker.
         options.write(true).create(true).truncate(true).mode(0o600);
-        let marker = (run, file_identity(&options.open(&old_path)?.metadata()?));
+        let identity = file_identity(&options.open(&old_path)?.metadata()?);
+
+        let marker = Marker { run, identity };
         fs::rename(old_path, self.path.join(marker_name(marker)))?;
         self.marker = Some(marker);
         self.sync()
@@ -143,6 +156,7 @@ impl WalDirectory {
         let length = file.metadata()?.len().min(name.bytes());
         let length = u32::try_from(length).map_err(io::Error::other)?;
         let block_bytes = u32::try_from(BLOCK).expect("the block size fits in a u32");
+
         let mut content = Vec::with_capacity(length as usize);
         for start in (0..length).step_by(READ_BYTES as usize) {
             let bytes = READ_BYTES.min(length - start);
@@ -150,6 +164,7 @@ impl WalDirectory {
                 content.extend_from_slice(&slice);
                 continue;
             }
+
             // The large read failed, so read block by block to lose as little as possible.
             for offset in (start..start + bytes).step_by(BLOCK) {
                 let read = || work::read(&file, offset, block_bytes);
@@ -173,12 +188,8 @@ impl WalDirectory {
         // A file that cannot be opened is reported by its read.
         let error = file.ok().and_then(|file| file.sync_data().err());
         // A file system that is read-only or does not support fsync does not count as a failure.
-        error.is_none_or(|it| {
-            matches!(
-                it.kind(),
-                ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput
-            )
-        })
+        let unsupported = [ErrorKind::ReadOnlyFilesystem, ErrorKind::InvalidInput];
+        error.is_none_or(|error| unsupported.contains(&error.kind()))
     }
 
     /// Frees the space of the `unneeded` files in two steps: renames each one to its vacated name,
@@ -189,6 +200,7 @@ impl WalDirectory {
             fs::rename(path(*name), path(name.vacated()))?;
         }
         self.sync()?;
+
         // An earlier start may have been interrupted between the two steps.
         let already_vacated = self.files.iter().filter(|name| name.bytes() == 0);
         unneeded.iter().chain(already_vacated).try_for_each(|name| {
@@ -223,6 +235,7 @@ impl WalDirectory {
         if !self.exists {
             return Ok(());
         }
+
         let store = self
             .path
             .parent()
@@ -230,6 +243,7 @@ impl WalDirectory {
         if !self.path.is_symlink() && self.path.metadata()?.dev() == store.metadata()?.dev() {
             return removal::remove(&self.path);
         }
+
         // The directory is an operator's symlink or mount point, so it must stay. Advancing the
         // marker past all files serves as the atomic step instead.
         let next_runs = self.files.iter().map(|name| name.run.saturating_add(1));
@@ -242,9 +256,8 @@ impl WalDirectory {
 
     pub(super) fn sync(&self) -> io::Result<()> {
         if self.exists {
-            File::open(&self.path)?.sync_all()
-        } else {
-            Ok(())
+            File::open(&self.path)?.sync_all()?;
         }
+        Ok(())
     }
 }

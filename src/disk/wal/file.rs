@@ -58,8 +58,9 @@ impl WalFile {
         let directory = File::open(path.parent().expect("a WAL file has a parent directory"))?;
         let fs_type = u32::try_from(rustix::fs::fstatfs(&directory)?.f_type);
         let may_be_direct = fs_type.is_ok_and(|fs_type| DIRECT_FILE_SYSTEMS.contains(&fs_type));
-        let is_local =
-            may_be_direct || fs_type.is_ok_and(|it| OTHER_LOCAL_FILE_SYSTEMS.contains(&it));
+        let is_local = may_be_direct
+            || fs_type.is_ok_and(|fs_type| OTHER_LOCAL_FILE_SYSTEMS.contains(&fs_type));
+
         let temp_path = path.with_extension(TEMP_SUFFIX);
         let try_create = |is_direct| -> io::Result<WalFile> {
             let mut options = OpenOptions::new();
@@ -74,6 +75,7 @@ impl WalFile {
                 // failure here only costs speed.
                 let _ = ioctl_setflags(&temp_file, IFlags::NOCOW);
             }
+
             // Probe with one block, because some file systems require direct writes larger than the
             // smallest batch.
             write_blank(&temp_file, BLOCK as u64)?;
@@ -83,9 +85,11 @@ impl WalFile {
             {
                 write_blank(&temp_file, bytes)?;
             }
+
             temp_file.sync_all()?;
             fs::rename(&temp_path, path)?;
             directory.sync_all()?;
+
             let flags = if is_direct { flags | libc::O_DSYNC } else { 0 };
             let mut options = OpenOptions::new();
             let file = options.write(true).custom_flags(flags).open(path)?;
@@ -93,9 +97,10 @@ impl WalFile {
                 file,
                 is_direct,
                 path: path.to_owned(),
-                inode: inode_at(path).filter(|_| is_local),
+                inode: if is_local { inode_at(path) } else { None },
             })
         };
+
         let created = match try_create(may_be_direct) {
             Err(error) if may_be_direct && error.kind() == ErrorKind::InvalidInput => {
                 try_create(false)
@@ -123,6 +128,7 @@ impl WalFile {
             zero_by_blocks(file, 0..normal_half_bytes)?;
             zero_by_blocks(file, half..half + normal_half_bytes)
         };
+
         let file = replace(path, fill).inspect_err(|_| drop(remove_file(path)))?;
         Ok(WalFile {
             file,
@@ -145,14 +151,14 @@ impl WalFile {
     /// Durably writes aligned blocks. Fails if the file was removed or replaced, since startup
     /// would not find the blocks.
     pub fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        if self
-            .inode
-            .is_some_and(|inode| inode_at(&self.path) != Some(inode))
+        if let Some(inode) = self.inode
+            && inode_at(&self.path) != Some(inode)
         {
             return Err(io::Error::other(
                 "it has been removed or replaced: restart the server",
             ));
         }
+
         self.file.write_all_at(bytes, offset)?;
         self.sync_unless_direct()
     }
@@ -207,11 +213,13 @@ pub(super) fn replace(path: &Path, fill: impl Fn(&File) -> io::Result<()>) -> io
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
     let file = options.open(&temp_path)?;
+
     // On btrfs, disable copy-on-write, so that a later write needs no new blocks.
     let directory = File::open(path.parent().expect("a WAL file has a parent directory"))?;
     if u32::try_from(rustix::fs::fstatfs(&directory)?.f_type) == Ok(BTRFS) {
         let _ = ioctl_setflags(&file, IFlags::NOCOW);
     }
+
     let result = fill(&file).and_then(|()| file.sync_all());
     result
         .and_then(|()| fs::rename(&temp_path, path))
@@ -240,8 +248,10 @@ fn write_blank(file: &File, bytes: u64) -> io::Result<()> {
     let address = buffer.as_ptr().addr();
     let chunk = &mut buffer[address.next_multiple_of(BLOCK) - address..][..ZEROS_BYTES];
     chunk[..BLANK_FILE_HEAD.len()].copy_from_slice(&BLANK_FILE_HEAD);
+
     for offset in (0..bytes).step_by(ZEROS_BYTES) {
-        let length = usize::try_from(bytes - offset).map_or(ZEROS_BYTES, |it| it.min(ZEROS_BYTES));
+        let length =
+            usize::try_from(bytes - offset).map_or(ZEROS_BYTES, |rest| rest.min(ZEROS_BYTES));
         file.write_all_at(&chunk[..length], offset)?;
         chunk[..BLANK_FILE_HEAD.len()].fill(0);
         progress::advance();

@@ -49,6 +49,7 @@ impl WalJobRequest {
         let root = disk.store.path();
         // Set by `WalJob::Create`.
         let mut created = None;
+
         let result = match &self.job {
             WalJob::Create {
                 file,
@@ -93,12 +94,15 @@ impl WalJobRequest {
                 .inspect_err(|error| disk.log_error(&path_of(root, *name), error)),
             WalJob::Remove(name) => {
                 let path = path_of(root, *name);
-                if let Some(wal_file) = self.file.filter(|_| name.is_early_log()) {
+                if name.is_early_log()
+                    && let Some(wal_file) = self.file
+                {
                     // Zero the early log (the part of the WAL that is written without fsync) before
                     // removing it. The kernel may have written a message to disk that has since
                     // been erased.
                     let _ = wal_file.zero_used();
                 }
+
                 disk.retry_with_reserve(&path, || {
                     if self.is_last_file {
                         sentinel::remove(root, &[(name.run, name.wal_id)])?;
@@ -128,6 +132,7 @@ impl WalJobRequest {
                     segment.write(*offset, &data)?;
                     segment.file().sync_data()
                 });
+
                 if result.is_ok()
                     && let Some(mark) = progress_mark(directory.number, *file, *offset, &data)
                 {
@@ -139,6 +144,7 @@ impl WalJobRequest {
                 result
             }
         };
+
         disk.reserve.remeasure();
         progress::advance();
         WalJobDone {

@@ -17,6 +17,7 @@ pub fn page_cache_id(store: &Path) -> u64 {
     let (Ok(mut id_bytes), Ok(store_metadata)) = (boot_id, store.metadata()) else {
         return 0;
     };
+
     // An operator may have put the WALs on another volume.
     let device = store
         .join(DIRECTORY)
@@ -24,32 +25,26 @@ pub fn page_cache_id(store: &Path) -> u64 {
         .map_or_else(|_| store_metadata.dev(), |metadata| metadata.dev());
     id_bytes.extend(file_identity(&store_metadata).to_le_bytes());
     id_bytes.extend(device.to_le_bytes());
-    if let Ok(block_device_dir) = fs::canonicalize(format!(
-        "/sys/dev/block/{}:{}",
-        major(device),
-        minor(device)
-    )) {
+
+    let link = format!("/sys/dev/block/{}:{}", major(device), minor(device));
+    if let Ok(block_device_dir) = fs::canonicalize(link) {
         // `diskseq` changes when the disk is reattached. A partition has no such file, so use that
         // of its disk.
         let read = |name| fs::read(block_device_dir.join(name));
-        id_bytes.extend(
-            read("diskseq")
-                .or_else(|_| read("../diskseq"))
-                .unwrap_or_default(),
-        );
+        let disk_sequence = read("diskseq").or_else(|_| read("../diskseq"));
+        id_bytes.extend(disk_sequence.unwrap_or_default());
+
         // These file systems get a new sysfs node with each mount. A container's own mounts do not
         // create a new node.
         for sysfs_dir in ["/sys/fs/ext4", "/sys/fs/xfs"] {
             let node = Path::new(sysfs_dir).join(block_device_dir.file_name().unwrap_or_default());
-            id_bytes.extend(
-                node.metadata()
-                    .map_or(0, |metadata| metadata.ino())
-                    .to_le_bytes(),
-            );
+            let inode = node.metadata().map_or(0, |metadata| metadata.ino());
+            id_bytes.extend(inode.to_le_bytes());
         }
     } else {
         id_bytes.extend(btrfs_node(store).unwrap_or(0).to_le_bytes());
     }
+
     // 0 is reserved for "unknown".
     fnv_1a_64(&id_bytes).max(1)
 }

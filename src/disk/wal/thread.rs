@@ -71,6 +71,7 @@ pub(super) fn submit_write(
     if !guard.work.is_running {
         return Err(job);
     }
+
     let kib =
         u32::try_from(job.write.bytes().len() >> 10).expect("a batch's size in KiB fits in a u32");
     let wait_max = WAIT_MAX + WAIT_PER_KIB * kib;
@@ -80,6 +81,7 @@ pub(super) fn submit_write(
     guard.work.shard_state = core.map_or(ShardState::Running, ShardState::Polling);
     drop(guard);
     queue.wake_one();
+
     let Some(core) = core else {
         return Ok(None);
     };
@@ -97,11 +99,13 @@ pub(crate) fn write_batches(disk: &Disk, queue: &WriterQueue, on_done: impl Fn(C
         |thread: &mut WriterState| Some((thread.pending_job.take()?, thread.shard_state));
     while let Some((job, shard_state)) = queue.next(take_job) {
         if let ShardState::Polling(core) | ShardState::Sleeping(core) = shard_state
-            && pinned_core.replace(core) != Some(core)
+            && pinned_core != Some(core)
         {
+            pinned_core = Some(core);
             // If pinning fails, the write is only slower.
             let _ = cores::pin_this_thread(core);
         }
+
         let result = job.perform(disk);
         let mut thread = queue.lock();
         let shard_state = thread.work.shard_state;
@@ -110,6 +114,7 @@ pub(crate) fn write_batches(disk: &Disk, queue: &WriterQueue, on_done: impl Fn(C
             on_done(result);
             continue;
         }
+
         thread.work.result = Some(result);
         drop(thread);
         if matches!(shard_state, ShardState::Sleeping(_)) {

@@ -170,7 +170,9 @@ impl WalWriter {
             space.update_wal_surplus(self.metrics.surplus_bytes, metrics.surplus_bytes);
             self.metrics = metrics;
         }
-        if std::mem::replace(&mut self.write_error, write_error) != write_error {
+
+        if self.write_error != write_error {
+            self.write_error = write_error;
             // The fault belongs to no stream, so use a number that no stream has.
             let placeholder = Arc::new(StreamDirectory {
                 account: String::new(),
