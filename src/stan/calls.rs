@@ -125,6 +125,7 @@ impl Adapter {
             is_for_origin: true,
             ..OutboundMessage::default()
         }));
+
         let elapsed = self.time.now.since(call.started_at);
         self.set_timer(Timer::Call(id), RETRY_DELAY_MIN.max(elapsed / 2));
         self.calls.insert(id, call);
@@ -142,6 +143,7 @@ impl Adapter {
         if self.time.now.since(call.started_at) < CALL_TIMEOUT {
             return self.send_call(id, call);
         }
+
         let failure = call.failure.unwrap_or_else(ApiError::unavailable);
         self.finish_call(call.purpose, Err(failure), io);
     }
@@ -152,6 +154,7 @@ impl Adapter {
         };
         let steps = cost::STREAM_REQUEST + response.payload.len() * cost::JSON_BYTE;
         io.log.meter.count(steps);
+
         let outcome = match call.purpose {
             // Acks that found no consumer are not resent, so any response ends the wait.
             Purpose::Group(_, GroupCall::AwaitAcks) => Ok(response.payload),

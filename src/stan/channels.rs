@@ -53,9 +53,10 @@ pub(super) struct Channels {
 pub(super) struct Channel {
     pub(super) name: String,
     pub(super) stream: String,
-    /// The subject on which the stream accepts messages, and whether the stream subscribes to
-    /// exactly that subject.
-    pub(super) subject: (Vec<u8>, bool),
+    /// The subject on which the stream accepts messages. Empty if the stream has no subjects.
+    pub(super) subject: Vec<u8>,
+    /// Whether the stream subscribes to exactly `subject`, and not to a wildcard that matches it.
+    pub(super) is_subject_literal: bool,
     state: ChannelState,
     call: Option<u64>,
     /// The earliest time at which a query may be repeated.
@@ -114,6 +115,17 @@ struct Page {
 impl Channel {
     pub(super) fn is_open(&self) -> bool {
         self.state == ChannelState::Open
+    }
+
+    /// Derives the subject for publishes from the stream's first subject.
+    fn set_subject(&mut self, config: &StreamConfig) {
+        let first = config.subjects.first().map_or("", String::as_str);
+        let tokens = first.split('.').map(|token| match token {
+            "*" | ">" => "_",
+            literal => literal,
+        });
+        self.subject = tokens.collect::<Vec<_>>().join(".").into_bytes();
+        self.is_subject_literal = self.subject == first.as_bytes();
     }
 
     fn bytes(&self) -> u64 {
@@ -184,29 +196,33 @@ impl Adapter {
     /// Returns a channel's id, creating its entry if necessary. The channel may not have a stream
     /// yet.
     pub(super) fn find_or_add_channel(&mut self, name: &str) -> u64 {
-        self.channels.find(name).unwrap_or_else(|| {
-            let id = self.new_id();
-            let stream = stream_name(name);
-            let channel = Channel {
-                name: name.to_owned(),
-                stream: stream.clone(),
-                subject: (Vec::new(), true),
-                state: ChannelState::Unknown,
-                call: None,
-                query_at: MonoTime::ZERO,
-                listener_seen_at: MonoTime::NEVER,
-                active_at: self.time.now,
-                unsent: VecDeque::new(),
-                groups: BTreeSet::new(),
-                members: 0,
-            };
-            self.bytes += channel.bytes();
-            self.channels.by_name.insert(name.to_owned(), id);
-            self.channels.by_stream.entry(stream).or_insert(id);
-            self.channels.by_id.insert(id, channel);
-            self.channels.schedule(id);
-            id
-        })
+        if let Some(id) = self.channels.find(name) {
+            return id;
+        }
+
+        let id = self.new_id();
+        let stream = stream_name(name);
+        let channel = Channel {
+            name: name.to_owned(),
+            stream: stream.clone(),
+            subject: Vec::new(),
+            is_subject_literal: true,
+            state: ChannelState::Unknown,
+            call: None,
+            query_at: MonoTime::ZERO,
+            listener_seen_at: MonoTime::NEVER,
+            active_at: self.time.now,
+            unsent: VecDeque::new(),
+            groups: BTreeSet::new(),
+            members: 0,
+        };
+
+        self.bytes += channel.bytes();
+        self.channels.by_name.insert(name.to_owned(), id);
+        self.channels.by_stream.entry(stream).or_insert(id);
+        self.channels.by_id.insert(id, channel);
+        self.channels.schedule(id);
+        id
     }
 
     fn remove_channel(&mut self, id: u64) {
@@ -237,8 +253,12 @@ impl Adapter {
                 return self.set_timer(Timer::Listing, LIST_RETRY_DELAY);
             }
         };
+
         let next = offset + page.streams.len();
-        (page.streams.into_iter()).for_each(|stream| self.register_stream(stream.config));
+        for stream in page.streams {
+            self.register_stream(stream.config);
+        }
+
         if next > offset && next < page.total {
             self.list_channels(next)
         } else {
@@ -249,10 +269,11 @@ impl Adapter {
     pub(super) fn handle_advisory(&mut self, subject: &[u8]) {
         let subject_text = str::from_utf8(subject).ok();
         let Some((event, stream)) =
-            subject_text.and_then(|it| it.strip_prefix(ADVISORIES)?.split_once('.'))
+            subject_text.and_then(|text| text.strip_prefix(ADVISORIES)?.split_once('.'))
         else {
             return;
         };
+
         let channel_id = self.channels.by_stream.get(stream).copied();
         match (event, channel_id) {
             ("LEADER_ELECTED", Some(id)) => {
@@ -283,9 +304,10 @@ impl Adapter {
     fn register_stream(&mut self, mut config: StreamConfig) {
         let channel_id = self.channels.by_stream.get(&config.name).copied();
         let name = channel_of(&config);
-        if let Some(id) = channel_id.filter(|it| Some(&*self.channels.get(*it).name) != name) {
+        if let Some(id) = channel_id.filter(|id| Some(&*self.channels.get(*id).name) != name) {
             self.channels.invalidate(id);
         }
+
         let is_managed = match name {
             Some(name) => {
                 let id = self.find_or_add_channel(name);
@@ -293,6 +315,7 @@ impl Adapter {
             }
             None => config.name == CLIENTS_STREAM,
         };
+
         if is_managed && apply_limits(&mut config, &self.options) {
             let call = format!("STREAM.UPDATE.{}", config.name);
             let body = json::write(&config);
@@ -301,7 +324,10 @@ impl Adapter {
     }
 
     pub(super) fn handle_update(&mut self, stream: &str, outcome: Outcome<'_>) {
-        if let Some(failure) = outcome.err().filter(|it| it.code != STREAM_NOT_FOUND) {
+        if let Some(failure) = outcome
+            .err()
+            .filter(|failure| failure.code != STREAM_NOT_FOUND)
+        {
             let text = &failure.text;
             self.warn(format!(
                 "cannot give {stream:?} its limits and replicas: {text}"
@@ -318,30 +344,34 @@ impl Adapter {
         let admission_key = channels.admission_key(id);
         let previous = channels.get(id).stream.clone();
         if previous != config.name {
-            if !channels.admitted.contains(&admission_key) {
-                channels.by_stream.retain(|_, channel| *channel != id);
-                channels.get_mut(id).stream.clone_from(&config.name);
-            } else {
+            if channels.admitted.contains(&admission_key) {
                 let name = &channels.get(id).name;
                 let stream = &config.name;
                 let text = format!("ignores {stream:?}: the channel {name:?} is {previous:?}");
                 self.warn(text);
                 return false;
             }
+            channels.by_stream.retain(|_, channel| *channel != id);
+            channels.get_mut(id).stream.clone_from(&config.name);
         }
+
         channels.by_stream.insert(config.name.clone(), id);
         channels.admitted.insert(admission_key);
         channels.schedule(id);
+
         let channel = channels.get_mut(id);
-        channel.subject = publish_subject(config);
-        let was_open = channel.is_open();
-        let groups = &channel.groups;
-        if !was_open {
-            groups.iter().for_each(|group| self.groups.schedule(*group));
+        channel.set_subject(config);
+        if !channel.is_open() {
+            for group in &channel.groups {
+                self.groups.schedule(*group);
+            }
         }
+
         // If a deletion is in flight, its response decides the state.
-        let call = channel.call.and_then(|it| self.calls.get(&it));
-        if !call.is_some_and(|it| matches!(it.purpose, Purpose::Channel(_, ChannelCall::Delete))) {
+        let call = channel.call.and_then(|call| self.calls.get(&call));
+        if !call
+            .is_some_and(|call| matches!(call.purpose, Purpose::Channel(_, ChannelCall::Delete)))
+        {
             channel.state = ChannelState::Open;
             if let Some(call) = channel.call.take() {
                 self.cancel_call(call);
@@ -370,16 +400,25 @@ impl Adapter {
         if is_stuck {
             self.set_timer(Timer::Channel(id), POLL_INTERVAL);
         }
+
         let channel = self.channels.get(id);
+        if channel.call.is_some() {
+            return;
+        }
+
         let now = self.time.now;
         match channel.state {
-            _ if channel.call.is_some() => {}
             ChannelState::Missing(since) => self.create_channel(id, now.since(since)),
             ChannelState::Open if channel.unsent.is_empty() => self.check_activity(id),
             // The unsent publishes are making progress.
             ChannelState::Open if !is_stuck => {}
-            _ if channel.query_at <= now => self.send_query(id, ChannelCall::Info),
-            _ => (self.timers).set_at_latest(Timer::Channel(id), channel.query_at),
+            ChannelState::Open | ChannelState::Unknown if channel.query_at <= now => {
+                self.send_query(id, ChannelCall::Info);
+            }
+            ChannelState::Open | ChannelState::Unknown => {
+                self.timers
+                    .set_at_latest(Timer::Channel(id), channel.query_at);
+            }
         }
     }
 
@@ -394,6 +433,7 @@ impl Adapter {
             ChannelCall::Consumers => ("CONSUMER.LIST", Vec::new()),
             ChannelCall::Delete => ("STREAM.DELETE", Vec::new()),
         };
+
         let call = format!("{call}.{}", channel.stream);
         let call = self.call_api(&call, body, Purpose::Channel(id, kind));
         self.channels.get_mut(id).call = Some(call);
@@ -409,9 +449,11 @@ impl Adapter {
             }
             return self.set_timer(Timer::Channel(id), POLL_INTERVAL);
         }
+
         for group in channels.get(id).groups.clone() {
             self.handle_lost_consumer(group);
         }
+
         let channel = self.channels.get(id);
         let has_joins = |group: &u64| self.groups.get(*group).has_joins();
         if channel.unsent.is_empty() && !channel.groups.iter().any(has_joins) {
@@ -420,6 +462,7 @@ impl Adapter {
             }
             return;
         }
+
         match self.admit_channel(id) {
             Ok(()) => self.send_query(id, ChannelCall::Create),
             Err(text) => {
@@ -443,9 +486,11 @@ impl Adapter {
                 channels.get(*other).name
             ));
         }
+
         if max > 0 && channels.admitted.len() as u64 >= max {
             return Err(TOO_MANY_CHANNELS.to_owned());
         }
+
         let stream = stream_name(name);
         let previous = std::mem::replace(&mut channels.get_mut(id).stream, stream.clone());
         channels.by_stream.remove(&previous);
@@ -501,6 +546,7 @@ impl Adapter {
         let now = self.time.now;
         let admission_key = self.channels.admission_key(id);
         let channel = self.channels.get_mut(id);
+
         let failure = match calls::parse_outcome::<StreamInfo>(outcome) {
             Ok(info) if channel_of(&info.config) == Some(&channel.name) => {
                 channel.query_at = now.after(QUERY_INTERVAL);
@@ -528,6 +574,7 @@ impl Adapter {
             }
             Err(failure) => failure,
         };
+
         channel.state = ChannelState::Missing(now);
         self.channels.admitted.remove(&admission_key);
         if failure.code != STREAM_NOT_FOUND || matches!(call, ChannelCall::Create) {
@@ -544,7 +591,7 @@ impl Adapter {
                 Duration::from_nanos(self.time.wall.saturating_sub(last))
             }),
             _ => calls::parse_outcome(outcome).map(|page: Page| {
-                let is_used = page.consumers.iter().any(|it| it.has_clients());
+                let is_used = page.consumers.iter().any(|consumer| consumer.has_clients());
                 let is_complete = page.total <= page.consumers.len()
                     && page.missing.is_none_or(|names| names.is_empty());
                 if is_used || !is_complete {
@@ -554,6 +601,7 @@ impl Adapter {
                 }
             }),
         };
+
         if idle.is_err() {
             self.channels.invalidate(id);
         }
@@ -562,6 +610,7 @@ impl Adapter {
             .saturating_sub(idle.unwrap_or_default());
         let channel = self.channels.get_mut(id);
         channel.active_at = channel.active_at.max(MonoTime::from_duration(used_at));
+
         if self.inactive_at(id) > now {
             return;
         }
@@ -571,14 +620,4 @@ impl Adapter {
         self.channels.invalidate(id);
         self.send_query(id, ChannelCall::Delete);
     }
-}
-
-/// Computes [`Channel::subject`], which is empty if the stream has no subjects.
-fn publish_subject(config: &StreamConfig) -> (Vec<u8>, bool) {
-    let first = config.subjects.first().map_or("", String::as_str);
-    let tokens = first.split('.');
-    let tokens = tokens.map(|it| if matches!(it, "*" | ">") { "_" } else { it });
-    let subject = tokens.collect::<Vec<_>>().join(".");
-    let is_literal = subject == first;
-    (subject.into_bytes(), is_literal)
 }

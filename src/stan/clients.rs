@@ -45,8 +45,14 @@ pub(super) struct Client {
     /// Number of consecutive unanswered heartbeats.
     pub(super) failures: u32,
     awaits_heartbeat: bool,
-    /// Another client's pending request for this id, with its reply subject.
-    challenger: Option<Box<(ConnectRequest, Vec<u8>)>>,
+    challenger: Option<Box<Challenger>>,
+}
+
+/// Another client's pending request for a client's id.
+#[derive(Debug)]
+struct Challenger {
+    request: ConnectRequest,
+    reply: Vec<u8>,
 }
 
 impl Client {
@@ -58,6 +64,11 @@ impl Client {
 }
 
 impl Clients {
+    pub(super) fn get_mut(&mut self, sequence: Sequence) -> &mut Client {
+        let client = self.by_sequence.get_mut(&sequence);
+        client.expect("the client is registered")
+    }
+
     /// Whether the sender of a publish is registered.
     #[inline]
     pub(super) fn is_registered(&self, connection_id: &[u8], id: &str) -> bool {
@@ -74,17 +85,14 @@ impl Clients {
             by_id,
             by_connection,
         } = self;
+
         assert_eq!(by_id.len(), by_sequence.len(), "an id has one client");
-        assert!(
-            by_id
-                .iter()
-                .all(|(id, sequence)| by_sequence[sequence].id == *id)
-        );
-        assert!(
-            by_connection
-                .iter()
-                .all(|(id, sequence)| by_sequence[sequence].connection_id == *id)
-        );
+        for (id, sequence) in by_id {
+            assert_eq!(by_sequence[sequence].id, *id);
+        }
+        for (id, sequence) in by_connection {
+            assert_eq!(by_sequence[sequence].connection_id, *id);
+        }
     }
 }
 
@@ -103,6 +111,7 @@ impl Adapter {
         let owner = self.clients.by_id.get(id).copied();
         let is_id_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
         let is_other_client = |client: &Sequence| owner != Some(*client);
+
         let rejection = if !(self.subjects).may_send_to(request.heartbeat_inbox.as_bytes())
             || id.len().max(connection_id.len()) > TEXT_BYTES_MAX
         {
@@ -130,15 +139,11 @@ impl Adapter {
         reply: Vec<u8>,
         io: &mut Io<'_>,
     ) {
-        let client = self
-            .clients
-            .by_sequence
-            .get_mut(&owner)
-            .expect("the owner of an id is registered");
+        let client = self.clients.get_mut(owner);
         if client.challenger.is_some() {
             self.reject_connect(reply, ID_TAKEN);
         } else if io.clients.exists(client.heartbeat_inbox.as_bytes()) {
-            client.challenger = Some(Box::new((request, reply)));
+            client.challenger = Some(Box::new(Challenger { request, reply }));
             self.send_heartbeat(owner, CHALLENGE_TIMEOUT);
         } else {
             self.register(request, reply, io);
@@ -150,13 +155,11 @@ impl Adapter {
         if io.log.write_error().is_some() {
             return self.reject_connect(reply, NO_RESOURCES);
         }
+
         let pattern = |subscription| self.subjects.pattern(subscription);
+        let publish_prefix = self.subjects.publish_prefix.trim_end_matches('.');
         let mut response = ConnectResponse {
-            publish_prefix: self
-                .subjects
-                .publish_prefix
-                .trim_end_matches('.')
-                .to_owned(),
+            publish_prefix: publish_prefix.to_owned(),
             subscribe_subject: pattern(AdapterSubscription::Subscribes),
             unsubscribe_subject: pattern(AdapterSubscription::Unsubscribes),
             close_subject: pattern(AdapterSubscription::Closes),
@@ -169,6 +172,7 @@ impl Adapter {
             response.ping_interval = request.ping_interval;
             response.ping_max_out = request.ping_max_out;
         }
+
         let id = request.client_id;
         let inbox = request.heartbeat_inbox;
         let sequence = records::add_client(&id, &inbox, &request.connection_id, io);
@@ -188,12 +192,14 @@ impl Adapter {
         if let Some(previous) = self.clients.by_id.get(&id).copied() {
             self.remove_client(previous, None);
         }
+
         self.clients.by_id.insert(id.clone(), sequence);
         if !connection_id.is_empty() {
             self.clients
                 .by_connection
                 .insert(connection_id.clone(), sequence);
         }
+
         let client = Client {
             id,
             heartbeat_inbox: inbox,
@@ -222,16 +228,18 @@ impl Adapter {
         let Some(client) = self.clients.by_sequence.remove(&sequence) else {
             return;
         };
+
         self.bytes -= client.bytes();
         self.clients.by_id.remove(&client.id);
         if self.clients.by_connection.get(&client.connection_id) == Some(&sequence) {
             self.clients.by_connection.remove(&client.connection_id);
         }
+
         self.timers.cancel(Timer::Client(sequence));
         self.records.remove(sequence);
         self.queue_departures(client.members, reply);
         if let Some(challenger) = client.challenger {
-            self.reject_connect(challenger.1, ID_TAKEN);
+            self.reject_connect(challenger.reply, ID_TAKEN);
         }
     }
 
@@ -241,16 +249,17 @@ impl Adapter {
             .map(|request| self.clients.by_id.get(&request.client_id).copied());
         let error = match found {
             Ok(Some(sequence)) => {
-                let challenger = self.client_mut(sequence).challenger.take();
+                let challenger = self.clients.get_mut(sequence).challenger.take();
                 self.remove_client(sequence, Some(reply));
                 if let Some(challenger) = challenger {
-                    self.admit(challenger.0, challenger.1, io);
+                    self.admit(challenger.request, challenger.reply, io);
                 }
                 return;
             }
             Ok(None) => UNKNOWN_CLIENT.to_owned(),
             Err(_) => INVALID_CLOSE.to_owned(),
         };
+
         self.count_failure(FailedOperation::Registration, &error);
         self.respond(reply, &Outcome { error });
     }
@@ -259,6 +268,7 @@ impl Adapter {
         let Ok(ping) = Ping::decode(message.payload) else {
             return self.count_failure(FailedOperation::Decoding, "");
         };
+
         let mut response = Outcome::default();
         match self.clients.by_connection.get(&ping.connection_id).copied() {
             None => {
@@ -266,20 +276,13 @@ impl Adapter {
                 response.error = NOT_REGISTERED.to_owned();
             }
             Some(sequence) => {
-                let client = self.client_mut(sequence);
+                let client = self.clients.get_mut(sequence);
                 if client.failures > 0 && !client.awaits_heartbeat {
                     self.send_heartbeat(sequence, self.options.heartbeat_timeout);
                 }
             }
         }
         self.respond(self.reply_subject(message), &response);
-    }
-
-    fn client_mut(&mut self, sequence: Sequence) -> &mut Client {
-        self.clients
-            .by_sequence
-            .get_mut(&sequence)
-            .expect("the client is registered")
     }
 
     /// Starts heartbeats for the clients recovered from the log. They get a full interval to
@@ -292,7 +295,7 @@ impl Adapter {
     }
 
     fn send_heartbeat(&mut self, sequence: Sequence, timeout: Duration) {
-        let client = self.client_mut(sequence);
+        let client = self.clients.get_mut(sequence);
         client.awaits_heartbeat = true;
         let inbox = client.heartbeat_inbox.clone().into_bytes();
         self.effects.push_back(StreamEffect::Send(OutboundMessage {
@@ -308,7 +311,7 @@ impl Adapter {
             return;
         };
         if let Some(challenger) = client.challenger.take() {
-            self.reject_connect(challenger.1, ID_TAKEN);
+            self.reject_connect(challenger.reply, ID_TAKEN);
         }
         self.record_heartbeat(sequence, 0);
     }
@@ -316,14 +319,15 @@ impl Adapter {
     /// Handles a client's timer: either a heartbeat is due, or its response has timed out.
     pub(super) fn handle_client_timer(&mut self, sequence: Sequence, io: &mut Io<'_>) {
         let failures_max = self.options.heartbeat_failures_max;
-        let client = self.client_mut(sequence);
+        let client = self.clients.get_mut(sequence);
         if !client.awaits_heartbeat {
             return self.send_heartbeat(sequence, self.options.heartbeat_timeout);
         }
+
         let failures = client.failures.saturating_add(1);
         if let Some(challenger) = client.challenger.take() {
             self.record_heartbeat(sequence, failures);
-            self.register(challenger.0, challenger.1, io);
+            self.register(challenger.request, challenger.reply, io);
         } else if failures > failures_max {
             self.count_failure(FailedOperation::Heartbeats, "");
             self.remove_client(sequence, None);
@@ -335,14 +339,14 @@ impl Adapter {
     /// Records the outcome of a heartbeat, and schedules the next.
     fn record_heartbeat(&mut self, sequence: Sequence, failures: u32) {
         self.set_timer(Timer::Client(sequence), self.options.heartbeat_interval);
-        let client = self
-            .clients
-            .by_sequence
-            .get_mut(&sequence)
-            .expect("the client is registered");
+
+        let client = self.clients.get_mut(sequence);
+        let was_failing = client.failures > 0;
         client.awaits_heartbeat = false;
+        client.failures = failures;
+
         // Update the client's subscriptions if it starts or stops failing.
-        if (std::mem::replace(&mut client.failures, failures) > 0) != (failures > 0) {
+        if was_failing != (failures > 0) {
             for member in &client.members {
                 self.groups.set_failing(*member, failures > 0);
             }

@@ -52,10 +52,27 @@ pub(super) struct Flow {
     backoff_until: MonoTime,
     poll_at: MonoTime,
     poll_interval: Duration,
-    /// Acks that have not been sent yet. `highest_ack` is the sequence and time of the highest one.
-    /// The consumer is sent that too, in case a crash made it forget these deliveries.
+    /// Acks that have not been sent yet.
     acks: Vec<Sequence>,
-    highest_ack: (Sequence, u64),
+    /// The highest of `acks`. The consumer is sent it too, in case a crash made it forget these
+    /// deliveries.
+    highest_ack: AckPosition,
+}
+
+/// The message that an ack subject names.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct AckPosition {
+    sequence: Sequence,
+    /// When the message was stored.
+    time: u64,
+}
+
+impl AckPosition {
+    /// For a request that has no highest ack to report.
+    pub(super) const NONE: AckPosition = AckPosition {
+        sequence: 0,
+        time: 0,
+    };
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -85,17 +102,22 @@ impl Adapter {
     /// Sends a group's pending acks, deliveries and pull, and schedules its next timer.
     pub(super) fn drive_flow(&mut self, group_id: u64, io: &mut Io<'_>) {
         self.send_acks(group_id);
+
         let group = self.groups.get_mut(group_id);
         let now = self.time.now;
         let flow = &mut group.flow;
         let windows = &mut group.windows;
+
         if windows.has_absent() && flow.poll_at <= now {
             windows.poll_absent(|inbox| io.clients.exists(inbox));
             flow.poll_interval =
                 (2 * flow.poll_interval).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
             flow.poll_at = now.after(flow.poll_interval);
         }
-        let ack_wait = (group.config.as_ref()).map_or(Duration::MAX, |it| it.ack_wait.duration());
+
+        // Free the slots of messages whose ack wait has expired, and give up on a lost pull.
+        let ack_wait =
+            (group.config.as_ref()).map_or(Duration::MAX, |config| config.ack_wait.duration());
         let expiry_of = |received_at: MonoTime| received_at.after(ack_wait).after(ACK_GRACE);
         let oldest = windows.expire(EXPIRIES_PER_SLICE, |received_at| {
             expiry_of(received_at) <= now
@@ -103,6 +125,7 @@ impl Adapter {
         if flow.pull.take_if(|pull| pull.lost_at <= now).is_some() {
             self.groups.invalidate(group_id);
         }
+
         self.deliver(group_id, false, io);
         self.end_idle_flow(group_id);
         self.send_pull(group_id, io);
@@ -112,10 +135,7 @@ impl Adapter {
             oldest.map(expiry_of),
             group.flow.pull.map(|pull| pull.lost_at),
             group.windows.has_absent().then_some(group.flow.poll_at),
-            group
-                .flow
-                .is_backing_off(now)
-                .then_some(group.flow.backoff_until),
+            (group.flow.is_backing_off(now)).then_some(group.flow.backoff_until),
         ];
         if let Some(at) = deadlines.into_iter().flatten().min() {
             self.timers.set_at_latest(Timer::Group(group_id), at);
@@ -127,16 +147,18 @@ impl Adapter {
         let now = self.time.now;
         let flow = &mut group.flow;
         let free_slots = group.windows.free_slots();
-        let is_ready = free_slots > 0
-            && flow.pull.is_none()
-            && !flow.is_backing_off(now)
-            && !group.needs_verify;
-        let Some(config) = group.config.as_ref().filter(|_| is_ready) else {
+        if free_slots == 0 || flow.pull.is_some() || flow.is_backing_off(now) || group.needs_verify
+        {
+            return;
+        }
+        let Some(config) = &group.config else {
             return;
         };
+
         let bytes = ((PULL_BYTES + self.payload_max) as u64) << flow.byte_limit_shift;
         let (payload, pull) = build_pull(config, free_slots, bytes, now);
         flow.pull = Some(pull);
+
         let stream = &self.channels.get(group.channel).stream;
         let to = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{}", group.consumer);
         let inbox = flow.inbox.unwrap_or_else(|| self.start_flow(group_id));
@@ -159,12 +181,13 @@ impl Adapter {
         while groups.by_inbox.contains_key(&groups.last_inbox) {
             groups.last_inbox = groups.last_inbox.wrapping_add(1);
         }
+
         let inbox = groups.last_inbox;
         groups.last_inbox = inbox.wrapping_add(1);
         groups.by_inbox.insert(inbox, group_id);
         groups.get_mut(group_id).flow.inbox = Some(inbox);
         self.listen(AdapterSubscription::Deliveries(inbox));
-        self.send_to_consumer(group_id, (0, 0), BulkAck::RedeliverAll, &[]);
+        self.send_to_consumer(group_id, AckPosition::NONE, BulkAck::RedeliverAll, &[]);
         inbox
     }
 
@@ -189,7 +212,7 @@ impl Adapter {
             group.flow.pull = None;
         }
         if has_lost {
-            self.send_to_consumer(group_id, (0, 0), BulkAck::RedeliverAll, &[]);
+            self.send_to_consumer(group_id, AckPosition::NONE, BulkAck::RedeliverAll, &[]);
         }
     }
 
@@ -206,6 +229,7 @@ impl Adapter {
         let Some((_, metadata)) = parse_ack(message.reply) else {
             return self.handle_status(group_id, message.headers);
         };
+
         let group = self.groups.get_mut(group_id);
         if let Some(pull) = &mut group.flow.pull {
             let parts = [message.subject.as_bytes(), message.reply, message.headers];
@@ -214,21 +238,28 @@ impl Adapter {
             pull.has_received = true;
             group.flow.pull.take_if(|pull| pull.bytes_left == 0);
         }
-        let reply = headers::iter(message.headers).find(|it| it.0 == REPLY_HEADER.as_bytes());
+
+        let reply = headers::iter(message.headers)
+            .find(|(name, _)| *name == REPLY_HEADER.as_bytes())
+            .map_or_else(String::new, |(_, value)| {
+                String::from_utf8_lossy(value).into()
+            });
         let redelivery_count = metadata.deliveries.saturating_sub(1);
         let channel = &mut self.channels.get_mut(group.channel).name;
         let delivery = Delivery {
             sequence: metadata.stream_sequence,
             // Borrow the name to avoid a copy. It is put back below.
             channel: std::mem::take(channel),
-            reply: reply.map_or_else(String::new, |it| String::from_utf8_lossy(it.1).into()),
+            reply,
             data: message.payload.to_vec(),
             timestamp: i64::try_from(metadata.time).unwrap_or(i64::MAX),
             is_redelivered: redelivery_count > 0,
             redelivery_count: u32::try_from(redelivery_count).unwrap_or(u32::MAX),
         };
+
         let encoded = delivery.encode_to_vec();
         *channel = delivery.channel;
+
         (group.windows).buffer(delivery.sequence, metadata.time, encoded, self.time.now);
         self.deliver(group_id, delivery.is_redelivered, io);
     }
@@ -247,6 +278,7 @@ impl Adapter {
             if is_redelivery && member.is_failing && member.options.group.is_empty() {
                 continue;
             }
+
             self.counts.out_msgs += 1;
             self.counts.out_bytes += payload.len() as u64;
             self.effects.push_back(StreamEffect::Send(OutboundMessage {
@@ -260,11 +292,13 @@ impl Adapter {
     /// Handles a status message from the consumer. Any status ends the pull.
     fn handle_status(&mut self, group_id: u64, headers: &[u8]) {
         let status_line = headers.split(|byte| *byte == b'\r').next();
-        let status = status_line.and_then(|it| str::from_utf8(it.strip_prefix(b"NATS/1.0 ")?).ok());
-        let (Some(status), group) = (status, self.groups.get_mut(group_id)) else {
+        let status = status_line.and_then(|line| line.strip_prefix(b"NATS/1.0 "));
+        let Some(Ok(status)) = status.map(str::from_utf8) else {
             return;
         };
-        let has_received = group.flow.pull.take().is_none_or(|it| it.has_received);
+
+        let group = self.groups.get_mut(group_id);
+        let has_received = group.flow.pull.take().is_none_or(|pull| pull.has_received);
         match status {
             "408 Request Timeout" | "409 Batch Completed" => {}
             "409 Message Size Exceeds MaxBytes" if has_received => {}
@@ -280,10 +314,9 @@ impl Adapter {
                     "409 Leadership",
                     "409 Server",
                 ];
-                if !expected.iter().any(|it| status.starts_with(it)) {
+                if !expected.iter().any(|prefix| status.starts_with(prefix)) {
                     let name = &group.consumer;
-                    let channel = self.channels.get(group.channel);
-                    let stream = &channel.stream;
+                    let stream = &self.channels.get(group.channel).stream;
                     let text = format!("cannot pull from {name:?} of {stream:?}: {status:?}");
                     self.warn(text);
                 }
@@ -298,12 +331,15 @@ impl Adapter {
         let Some(group_id) = self.groups.group_of(member) else {
             return;
         };
+
         self.groups.schedule(group_id);
         let group = self.groups.get_mut(group_id);
+
         // An ack is forwarded even after the ack wait, and even for a delivery by an earlier
         // adapter.
         if let Some(time) = group.windows.settle(ack.sequence) {
-            group.flow.highest_ack = group.flow.highest_ack.max((ack.sequence, time));
+            let sequence = ack.sequence;
+            group.flow.highest_ack = group.flow.highest_ack.max(AckPosition { sequence, time });
         }
         group.flow.acks.push(ack.sequence);
         if group.flow.acks.len() == BulkAck::MAX_SEQUENCES {
@@ -315,23 +351,21 @@ impl Adapter {
         let flow = &mut self.groups.get_mut(group_id).flow;
         if !flow.acks.is_empty() {
             let acks = std::mem::take(&mut flow.acks);
-            let highest_ack = flow.highest_ack;
-            flow.highest_ack = (0, 0);
+            let highest_ack = std::mem::take(&mut flow.highest_ack);
             self.send_to_consumer(group_id, highest_ack, BulkAck::Done, &acks);
         }
     }
 
     pub(super) fn send_bulk_acks(&mut self, group_id: u64, kind: BulkAck, messages: &[Sequence]) {
         for chunk in messages.chunks(BulkAck::MAX_SEQUENCES) {
-            // `(0, 0)` means that there is no highest ack to report.
-            self.send_to_consumer(group_id, (0, 0), kind, chunk);
+            self.send_to_consumer(group_id, AckPosition::NONE, kind, chunk);
         }
     }
 
     fn send_to_consumer(
         &mut self,
         group_id: u64,
-        highest_ack: (u64, u64),
+        highest_ack: AckPosition,
         kind: BulkAck,
         sequences: &[Sequence],
     ) {
@@ -343,16 +377,15 @@ impl Adapter {
         }));
     }
 
-    /// The ack subject for the message with this sequence and time.
-    pub(super) fn ack_subject(&self, group_id: u64, position: (Sequence, u64)) -> Vec<u8> {
-        let (sequence, time) = position;
+    /// The ack subject for the message at `position`.
+    pub(super) fn ack_subject(&self, group_id: u64, position: AckPosition) -> Vec<u8> {
         let group = self.groups.get(group_id);
         let mut subject = Vec::with_capacity(128);
         let metadata = DeliveryMetadata {
             deliveries: 1,
-            stream_sequence: sequence,
+            stream_sequence: position.sequence,
             consumer_sequence: 0,
-            time,
+            time: position.time,
             pending: 0,
         };
         let stream = &self.channels.get(group.channel).stream;
@@ -375,6 +408,7 @@ fn build_pull(
     let batch = clamp_to(messages.min(PULL_MESSAGES_MAX), config.max_batch);
     let bytes = clamp_to(bytes, config.max_bytes);
     let expires = clamp_to(PULL_EXPIRES.as_secs() * 1_000_000_000, config.max_expires.0);
+
     let pull = Pull {
         bytes_left: bytes,
         has_received: false,

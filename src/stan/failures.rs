@@ -57,6 +57,7 @@ impl Adapter {
                 "the stream of the channel has not confirmed them",
             ),
         };
+
         // These are expected: clients disappear, and some come back too late.
         let is_expected = matches!(
             operation,

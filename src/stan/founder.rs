@@ -72,14 +72,16 @@ impl Founder for StreamFounder {
             // Log the notice once, when an adapter appears.
             return (!std::mem::replace(&mut self.is_served, true)).then_some(READY);
         }
+
         self.absent_since = self.absent_since.min(now);
         self.is_served = false;
-        self.poll_at = now
-            .after((now.since(self.absent_since) / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
-        let options = server
-            .streaming
-            .as_ref()
-            .filter(|_| self.create_at <= now)?;
+        let interval = now.since(self.absent_since) / 4;
+        self.poll_at = now.after(interval.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
+        if now < self.create_at {
+            return None;
+        }
+
+        let options = server.streaming.as_ref()?;
         self.create_at = now.after(CREATE_INTERVAL);
         Some(FounderEffect::Send(OutboundMessage {
             to: format!("$JS.API.STREAM.CREATE.{CLIENTS_STREAM}").into_bytes(),

@@ -3,7 +3,7 @@
 
 use super::calls::{self, ApiError, CONSUMER_NOT_FOUND, Outcome, Purpose, STREAM_NOT_FOUND};
 use super::channels::StreamInfo;
-use super::delivering::Flow;
+use super::delivering::{AckPosition, Flow};
 use super::records::{self, SubscriptionRecord, WhenDurable};
 use super::subjects::{ACK, AdapterSubscription};
 use super::subscribing::{INVALID_SUBSCRIPTION, MemberOptions};
@@ -251,7 +251,7 @@ impl Groups {
             by_member
                 .values()
                 .chain(by_inbox.values())
-                .all(|it| by_id.contains_key(it))
+                .all(|id| by_id.contains_key(id))
         );
     }
 }
@@ -265,41 +265,44 @@ impl Adapter {
         options: &MemberOptions,
         restored: Option<String>,
     ) -> u64 {
-        self.groups.find(channel, options).unwrap_or_else(|| {
-            let group_id = self.new_id();
-            let key = options.key();
-            let needs_verify = restored.is_some();
-            let consumer_name = restored.or_else(|| options.identity().consumer_name());
-            let group = Group {
-                channel,
-                key: key.clone(),
-                may_have_consumer: consumer_name.is_some(),
-                consumer: consumer_name.unwrap_or_else(|| self.random.next_name()),
-                config: None,
-                needs_verify,
-                steps: VecDeque::new(),
-                has_call_in_flight: false,
-                is_due: false,
-                windows: Windows::default(),
-                flow: Flow::default(),
-            };
-            self.groups.by_id.insert(group_id, group);
-            (self.groups.by_key).extend(key.map(|key| ((channel, key), group_id)));
-            self.channels.get_mut(channel).groups.insert(group_id);
-            group_id
-        })
+        if let Some(group_id) = self.groups.find(channel, options) {
+            return group_id;
+        }
+
+        let group_id = self.new_id();
+        let key = options.key();
+        let needs_verify = restored.is_some();
+        let consumer_name = restored.or_else(|| options.identity().consumer_name());
+        let group = Group {
+            channel,
+            key: key.clone(),
+            may_have_consumer: consumer_name.is_some(),
+            consumer: consumer_name.unwrap_or_else(|| self.random.next_name()),
+            config: None,
+            needs_verify,
+            steps: VecDeque::new(),
+            has_call_in_flight: false,
+            is_due: false,
+            windows: Windows::default(),
+            flow: Flow::default(),
+        };
+
+        self.groups.by_id.insert(group_id, group);
+        if let Some(key) = key {
+            self.groups.by_key.insert((channel, key), group_id);
+        }
+        self.channels.get_mut(channel).groups.insert(group_id);
+        group_id
     }
 
     fn remove_group(&mut self, group_id: u64) {
-        let group = self
-            .groups
-            .by_id
-            .remove(&group_id)
-            .expect("the group exists");
+        let by_id = &mut self.groups.by_id;
+        let group = by_id.remove(&group_id).expect("the group exists");
         if let Some(key) = group.key {
             self.groups.by_key.remove(&(group.channel, key));
         }
         self.timers.cancel(Timer::Group(group_id));
+
         let channel = self.channels.get_mut(group.channel);
         channel.groups.remove(&group_id);
         channel.active_at = self.time.now;
@@ -315,6 +318,7 @@ impl Adapter {
                 self.groups.get_mut(group_id).is_due = false;
                 self.start_step(group_id, io);
                 self.drive_flow(group_id, io);
+
                 let group = self.groups.get(group_id);
                 if group.windows.members().is_empty()
                     && group.steps.is_empty()
@@ -333,34 +337,49 @@ impl Adapter {
     /// Starts the next step, or completes it immediately if it needs no request.
     fn start_step(&mut self, group_id: u64, io: &mut Io<'_>) {
         let group = self.groups.get(group_id);
+        if group.has_call_in_flight {
+            return;
+        }
+
         let is_open = self.channels.get(group.channel).is_open();
-        let may_have_consumer = group.may_have_consumer;
-        let call = match (group.steps.front(), group.joining_member()) {
-            _ if group.has_call_in_flight => return,
-            (None, _) if group.windows.members().is_empty() || !is_open || !may_have_consumer => {
-                return;
+        let call = match group.steps.front() {
+            None => {
+                let is_active =
+                    is_open && group.may_have_consumer && !group.windows.members().is_empty();
+                if !is_active || !group.needs_verify || group.flow.is_backing_off(self.time.now) {
+                    return;
+                }
+                GroupCall::Verify
             }
-            (None, _) if !group.needs_verify || group.flow.is_backing_off(self.time.now) => return,
-            (None, _) => GroupCall::Verify,
-            // The member left before its join began.
-            (Some(Step::Join(_)), None) => return self.finish_step(group_id, Ok(()), io),
-            (Some(Step::Join(_)), _) if !is_open => return,
-            (Some(Step::Join(join)), Some(options)) => match (&group.config, join.start) {
-                (Some(config), _)
-                    if !group.needs_verify && with_member_options(config, options).is_none() =>
+            Some(Step::Join(join)) => {
+                let Some(options) = group.joining_member() else {
+                    // The member left before its join began.
+                    return self.finish_step(group_id, Ok(()), io);
+                };
+                if !is_open {
+                    return;
+                }
+
+                // A verified consumer that already suits the member needs no request.
+                if !group.needs_verify
+                    && let Some(config) = &group.config
+                    && with_member_options(config, options).is_none()
                 {
                     return self.finish_step(group_id, Ok(()), io);
                 }
-                _ if may_have_consumer => GroupCall::Find,
-                (_, StartPosition::Requested(_)) => GroupCall::LastSequence,
-                (_, start) => {
-                    let config = new_config(&group.consumer, options, start);
+
+                if group.may_have_consumer {
+                    GroupCall::Find
+                } else if let StartPosition::Requested(_) = join.start {
+                    GroupCall::LastSequence
+                } else {
+                    let config = new_config(&group.consumer, options, join.start);
                     return self.put_consumer(group_id, &config);
                 }
-            },
-            (Some(_), _) if !may_have_consumer => return self.finish_step(group_id, Ok(()), io),
-            (Some(Step::AwaitAcks(_)), _) => GroupCall::AwaitAcks,
-            (Some(Step::Delete(_)), _) => GroupCall::Delete,
+            }
+            Some(_) if !group.may_have_consumer => return self.finish_step(group_id, Ok(()), io),
+            Some(Step::AwaitAcks(_)) => GroupCall::AwaitAcks,
+            Some(Step::Delete(_)) => GroupCall::Delete,
         };
         self.send_consumer_call(group_id, call, Vec::new());
     }
@@ -385,6 +404,7 @@ impl Adapter {
     fn send_consumer_call(&mut self, group_id: u64, kind: GroupCall, body: Vec<u8>) {
         let group = self.groups.get_mut(group_id);
         group.has_call_in_flight = true;
+
         let stream = &self.channels.get(group.channel).stream;
         let name = &group.consumer;
         let purpose = Purpose::Group(group_id, kind);
@@ -394,11 +414,8 @@ impl Adapter {
             GroupCall::Put => format!("CONSUMER.CREATE.{stream}.{name}"),
             GroupCall::Delete => format!("CONSUMER.DELETE.{stream}.{name}"),
             GroupCall::AwaitAcks => {
-                self.request(
-                    self.ack_subject(group_id, (0, 0)),
-                    BulkAck::Done.encode(&[]),
-                    purpose,
-                );
+                let subject = self.ack_subject(group_id, AckPosition::NONE);
+                self.request(subject, BulkAck::Done.encode(&[]), purpose);
                 return;
             }
         };
@@ -417,45 +434,46 @@ impl Adapter {
         group.has_call_in_flight = false;
         let code = result.as_ref().err().map(|failure| failure.code);
         let is_gone = matches!(code, Some(CONSUMER_NOT_FOUND | STREAM_NOT_FOUND));
+
         match call {
             GroupCall::AwaitAcks => self.finish_step(group_id, Ok(()), io),
             GroupCall::Delete => {
                 group.config = None;
                 group.may_have_consumer = code.is_some() && !is_gone;
-                self.finish_step(
-                    group_id,
-                    if is_gone { Ok(()) } else { result.map(drop) },
-                    io,
-                );
+                let outcome = if is_gone { Ok(()) } else { result.map(drop) };
+                self.finish_step(group_id, outcome, io);
             }
             _ if code == Some(STREAM_NOT_FOUND) => self.channels.invalidate(group.channel),
             GroupCall::Verify | GroupCall::Find if is_gone => self.handle_lost_consumer(group_id),
-            GroupCall::LastSequence => match (
-                calls::parse_outcome::<StreamInfo>(result),
-                group.steps.front_mut(),
-            ) {
-                (Err(failure), _) => self.finish_step(group_id, Err(failure), io),
-                (Ok(info), Some(Step::Join(Join { start, .. }))) => {
-                    if let StartPosition::Requested(requested) = *start {
-                        *start = StartPosition::Sequence(requested.min(info.state.last_seq + 1));
-                    }
+            GroupCall::LastSequence => {
+                let info: StreamInfo = match calls::parse_outcome(result) {
+                    Ok(info) => info,
+                    Err(failure) => return self.finish_step(group_id, Err(failure), io),
+                };
+                let Some(Step::Join(join)) = group.steps.front_mut() else {
+                    unreachable!("a step stays until it is answered");
+                };
+                if let StartPosition::Requested(requested) = join.start {
+                    join.start = StartPosition::Sequence(requested.min(info.state.last_seq + 1));
                 }
-                (Ok(_), _) => unreachable!("a step stays until it is answered"),
-            },
-            GroupCall::Verify => match self.handle_consumer_info(group_id, result) {
-                Ok(()) => {}
-                Err(_) => self.groups.get_mut(group_id).flow.back_off(self.time.now),
-            },
+            }
+            GroupCall::Verify => {
+                if self.handle_consumer_info(group_id, result).is_err() {
+                    self.groups.get_mut(group_id).flow.back_off(self.time.now);
+                }
+            }
             GroupCall::Find | GroupCall::Put => {
                 let outcome = self.handle_consumer_info(group_id, result);
                 let group = self.groups.get(group_id);
-                let config_and_options = group.config.as_ref().zip(group.joining_member());
-                let updated_config = config_and_options
-                    .and_then(|(config, options)| with_member_options(config, options));
-                match (updated_config, call, &outcome) {
-                    (Some(config), GroupCall::Find, Ok(())) => self.put_consumer(group_id, &config),
-                    _ => self.finish_step(group_id, outcome, io),
+
+                // An existing consumer is updated if the joining member has other options.
+                if let (GroupCall::Find, Ok(())) = (call, &outcome)
+                    && let (Some(config), Some(options)) = (&group.config, group.joining_member())
+                    && let Some(updated) = with_member_options(config, options)
+                {
+                    return self.put_consumer(group_id, &updated);
                 }
+                self.finish_step(group_id, outcome, io);
             }
         }
     }
@@ -472,6 +490,7 @@ impl Adapter {
                 info.config.name
             )));
         }
+
         let group = self.groups.get_mut(group_id);
         group.config = Some(Box::new(std::mem::take(&mut info.config)));
         if std::mem::take(&mut group.needs_verify) {
@@ -491,9 +510,10 @@ impl Adapter {
             Step::Join(join) => join,
         };
         let member = group.windows.members().get(&join.member);
-        let Some(member) = member.filter(|_| error.is_none()) else {
+        let (Some(member), None) = (member, &error) else {
             return self.reject_join(join, error.as_deref().unwrap_or(INVALID_SUBSCRIPTION));
         };
+
         let record = SubscriptionRecord {
             client: member.client,
             member: join.member,
@@ -502,6 +522,7 @@ impl Adapter {
         };
         let record = records::add_subscription(&record, io);
         (group.windows).update_member(join.member, |member| member.record = Some(record));
+
         let response = SubscriptionResponse {
             ack_inbox: self.subjects.inbox(ACK, join.member),
             error: String::new(),
@@ -528,7 +549,10 @@ impl Adapter {
                 step => group.steps.push_back(step),
             }
         }
-        (joins.into_iter()).for_each(|join| self.reject_join(join, error));
+
+        for join in joins {
+            self.reject_join(join, error);
+        }
         self.groups.schedule(group_id);
     }
 
@@ -539,18 +563,20 @@ impl Adapter {
         group.config = None;
         group.may_have_consumer = false;
         group.needs_verify = false;
+
         let members = group.windows.members().iter();
         let members = members.filter(|(_, member)| member.record.is_some());
         let members: Vec<_> = members.map(|(id, member)| (*id, member.client)).collect();
         if !members.is_empty() {
             let name = &group.consumer;
             let channel = &self.channels.get(group.channel).name;
-            self.effects
-                .push_back(trunkline_jetstream::stream::StreamEffect::Warn(format!(
-                    "is closing the clients of consumer {name:?} of channel {channel:?}, which no \
-                     longer exists"
-                )));
+            let text = format!(
+                "is closing the clients of consumer {name:?} of channel {channel:?}, which no \
+                 longer exists"
+            );
+            self.warn(text);
         }
+
         for (member, client) in members {
             self.remove_member(member, false, 0);
             self.remove_client(client, None);

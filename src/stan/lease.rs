@@ -48,13 +48,19 @@ impl Lease {
             self.pending = None;
             return;
         }
+
         if self.expires_at == MonoTime::NEVER {
             self.expires_at = MonoTime::ZERO;
         }
-        if let Some(confirmation) = self.pending.take_if(|it| it.position <= log.durable()) {
+
+        if let Some(confirmation) = self
+            .pending
+            .take_if(|pending| pending.position <= log.durable())
+        {
             self.expires_at = confirmation.requested_at.after(LEASE_DURATION);
             self.confirmed = confirmation.effect_count;
         }
+
         if pending_effects > 0
             && self.pending.is_none()
             && self.expires_at <= now.after(LEASE_DURATION / 2)

@@ -76,8 +76,7 @@ pub use service::{StanFactory, find_adapter};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use subjects::AdapterSubscription;
-use subjects::Subjects;
+use subjects::{AdapterSubscription, Subjects};
 use subscribing::Departures;
 use timers::{Timer, Timers};
 use trunkline_base::budget::cost;
@@ -214,35 +213,17 @@ impl Adapter {
         io: &mut Io<'_>,
     ) {
         self.time = io.time;
+        let subject = message.subject.as_bytes();
+
         match subscription {
             AdapterSubscription::Publishes => self.handle_publish(message, io),
             AdapterSubscription::Deliveries(id) => self.handle_delivery(id, message, io),
-            AdapterSubscription::Inbox => {
-                match self.subjects.parse_inbox(message.subject.as_bytes()) {
-                    Some((subjects::ACK, member)) => self.handle_ack(member, message.payload),
-                    // "No responders" is not a response to a heartbeat or a probe.
-                    _ if message.headers.starts_with(b"NATS/1.0 503") => {}
-                    Some((subjects::HEARTBEAT, client)) => self.handle_heartbeat_reply(client),
-                    Some((subjects::PROBE, _)) if self.stage == Stage::Probing => {
-                        self.yield_cluster_id()
-                    }
-                    _ => {}
-                }
-            }
-            AdapterSubscription::Responses => {
-                match self
-                    .subjects
-                    .parse_reply_subject(message.subject.as_bytes())
-                {
-                    Some((subjects::STORED, publish_id)) => {
-                        self.handle_publish_ack(publish_id, message)
-                    }
-                    Some((subjects::CALL_RESPONSE, call)) => {
-                        self.handle_response(call, message, io)
-                    }
-                    _ => {}
-                }
-            }
+            AdapterSubscription::Inbox => self.handle_inbox_message(message),
+            AdapterSubscription::Responses => match self.subjects.parse_reply_subject(subject) {
+                Some((subjects::STORED, publish)) => self.handle_publish_ack(publish, message),
+                Some((subjects::CALL_RESPONSE, call)) => self.handle_response(call, message, io),
+                _ => {}
+            },
             AdapterSubscription::Pings => self.handle_ping(message),
             AdapterSubscription::Connects => self.handle_connect(message, io),
             AdapterSubscription::Closes => self.handle_close(message, io),
@@ -251,8 +232,26 @@ impl Adapter {
             // does not.
             AdapterSubscription::Unsubscribes => self.handle_unsubscribe(message, true, io),
             AdapterSubscription::SubscriptionCloses => self.handle_unsubscribe(message, false, io),
-            AdapterSubscription::Advisories => self.handle_advisory(message.subject.as_bytes()),
+            AdapterSubscription::Advisories => self.handle_advisory(subject),
             AdapterSubscription::Presence => {}
+        }
+    }
+
+    /// Handles an ack, or a response to a heartbeat or a probe.
+    fn handle_inbox_message(&mut self, message: &Publication<'_>) {
+        let parsed = self.subjects.parse_inbox(message.subject.as_bytes());
+        if let Some((subjects::ACK, member)) = parsed {
+            return self.handle_ack(member, message.payload);
+        }
+
+        // "No responders" is not a response to a heartbeat or a probe.
+        if message.headers.starts_with(b"NATS/1.0 503") {
+            return;
+        }
+        match parsed {
+            Some((subjects::HEARTBEAT, client)) => self.handle_heartbeat_reply(client),
+            Some((subjects::PROBE, _)) if self.stage == Stage::Probing => self.yield_cluster_id(),
+            _ => {}
         }
     }
 
@@ -272,6 +271,7 @@ impl Adapter {
                 status => return status,
             }
         }
+
         let slice_end = io.log.slice_end();
         while !io.log.meter.has_reached(slice_end)
             && let Some(timer) = self.timers.take_due(self.time.now)
@@ -279,9 +279,11 @@ impl Adapter {
             io.log.meter.count(cost::LOOKUP);
             self.handle_timer(timer, io);
         }
+
         if self.stage != Stage::Serving {
             return SliceStatus::Idle;
         }
+
         let status = self.process_departures(io).or(self.commit_slice(io));
         let status = status
             .or(self.advance_channels(io))
@@ -313,6 +315,7 @@ impl Adapter {
         if !io.clients.has_receiver(discover.as_bytes(), b"") {
             return self.start_serving();
         }
+
         self.stage = Stage::Probing;
         self.set_timer(Timer::Probe, PROBE_TIMEOUT);
         self.effects.push_back(StreamEffect::Send(OutboundMessage {
@@ -333,9 +336,9 @@ impl Adapter {
 
     fn start_serving(&mut self) {
         self.stage = Stage::Serving;
-        AdapterSubscription::FIXED
-            .into_iter()
-            .for_each(|subscription| self.listen(subscription));
+        for subscription in AdapterSubscription::FIXED {
+            self.listen(subscription);
+        }
         self.list_channels(0);
         self.start_heartbeats();
     }
@@ -345,6 +348,7 @@ impl Adapter {
     pub fn stop(mut self) -> VecDeque<StreamEffect> {
         self.effects
             .retain(|effect| !matches!(effect, StreamEffect::Send(_)));
+
         let subscriptions = AdapterSubscription::FIXED
             .into_iter()
             .chain(self.groups.subscriptions());
@@ -356,8 +360,10 @@ impl Adapter {
 
     #[inline]
     pub fn poll_effect(&mut self) -> Option<StreamEffect> {
-        let may_release = !self.effects.is_empty() && self.lease.try_release(self.time.now);
-        may_release.then(|| self.effects.pop_front())?
+        if self.effects.is_empty() || !self.lease.try_release(self.time.now) {
+            return None;
+        }
+        self.effects.pop_front()
     }
 
     /// The deadline for the next [`Adapter::run`], unless an event arrives first.
@@ -442,6 +448,7 @@ impl Adapter {
             effects: _,
             lease: _,
         } = self;
+
         clients.check_invariants();
         channels.check_invariants();
         groups.check_invariants();

@@ -92,25 +92,28 @@ fn common_config(options: &Streaming) -> StreamConfig {
 /// from those last applied. Returns whether `config` changed.
 pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bool {
     let limits = channel_of(config).map(|channel| options.limits_of(channel));
+
     // Stores a metadata value, and returns whether it changed.
     let mut update_key = |key: &str, value: String| {
         config.metadata.insert(key.to_owned(), value.clone()) != Some(value)
     };
     let has_new_replicas = update_key(REPLICAS_KEY, options.replicas.to_string());
-    let limits = limits.filter(|it| {
-        let age = it.max_age.as_nanos();
+    let limits = limits.filter(|limits| {
+        let age = limits.max_age.as_nanos();
         update_key(
             LIMITS_KEY,
-            format!("{},{},{age}", it.max_msgs, it.max_bytes),
+            format!("{},{},{age}", limits.max_msgs, limits.max_bytes),
         )
     });
+
     if has_new_replicas {
         config.num_replicas = options.replicas.into();
     }
     if let Some(limits) = limits {
-        let limit = |max: u64| i64::try_from(max).ok().filter(|it| *it > 0).unwrap_or(-1);
+        let limit = |max: u64| i64::try_from(max).ok().filter(|max| *max > 0).unwrap_or(-1);
         config.max_msgs = limit(limits.max_msgs);
         config.max_bytes = limit(limits.max_bytes);
+
         // Cap the message size: the stream would acknowledge a message above `max_bytes`, and then
         // remove it along with all others.
         let overhead = MESSAGE_OVERHEAD + config.subjects.first().map_or(0, String::len);
@@ -119,6 +122,7 @@ pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bo
             1..=PAYLOAD_MAX => i32::try_from(size).expect("PAYLOAD_MAX fits in an i32"),
             _ => -1,
         };
+
         config.max_age = nanos(match limits.max_age {
             Duration::ZERO => Duration::ZERO,
             age => age.max(Duration::from_millis(100)),
@@ -154,6 +158,7 @@ impl Identity<'_> {
             (GROUP_KEY, self.group),
         ];
         let keys = keys.into_iter().filter(|(_, value)| !value.is_empty());
+
         let mut config = ConsumerConfig {
             name: name.to_owned(),
             ack_policy: AckPolicy::Explicit,
@@ -164,6 +169,7 @@ impl Identity<'_> {
                 .collect(),
             ..ConsumerConfig::default()
         };
+
         match self.durable {
             // Cleans up the consumer if a crash keeps the server from deleting it.
             "" => config.inactive_threshold = Nanos::from_secs(3600),

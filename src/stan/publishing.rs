@@ -75,12 +75,14 @@ impl Adapter {
             self.publishes.last_reply = self.reply_subject(message);
         }
         let reply = self.publishes.last_reply.clone();
+
         let mut publish = std::mem::take(&mut self.publishes.reusable_publish);
         publish.clear();
         match publish.merge(message.payload) {
             Ok(()) => self.accept(&mut publish, reply, message, io),
             Err(_) => self.reject_publish(reply, String::new(), INVALID),
         }
+
         if message.payload.len() <= REUSED_BYTES_MAX {
             self.publishes.reusable_publish = publish;
         }
@@ -95,11 +97,10 @@ impl Adapter {
     ) {
         let guid = std::mem::take(&mut publish.guid);
         let channel_id = self.channels.find(&publish.channel);
+
         // The subject must name the same channel, or permission for one channel would grant all.
-        let subject_channel = message
-            .subject
-            .as_bytes()
-            .get(self.subjects.publish_prefix.len()..);
+        let subject = message.subject.as_bytes();
+        let subject_channel = subject.get(self.subjects.publish_prefix.len()..);
         if subject_channel != Some(publish.channel.as_bytes())
             || channel_id.is_none() && !is_channel(&publish.channel)
             || !(1..=TEXT_BYTES_MAX).contains(&guid.len())
@@ -109,16 +110,17 @@ impl Adapter {
         {
             return self.reject_publish(reply, guid, INVALID);
         }
+
         if self.publishes.bytes > PENDING_BYTES_MAX {
             return self.reject_publish(reply, guid, &STREAM_TOO_MANY_REQUESTS.description);
         }
         if channel_id.is_none() && self.channels.is_at_limit(self.options.max_channels) {
             return self.reject_publish(reply, guid, TOO_MANY_CHANNELS);
         }
+
         self.counts.in_msgs += 1;
         self.counts.in_bytes += message.payload.len() as u64;
-        let bytes =
-            (PUBLISH_BYTES + message.payload.len() + message.subject.as_bytes().len()) as u64;
+        let bytes = (PUBLISH_BYTES + message.payload.len() + subject.len()) as u64;
         self.publishes.bytes += bytes;
         let unsent = UnsentPublish {
             pending_ack: PendingAck {
@@ -130,12 +132,13 @@ impl Adapter {
             headers: stored_headers(&publish.reply, message.headers),
             data: std::mem::take(&mut publish.data),
         };
+
         let id = channel_id.unwrap_or_else(|| self.find_or_add_channel(&publish.channel));
         let is_accepting = self.is_accepting(id, io);
         let channel = self.channels.get_mut(id);
         channel.active_at = self.time.now;
         if is_accepting && channel.unsent.is_empty() {
-            let subject = channel.subject.0.clone();
+            let subject = channel.subject.clone();
             self.send_to_stream(subject, unsent);
         } else {
             channel.unsent.push_back(unsent);
@@ -146,14 +149,18 @@ impl Adapter {
     /// Whether a channel's stream currently accepts messages. It does not while between leaders.
     fn is_accepting(&mut self, id: u64, io: &mut Io<'_>) -> bool {
         let channel = self.channels.get_mut(id);
-        let is_accepting = channel.is_open()
-            && (channel.listener_seen_at == self.time.now
-                || match &channel.subject {
-                    // The flag says whether the stream subscribes to exactly this subject, not to a
-                    // wildcard.
-                    (subject, true) => io.clients.has_receiver(subject, b""),
-                    (subject, false) => io.clients.exists(subject),
-                });
+        if !channel.is_open() {
+            return false;
+        }
+        if channel.listener_seen_at == self.time.now {
+            return true;
+        }
+
+        let is_accepting = if channel.is_subject_literal {
+            io.clients.has_receiver(&channel.subject, b"")
+        } else {
+            io.clients.exists(&channel.subject)
+        };
         if is_accepting {
             channel.listener_seen_at = self.time.now;
         }
@@ -183,22 +190,21 @@ impl Adapter {
         if channel.unsent.is_empty() {
             return false;
         }
-        if channel.is_open() && channel.subject.0.is_empty() {
+
+        if channel.is_open() && channel.subject.is_empty() {
             self.reject_unsent(id, MonoTime::NEVER, NO_SUBJECTS);
             return false;
         }
         if !self.is_accepting(id, io) {
-            let cutoff = self
-                .time
-                .now
-                .since(MonoTime::ZERO)
-                .saturating_sub(CALL_TIMEOUT);
+            let uptime = self.time.now.since(MonoTime::ZERO);
+            let cutoff = uptime.saturating_sub(CALL_TIMEOUT);
             let error = &CLUSTER_NOT_AVAILABLE.description;
             self.reject_unsent(id, MonoTime::from_duration(cutoff), error);
             return true;
         }
+
         let slice_end = io.log.slice_end();
-        let subject = self.channels.get(id).subject.0.clone();
+        let subject = self.channels.get(id).subject.clone();
         while !io.log.meter.has_reached(slice_end)
             && let Some(unsent) = self.channels.get_mut(id).unsent.pop_front()
         {
@@ -206,6 +212,7 @@ impl Adapter {
             io.log.meter.count(steps);
             self.send_to_stream(subject.clone(), unsent);
         }
+
         let channel = self.channels.get_mut(id);
         if channel.unsent.is_empty() {
             channel.unsent.shrink_to_fit()
@@ -218,7 +225,7 @@ impl Adapter {
     /// Rejects a channel's waiting publishes that arrived before `cutoff`.
     pub(super) fn reject_unsent(&mut self, id: u64, cutoff: MonoTime, error: &str) {
         let queue = &mut self.channels.get_mut(id).unsent;
-        let expired_count = queue.partition_point(|it| it.pending_ack.received_at < cutoff);
+        let expired_count = queue.partition_point(|unsent| unsent.pending_ack.received_at < cutoff);
         for unsent in queue.drain(..expired_count).collect::<Vec<_>>() {
             self.publishes.bytes -= unsent.pending_ack.bytes;
             self.reject_publish(unsent.pending_ack.reply, unsent.pending_ack.guid, error);
@@ -238,17 +245,13 @@ impl Adapter {
                 _ => return,
             }
         };
+
         if let Some(pending_ack) = self.publishes.sent.remove(&id) {
             self.publishes.bytes -= pending_ack.bytes;
             // No failure: an error here is JetStream's rejection, which JetStream has already
             // counted.
-            self.respond(
-                pending_ack.reply,
-                &PublishAck {
-                    guid: pending_ack.guid,
-                    error,
-                },
-            );
+            let guid = pending_ack.guid;
+            self.respond(pending_ack.reply, &PublishAck { guid, error });
         }
     }
 
@@ -278,11 +281,11 @@ fn stored_headers(reply: &str, request_headers: &[u8]) -> String {
     if !reply.is_empty() {
         lines = format!("{REPLY_HEADER}: {reply}\r\n");
     }
-    if let Some((_, user)) =
-        headers::iter(request_headers).find(|it| it.0 == sender::NAME.as_bytes())
-    {
+    let mut request_headers = headers::iter(request_headers);
+    if let Some((_, user)) = request_headers.find(|(name, _)| *name == sender::NAME.as_bytes()) {
         lines += &format!("{}: {}\r\n", sender::NAME, String::from_utf8_lossy(user));
     }
+
     if lines.is_empty() {
         lines
     } else {

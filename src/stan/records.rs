@@ -105,6 +105,7 @@ impl Adapter {
             let SearchResult::Message(sequence) = io.log.next(from, &Filter::all()) else {
                 return SliceStatus::Idle;
             };
+
             io.log.meter.count(cost::SESSION);
             let parsed = match io.log.get(sequence) {
                 Lookup::Reading => return SliceStatus::Reading,
@@ -114,6 +115,7 @@ impl Adapter {
             if parsed.is_none() {
                 self.warn("has a client or a subscription that cannot be read".to_owned());
             }
+
             from = sequence + 1;
             self.stage = Stage::Loading(from);
         }
@@ -152,17 +154,19 @@ impl Adapter {
             io.log.remove(record, io.time);
             records.removals.pop_front();
         }
+
         // All changes are in the log now, so the deferred actions wait for its current end.
         if records.removals.is_empty() && self.departures.is_empty() {
             let end = io.log.end();
             records
                 .awaiting_sync
-                .extend(records.unwritten.drain(..).map(|it| (end, it)));
+                .extend(records.unwritten.drain(..).map(|action| (end, action)));
         }
+
         let durable = io.log.durable();
         while !io.log.meter.has_reached(slice_end)
-            && (self.records.awaiting_sync.front()).is_some_and(|(at, _)| *at <= durable)
-            && let Some((_, action)) = self.records.awaiting_sync.pop_front()
+            && let Some((_, action)) =
+                (self.records.awaiting_sync).pop_front_if(|(at, _)| *at <= durable)
         {
             io.log.meter.count(cost::LOOKUP);
             match action {
@@ -170,6 +174,7 @@ impl Adapter {
                 WhenDurable::Start(member) => self.start_member(member),
             }
         }
+
         if self.records.is_reading {
             SliceStatus::Reading
         } else {

@@ -54,16 +54,16 @@ impl Adapter {
     pub fn clients_after(&self, after: &str, max: usize) -> Vec<ClientReport> {
         let remaining =
             (self.clients.by_id).range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
-        let report = |(id, sequence): (&String, _)| {
+        let reports = remaining.take(max).map(|(id, sequence)| {
             let client = &self.clients.by_sequence[sequence];
             let members = client.members.iter();
             ClientReport {
                 id: id.clone(),
                 heartbeat_inbox: client.heartbeat_inbox.clone(),
-                subscriptions: members.map(|it| self.subscription_report(*it)).collect(),
+                subscriptions: members.map(|id| self.subscription_report(*id)).collect(),
             }
-        };
-        remaining.take(max).map(report).collect()
+        });
+        reports.collect()
     }
 
     fn subscription_report(&self, id: u64) -> SubscriptionReport {

@@ -32,10 +32,10 @@ impl ServiceFactory for StanFactory {
     }
 
     fn founder(&self, account: &str, server: &Server, rng: &mut Rng) -> Option<Box<dyn Founder>> {
-        server
-            .streaming
-            .as_ref()
-            .filter(|it| it.account == account)?;
+        let options = server.streaming.as_ref()?;
+        if options.account != account {
+            return None;
+        }
         Some(Box::new(StreamFounder::new(rng.next_u64())))
     }
 }
@@ -74,6 +74,7 @@ impl StanService {
             time: context.time,
             may_grow: *allowance > 0 && !context.is_disk_full,
         };
+
         let result = f(adapter, &mut io);
         *allowance = allowance.saturating_sub(adapter.bytes().saturating_sub(bytes_before));
         Some(result)
@@ -86,15 +87,14 @@ impl Service for StanService {
             adapter,
             effects: _,
         } = self;
-        adapter.iter().for_each(|it| it.check_invariants());
+        adapter.iter().for_each(Adapter::check_invariants);
     }
+
     fn run(&mut self, account: &str, context: ServiceContext<'_>) -> SliceStatus {
         let server = context.server;
         let options = server.streaming.as_ref();
-        match (
-            &mut self.adapter,
-            options.filter(|it| it.account == account),
-        ) {
+        let options = options.filter(|options| options.account == account);
+        match (&mut self.adapter, options) {
             (Some(adapter), Some(options)) => {
                 adapter.set_options(options);
                 adapter.set_max_pending(server.max_pending);
@@ -105,6 +105,7 @@ impl Service for StanService {
             }
             (_, None) => self.stop(),
         }
+
         self.with_adapter(context, Adapter::run)
             .unwrap_or(SliceStatus::Idle)
     }
@@ -122,8 +123,9 @@ impl Service for StanService {
     }
 
     fn stop(&mut self) {
-        self.effects
-            .extend(self.adapter.take().into_iter().flat_map(Adapter::stop));
+        if let Some(adapter) = self.adapter.take() {
+            self.effects.extend(adapter.stop());
+        }
     }
 
     fn poll_effect(&mut self) -> Option<StreamEffect> {

@@ -193,10 +193,10 @@ impl Subjects {
     /// Whether a client may use this inbox. The server sends to it without checking the client's
     /// permissions.
     pub(super) fn may_send_to(&self, inbox: &[u8]) -> bool {
-        let is_literal = |subject: Subject<'_>| subject.tokens().all(|it| it != b"*" && it != b">");
+        let is_wildcard = |token: &[u8]| token == b"*" || token == b">";
         inbox.len() <= TEXT_BYTES_MAX
             && inbox.iter().fold(true, |all, byte| all & (*byte > b' '))
-            && Subject::new(inbox).is_some_and(is_literal)
+            && Subject::new(inbox).is_some_and(|subject| !subject.tokens().any(is_wildcard))
             && (inbox.starts_with(PUBLISH_ACKS)
                 || !(self.forbidden_prefixes.iter())
                     .any(|prefix| inbox.starts_with(prefix.as_bytes())))

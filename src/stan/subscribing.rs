@@ -115,6 +115,7 @@ impl Adapter {
             Ok(checked) => checked,
             Err(error) => return self.reject_subscription(reply, error),
         };
+
         let member_id = self.random.next_u64();
         let group = self.add_member(member_id, client, options, None);
         let join = Join::new(member_id, reply, &request, self.time);
@@ -128,8 +129,9 @@ impl Adapter {
         request: &SubscriptionRequest,
         io: &Io<'_>,
     ) -> Result<(Sequence, MemberOptions), &'static str> {
-        let positive = |number: i32| u32::try_from(number).ok().filter(|it| *it > 0);
+        let positive = |number: i32| u32::try_from(number).ok().filter(|number| *number > 0);
         let require = |condition: bool, error| if condition { Ok(()) } else { Err(error) };
+
         require(!request.client_id.is_empty(), NO_CLIENT_ID)?;
         let ack_wait = positive(request.ack_wait).ok_or(INVALID_ACK_WAIT)?;
         let window = positive(request.max_in_flight).ok_or(INVALID_WINDOW)?;
@@ -142,6 +144,7 @@ impl Adapter {
         let names_fit = request.durable.len().max(request.group.len()) <= TEXT_BYTES_MAX;
         let is_valid_inbox = self.subjects.may_send_to(request.inbox.as_bytes());
         require(names_fit && is_valid_inbox, INVALID_REQUEST)?;
+
         let options = MemberOptions {
             client_id: request.client_id.clone(),
             channel: request.channel.clone(),
@@ -151,20 +154,24 @@ impl Adapter {
             window,
             ack_wait,
         };
+
         if let Some(channel) = self.channels.find(&options.channel) {
-            let existing_group = self.groups.find(channel, &options);
-            let existing_group = existing_group.filter(|_| options.group.is_empty());
-            let members = existing_group.map(|group| self.groups.get(group).windows.members());
-            if let Some(&previous) = members.and_then(|members_by_id| members_by_id.keys().next()) {
+            // Outside a queue group, only a durable subscription can have a group already.
+            if options.group.is_empty()
+                && let Some(group) = self.groups.find(channel, &options)
+                && let Some(&previous) = self.groups.get(group).windows.members().keys().next()
+            {
                 require(self.options.replaces_durables, DUPLICATE_DURABLE)?;
                 // Keep the durable consumer. No close reply waits for this removal.
                 self.remove_member(previous, false, 0);
                 return Ok((client, options));
             }
+
             let max = self.options.limits_of(&options.channel).max_subscriptions;
             let has_capacity = max == 0 || self.channels.get(channel).members < max;
             require(has_capacity, TOO_MANY_SUBSCRIPTIONS)?;
         }
+
         require(io.may_grow && io.log.write_error().is_none(), NO_RESOURCES)?;
         Ok((client, options))
     }
@@ -188,12 +195,9 @@ impl Adapter {
         self.channels.get_mut(channel).members += 1;
         self.channels.schedule(channel);
         self.bytes += options.bytes();
+
         let mut member = Member::new(client, options);
-        let client = self
-            .clients
-            .by_sequence
-            .get_mut(&client)
-            .expect("the caller checked that the client is registered");
+        let client = self.clients.get_mut(client);
         client.members.insert(id);
         member.is_failing = client.failures > 0;
         self.groups.add_member(group, id, member);
@@ -213,15 +217,19 @@ impl Adapter {
             self.records.remove(sequence);
             return Some(());
         }
+
         let is_valid = is_channel(&options.channel)
             && self.subjects.may_send_to(options.inbox.as_bytes())
             && self.groups.group_of(id).is_none();
-        is_valid.then(|| {
-            let group = self.add_member(id, record.client, options, Some(record.consumer));
-            let windows = &mut self.groups.get_mut(group).windows;
-            windows.update_member(id, |member| member.record = Some(sequence));
-            self.start_member(id);
-        })
+        if !is_valid {
+            return None;
+        }
+
+        let group = self.add_member(id, record.client, options, Some(record.consumer));
+        let windows = &mut self.groups.get_mut(group).windows;
+        windows.update_member(id, |member| member.record = Some(sequence));
+        self.start_member(id);
+        Some(())
     }
 
     /// Starts a member. From now on, it gets messages whenever its inbox has a subscriber.
@@ -257,6 +265,7 @@ impl Adapter {
         let client = self.clients.by_id.get(&request.client_id);
         let member_ids = &self.clients.by_sequence[client.ok_or(UNKNOWN_CLIENT)?].members;
         let options = |id: u64| &self.groups.member(id).1.options;
+
         let found = match self.subjects.parse_inbox(request.inbox.as_bytes()) {
             Some((ACK, id)) => member_ids.get(&id),
             _ => {
@@ -297,17 +306,23 @@ impl Adapter {
             self.settle_close_reply(close_reply, None);
             return 0;
         };
+
         self.send_acks(group_id);
         let (member, messages) = self.groups.remove_member(id);
         self.bytes -= member.options.bytes();
         if let Some(client) = self.clients.by_sequence.get_mut(&member.client) {
             client.members.remove(&id);
         }
-        (member.record.into_iter()).for_each(|record| self.records.remove(record));
+        if let Some(record) = member.record {
+            self.records.remove(record);
+        }
+
         let group = self.groups.get_mut(group_id);
         self.channels.get_mut(group.channel).members -= 1;
         let is_last = group.windows.members().is_empty();
         let scanned = group.windows.len();
+
+        // Only a durable subscription's response waits for the consumer.
         let is_durable = !member.options.durable.is_empty();
         let deletes_consumer = is_last && (is_permanent || !is_durable);
         match (is_durable, deletes_consumer) {
@@ -319,6 +334,7 @@ impl Adapter {
         if !is_durable {
             self.settle_close_reply(close_reply, None);
         }
+
         self.end_idle_flow(group_id);
         if !deletes_consumer {
             self.send_bulk_acks(group_id, BulkAck::Redeliver, &messages);
@@ -344,6 +360,7 @@ impl Adapter {
         if let Some(error) = error {
             self.count_failure(FailedOperation::Subscription, error);
         }
+
         let Some(close_reply) = self.departures.close_replies.get_mut(&id) else {
             return;
         };
@@ -351,6 +368,7 @@ impl Adapter {
         if let Some(error) = error {
             close_reply.payload = rejection(error);
         }
+
         if close_reply.remaining == 0
             && let Some(CloseReply { reply, payload, .. }) =
                 self.departures.close_replies.remove(&id)

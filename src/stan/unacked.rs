@@ -34,8 +34,9 @@ impl Unacked {
         new_bytes: usize,
     ) -> usize {
         let total = self.by_client.remove(&client).unwrap_or(0) - old_bytes + new_bytes;
-        self.by_client
-            .extend((total > 0).then_some((client, total)));
+        if total > 0 {
+            self.by_client.insert(client, total);
+        }
         total
     }
 }

@@ -43,9 +43,14 @@ pub(super) enum Presence {
     Present,
 }
 
-/// The sort key of a ready member: failing, pending count, `last_delivery` and id. The lowest gets
-/// the next message.
-type Rank = (bool, u32, u64, u64);
+/// The sort key of a ready member. The lowest gets the next message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_failing: bool,
+    pending: u32,
+    last_delivery: u64,
+    id: u64,
+}
 
 #[derive(Clone, Copy, Debug)]
 struct Sent {
@@ -110,7 +115,12 @@ impl Member {
     }
 
     fn rank(&self, id: u64) -> Option<Rank> {
-        (self.capacity() > 0).then_some((self.is_failing, self.pending, self.last_delivery, id))
+        (self.capacity() > 0).then_some(Rank {
+            is_failing: self.is_failing,
+            pending: self.pending,
+            last_delivery: self.last_delivery,
+            id,
+        })
     }
 }
 
@@ -135,6 +145,7 @@ impl Windows {
             .remove(&id)
             .expect("the member was just updated");
         self.uncounted.remove(&id);
+
         let sequences = self.sent.iter().filter(|(_, sent)| sent.member == Some(id));
         let sequences: Vec<_> = sequences
             .take(member.pending as usize)
@@ -156,7 +167,9 @@ impl Windows {
         let old_rank = member.rank(id);
         let old_capacity = member.capacity();
         let old_presence = member.presence;
+
         change(member);
+
         if let Some(old_rank) = old_rank {
             self.ready.remove(&old_rank);
         }
@@ -165,6 +178,7 @@ impl Windows {
         if member.excess_bytes() != member.counted_bytes {
             self.uncounted.insert(id);
         }
+
         if member.presence != old_presence {
             self.present_count -= usize::from(old_presence == Presence::Present);
             self.present_count += usize::from(member.presence == Presence::Present);
@@ -238,10 +252,14 @@ impl Windows {
             self.update_member(id, |member| member.release(&previous));
         }
         self.unassigned.insert(sequence, delivery);
+
         // Purge the stale entries once they outnumber the live ones.
         if self.by_age.len() > 2 * self.sent.len() + 64 {
-            let sent = &self.sent;
-            (self.by_age).retain(|(at, it)| sent.get(it).is_some_and(|it| it.received_at == *at));
+            self.by_age.retain(|(at, sequence)| {
+                self.sent
+                    .get(sequence)
+                    .is_some_and(|sent| sent.received_at == *at)
+            });
         }
         self.by_age.push_back((now, sequence));
     }
@@ -254,12 +272,13 @@ impl Windows {
         mut has_subscriber: impl FnMut(&[u8]) -> bool,
     ) -> Option<(&Member, Vec<u8>)> {
         while !self.unassigned.is_empty() {
-            let &(.., id) = self.ready.first()?;
+            let id = self.ready.first()?.id;
             let member = &self.members[&id];
             if member.seen_at != now && !has_subscriber(member.options.inbox.as_bytes()) {
                 self.update_member(id, |member| member.presence = Presence::Absent);
                 continue;
             }
+
             let (sequence, delivery) = self.unassigned.pop_first()?;
             self.sent
                 .get_mut(&sequence)
@@ -299,7 +318,7 @@ impl Windows {
     ) -> Option<MonoTime> {
         let mut expired = 0;
         while let Some(&(received_at, sequence)) = self.by_age.front() {
-            if (self.sent.get(&sequence)).is_some_and(|it| it.received_at == received_at) {
+            if (self.sent.get(&sequence)).is_some_and(|sent| sent.received_at == received_at) {
                 if expired == max || !is_expired(received_at) {
                     return Some(received_at);
                 }
@@ -313,7 +332,7 @@ impl Windows {
 
     /// Forgets all messages.
     pub(super) fn clear(&mut self) {
-        let busy = self.members.iter().filter(|(_, it)| it.pending > 0);
+        let busy = self.members.iter().filter(|(_, member)| member.pending > 0);
         for id in busy.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.update_member(id, |member| (member.pending, member.pending_bytes) = (0, 0));
         }
