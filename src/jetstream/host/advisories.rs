@@ -3,13 +3,25 @@
 
 use super::slot::{ClosedReason, SlotState};
 use super::view::StreamView;
-use crate::advisory::{Advisory, ClusterEvent, Loss};
+use crate::advisory::{self, Advisory, ClusterEvent, Loss};
 use crate::consumer::{Event, Interest};
 use crate::history::Action;
 use crate::json::Time;
 use trunkline_base::failures::{Failure, Outcome, Reason};
 
 impl StreamView<'_> {
+    /// Publishes that the stream was created, updated or deleted.
+    pub(super) fn publish_advisory(
+        &mut self,
+        action: advisory::Action,
+        clients: &mut dyn Interest,
+    ) {
+        let name = &self.slot.name;
+        self.context
+            .responder
+            .publish_advisory(&Advisory::Stream { name, action }, clients);
+    }
+
     /// Publishes advisories for the atomic batches that the stream has abandoned.
     fn publish_batch_advisories(&mut self, clients: &mut dyn Interest) {
         while let Some(open) = self.slot.as_open_mut()
@@ -20,6 +32,7 @@ impl StreamView<'_> {
             let text = format!("an atomic batch was abandoned ({reason:?})").to_lowercase();
             let failure = Failure::new(failure_reason, text).with_stream(&stream, "");
             self.context.responder.failures.add(failure);
+
             let advisory = Advisory::BatchAbandoned {
                 stream: &stream,
                 batch: &batch,
@@ -60,11 +73,12 @@ impl StreamView<'_> {
     pub(super) fn publish_stream_advisories(&mut self, clients: &mut dyn Interest) {
         self.publish_batch_advisories(clients);
         self.publish_transfer_advisories(clients);
+
         let losses = self
             .slot
             .as_open_mut()
-            .and_then(|it| it.stream.take_new_losses());
-        for loss in losses.iter().flat_map(|it| it.all()) {
+            .and_then(|open| open.stream.take_new_losses());
+        for loss in losses.iter().flat_map(|losses| losses.all()) {
             self.record_now(Action::MessagesLost, None);
             let stream = &self.slot.name;
             let loss = &Loss::from(loss);
@@ -72,17 +86,20 @@ impl StreamView<'_> {
                 .responder
                 .publish_advisory(&Advisory::MessagesLost { stream, loss }, clients);
         }
+
         while let Some(open) = self.slot.as_open_mut()
             && let Some((name, event)) = open.stream.poll_event()
         {
             let stream = open.stream.config().name.clone();
             let consumer = open.stream.consumers().get(&name);
             let pause_until = consumer.and_then(|consumer| consumer.config().pause_until);
-            let failure = consumer.and_then(|it| event.failure(open.stream.config(), it.config()));
+            let failure = consumer
+                .and_then(|consumer| event.failure(open.stream.config(), consumer.config()));
             if let Some(failure) = failure {
                 let failures = &mut self.context.responder.failures;
                 failures.add(failure.with_stream(&stream, &name));
             }
+
             let is_new = matches!(event, Event::Created) && self.context.rules.announces_leaders;
             if is_new && let Some(cluster) = &open.stream.consumer_cluster_info(&name) {
                 let leader_event = ClusterEvent::Leader {
@@ -93,6 +110,7 @@ impl StreamView<'_> {
                 };
                 self.context.publish_cluster_event(&leader_event, clients);
             }
+
             let advisory = Advisory::Consumer {
                 stream: &stream,
                 name: &name,

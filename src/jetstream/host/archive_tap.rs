@@ -6,6 +6,7 @@
 use super::JetStreamAccount;
 use super::context::HostContext;
 use super::slot::{SlotState, StreamSlot};
+use super::unloaded::Unloaded;
 use crate::config::extensions::{ARCHIVE_KEY, bool_setting};
 use crate::consumer::Moment;
 use crate::ids::StreamId;
@@ -26,14 +27,20 @@ impl JetStreamAccount {
         let streams = &self.host.streams;
         let context = &mut self.host.context;
         out.append(&mut context.deleted_for_archive);
+
         let mut last = None;
         for (id, key) in streams.by_id(after).take(MAX_LIST_PAGE) {
             let slot = &streams[key];
-            let state = slot.tap_state().filter(|_| context.rules.is_serving(slot));
-            out.extend(state.map(|state| context.to_tapped_stream(slot, state)));
+            if context.rules.is_serving(slot)
+                && let Some(state) = slot.tap_state()
+            {
+                out.push(context.to_tapped_stream(slot, state));
+            }
             last = Some(id);
         }
-        last.filter(|_| streams.by_id(last).next().is_some())
+
+        let has_more = streams.by_id(last).next().is_some();
+        if has_more { last } else { None }
     }
 
     /// Handles the archive's request to a stream.
@@ -50,14 +57,17 @@ impl JetStreamAccount {
         host.context.responder.time = time;
         let key = host.streams.key_of(id).ok_or(TapError::NotServedHere)?;
         let mut view = host.view(key);
+
         if view.slot.is_leaving || view.slot.is_switching() {
             return Err(TapError::Wait);
         }
         if !view.context.rules.is_serving(view.slot) {
             return Err(TapError::NotServedHere);
         }
+
+        // These two requests do not load the stream.
         if request == TapRequest::Peek {
-            return Ok(view.slot.unloaded().map(|it| it.peek()).unwrap_or_default());
+            return Ok(view.slot.unloaded().map(Unloaded::peek).unwrap_or_default());
         }
         if let (TapRequest::Stored { archived, .. }, Some(unloaded)) =
             (request, view.slot.unloaded())
@@ -65,6 +75,7 @@ impl JetStreamAccount {
             unloaded.archived.set(archived);
             return Ok(TapChunk::default());
         }
+
         match &mut view.slot.state {
             SlotState::Open(open) if open.stream.role() == Role::Leading => {
                 let response = open.stream.handle_tap_request(request, time.wall);
@@ -97,22 +108,21 @@ impl HostContext {
     }
 
     fn to_tapped_stream(&self, slot: &StreamSlot, state: TapState) -> TappedStream {
-        let ended_stream = slot
-            .as_open()
-            .filter(|_| matches!(state, TapState::Excluded | TapState::Deleted));
+        let erasures = match (slot.as_open(), &state) {
+            (Some(open), TapState::Excluded | TapState::Deleted) => open.stream.log().erasures(),
+            _ => Default::default(),
+        };
         let created = match slot.as_open() {
             Some(open) => Some(open.stream.created()),
-            None => slot.closed().map(|it| it.entry.created),
+            None => slot.closed().map(|closed| closed.entry.created),
         };
         TappedStream {
             number: slot.id.0,
-            created: created.map_or(0, |it| it.nanos().try_into().unwrap_or(0)),
+            created: created.map_or(0, |created| created.nanos().try_into().unwrap_or(0)),
             account: self.responder.account.to_string(),
             name: slot.name.clone(),
             state,
-            erasures: ended_stream
-                .map(|it| it.stream.log().erasures())
-                .unwrap_or_default(),
+            erasures,
         }
     }
 }
@@ -127,7 +137,12 @@ impl StreamSlot {
             Some(open) => open.stream.tap_state(),
             None if self.is_arriving() => TapState::Changed(0),
             None if self.failure().is_some() => TapState::Offline,
-            None if self.unloaded().is_some_and(|it| !it.loads_at_startup()) => TapState::Unloaded,
+            None if self
+                .unloaded()
+                .is_some_and(|unloaded| !unloaded.loads_at_startup()) =>
+            {
+                TapState::Unloaded
+            }
             None => TapState::Detached,
         })
     }

@@ -61,18 +61,20 @@ impl PendingAudits {
         self.last_ticket += 1;
         self.bytes += audited.bytes();
         self.pending.insert(self.last_ticket, audited);
+
         while self.bytes > MAX_PENDING_BYTES
             && let Some((_, oldest)) = self.pending.pop_first()
         {
             self.bytes -= oldest.bytes();
         }
+
         let number = format!("{:0TICKET_DIGITS$}", self.last_ticket);
         [TICKET_PREFIX, number.as_bytes(), reply].concat()
     }
 
     pub(super) fn take(&mut self, digits: &[u8]) -> Option<AuditedRequest> {
-        let digits = std::str::from_utf8(digits).ok()?.parse().ok()?;
-        let audited = self.pending.remove(&digits)?;
+        let number = std::str::from_utf8(digits).ok()?.parse().ok()?;
+        let audited = self.pending.remove(&number)?;
         self.bytes -= audited.bytes();
         Some(audited)
     }

@@ -113,6 +113,7 @@ impl HostCache {
             self.round_laps_left = self.eviction_queue.len();
             self.round_started_at = now;
         }
+
         for _ in 0..STREAMS_PER_SLICE {
             let reason = match (self.round_laps_left, self.can_free()) {
                 (0, false) => break,
@@ -123,6 +124,7 @@ impl HostCache {
                 break;
             }
         }
+
         self.sync_share();
         self.round_started_at = if self.eviction_queue.is_empty() {
             MonoTime::NEVER
@@ -139,6 +141,7 @@ impl HostCache {
             self.round_laps_left = 0;
             return false;
         };
+
         let bytes_before = self.bytes;
         let is_lap_done = open.stream.log_mut().cache().evict(reason);
         if is_lap_done {
@@ -146,6 +149,7 @@ impl HostCache {
             self.round_laps_left = self.round_laps_left.saturating_sub(1);
             self.fruitless_laps += 1;
         }
+
         self.recount(key, open);
         if self.bytes < bytes_before || reason == EvictionReason::Periodic {
             self.excess_bytes = self
@@ -158,7 +162,8 @@ impl HostCache {
 
     fn sync_share(&mut self) {
         self.share.set_bytes(self.bytes);
-        (self.excess_bytes, self.free_bytes) = (self.share.excess(), self.share.free_bytes());
+        self.excess_bytes = self.share.excess();
+        self.free_bytes = self.share.free_bytes();
     }
 
     fn can_free(&self) -> bool {
@@ -166,13 +171,12 @@ impl HostCache {
     }
 
     fn next_round_at(&self) -> MonoTime {
-        match (
-            self.round_started_at,
-            self.excess_bytes > 0 && !self.can_free(),
-        ) {
-            (MonoTime::NEVER, _) => MonoTime::NEVER,
-            (last, true) => last.after(ROUND_INTERVAL_WHEN_FULL),
-            (last, false) => last.after(ROUND_INTERVAL),
+        if self.round_started_at == MonoTime::NEVER {
+            MonoTime::NEVER
+        } else if self.excess_bytes > 0 && !self.can_free() {
+            self.round_started_at.after(ROUND_INTERVAL_WHEN_FULL)
+        } else {
+            self.round_started_at.after(ROUND_INTERVAL)
         }
     }
 

@@ -50,6 +50,7 @@ impl StreamView<'_> {
                 }
                 ack
             });
+
             let is_accepted =
                 (open.stream.dispatcher()).handle_plain_acks(name, acks, time, clients);
             self.touch();
@@ -80,6 +81,7 @@ impl StreamView<'_> {
         let time = self.context.responder.time;
         let payload_len = message.payload.len();
         let ack = parse_ack(message.subject.as_bytes());
+
         // The subscription for the other format handles this ack.
         if ack.is_some_and(|(address, _)| address.account_hash.is_some() != is_v2) {
             return;
@@ -88,15 +90,17 @@ impl StreamView<'_> {
         {
             return;
         }
+
         let mut is_accepted = false;
-        if let Some((address, numbers)) = ack.filter(|_| payload_len <= REQUEST_BYTES_MAX)
+        if payload_len <= REQUEST_BYTES_MAX
+            && let Some((address, numbers)) = ack
             && let Ok(name) = std::str::from_utf8(address.consumer)
             && let Some(open) = self.slot.as_open_mut()
         {
             // Anything other than a plain ack may contain JSON, or be a pull request.
             if payload_len > b"+ACK".len() {
                 let cost = cost::STREAM_REQUEST + payload_len * cost::JSON_BYTE;
-                self.context.responder.meter.count(cost);
+                self.context.charge(cost);
             }
             let ack = ClientAck {
                 numbers,
@@ -116,10 +120,9 @@ impl StreamView<'_> {
 
     pub(super) fn handle_flow_control_response(&mut self, message: &Publication<'_>, is_v2: bool) {
         let time = self.context.responder.time;
-        let processed_seq =
-            headers::iter(message.headers).find(|(name, _)| *name == LAST_STREAM_HEADER);
-        let processed_seq =
-            processed_seq.and_then(|(_, value)| std::str::from_utf8(value).ok()?.parse().ok());
+        let processed_seq = headers::iter(message.headers)
+            .find(|(name, _)| *name == LAST_STREAM_HEADER)
+            .and_then(|(_, value)| std::str::from_utf8(value).ok()?.parse().ok());
         if let Some((address, request_id)) = parse_flow_control(message.subject.as_bytes())
             && address.account_hash.is_some() == is_v2
             && let Ok(name) = std::str::from_utf8(address.consumer)

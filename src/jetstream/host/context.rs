@@ -21,7 +21,7 @@ use crate::api::Server;
 use crate::config::AccountLimits;
 use crate::ids::StreamId;
 use crate::stream::service::Services;
-use crate::stream::{OutboundMessage, Publication, Quota};
+use crate::stream::{OutboundMessage, Publication, Quota, Stream};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use trunkline_base::rng::Rng;
@@ -102,6 +102,13 @@ impl HostContext {
         }
     }
 
+    /// Gives a stream the limits of its tier, which has `replicas` replicas. Returns whether the
+    /// stream has work as a result.
+    pub(super) fn apply_limits(&self, stream: &mut Stream, replicas: i64) -> bool {
+        let limits = self.limits.for_replicas(replicas).unwrap_or(self.limits);
+        stream.set_limits(limits, Arc::clone(&self.responder.server))
+    }
+
     /// Releases the unused capacity of the queues.
     pub(super) fn shrink(&mut self) {
         self.responder.shrink();
@@ -139,6 +146,18 @@ impl HostContext {
         if let Some(cluster) = &mut self.cluster {
             cluster.recount(slot, self.responder.time.now);
         }
+    }
+
+    /// Replaces the patterns that the owner of `key` subscribes to for one role.
+    pub(super) fn subscribe(&mut self, key: u32, role: SubscriptionRole, patterns: &[String]) {
+        self.interests
+            .set_with_kind(role.kind(), (key, role), patterns);
+    }
+
+    /// Charges work to the shard's budget.
+    #[inline]
+    pub(super) fn charge(&mut self, steps: usize) {
+        self.responder.meter.count(steps);
     }
 
     /// Queues a message for the frontend. In a cluster, the catalog needs none of these messages,

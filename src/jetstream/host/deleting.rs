@@ -28,11 +28,11 @@ impl StreamView<'_> {
     pub(super) fn delete(&mut self, mut deletion_reply: DeletionReply) {
         assert!(!self.slot.is_leaving, "a deleted stream is about to move");
         self.stop_background(false);
-        let restore_reply = self
-            .slot
-            .as_open()
-            .and_then(|it| it.stream.restore_failure_reply());
-        if let Some((reply, payload)) = restore_reply {
+
+        // The client of a restore in progress gets an error.
+        if let Some(open) = self.slot.as_open()
+            && let Some((reply, payload)) = open.stream.restore_failure_reply()
+        {
             if deletion_reply.subject.is_empty() {
                 deletion_reply = DeletionReply {
                     subject: reply.into(),
@@ -44,11 +44,8 @@ impl StreamView<'_> {
             }
         }
 
+        self.set_timer(MonoTime::NEVER);
         let slot = &mut *self.slot;
-
-        self.context
-            .scheduler
-            .set_timer(self.key, &mut slot.wake_at, MonoTime::NEVER);
         let (log, responses) = match slot.take_state() {
             SlotState::Unloaded(closed)
             | SlotState::Loading(closed, _)
@@ -80,9 +77,8 @@ impl StreamView<'_> {
             SlotState::Arriving(_) => unreachable!("a deletion waits for the end of a move"),
             SlotState::Deleting(_) | SlotState::Deleted => unreachable!("a stream is deleted once"),
         };
-        self.context
-            .interests
-            .set((self.key, SubscriptionRole::Messages), &[]);
+
+        self.subscribe(SubscriptionRole::Messages, &[]);
         self.sync_subscriptions();
         self.finish_startup_load();
         self.context.usage.settle();
@@ -106,6 +102,7 @@ impl StreamView<'_> {
         if deleting.log.storage() == Storage::Memory {
             return self.context.finish_deleting(deleting);
         }
+
         deleting.log.delete();
         self.slot.state = SlotState::Deleting(Box::new(deleting));
         self.context.deletions.stream_keys.insert(self.key);
@@ -120,6 +117,7 @@ impl StreamView<'_> {
             // wait for.
             return;
         };
+
         deleting.log.handle_completion(ticket, result);
         if deleting.log.durable() == deleting.log.end() {
             if let SlotState::Deleting(deleting) = slot.take_state() {
@@ -130,9 +128,7 @@ impl StreamView<'_> {
             deleting.record_failure(error, &mut self.context.responder);
             let retry_at = self.context.responder.time.now.after(RETRY_DELAY);
             deleting.retry_at = Some(retry_at);
-            self.context
-                .scheduler
-                .set_timer(self.key, &mut slot.wake_at, retry_at);
+            self.set_timer(retry_at);
         } else {
             self.context.scheduler.dirty.push(self.key);
         }
@@ -180,12 +176,9 @@ impl HostContext {
                     .respond(response.subject, response.headers, response.payload);
             }
         }
-        let DeletionReply {
-            subject: reply,
-            payload,
-            ..
-        } = deleting.deletion_reply;
-        self.responder.respond(&reply, b"", &payload);
+
+        let reply = deleting.deletion_reply;
+        self.responder.respond(&reply.subject, b"", &reply.payload);
         self.deletions.logs.push(deleting.log);
     }
 }
@@ -203,21 +196,18 @@ impl StreamHost {
     /// [`StreamHost::run`] is not being called.
     pub(super) fn purge_step(&mut self) -> PurgeProgress {
         self.context.deletions.free_step();
+
         let mut any_waiting = false;
         let mut any_failed = false;
-        let keys = self
-            .context
-            .deletions
-            .stream_keys
-            .iter()
-            .take(MAX_DELETIONS_PER_STEP);
-        for key in keys.copied().collect::<Vec<_>>() {
+        let keys = self.context.deletions.stream_keys.iter().copied();
+        for key in keys.take(MAX_DELETIONS_PER_STEP).collect::<Vec<_>>() {
             self.view(key).run_deleting();
             if let SlotState::Deleting(deleting) = &self.streams[key].state {
                 any_failed |= deleting.retry_at.is_some();
                 any_waiting |= deleting.retry_at.is_none();
             }
         }
+
         // Memory still to be freed comes first, then removals in progress, and then removals that
         // have failed.
         match (self.context.deletions.is_freed(), any_waiting, any_failed) {

@@ -7,7 +7,7 @@ use crate::stream::{Consumers, MAX_STALL_CHECKS, replace_with_error, write_failu
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
-use trunkline_log::{FileError, FileOp, Log};
+use trunkline_log::{FileError, Log};
 
 /// A stream whose files are being removed.
 #[derive(Debug)]
@@ -46,10 +46,6 @@ pub(super) struct Deletions {
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Deleting {
-    pub(super) fn take_file_ops(&mut self, ops: &mut Vec<FileOp>) {
-        self.log.take_requests(ops);
-    }
-
     /// Records a failed removal attempt. Requests that have waited long enough get an error, as
     /// they would from a stream whose writes fail. They get no second response if the removal
     /// succeeds later.
@@ -69,6 +65,7 @@ impl Deleting {
                 }
             });
         }
+
         self.failure_count = self.failure_count.saturating_add(1);
         // The client that deleted the stream has waited long enough, so it gets an error too.
         if self.failure_count == MAX_STALL_CHECKS {
@@ -88,14 +85,6 @@ impl Deletions {
     #[inline]
     pub(super) fn is_freed(&self) -> bool {
         self.logs.is_empty() && self.consumers.is_empty()
-    }
-
-    pub(super) fn add_log(&mut self, log: Log) {
-        self.logs.push(log);
-    }
-
-    pub(super) fn add_consumers(&mut self, consumers: Consumers) {
-        self.consumers.push(consumers);
     }
 
     pub(super) fn free_step(&mut self) {

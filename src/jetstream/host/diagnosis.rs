@@ -44,6 +44,7 @@ impl JetStreamAccount {
                 inboxes.insert(String::from_utf8_lossy(inbox).into_owned());
             }
         });
+
         let messages = consumer.pending_messages(time.now).take(MAX_LISTED);
         Some(InFlight {
             messages: messages.collect(),
@@ -82,6 +83,7 @@ impl JetStreamAccount {
                 is_exact: slot.config()?.subjects == [subject],
             });
         };
+
         let log = open.stream.log();
         let (_, state) = log.subject(subject.as_bytes())?;
         Some(StoredSubject {

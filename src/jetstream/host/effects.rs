@@ -3,12 +3,12 @@
 //! *effect* is an action that this work asks for, such as subscribing or sending a message. *Hot
 //! path* of such streams.
 
-use super::interests::{InterestKind, SubscriptionRole, api_patterns};
+use super::interests::{SubscriptionRole, api_patterns};
 use super::view::StreamView;
 use crate::advisory::Advisory;
 use crate::consumer::Interest;
 use crate::host::messages::ToFrontend;
-use crate::stream::service::{ServiceSubscription, Traffic};
+use crate::stream::service::Traffic;
 use crate::stream::{Publication, Quota, SliceStatus, StreamEffect, StreamSubscription};
 
 impl StreamView<'_> {
@@ -19,49 +19,53 @@ impl StreamView<'_> {
         message: &Publication<'_>,
         clients: &mut dyn Interest,
     ) {
-        let (Some(open), time) = (self.slot.as_open_mut(), self.context.responder.time) else {
+        let time = self.context.responder.time;
+        let Some(open) = self.slot.as_open_mut() else {
             return;
         };
         open.stream
             .set_memory_allowance(self.context.usage.assets.for_stream());
-        if let StreamSubscription::Feed(id) = subscription {
-            let quota = self.context.quota(open, Some(message));
-            open.stream
-                .feeds()
-                .handle_origin_message(id, message, &quota, time);
-        } else if let StreamSubscription::FeedResponses(id) = subscription {
-            open.stream
-                .feeds()
-                .handle_origin_response(id, message, time);
-        } else if let StreamSubscription::Service(subscription) = subscription {
-            let mut quota = Quota::UNLIMITED;
-            if subscription.traffic == Traffic::Copies {
-                // The service may store the message several times.
-                quota = self.context.quota(open, None);
+
+        match subscription {
+            StreamSubscription::Feed(id) => {
+                let quota = self.context.quota(open, Some(message));
+                open.stream
+                    .feeds()
+                    .handle_origin_message(id, message, &quota, time);
             }
-            open.stream.service_runner().handle_service_message(
-                subscription,
-                message,
-                &quota,
-                time,
-                clients,
-            );
-            if !subscription.traffic.needs_immediate_accounting() {
-                self.context.scheduler.busy.push(self.key);
-                return;
+            StreamSubscription::FeedResponses(id) => {
+                open.stream
+                    .feeds()
+                    .handle_origin_response(id, message, time);
             }
-        } else if subscription == StreamSubscription::ConsistentOrigin {
-            open.stream.feeds().handle_consistent_origin(time);
-        } else if subscription == StreamSubscription::DeadLetters {
-            open.stream
-                .dispatcher()
-                .handle_dead_letter_ack(message, time);
-        } else if subscription == StreamSubscription::Republishing {
-            open.stream.handle_republish_response(message, time);
-        } else {
-            open.stream
-                .transfers()
-                .handle_transfer_message(subscription, message, time);
+            StreamSubscription::Service(subscription) => {
+                let mut quota = Quota::UNLIMITED;
+                if subscription.traffic == Traffic::Copies {
+                    // The service may store the message several times.
+                    quota = self.context.quota(open, None);
+                }
+                let mut runner = open.stream.service_runner();
+                runner.handle_service_message(subscription, message, &quota, time, clients);
+                if !subscription.traffic.needs_immediate_accounting() {
+                    return self.context.scheduler.busy.push(self.key);
+                }
+            }
+            StreamSubscription::ConsistentOrigin => {
+                open.stream.feeds().handle_consistent_origin(time);
+            }
+            StreamSubscription::DeadLetters => {
+                open.stream
+                    .dispatcher()
+                    .handle_dead_letter_ack(message, time);
+            }
+            StreamSubscription::Republishing => {
+                open.stream.handle_republish_response(message, time);
+            }
+            _ => {
+                open.stream
+                    .transfers()
+                    .handle_transfer_message(subscription, message, time);
+            }
         }
         self.touch();
     }
@@ -74,17 +78,14 @@ impl StreamView<'_> {
         let slot = &mut *self.slot;
         let time = self.context.responder.time;
         let stream = &mut slot.as_open_mut().expect("only an open stream runs").stream;
+
         let mut status = SliceStatus::Idle;
         if is_serving {
-            status = stream
-                .feeds()
-                .run_feeds(&self.context.responder.account, &quota, time);
-            status = status.or(stream.service_runner().run_service(
-                &self.context.responder.account,
-                &quota,
-                time,
-                clients,
-            ));
+            let account = &self.context.responder.account;
+            status = stream.feeds().run_feeds(account, &quota, time);
+            status = status.or(stream
+                .service_runner()
+                .run_service(account, &quota, time, clients));
         } else {
             // The account's usage in a cluster only includes streams that are serving, so subtract
             // this stream's bytes here.
@@ -111,83 +112,71 @@ impl StreamView<'_> {
     /// Executes the stream's pending effects.
     #[inline(never)]
     pub(super) fn apply_effects(&mut self) {
-        while let Some(effect) = self
-            .slot
-            .as_open_mut()
-            .and_then(|it| it.stream.poll_effect())
+        while let Some(open) = self.slot.as_open_mut()
+            && let Some(effect) = open.stream.poll_effect()
         {
-            let slot = &*self.slot;
             match effect {
-                StreamEffect::Subscribe(
-                    subscription @ (StreamSubscription::Feed(_)
-                    | StreamSubscription::Service(ServiceSubscription {
-                        traffic: Traffic::Deliveries,
-                        ..
-                    })),
-                    subject,
-                ) => self.context.interests.set_with_kind(
-                    InterestKind::Deliveries,
-                    (self.key, SubscriptionRole::Requested(subscription)),
-                    subject.as_slice(),
-                ),
-                StreamEffect::Subscribe(subscription, subject) => self.context.interests.set(
-                    (self.key, SubscriptionRole::Requested(subscription)),
-                    subject.as_slice(),
-                ),
-                StreamEffect::Send(message) => self.context.outbound.push_back(message),
-                StreamEffect::ServeGetsFor(origin) => {
-                    let mirror = slot.config().and_then(|it| it.mirror.as_ref());
-                    let is_external = mirror.is_some_and(|it| it.external.is_some());
-                    if is_external || origin.is_none() {
-                        let message = ToFrontend::ServesGetsFor(slot.id, origin.clone());
-                        self.context.send_to_frontend(message);
-                    }
-                    let patterns = origin.map(|name| {
-                        let get_suffix = format!("DIRECT.GET.{name}");
-                        api_patterns(
-                            &self.context.responder.server.domain,
-                            &[&get_suffix, &format!("{get_suffix}.>")],
-                        )
-                    });
-                    let purpose = (self.key, SubscriptionRole::OriginGets);
-                    self.context.interests.set_with_kind(
-                        InterestKind::Shared,
-                        purpose,
-                        &patterns.unwrap_or_default(),
+                StreamEffect::Subscribe(subscription, subject) => {
+                    self.subscribe(
+                        SubscriptionRole::Requested(subscription),
+                        subject.as_slice(),
                     );
                 }
+                StreamEffect::Send(message) => self.context.outbound.push_back(message),
+                StreamEffect::ServeGetsFor(origin) => self.serve_gets_for(origin),
                 StreamEffect::Warn(text) => {
-                    let name = &slot.name;
-                    let account = &self.context.responder.account;
-                    let warning =
-                        format!("JetStream stream {name:?} of account {account:?} {text}");
-                    self.context.rejections.warnings.push(warning);
+                    let line = self.log_line(&text);
+                    self.context.rejections.warnings.push(line);
                 }
                 StreamEffect::Notice(text) => {
-                    let name = &slot.name;
-                    let account = &self.context.responder.account;
-                    let line = format!("JetStream stream {name:?} of account {account:?} {text}");
+                    let line = self.log_line(&text);
                     self.context.rejections.notices.push(line);
                 }
                 // In a cluster these two do nothing, because the stream's replica reports to the
                 // meta leader.
                 StreamEffect::RestoreCompleted => {
-                    let subjects = slot.config().map(|it| it.served_subjects().to_vec());
-                    self.subscribe_standalone(&subjects.unwrap_or_default());
+                    if let Some(config) = self.slot.config() {
+                        let subjects = config.served_subjects().to_vec();
+                        self.subscribe_standalone(&subjects);
+                    }
                 }
-                StreamEffect::RestoreFailed => self
-                    .context
-                    .send_to_frontend(ToFrontend::RestoreFailed(slot.id, slot.name.clone())),
+                StreamEffect::RestoreFailed => {
+                    let message = ToFrontend::RestoreFailed(self.slot.id, self.slot.name.clone());
+                    self.context.send_to_frontend(message);
+                }
             }
         }
     }
 
+    /// Subscribes a mirror to the direct gets of its origin, or ends that if `origin` is `None`.
+    fn serve_gets_for(&mut self, origin: Option<String>) {
+        let mirror = self.slot.config().and_then(|config| config.mirror.as_ref());
+        if mirror.is_some_and(|mirror| mirror.external.is_some()) || origin.is_none() {
+            self.context
+                .send_to_frontend(ToFrontend::ServesGetsFor(self.slot.id, origin.clone()));
+        }
+
+        let mut patterns = Vec::new();
+        if let Some(name) = origin {
+            let get = format!("DIRECT.GET.{name}");
+            let domain = &self.context.responder.server.domain;
+            patterns = api_patterns(domain, &[&get, &format!("{get}.>")]);
+        }
+        self.subscribe(SubscriptionRole::OriginGets, &patterns);
+    }
+
+    fn log_line(&self, text: &str) -> String {
+        let account = &self.context.responder.account;
+        format!(
+            "JetStream stream {:?} of account {account:?} {text}",
+            self.slot.name
+        )
+    }
+
     /// Publishes advisories for the stream's backups and its restore.
     pub(super) fn publish_transfer_advisories(&mut self, clients: &mut dyn Interest) {
-        while let Some(event) = self
-            .slot
-            .as_open_mut()
-            .and_then(|it| it.stream.transfers().poll_transfer_event())
+        while let Some(open) = self.slot.as_open_mut()
+            && let Some(event) = open.stream.transfers().poll_transfer_event()
         {
             let stream = &self.slot.name;
             let event = &event;

@@ -54,14 +54,12 @@ impl StreamView<'_> {
         let SlotState::Loading(mut closed, _) = slot.take_state() else {
             unreachable!("only a stream that loads can fail");
         };
-        let failure = OpenFailure::new(
-            outage,
-            prior_attempts,
-            closed.bytes,
-            self.context.responder.time.now,
-        );
+
+        let now = self.context.responder.time.now;
+        let failure = OpenFailure::new(outage, prior_attempts, closed.bytes, now);
         closed.reason = ClosedReason::Failed(failure);
         slot.state = SlotState::Failed(closed);
+
         if !is_same_outage || misnamed_entry.is_some() {
             self.notify_frontend_of_failure(misnamed_entry);
         }
@@ -88,11 +86,8 @@ impl StreamView<'_> {
 
     pub(super) fn report_failure(&mut self) {
         let slot = &*self.slot;
-        let reason = slot
-            .failure()
-            .expect("the stream is in the failed state")
-            .outage
-            .text();
+        let failure = slot.failure().expect("the stream is in the failed state");
+        let reason = failure.outage.text();
         let text = format!("is offline, and will be retried: {reason}");
         self.context.responder.raise_alert(&slot.name, &text);
     }
@@ -105,9 +100,7 @@ impl StreamView<'_> {
             .expect("the stream is in the failed state")
             .retry_at;
         if retry_at > self.context.responder.time.now {
-            self.context
-                .scheduler
-                .set_timer(self.key, &mut slot.wake_at, retry_at);
+            self.set_timer(retry_at);
         } else if !self.context.scheduler.is_stopping {
             self.load();
         }
@@ -118,9 +111,10 @@ impl StreamView<'_> {
     pub(super) fn reject_offline_message(&mut self, message: &Publication<'_>) {
         let slot = &*self.slot;
         if let Some((closed, failure)) = slot.closed().zip(slot.failure()) {
+            let config = &closed.entry.config;
             reject_message(
                 &mut self.context.responder,
-                &closed.entry.config,
+                config,
                 message,
                 failure.error(),
             );
@@ -135,6 +129,7 @@ impl StreamHost {
             .streams
             .key_of(id)
             .expect("the frontend only renames streams that this host has");
+
         // Drop the subscriptions for the old name.
         self.view(key).set_subscriptions(false, false);
         self.streams.rename(key, &entry.config.name);
@@ -145,8 +140,7 @@ impl StreamHost {
 
         let subjects = entry.config.served_subjects();
         self.context
-            .interests
-            .set((key, SubscriptionRole::Messages), subjects);
+            .subscribe(key, SubscriptionRole::Messages, subjects);
         closed.entry = entry;
         self.view(key).sync_subscriptions();
         self.view(key).load();

@@ -20,8 +20,8 @@ impl StreamHost {
         let mut view = self.streams.view(key, &mut self.context);
         // A replica may have to apply more Raft entries before it serves a get. If the first get
         // need not wait for that, neither do the others.
-        if (self.replicas.as_mut())
-            .is_some_and(|replicas| replicas[key].defer_direct_get(&mut view, first))
+        if let Some(replicas) = &mut self.replicas
+            && replicas[key].defer_direct_get(&mut view, first)
         {
             return;
         }
@@ -48,6 +48,7 @@ impl StreamView<'_> {
         let Some((batched_count, must_run)) = outcome else {
             return self.handle_request(first, None, clients);
         };
+
         self.slot.steps += (batched_count * cost::BATCHED_MESSAGE) as u64;
         if must_run {
             self.touch()

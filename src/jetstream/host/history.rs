@@ -25,6 +25,7 @@ impl StreamView<'_> {
             Kind::Restore => Action::StreamRestored,
             _ => Action::StreamCreated,
         };
+
         if let Some(open) = self.slot.as_open_mut() {
             let updated_fields = match action {
                 Action::StreamUpdated => updated_fields,
@@ -50,6 +51,7 @@ impl StreamView<'_> {
             Some(open) => open.stream.take_final_events(time),
             None => vec![self.closed_deletion_event()],
         };
+
         let deletion = events.last_mut().expect("the deletion is the last event");
         deletion.by = actor.cloned();
         if self.context.rules.shares_deletion_events {
@@ -69,11 +71,10 @@ impl StreamView<'_> {
         {
             let consumers =
                 unloaded.consumers_after("", usize::MAX, &responder.server, responder.time);
-            let durables = consumers
+            let backlogs = consumers
                 .iter()
-                .filter(|consumer| consumer.config.is_durable());
-            let backlogs =
-                durables.map(|consumer| consumer.num_pending + consumer.num_ack_pending as u64);
+                .filter(|consumer| consumer.config.is_durable())
+                .map(|consumer| consumer.num_pending + consumer.num_ack_pending as u64);
             event.count_deletion(&closed.entry.config, unloaded.state().messages, backlogs);
         }
         event

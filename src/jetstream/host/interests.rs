@@ -8,6 +8,7 @@
 
 use crate::interest::{InterestChange, InterestId};
 use crate::stream::StreamSubscription;
+use crate::stream::service::Traffic;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::keyed::KeyedHasher;
@@ -64,6 +65,22 @@ pub(super) enum SubscriptionRole {
 }
 
 impl SubscriptionRole {
+    /// The usual kind of subscription for this role. Direct gets, the frontend's requests and the
+    /// markers of a leadership transfer choose their own.
+    pub(super) fn kind(self) -> InterestKind {
+        match self {
+            Self::Frames | Self::Requests | Self::Orphans => InterestKind::System,
+            Self::OriginGets | Self::LeaderMarkers => InterestKind::Shared,
+            Self::Requested(StreamSubscription::Feed(_)) => InterestKind::Deliveries,
+            Self::Requested(StreamSubscription::Service(subscription))
+                if subscription.traffic == Traffic::Deliveries =>
+            {
+                InterestKind::Deliveries
+            }
+            _ => InterestKind::Plain,
+        }
+    }
+
     /// Whether only a host in a cluster has such a subscription.
     #[inline]
     pub(super) fn is_cluster_only(self) -> bool {
@@ -85,10 +102,18 @@ pub(super) struct Interests<T> {
 /// The API subject patterns for each of `suffixes`, both without and with the domain. `domain` is
 /// the server's domain, or empty for none.
 pub(super) fn api_patterns(domain: &str, suffixes: &[&str]) -> Vec<String> {
-    let plain = suffixes.iter().map(|suffix| format!("$JS.API.{suffix}"));
-    let suffixes = suffixes.iter().filter(|_| !domain.is_empty());
-    let with_domain = suffixes.map(|suffix| format!("$JS.{domain}.API.{suffix}"));
-    plain.chain(with_domain).collect()
+    let mut patterns: Vec<_> = suffixes
+        .iter()
+        .map(|suffix| format!("$JS.API.{suffix}"))
+        .collect();
+    if !domain.is_empty() {
+        patterns.extend(
+            suffixes
+                .iter()
+                .map(|suffix| format!("$JS.{domain}.API.{suffix}")),
+        );
+    }
+    patterns
 }
 
 impl<T: Copy + Ord> Interests<T> {
@@ -122,9 +147,12 @@ impl<T: Copy + Ord> Interests<T> {
     }
 
     pub(super) fn set_with_kind(&mut self, kind: InterestKind, purpose: T, patterns: &[String]) {
-        let existing = self.ids.range((purpose, Box::default())..);
-        let existing = existing.take_while(|((other, _), _)| *other == purpose);
-        let existing: Vec<_> = existing.map(|(key, id)| (key.clone(), *id)).collect();
+        let existing: Vec<_> = self
+            .ids
+            .range((purpose, Box::default())..)
+            .take_while(|((other, _), _)| *other == purpose)
+            .map(|(key, id)| (key.clone(), *id))
+            .collect();
         for (key, id) in existing {
             if !patterns.iter().any(|new| **new == *key.1) {
                 self.ids.remove(&key);
@@ -132,6 +160,7 @@ impl<T: Copy + Ord> Interests<T> {
                 self.changes.push_back(InterestChange::Remove { id });
             }
         }
+
         for pattern in patterns {
             let key = (purpose, Box::from(&**pattern));
             if !self.ids.contains_key(&key) {

@@ -6,7 +6,7 @@
 //! rate-limited. Otherwise a group that quiesces between all of its messages would pay for one
 //! flush per message.
 //!
-//! Without this delay, the benchmark `streams-64-busy --replicas 3` uses 2.2 times the CPU time.
+//! Gain: without this delay, `streams-64-busy --replicas 3` uses 2.2 times the CPU time.
 
 use crate::stream::Stream;
 use std::time::Duration;

@@ -65,17 +65,21 @@ impl StreamView<'_> {
             Storage::Memory => capacity.memory.free(),
             Storage::File => capacity.storage.free(),
         };
+
         let is_store_limit = shortage == Shortage::Server && context.usage.index.allowance() > 0;
-        let open = self.slot.as_open().filter(|_| is_store_limit);
-        let claim = open.and_then(|it| Some((it.claim.as_ref()?, it.stream.log().bytes())));
-        let Some((claim, bytes)) =
-            claim.filter(|(it, bytes)| it.majority_free_space(*bytes).store < local_free)
-        else {
+        let tighter_claim = self.slot.as_open().and_then(|open| {
+            let claim = open.claim.as_ref()?;
+            let bytes = open.stream.log().bytes();
+            (is_store_limit && claim.majority_free_space(bytes).store < local_free)
+                .then_some((claim, bytes))
+        });
+        let Some((claim, bytes)) = tighter_claim else {
             return context.record_shortage(shortage, storage, count);
         };
+
         let limit = Limit::for_server(storage);
         let peers = claim.tightest_peers(bytes);
-        let names: Vec<String> = peers.map(|it| context.known_peers().name(it)).collect();
+        let names: Vec<String> = peers.map(|peer| context.known_peers().name(peer)).collect();
         let line = format!(
             "JetStream resource limits exceeded for server: {} is reached on {}, so messages of \
              account {:?} are rejected",
@@ -126,6 +130,7 @@ impl StreamHost {
             Some((_, role)) if role.is_cluster_only() => return,
             Some(purpose) => purpose,
         };
+
         if matches!(
             role,
             SubscriptionRole::Requested(
@@ -135,27 +140,28 @@ impl StreamHost {
             // The mirror or source detects the gap, and requests the messages again.
             return;
         }
+
         self.view(key).record_backlog_rejections(1);
-        if let SubscriptionRole::Requested(StreamSubscription::Service(it)) = role
-            && !it.traffic.is_rejected_with_status()
+        if let SubscriptionRole::Requested(StreamSubscription::Service(subscription)) = role
+            && !subscription.traffic.is_rejected_with_status()
         {
             let failure =
                 crate::failures::from_error(Outcome::RejectedRequest, &STREAM_TOO_MANY_REQUESTS);
             return self.context.responder.failures.add(failure);
         }
-        match self.streams[key].config() {
-            Some(config) if role == SubscriptionRole::Messages => {
+
+        match (role, self.streams[key].config()) {
+            (SubscriptionRole::Messages, Some(config)) => {
                 let error = STREAM_TOO_MANY_REQUESTS;
                 reject_message(&mut self.context.responder, config, message, error);
             }
-            _ if matches!(
-                role,
+            (
                 SubscriptionRole::Acks
-                    | SubscriptionRole::FlowControl
-                    | SubscriptionRole::AcksV2
-                    | SubscriptionRole::FlowControlV2
-            ) =>
-            {
+                | SubscriptionRole::FlowControl
+                | SubscriptionRole::AcksV2
+                | SubscriptionRole::FlowControlV2,
+                _,
+            ) => {
                 // Any other response would confirm the ack.
                 self.view(key).send_no_responders(message);
             }
@@ -177,16 +183,17 @@ impl StreamHost {
                     .map_or(0, |replicas| replicas[key].queued_read_bytes());
                 return open.map_or(0, |open| open.stream.queued_read_bytes()) + replica_bytes;
             }
-            Some((key, SubscriptionRole::Requested(StreamSubscription::Service(it))))
-                if it.traffic == Traffic::Publishes =>
+            Some((key, SubscriptionRole::Requested(StreamSubscription::Service(subscription))))
+                if subscription.traffic == Traffic::Publishes =>
             {
                 let service = self.streams[key]
                     .as_open()
-                    .and_then(|it| it.stream.service());
+                    .and_then(|open| open.stream.service());
                 return service.map_or(0, Service::waiting_bytes);
             }
             _ => return 0,
         };
+
         let slot = &self.streams[key];
         // Publishers to a failing log get errors, and should not be paused while waiting for them.
         let open = slot

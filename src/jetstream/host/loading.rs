@@ -5,7 +5,7 @@ use super::context::HostContext;
 use super::messages::{OpenStatus, ToFrontend};
 use super::open_failure::Salvage;
 use super::open_stream::OpenStream;
-use super::slot::{ClosedReason, ClosedStream, SlotState};
+use super::slot::{ClosedReason, SlotState};
 use super::stream_host::StreamHost;
 use super::view::StreamView;
 use crate::catalog::Entry;
@@ -32,6 +32,7 @@ impl StreamView<'_> {
         if !slot.backlog.is_empty() {
             return true;
         }
+
         // The stream is recovering or arriving from another shard, unless it has been deleted.
         let Some(closed) = slot.closed() else {
             return slot.config().is_some();
@@ -91,10 +92,11 @@ impl StreamView<'_> {
             let ops = ops.into_iter().map(|op| (LogId::Stream(slot.id), op));
             self.context.scheduler.file_ops.extend(ops);
         }
+
         match step {
             OpenStep::Waiting => {}
             OpenStep::More => {
-                self.context.responder.meter.count(cost::SLICE);
+                self.context.charge(cost::SLICE);
                 self.context.scheduler.busy.push(self.key);
             }
             OpenStep::Failed(_) => self.handle_open_failure(Outage::Unreadable, None),
@@ -109,50 +111,47 @@ impl StreamView<'_> {
             ops_in_flight, 0,
             "an opening is done while its file work is out"
         );
-        let OpenedLog {
-            log,
-            states,
-            report,
-            ..
-        } = opened;
-        if Entry::read(&states).is_none() {
-            return self.salvage(log, Applied::from_states(&states));
+
+        if Entry::read(&opened.states).is_none() {
+            return self.salvage(opened.log, Applied::from_states(&opened.states));
         }
-        let Some(stream) = self.context.restore_stream(log, &states) else {
+        let Some(stream) = self.context.restore_stream(opened.log, &opened.states) else {
             return self.fail_without_config(Salvage::Nothing);
         };
-        let name = stream.config().name.clone();
-        if name != self.slot.name {
+        if stream.config().name != self.slot.name {
             return self.handle_open_failure(Outage::NameTaken, Some(entry_of(&stream)));
         }
-        // A replica reports losses only after its repair.
-        for lost in report.lost.iter().filter(|_| !stream.log().is_replicated()) {
-            let first = lost.start();
-            let last = lost.end();
-            let text = format!("has lost messages {first} to {last}");
-            self.context.responder.raise_alert(&name, &text);
+
+        self.raise_damage_alerts(&opened.report, stream.log().is_replicated());
+        self.subscribe_standalone(stream.config().served_subjects());
+        let accounted_bytes = self.slot.closed().map_or(0, |closed| closed.bytes);
+        self.context.usage.adjust_storage(accounted_bytes, 0);
+        self.slot.state = SlotState::Recovering(Box::new(OpenStream::new(stream)));
+        self.touch();
+    }
+
+    /// Alerts the operator to the damage that was found in the stream's files. A replica reports
+    /// only missing files, because it is repaired from the other replicas.
+    fn raise_damage_alerts(&mut self, report: &DamageReport, is_replica: bool) {
+        let mut alert = |text: &str| self.context.responder.raise_alert(&self.slot.name, text);
+        if !is_replica {
+            for lost in &report.lost {
+                alert(&format!(
+                    "has lost messages {} to {}",
+                    lost.start(),
+                    lost.end()
+                ));
+            }
         }
         for file in &report.missing {
-            let text = format!("is missing its file {}", file.name());
-            self.context.responder.raise_alert(&name, &text);
+            alert(&format!("is missing its file {}", file.name()));
         }
-        if report.may_lack_removals() && !stream.log().is_replicated() {
-            let text = format!("is damaged: {}", DamageReport::LOST_REMOVAL_TEXT);
-            self.context.responder.raise_alert(&name, &text);
+        if !is_replica && report.may_lack_removals() {
+            alert(&format!("is damaged: {}", DamageReport::LOST_REMOVAL_TEXT));
         }
-        // A replica raises no alert, because it is repaired from the other replicas.
-        if report != DamageReport::default() && !stream.log().is_replicated() {
-            let text = "has damaged files: stop the server and check them";
-            self.context.responder.raise_alert(&name, text);
+        if !is_replica && *report != DamageReport::default() {
+            alert("has damaged files: stop the server and check them");
         }
-        self.subscribe_standalone(stream.config().served_subjects());
-        let slot = &mut *self.slot;
-        let accounted_bytes = slot
-            .closed()
-            .map_or(0, |closed: &ClosedStream| closed.bytes);
-        self.context.usage.adjust_storage(accounted_bytes, 0);
-        slot.state = SlotState::Recovering(Box::new(OpenStream::new(stream)));
-        self.touch();
     }
 
     /// Keeps the log of a replica whose configuration is lost, so that other replicas can repair
@@ -231,6 +230,7 @@ impl HostContext {
         let mut stream = Stream::restore(Arc::clone(&server), log, states, seed, time)?;
         stream.set_limits(self.limits, server);
         stream.attach_service(self.services);
+
         let name = &stream.config().name;
         for (consumer, problem) in stream.damaged_consumers() {
             let account = &self.responder.account;

@@ -46,34 +46,21 @@ impl StreamHost {
         rest: &mut impl MessageBatch<'a>,
         clients: &mut dyn Interest,
     ) {
-        let purpose = self.context.interests.get(id);
-        let is_open = |&(key, role): &(u32, SubscriptionRole)| {
-            !role.is_cluster_only() && self.streams[key].is_open()
+        let (key, role) = match self.context.interests.get(id) {
+            Some((key, role)) if !role.is_cluster_only() && self.streams[key].is_open() => {
+                (key, role)
+            }
+            _ => return self.handle_message(id, first, clients),
         };
-        let Some((key, role)) = purpose.filter(is_open) else {
-            return self.handle_message(id, first, clients);
-        };
+
         match role {
             SubscriptionRole::Messages => self.handle_publishes(key, first, rest, clients),
             SubscriptionRole::Acks | SubscriptionRole::AcksV2 => {
-                self.handle_acks(key, role, first, rest, clients)
+                let is_v2 = role == SubscriptionRole::AcksV2;
+                self.view(key).handle_ack_batch(first, rest, is_v2, clients)
             }
             SubscriptionRole::DirectGets => self.handle_direct_gets(key, first, rest, clients),
             _ => self.dispatch(key, role, first, clients),
         }
-    }
-
-    /// Passes a batch of acks to the consumers of an open stream.
-    #[inline]
-    fn handle_acks<'a>(
-        &mut self,
-        key: u32,
-        role: SubscriptionRole,
-        first: &Publication<'a>,
-        rest: &mut impl MessageBatch<'a>,
-        clients: &mut dyn Interest,
-    ) {
-        let is_v2 = role == SubscriptionRole::AcksV2;
-        self.view(key).handle_ack_batch(first, rest, is_v2, clients);
     }
 }

@@ -283,12 +283,14 @@ impl JetStreamAccount {
             part,
             ..
         } = inherited;
+
         self.host.context.responder.time = time;
         if let Some(frontend) = &mut self.frontend
             && !matches!(part, Part::EndOfListing)
         {
             frontend.capacity = Arc::clone(&capacity);
         }
+
         match part {
             Part::Catalog(_) if is_purged => Ok(ClaimStatus::Exclusive),
             Part::Catalog(listed) => self
@@ -303,15 +305,12 @@ impl JetStreamAccount {
                 Ok(ClaimStatus::Exclusive)
             }
             Part::Host(restored) => {
-                self.host
-                    .context
-                    .usage
-                    .join(&self.host.context.limits, &capacity);
-                let restored =
-                    self.host
-                        .streams
-                        .restore(&mut self.host.context, directory, restored);
-                restored.map(|()| ClaimStatus::Exclusive)
+                let StreamHost {
+                    streams, context, ..
+                } = &mut self.host;
+                context.usage.join(&context.limits, &capacity);
+                streams.restore(context, directory, restored)?;
+                Ok(ClaimStatus::Exclusive)
             }
         }
     }
@@ -377,6 +376,7 @@ impl JetStreamAccount {
         if id == FOUNDER_INTEREST {
             return self.handle_founder_response(message, time);
         }
+
         // Deliver the host's pending messages first, so that the request sees their effects.
         self.route_host_messages(clients);
         self.frontend_mut().handle_message(id, message, clients);
@@ -395,16 +395,15 @@ impl JetStreamAccount {
             Some(
                 SubscriptionRole::Messages
                 | SubscriptionRole::Requested(
-                    StreamSubscription::Feed(_) | StreamSubscription::DeadLetters,
+                    StreamSubscription::Feed(_)
+                    | StreamSubscription::FeedResponses(_)
+                    | StreamSubscription::DeadLetters
+                    | StreamSubscription::ConsistentOrigin
+                    | StreamSubscription::Republishing,
                 ),
             ) => true,
-            Some(SubscriptionRole::Requested(
-                StreamSubscription::FeedResponses(_)
-                | StreamSubscription::ConsistentOrigin
-                | StreamSubscription::Republishing,
-            )) => true,
-            Some(SubscriptionRole::Requested(StreamSubscription::Service(it))) => {
-                it.traffic.accepts_stream_messages()
+            Some(SubscriptionRole::Requested(StreamSubscription::Service(subscription))) => {
+                subscription.traffic.accepts_stream_messages()
             }
             _ => id == FOUNDER_INTEREST,
         }
@@ -467,6 +466,7 @@ impl JetStreamAccount {
             }
             return;
         };
+
         frontend.responder.time = host.context.responder.time;
         loop {
             if let Some(message) = host.context.outbox.pop_front() {
@@ -484,10 +484,8 @@ impl JetStreamAccount {
                 None => break,
             }
         }
-        host.context
-            .responder
-            .meter
-            .count(frontend.responder.meter.take());
+
+        host.context.charge(frontend.responder.meter.take());
     }
 
     /// Starts moving a stream to another shard. Returns whether a move is possible. Even then, the
@@ -498,7 +496,7 @@ impl JetStreamAccount {
             "a stream moves to another shard"
         );
         self.host.context.responder.time = time;
-        self.host.start_move(id, [self.location.shard, target])
+        self.host.start_move(id, self.location.shard, target)
     }
 
     /// Whether a stream is about to leave this shard, or is moving to it.
@@ -542,15 +540,15 @@ impl JetStreamAccount {
         if old_clock.is_some_and(|old_clock| old_clock != time.clock()) {
             self.handle_clock_step(time);
         }
-        if let Some(frontend) = self
-            .frontend
-            .as_mut()
-            .filter(|frontend| frontend.has_work())
+
+        if let Some(frontend) = &mut self.frontend
+            && frontend.has_work()
         {
             frontend.responder.time = time;
             frontend.run();
             self.route_host_messages(clients);
         }
+
         self.host.run(clients);
         if self.founding.is_some() {
             self.run_founder(time, clients);
@@ -567,15 +565,13 @@ impl JetStreamAccount {
             .as_ref()
             .is_some_and(|frontend| frontend.has_work());
         if has_requests || !self.host.context.outbox.is_empty() {
-            MonoTime::ZERO
-        } else {
-            match &self.founding {
-                Some(founding) => self
-                    .host
-                    .next_deadline()
-                    .min(founding.founder.next_deadline()),
-                None => self.host.next_deadline(),
-            }
+            return MonoTime::ZERO;
+        }
+
+        let deadline = self.host.next_deadline();
+        match &self.founding {
+            Some(founding) => deadline.min(founding.founder.next_deadline()),
+            None => deadline,
         }
     }
 
@@ -603,12 +599,8 @@ impl JetStreamAccount {
             let deferral = self.host.deferral(log);
             emit(WalRequest::File { log, op, deferral });
         }
-        self.host
-            .context
-            .scheduler
-            .wal_requests
-            .drain(..)
-            .for_each(emit);
+        let requests = &mut self.host.context.scheduler.wal_requests;
+        requests.drain(..).for_each(emit);
     }
 
     pub fn handle_wal_event(&mut self, stream: StreamId, event: WalEvent) {
@@ -654,22 +646,22 @@ impl JetStreamAccount {
     /// Panics if the account's state is inconsistent. The simulators call this after each step.
     pub fn check_invariants(&self) {
         let Self {
-            host: stream_host,
+            host,
             // No invariants to check.
             location: _,
             frontend: _,
             founding: _,
             outbox: _,
         } = self;
-        let host = stream_host;
+
         for (key, slot) in host.streams.iter() {
             assert_eq!(host.streams.key_of(slot.id), Some(key));
-            slot.as_open()
-                .iter()
-                .for_each(|it| it.stream.check_invariants());
-            host.replicas
-                .iter()
-                .for_each(|all| all[key].check_invariants(slot));
+            if let Some(open) = slot.as_open() {
+                open.stream.check_invariants();
+            }
+            if let Some(replicas) = &host.replicas {
+                replicas[key].check_invariants(slot);
+            }
         }
     }
 }

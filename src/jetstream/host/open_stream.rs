@@ -86,19 +86,19 @@ impl OpenStream {
             self.retry_at = MonoTime::NEVER;
             self.stream.log_mut().retry();
         }
+
         self.stream.update_segment_sizing(quota);
         let did_renew_state = self.stream.renew_outdated_state();
         let has_more = self.stream.run(quota, time) == SliceStatus::More;
+
+        // Consumers are paused while a change has blocked commits for too long.
         self.commits_blocked_since = if self.stream.has_change_in_progress() {
             self.commits_blocked_since.min(time.now)
         } else {
             MonoTime::NEVER
         };
-        if self.commits_blocked_since.after(MAX_COMMIT_HOLD) <= time.now {
-            return did_renew_state || has_more || self.stream.can_continue_change();
-        }
-        let consumers_have_more =
-            self.stream.dispatcher().run_consumers(time, clients) == SliceStatus::More;
+        let consumers_have_more = self.commits_blocked_since.after(MAX_COMMIT_HOLD) > time.now
+            && self.stream.dispatcher().run_consumers(time, clients) == SliceStatus::More;
         did_renew_state || has_more || consumers_have_more || self.stream.can_continue_change()
     }
 
@@ -131,17 +131,23 @@ impl OpenStream {
         } else {
             MonoTime::NEVER
         };
-        let other_deadline = self.flush_at.min(self.retry_at);
+
         let earliest = if self.stream.log().files().has_failed_reads() {
             time.now.after(READ_RETRY_DELAY)
         } else {
             MonoTime::ZERO
         };
-        let other_deadline = other_deadline
+        let other_deadline = self
+            .flush_at
+            .min(self.retry_at)
             .min(self.reply_review.map_or(MonoTime::NEVER, |(at, _)| at))
             .min(self.stream.feeds_deadline())
             .min(self.stream.transfers_deadline())
-            .min((self.stream.service()).map_or(MonoTime::NEVER, |it| it.next_deadline(time)));
+            .min(
+                (self.stream.service())
+                    .map_or(MonoTime::NEVER, |service| service.next_deadline(time)),
+            );
+
         // While reads are failing, `earliest` keeps the stream and its consumers from retrying in a
         // busy loop.
         stream_deadline
@@ -186,6 +192,8 @@ impl OpenStream {
             self.stream.log_mut().maintenance().request_end_mark();
         }
         self.stream.save_pending_state();
+
+        // Decide whether the changes must be written now.
         let stream = &self.stream;
         let frees_full_disk = stream.is_disk_full() && stream.log().files().has_empty_files();
         // A replica's responses wait for its Raft log, not for these files.
@@ -201,6 +209,7 @@ impl OpenStream {
             || is_awaited
             || self.flush_at <= now
             || frees_full_disk;
+
         let has_change_in_progress = stream.has_change_in_progress();
         let log = self.stream.log_mut();
         log.pause_commit_batches(has_change_in_progress || is_delayed && !log.is_replicated());
@@ -215,6 +224,8 @@ impl OpenStream {
             log.take_requests(ops);
         }
         self.stream.continue_checkpoint(ops);
+
+        // Set the timers for the remaining changes, and for failed operations.
         let log = self.stream.log_mut();
         let mut wake_at = MonoTime::NEVER;
         if is_due || log.local_durable() == log.local_end() {

@@ -50,6 +50,7 @@ impl JetStreamAccount {
     pub fn poll_outputs(&mut self, mut emit: impl FnMut(Output)) -> PendingMessages<'_> {
         let context = &mut self.host.context;
         let frontend = &mut self.frontend;
+
         while let Some(line) =
             (context.responder.alerts.pop()).or_else(|| frontend.as_mut()?.responder.alerts.pop())
         {
@@ -66,19 +67,19 @@ impl JetStreamAccount {
                 emit(Output::Debug(line));
             }
         }
-        if let Some(line) = self
-            .founding
-            .as_mut()
-            .and_then(|founding| founding.notice.take())
+        if let Some(founding) = &mut self.founding
+            && let Some(line) = founding.notice.take()
         {
             emit(Output::Notice(line.to_owned()));
         }
+
         while let Some(change) = (context.interests.next_change())
             .or_else(|| frontend.as_mut()?.interests.next_change())
             .or_else(|| self.founding.as_mut()?.interest.take())
         {
             emit(Output::Interest(change));
         }
+
         self.poll_shard_outputs(&mut emit);
         let context = &mut self.host.context;
         if let Some(cluster) = &mut context.cluster {
@@ -128,7 +129,7 @@ impl PendingMessages<'_> {
     pub fn send_leader_requests(&mut self, send: impl FnMut(&str, &[u8]) -> bool) -> bool {
         let context = &mut self.account.host.context;
         let has_requests =
-            (context.cluster.as_ref()).is_some_and(|it| !it.leader_requests.is_empty());
+            (context.cluster.as_ref()).is_some_and(|cluster| !cluster.leader_requests.is_empty());
         has_requests && context.relay().send_leader_requests(send)
     }
 

@@ -32,8 +32,11 @@ impl StreamHost {
         let Some(open) = view.slot.as_open_mut() else {
             return view.reject_offline_message(first);
         };
+
         let mut quota = view.context.quota(open, Some(first));
         quota.is_paced = clients.is_publisher_paced();
+
+        // Limit the batch by the index memory and, on a replica, by the open Raft entry.
         let index_allowance = view.context.usage.index.allowance();
         let mut max_bytes =
             index_allowance.saturating_sub(MAX_INDEX_BYTES_PER_MESSAGE) / MAX_INDEX_BYTES_PER_BYTE;
@@ -43,6 +46,7 @@ impl StreamHost {
             let entry_remaining = ENTRY_BYTES - replication.open_bytes().unwrap_or(0) % ENTRY_BYTES;
             max_bytes = max_bytes.min(entry_remaining.saturating_sub(first.payload.len()) as u64);
         }
+
         let time = view.context.responder.time;
         let batched_count =
             (open.stream.intake()).publish_plain(first, rest, max_bytes, &quota, time);

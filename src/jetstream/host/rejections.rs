@@ -69,8 +69,8 @@ impl Limit {
             _ => ("server", "messages"),
         };
         format!(
-            "JetStream resource limits exceeded for {scope}: {} is reached, so {rejected_items} of account \
-             {account:?} are rejected",
+            "JetStream resource limits exceeded for {scope}: {} is reached, so {rejected_items} of \
+             account {account:?} are rejected",
             self.name()
         )
     }

@@ -15,7 +15,7 @@ use super::stream_host::StreamHost;
 use super::table::StreamTable;
 use super::view::StreamView;
 use crate::account_directory::fits_directory_name;
-use crate::advisory::{Action, Advisory};
+use crate::advisory::Action;
 use crate::api::{Call, Kind};
 use crate::capacity::Shortage;
 use crate::catalog::{Entry, success_response};
@@ -42,12 +42,12 @@ impl StreamHost {
         // The previous request may have used a lot of memory, so bring the shared accounting up to
         // date first.
         self.context.usage.assets.settle();
+
         match message {
             ToHost::Change(id, change) => {
-                let is_applied = self.apply_change(id, change, clients);
-                let confirmation = is_applied.map(|is_applied| ToFrontend::Changed { is_applied });
-                if let Some(confirmation) = confirmation {
-                    self.context.send_to_frontend(confirmation);
+                if let Some(is_applied) = self.apply_change(id, change, clients) {
+                    self.context
+                        .send_to_frontend(ToFrontend::Changed { is_applied });
                 }
             }
             ToHost::Command(command) => self.handle_coordinator_command(command, clients),
@@ -83,6 +83,7 @@ impl StreamHost {
             self.context
                 .send_to_frontend(ToFrontend::Received(received));
         }
+
         let error = match self.streams.key_of(id) {
             Some(key) if self.streams[key].is_open() || !self.view(key).load_or_wait() => {
                 return self.view(key).dispatch_forwarded(reason, request, clients);
@@ -97,6 +98,7 @@ impl StreamHost {
             // An account purge has removed the stream.
             None => STREAM_NOT_FOUND,
         };
+
         self.context.reject_forwarded(&request, error);
         if reason == ForwardReason::Load {
             let subject = request.message.as_publication().subject;
@@ -119,11 +121,8 @@ impl StreamHost {
         let (result, action, request) = match change {
             StreamChange::Create(entry, capacity, request) => {
                 self.context.usage.join(&self.context.limits, &capacity);
-                (
-                    self.streams.create(&mut self.context, id, *entry, true),
-                    Action::Create,
-                    request,
-                )
+                let result = self.streams.create(&mut self.context, id, *entry, true);
+                (result, Action::Create, request)
             }
             StreamChange::Update(config, request) => {
                 let key = self.streams.key_of(id);
@@ -138,23 +137,19 @@ impl StreamHost {
             }
             StreamChange::Move(target) => {
                 // If the move starts, the new host confirms it later. Otherwise it has failed.
-                return (!self.moves.handle_approval(
-                    &mut self.streams,
-                    &mut self.context,
-                    id,
-                    target,
-                    None,
-                ))
-                .then_some(false);
+                let context = &mut self.context;
+                let has_started =
+                    self.moves
+                        .handle_approval(&mut self.streams, context, id, target, None);
+                return if has_started { None } else { Some(false) };
             }
         };
+
         match result {
             Ok(key) => {
                 self.view(key).record_change(&request, changes);
                 self.view(key).respond_with_info(&request, true);
-                let name = &self.streams[key].name;
-                let advisory = Advisory::Stream { name, action };
-                self.context.responder.publish_advisory(&advisory, clients);
+                self.view(key).publish_advisory(action, clients);
                 Some(true)
             }
             Err(error) => {
@@ -172,13 +167,13 @@ impl StreamHost {
         if open.stream.is_restoring() {
             return Err(STREAM_NOT_FOUND);
         }
+
         open.stream
             .set_memory_allowance(self.context.usage.assets.for_stream());
         open.stream.update(config)?;
         let subjects = open.stream.config().served_subjects();
         self.context
-            .interests
-            .set((key, SubscriptionRole::Messages), subjects);
+            .subscribe(key, SubscriptionRole::Messages, subjects);
         Ok(key)
     }
 
@@ -199,26 +194,25 @@ impl StreamHost {
                 is_error: false,
             }
         });
+
         let Some(key) = self.streams.key_of(id) else {
             // An account purge has removed the stream.
-            return self.context.responder.respond(
-                &deletion_reply.subject,
-                b"",
-                &deletion_reply.payload,
-            );
+            let DeletionReply {
+                subject, payload, ..
+            } = deletion_reply;
+            return self.context.responder.respond(&subject, b"", &payload);
         };
+
         self.view(key).stop_background(true);
         self.moves.cancel(&mut self.streams, &mut self.context, key);
         self.context.record_deletion(&self.streams[key]);
         self.view(key)
-            .record_deletion(request.and_then(|it| it.actor.as_deref()));
+            .record_deletion(request.and_then(|request| request.actor.as_deref()));
         self.view(key).publish_consumer_deletions(clients);
         self.streams.delete(&mut self.context, key, deletion_reply);
         self.retry_stats_requests();
-        let name = &*self.streams[key].name;
-        let action = Action::Delete;
-        let advisory = Advisory::Stream { name, action };
-        self.context.responder.publish_advisory(&advisory, clients);
+
+        self.view(key).publish_advisory(Action::Delete, clients);
     }
 }
 
@@ -276,6 +270,7 @@ impl StreamView<'_> {
         if message.payload.len() > REQUEST_BYTES_MAX {
             return responder.respond(message.reply, b"NATS/1.0 400 Bad Request\r\n\r\n", b"");
         }
+
         responder
             .meter
             .count(message.payload.len() * cost::JSON_BYTE);
@@ -285,14 +280,19 @@ impl StreamView<'_> {
             headers: message.headers,
             body: message.payload,
         };
+
         let slot = &mut *self.slot;
-        let Some(open) = slot.as_open_mut().filter(|it| !it.stream.is_restoring()) else {
+        let Some(open) = slot
+            .as_open_mut()
+            .filter(|open| !open.stream.is_restoring())
+        else {
             return if call.is_served_by_asset() {
                 responder.respond_to_call(Some(&call), request.reply, OFFLINE_STATUS, b"")
             } else {
                 responder.reject(&call, request.reply, unavailable_error(slot))
             };
         };
+
         let stream = &mut open.stream;
         stream.set_memory_allowance(self.context.usage.assets.for_stream());
         // Whether the stream or its consumer would have a subscription for this request in
@@ -315,6 +315,7 @@ impl StreamView<'_> {
                 true
             }
         };
+
         if !has_responder {
             self.send_no_responders(message);
         }
@@ -325,7 +326,10 @@ impl StreamView<'_> {
     /// for its backup instead.
     pub(super) fn respond_with_info(&mut self, request: &ForwardedRequest, is_change: bool) {
         let slot = &mut *self.slot;
-        let Some(open) = slot.as_open_mut().filter(|it| !it.stream.is_restoring()) else {
+        let Some(open) = slot
+            .as_open_mut()
+            .filter(|open| !open.stream.is_restoring())
+        else {
             let error = if slot.as_open().is_some() {
                 STREAM_NAME_IN_USE
             } else {
@@ -333,20 +337,18 @@ impl StreamView<'_> {
             };
             return self.context.reject_forwarded(request, error);
         };
+
         let message = request.message.as_publication();
         let responder = &mut self.context.responder;
         let subject = responder.without_domain(message.subject.as_bytes());
         let reply = responder.response_subject(&message, request.audit_client.as_deref());
-        match parse_call(&subject) {
-            call if call.kind == Kind::Restore => {
-                open.stream.begin_restore(&reply, responder.time);
-                self.context
-                    .interests
-                    .set((self.key, SubscriptionRole::Messages), &[]);
-            }
-            call => open
-                .stream
-                .respond_to_change(&call, &reply, is_change, responder.time),
+        let call = parse_call(&subject);
+        if call.kind == Kind::Restore {
+            open.stream.begin_restore(&reply, responder.time);
+            self.subscribe(SubscriptionRole::Messages, &[]);
+        } else {
+            open.stream
+                .respond_to_change(&call, &reply, is_change, responder.time);
         }
         self.touch();
     }
@@ -380,6 +382,7 @@ impl StreamTable {
             context.record_shortage(Shortage::Assets, config.storage, 1);
             return Err(INSUFFICIENT_RESOURCES);
         }
+
         let account = &*context.responder.account;
         let seed = context.rng.next_u64();
         let log = match config.storage {
@@ -399,6 +402,7 @@ impl StreamTable {
                 log
             }
         };
+
         let name = config.name.clone();
         let subjects = config.served_subjects().to_vec();
         let server = Arc::clone(&context.responder.server);

@@ -5,7 +5,7 @@
 use super::audit::{self, AuditedRequest, PendingAudits, TICKET_DIGITS, TICKET_PREFIX};
 use crate::advisory::{AUDIT_SUBJECT, Advisory, ClusterEvent, Origin};
 use crate::api::{ApiCounts, Call, Kind, Server, may_add_history};
-use crate::consumer::{Interest, Moment};
+use crate::consumer::{Interest, Moment, Status};
 use crate::errors::ApiError;
 use crate::failures::{self, Failures};
 use crate::history::{Actor, Event};
@@ -89,11 +89,14 @@ impl Responder {
     /// Converts a request subject to its plain form, removing the server's domain if present.
     pub(super) fn without_domain<'a>(&self, subject: &'a [u8]) -> Cow<'a, [u8]> {
         let domain = self.server.domain.as_bytes();
-        let rest = subject.strip_prefix(b"$JS.").filter(|_| !domain.is_empty());
-        match rest.and_then(|rest| rest.strip_prefix(domain)?.strip_prefix(b".API.")) {
-            Some(suffix) => [b"$JS.API.", suffix].concat().into(),
-            None => subject.into(),
+        if !domain.is_empty()
+            && let Some(rest) = subject.strip_prefix(b"$JS.")
+            && let Some(rest) = rest.strip_prefix(domain)
+            && let Some(suffix) = rest.strip_prefix(b".API.")
+        {
+            return [b"$JS.API.", suffix].concat().into();
         }
+        subject.into()
     }
 
     /// Sends a response to a client. Does nothing if the reply subject is empty.
@@ -128,6 +131,7 @@ impl Responder {
         if audit::is_ticket(reply) {
             return self.finish_audit(reply, b"", payload);
         }
+
         let response = Response {
             subject: reply,
             headers,
@@ -142,6 +146,11 @@ impl Responder {
         let headers = no_responders_headers(message.subject.as_bytes());
         let subject = self.without_domain(message.subject.as_bytes());
         self.respond_to_call(Call::parse(&subject).as_ref(), message.reply, &headers, b"");
+    }
+
+    /// Notifies the client of a pull request that the leader has changed, so it must pull again.
+    pub(super) fn end_pull(&mut self, reply: &[u8]) {
+        self.respond(reply, Status::LeadershipChange.to_string().as_bytes(), b"");
     }
 
     /// Responds to an API request with an error.
@@ -201,17 +210,16 @@ impl Responder {
     #[inline]
     pub(super) fn drain(&mut self, outlet: &mut impl Outlet) {
         if !self.failures.is_empty() {
-            let failures = self.failures.take();
-            failures
-                .into_iter()
-                .for_each(|failure| outlet.count_failure(failure));
+            for failure in self.failures.take() {
+                outlet.count_failure(failure);
+            }
         }
         if !self.events.is_empty() {
-            let events = std::mem::take(&mut self.events);
-            events
-                .into_iter()
-                .for_each(|event| outlet.record_event(event));
+            for event in std::mem::take(&mut self.events) {
+                outlet.record_event(event);
+            }
         }
+
         while let Some(response) = self.responses.pop(Position::default()) {
             outlet.send(&response.into());
         }

@@ -29,6 +29,7 @@ impl JetStreamAccount {
             "a stream has missed its service"
         );
         self.host.context.services = services;
+
         let responder = &self.host.context.responder;
         if self.location.shard == self.location.frontend
             && let Some(founder) = services.founder(
@@ -52,8 +53,9 @@ impl JetStreamAccount {
         if self.host.context.scheduler.is_closing {
             self.founding = None;
         }
-        let is_due = |it: &&mut Box<FounderState>| it.founder.next_deadline() <= time.now;
-        if let Some(state) = self.founding.as_mut().filter(is_due) {
+        if let Some(state) = &mut self.founding
+            && state.founder.next_deadline() <= time.now
+        {
             match (state.founder).run(&self.host.context.responder.server, time.now, clients) {
                 Some(FounderEffect::Send(message)) => self.host.context.outbound.push_back(message),
                 Some(FounderEffect::Notice(line)) => state.notice = Some(line),
@@ -63,9 +65,11 @@ impl JetStreamAccount {
     }
 
     pub(super) fn handle_founder_response(&mut self, response: &Publication<'_>, time: Moment) {
-        let warning = (self.founding.as_mut())
-            .and_then(|state| state.founder.handle_response(response, time.now));
-        self.host.context.rejections.warnings.extend(warning);
+        if let Some(state) = &mut self.founding
+            && let Some(warning) = state.founder.handle_response(response, time.now)
+        {
+            self.host.context.rejections.warnings.push(warning);
+        }
     }
 
     /// The service of a stream, if the stream is open here and its service is a `T`.

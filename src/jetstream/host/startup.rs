@@ -119,6 +119,7 @@ pub fn distribute(
         };
         (Reverse(bytes), directory.stream.clone())
     });
+
     let mut parts: Vec<Vec<RecoveredPart>> = (0..shards.count).map(|_| Vec::new()).collect();
     let mut accounts: BTreeMap<String, (Placement, Arc<AccountCapacity>)> = BTreeMap::new();
     for (directory, restored) in found {
@@ -138,6 +139,7 @@ pub fn distribute(
             ),
             Restored::Unlisted => (None, None),
         };
+
         let is_purged = Arc::default();
         let mut assign = |shard: ShardId, part| {
             parts[shard.index()].push(RecoveredPart {
@@ -156,6 +158,7 @@ pub fn distribute(
             assign(existing.host, Part::Host(restored));
             continue;
         }
+
         let host = placement.choose(&entry.config);
         placement.insert(&entry.config.name, StreamId(directory.number), host, false);
         let catalog_part = CatalogPart {
@@ -181,19 +184,22 @@ pub fn superseded<'a>(
 ) -> BTreeSet<usize> {
     let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (index, (directory, restored)) in found.enumerate() {
-        let identity = |entry: &Entry| (entry.config.name.clone(), entry.created);
         let identity = match restored {
             Restored::Read(opened) => match Entry::read(&opened.states) {
-                Some(entry) => Some(identity(&entry)),
+                Some(entry) => Some((entry.config.name, entry.created)),
                 // Its creation was never completed, so it claims no name.
                 None => continue,
             },
             Restored::Unread(_, unloaded_stream) => {
                 Some((unloaded_stream.config.name.clone(), unloaded_stream.created))
             }
-            Restored::Offline(unopened) => unopened.entry.as_ref().map(identity),
+            Restored::Offline(unopened) => {
+                let entry = unopened.entry.as_ref();
+                entry.map(|entry| (entry.config.name.clone(), entry.created))
+            }
             Restored::Unlisted => continue,
         };
+
         let (name, created) = identity.unzip();
         let name = name.unwrap_or_else(|| directory.stream.clone());
         // A copy under a different directory name yields to its original.
@@ -201,8 +207,10 @@ pub fn superseded<'a>(
         let copies = by_name.entry((&directory.account, name)).or_default();
         copies.push((restored, rank, directory.number, index));
     }
-    let was_in_cluster = |restored: &Restored| restored.states().map(|it| has_been_in_cluster(&it));
+
     // Sort the preferred copies first. The first copy to claim a name and a number keeps them.
+    let was_in_cluster =
+        |restored: &Restored| restored.states().map(|states| has_been_in_cluster(&states));
     let mut ranked = Vec::new();
     for ((account, name), copies) in &by_name {
         let has_replica = copies.len() > 1
@@ -213,6 +221,7 @@ pub fn superseded<'a>(
         }
     }
     ranked.sort_cold();
+
     let mut names = BTreeSet::new();
     let mut numbers = BTreeSet::new();
     let mut superseded = BTreeSet::new();
@@ -245,14 +254,12 @@ impl StreamTable {
             Restored::Offline(unopened) => {
                 let OfflineStream { outage, bytes, .. } = *unopened;
                 let failure = OpenFailure::new(outage, 0, bytes, context.responder.time.now);
-                (
-                    unopened.entry_or_default(&directory),
-                    bytes,
-                    ClosedReason::Failed(failure),
-                )
+                let entry = unopened.entry_or_default(&directory);
+                (entry, bytes, ClosedReason::Failed(failure))
             }
-            Restored::Unlisted => unreachable!("the front takes that"),
+            Restored::Unlisted => unreachable!("the frontend handles an unlisted account"),
         };
+
         let name = entry.config.name.clone();
         let subjects = entry.config.served_subjects().to_vec();
         self.check_unused(id, &name)?;
@@ -264,11 +271,14 @@ impl StreamTable {
         });
         let state = match &closed.reason {
             ClosedReason::Unloaded(unloaded) => {
-                (context.startup.waiting).extend(unloaded.loads_at_startup().then_some(id));
+                if unloaded.loads_at_startup() {
+                    context.startup.waiting.push_back(id);
+                }
                 SlotState::Unloaded(closed)
             }
             ClosedReason::Failed(_) | ClosedReason::RolledBack => SlotState::Failed(closed),
         };
+
         context.usage.adjust_storage(0, bytes);
         context.usage.settle();
         let key = self.insert(context, StreamSlot::new(id, name, state), &subjects);
@@ -293,16 +303,15 @@ impl StreamTable {
             self.delete_unfinished(context, id, log);
             return Ok(());
         }
+
         let stream = context.restore_stream(log, &states);
         let stream = stream.ok_or("its configuration cannot be read")?;
         let name = stream.config().name.clone();
         let subjects = stream.config().served_subjects().to_vec();
         self.check_unused(id, &name)?;
-        let mut slot = StreamSlot::new(
-            id,
-            name,
-            SlotState::Recovering(Box::new(OpenStream::new(stream))),
-        );
+
+        let state = SlotState::Recovering(Box::new(OpenStream::new(stream)));
+        let mut slot = StreamSlot::new(id, name, state);
         slot.is_loading_for_startup = true;
         context.startup.loading_count += 1;
         let key = self.insert(context, slot, &subjects);

@@ -2,6 +2,7 @@
 //! *Control path.*
 
 use super::slot::StreamSlot;
+use super::unloaded::Unloaded;
 use super::{JetStreamAccount, Limit};
 use crate::api::{ApiCounts, Cluster, ConsumerInfo, Server, StreamInfo};
 use crate::catalog::{Entry, Usage};
@@ -158,10 +159,7 @@ impl StreamHost {
     fn respond_with_stats(&mut self, mut request: StatsRequest) {
         let slot_of = |id: &StreamId| Some(&self.streams[self.streams.key_of(*id)?]);
         let is_loading = |slot: &StreamSlot| {
-            slot.is_loading_for_startup
-                || slot
-                    .unloaded()
-                    .is_some_and(|unloaded| unloaded.loads_at_startup())
+            slot.is_loading_for_startup || slot.unloaded().is_some_and(Unloaded::loads_at_startup)
         };
         let unchecked = request.streams[request.ready_count..].iter();
         let ready = unchecked.take_while(|id| !slot_of(id).is_some_and(is_loading));
@@ -171,6 +169,7 @@ impl StreamHost {
         {
             return self.context.startup.list_requests.push(request);
         }
+
         let time = self.context.responder.time;
         let keys = request
             .streams
@@ -190,10 +189,8 @@ impl StreamHost {
             },
             requests: self.context.responder.requests,
         };
-        self.context
-            .responder
-            .meter
-            .count(self.streams.len() * cost::NODE);
+
+        self.context.charge(self.streams.len() * cost::NODE);
         let message = ToFrontend::Stats(request.number, Box::new(stats));
         self.context.send_to_frontend(message);
     }
@@ -252,13 +249,14 @@ impl StreamSlot {
                 ..open.stream.info(time.wall)
             });
         }
+
         let unloaded = self
             .unloaded()
-            .filter(|unloaded| !unloaded.loads_at_startup());
-        let state = unloaded?.state();
+            .filter(|unloaded| !unloaded.loads_at_startup())?;
+        let state = unloaded.state();
         let Entry { config, created } = self.closed()?.entry.clone();
         Some(StreamInfo {
-            archived: config.archived_period(unloaded?.archived.get(), time.wall),
+            archived: config.archived_period(unloaded.archived.get(), time.wall),
             config,
             created,
             state,
@@ -278,8 +276,10 @@ impl JetStreamAccount {
         let requests = self.requests();
         let [memory, storage] = usage.bytes();
         let catalog = self.frontend.as_ref().map(|frontend| &frontend.catalog);
-        let reserved = catalog.map(|catalog| catalog.reserved());
-        let reserved = reserved.unwrap_or_default();
+        let reserved = catalog
+            .map(|catalog| catalog.reserved())
+            .unwrap_or_default();
+
         let mut totals = StreamTotals {
             accounts: usize::from(self.location.shard == self.location.frontend),
             memory,
@@ -308,17 +308,13 @@ impl JetStreamAccount {
 
     /// This shard's part of the account's API request counts since startup.
     pub fn requests(&self) -> ApiCounts {
-        let host_counts = self.host.context.responder.requests;
-        let frontend_counts = self
-            .frontend
-            .as_ref()
-            .map(|frontend| frontend.responder.requests);
-        let frontend_counts = frontend_counts.unwrap_or_default();
-        ApiCounts {
-            level: API_LEVEL,
-            total: frontend_counts.total + host_counts.total,
-            errors: frontend_counts.errors + host_counts.errors,
+        let mut counts = self.host.context.responder.requests;
+        counts.level = API_LEVEL;
+        if let Some(frontend) = &self.frontend {
+            counts.total += frontend.responder.requests.total;
+            counts.errors += frontend.responder.requests.errors;
         }
+        counts
     }
 
     /// Whether local streams are still loading for startup.
@@ -388,6 +384,7 @@ impl JetStreamAccount {
         let Some(key) = host.streams.key_by_name(stream) else {
             return Vec::new();
         };
+
         let slot = &host.streams[key];
         let mut consumer_infos = match (slot.as_open(), slot.unloaded()) {
             (Some(open), _) if open.stream.role() == Role::Following => {
@@ -403,10 +400,11 @@ impl JetStreamAccount {
             }
             (None, None) => Vec::new(),
         };
+
         if let Some(cluster) = host.describe_group(key, time) {
-            consumer_infos
-                .iter_mut()
-                .for_each(|info| info.cluster = Some(cluster.for_consumer(&info.name)));
+            for info in &mut consumer_infos {
+                info.cluster = Some(cluster.for_consumer(&info.name));
+            }
         }
         consumer_infos
     }

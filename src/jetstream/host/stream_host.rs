@@ -88,14 +88,10 @@ impl StreamHost {
 
     pub(super) fn set_limits(&mut self, limits: AccountLimits, server: &Arc<Server>) {
         self.context.set_limits(limits, server);
-        let server = &self.context.responder.server;
         for key in self.streams.keys_by_name() {
             if let Some(open) = self.streams[key].as_open_mut() {
-                let tier = limits.for_replicas(open.stream.config().num_replicas);
-                if open
-                    .stream
-                    .set_limits(tier.unwrap_or(limits), Arc::clone(server))
-                {
+                let replicas = open.stream.config().num_replicas;
+                if self.context.apply_limits(&mut open.stream, replicas) {
                     self.context.scheduler.busy.push(key);
                 }
             }
@@ -119,6 +115,7 @@ impl StreamHost {
         if self.streams[key].is_open() || !self.view(key).load_or_wait() {
             return self.dispatch(key, role, message, clients);
         }
+
         let queued = QueuedMessage::new(message);
         let bytes = queued.size();
         if self.backlog_has_capacity(key, bytes) {
@@ -159,6 +156,7 @@ impl StreamHost {
             .context
             .responder
             .without_domain(message.subject.as_bytes());
+
         if self.is_shared_get(message) {
             // Send a status without the subject. The shard drops one that names its subject if that
             // subject has other subscribers. The other replicas do subscribe, but in the same queue
@@ -189,6 +187,7 @@ impl StreamHost {
         clients: &mut dyn Interest,
     ) {
         let mut view = self.streams.view(key, &mut self.context);
+
         match role {
             SubscriptionRole::Messages => {
                 self.handle_publishes(key, message, &mut std::iter::empty(), clients)
@@ -225,15 +224,11 @@ impl StreamHost {
     /// Whether a stream's backlog can accept `bytes` more.
     pub(super) fn backlog_has_capacity(&self, key: u32, bytes: usize) -> bool {
         let backlog = &self.streams[key].backlog;
-        let pending_bytes_max = self
-            .context
-            .responder
-            .server
-            .capacity
-            .disk
-            .pending_bytes_max();
-        let max = usize::try_from(pending_bytes_max).unwrap_or(usize::MAX);
-        let max = max.min(BACKLOG_BYTES_MAX);
+        let disk = &self.context.responder.server.capacity.disk;
+        let max = usize::try_from(disk.pending_bytes_max())
+            .unwrap_or(usize::MAX)
+            .min(BACKLOG_BYTES_MAX);
+
         // An empty backlog accepts a message of any size, unless the host's total is already over
         // its limit.
         backlog.is_empty() && self.backlog_bytes <= max * FULL_BACKLOGS_MAX
@@ -255,25 +250,12 @@ impl StreamHost {
             };
             self.backlog_bytes -= bytes;
             self.context
-                .responder
-                .meter
-                .count(cost::STORE_MESSAGE + bytes / cost::COPIED_BYTES_PER_STEP);
+                .charge(cost::STORE_MESSAGE + bytes / cost::COPIED_BYTES_PER_STEP);
+
             match queued {
-                BacklogItem::Message(id, message) => match self.context.interests.get(id) {
-                    Some((_, role)) if role.is_cluster_only() => {
-                        self.handle_cluster_message(key, role, &message.as_publication(), clients);
-                    }
-                    Some((_, role)) => self.dispatch(key, role, &message.as_publication(), clients),
-                    None if self.context.retired_interest(id).is_some()
-                        || self.is_shared_get(&message.as_publication()) =>
-                    {
-                        self.handle_late_message(id, &message.as_publication())
-                    }
-                    None => self
-                        .context
-                        .responder
-                        .send_no_responders(&message.as_publication()),
-                },
+                BacklogItem::Message(id, message) => {
+                    self.dispatch_queued(key, id, &message.as_publication(), clients);
+                }
                 BacklogItem::Forwarded(reason, request) => {
                     self.view(key).dispatch_forwarded(reason, request, clients);
                 }
@@ -285,6 +267,26 @@ impl StreamHost {
         self.context.scheduler.busy.push(key);
     }
 
+    /// Handles a message from a stream's backlog. Its subscription may have ended while it waited.
+    fn dispatch_queued(
+        &mut self,
+        key: u32,
+        id: InterestId,
+        message: &Publication<'_>,
+        clients: &mut dyn Interest,
+    ) {
+        match self.context.interests.get(id) {
+            Some((_, role)) if role.is_cluster_only() => {
+                self.handle_cluster_message(key, role, message, clients)
+            }
+            Some((_, role)) => self.dispatch(key, role, message, clients),
+            None if self.context.retired_interest(id).is_some() || self.is_shared_get(message) => {
+                self.handle_late_message(id, message)
+            }
+            None => self.context.responder.send_no_responders(message),
+        }
+    }
+
     /// Runs one slice of the pending work.
     pub(super) fn run(&mut self, clients: &mut dyn Interest) {
         let now = self.context.responder.time.now;
@@ -294,12 +296,14 @@ impl StreamHost {
             self.context.scheduler.busy.push(key);
             Some(self.streams[key].as_open()?.stream.log().end())
         });
+
         self.start_next_load();
         self.moves.run(&mut self.streams, &mut self.context, now);
         if let Some(replicas) = &mut self.replicas {
             replicas.run(&mut self.streams, &mut self.context, clients);
         }
         self.scrub.run(&mut self.streams, &mut self.context);
+
         let slice_end = self.context.responder.meter.limit_after(cost::SLICE);
         for _ in 0..STREAMS_PER_SLICE {
             let Some(key) = self.context.scheduler.busy.pop() else {
@@ -310,6 +314,7 @@ impl StreamHost {
                 break;
             }
         }
+
         self.context.commit_delay.finish_round(now, |id, end| {
             (self.streams.open_log(id)).is_none_or(|log| log.durable() >= end)
         });
@@ -317,7 +322,7 @@ impl StreamHost {
         self.context.usage.settle();
         self.context.usage.cache.run(&mut self.streams, now);
         if self.next_host_deadline() <= now {
-            self.context.responder.meter.count(cost::SLICE);
+            self.context.charge(cost::SLICE);
         }
     }
 
@@ -326,6 +331,7 @@ impl StreamHost {
         if let Some(replicas) = &mut self.replicas {
             replicas[key].apply_commit_early(&mut self.streams.view(key, &mut self.context));
         }
+
         match self.streams[key].state {
             SlotState::Open(_) | SlotState::Recovering(_) => self.view(key).run(clients),
             SlotState::Loading(..) => self.view(key).run_loading(),
@@ -339,6 +345,7 @@ impl StreamHost {
             | SlotState::Arriving(_)
             | SlotState::Deleted => {}
         }
+
         // Stats queries wait only for the streams that are loading for startup.
         if self.context.startup.loading_count != loading_before {
             self.retry_stats_requests();
@@ -349,6 +356,7 @@ impl StreamHost {
                 self.advance_move(key);
             }
         }
+
         let slot = &self.streams[key];
         if !slot.backlog.is_empty() {
             if slot.can_respond() {
@@ -395,29 +403,32 @@ impl StreamHost {
     /// separately.
     pub(super) fn poll_file_op(&mut self, shard: ShardId) -> Option<(LogId, FileOp)> {
         let mut ops = Vec::new();
-        let now = if self.context.scheduler.is_stopping {
+        let is_stopping = self.context.scheduler.is_stopping;
+        let now = if is_stopping {
             MonoTime::NEVER
         } else {
             self.context.responder.time.now
         };
+
         while self.context.scheduler.file_ops.is_empty() {
             let key = self.context.scheduler.dirty.pop()?;
             let slot = &mut self.streams[key];
             if let Some(replicas) = &mut self.replicas
-                && !(slot.is_leaving && now < MonoTime::NEVER && self.moves.holds_updates(key))
+                && !(slot.is_leaving && !is_stopping && self.moves.holds_updates(key))
             {
                 let requests = &mut self.context.scheduler.wal_requests;
                 replicas[key]
                     .take_updates(shard, |update| requests.push(WalRequest::Update(update)));
             }
+
             match &mut slot.state {
+                // A leaving stream starts no operation, unless it still owes an fsync.
                 SlotState::Open(open)
                     if slot.is_leaving
-                        && !self.context.scheduler.is_stopping
+                        && !is_stopping
                         && !open.stream.log().files().has_unsynced_acks() => {}
                 SlotState::Open(open) | SlotState::Recovering(open) => {
-                    let is_delayed =
-                        now < MonoTime::NEVER && self.context.commit_delay.is_holding(slot.id);
+                    let is_delayed = !is_stopping && self.context.commit_delay.is_holding(slot.id);
                     let wake_at = open.take_file_ops(now, is_delayed, &mut ops);
                     slot.ops_in_flight += ops.len();
                     self.context.usage.cache.update(key, open);
@@ -429,7 +440,7 @@ impl StreamHost {
                     }
                 }
                 SlotState::Deleting(deleting) if slot.opening_ops_in_flight == 0 => {
-                    deleting.take_file_ops(&mut ops);
+                    deleting.log.take_requests(&mut ops);
                 }
                 _ => {}
             }
@@ -472,6 +483,7 @@ impl StreamHost {
         let Some(key) = self.streams.key_of(log.stream()) else {
             return;
         };
+
         let slot = &mut self.streams[key];
         self.context.scheduler.busy.push(key);
         if slot.opening_ops_in_flight > 0 {
@@ -527,18 +539,19 @@ impl StreamHost {
             self.view(key).stop();
         }
     }
-}
 
-impl StreamHost {
     /// Starts moving a stream from this shard to another. Returns whether a move is possible.
-    pub(super) fn start_move(&mut self, id: StreamId, shards: [ShardId; 2]) -> bool {
-        let streams = &mut self.streams;
-        let context = &mut self.context;
-        streams.key_of(id).is_some_and(|key| {
-            let [from, to] = shards;
-            (self.replicas.as_ref()).is_none_or(|replicas| replicas[key].can_move(context))
-                && self.moves.start(streams, context, key, from, to)
-        })
+    pub(super) fn start_move(&mut self, id: StreamId, from: ShardId, to: ShardId) -> bool {
+        let Some(key) = self.streams.key_of(id) else {
+            return false;
+        };
+        if let Some(replicas) = &self.replicas
+            && !replicas[key].can_move(&self.context)
+        {
+            return false;
+        }
+        self.moves
+            .start(&mut self.streams, &mut self.context, key, from, to)
     }
 
     /// Reports each stream that has done work since the last call, with its steps.

@@ -57,11 +57,13 @@ impl StreamHost {
         let responder = &mut self.context.responder;
         let scheduler = &mut self.context.scheduler;
         responder.drain(outlet);
+
         while let Some(key) = scheduler.sending.pop() {
             let slot = &mut self.streams[key];
             let Some((stream, open)) = slot.name_and_open() else {
                 continue;
             };
+
             let mut stream_outlet = StreamOutlet {
                 stream,
                 has_audits: responder.audits.has_issued_tickets(),

@@ -4,16 +4,20 @@
 
 use super::interests::{InterestKind, SubscriptionRole, api_patterns};
 use super::view::StreamView;
-use crate::cluster::subjects;
 use trunkline_base::subject::inquiries;
 use trunkline_base::subject::leaders::marker_for;
 
 impl StreamView<'_> {
+    /// Replaces the patterns that the stream subscribes to for one role.
+    pub(super) fn subscribe(&mut self, role: SubscriptionRole, patterns: &[String]) {
+        self.context.subscribe(self.key, role, patterns);
+    }
+
     /// Subscribes to the pull requests, acks and direct gets that the stream handles in its current
     /// state.
     pub(super) fn sync_subscriptions(&mut self) {
         let slot = &*self.slot;
-        let (serves_consumers, serves_direct_gets) = match (slot.as_open(), slot.closed()) {
+        let (mut serves_consumers, mut serves_direct_gets) = match (slot.as_open(), slot.closed()) {
             // Once a stream has had a consumer, it keeps these subscriptions, even while it has
             // none.
             (Some(open), _) => (
@@ -31,11 +35,12 @@ impl StreamView<'_> {
                 (slot.config()).map_or((false, false), |config| (true, config.allow_direct))
             }
         };
-        let (serves_consumers, serves_direct_gets) = if self.context.rules.always_serves {
-            (serves_consumers, serves_direct_gets)
-        } else {
-            (slot.is_serving, serves_direct_gets && slot.serves_reads)
-        };
+
+        // In a cluster, the stream's replica decides what it serves.
+        if !self.context.rules.always_serves {
+            serves_consumers = slot.is_serving;
+            serves_direct_gets &= slot.serves_reads;
+        }
         if (serves_consumers, serves_direct_gets)
             != (slot.serves_consumers, slot.serves_direct_gets)
         {
@@ -76,53 +81,49 @@ impl StreamView<'_> {
         let slot = &mut *self.slot;
         slot.serves_consumers = serves_consumers;
         slot.serves_direct_gets = serves_direct_gets;
+
         let name = &slot.name;
-        let domain = &self.context.responder.server.domain;
-        let pulls = api_patterns(domain, &[&format!("CONSUMER.MSG.NEXT.{name}.*")]);
-        let get = format!("DIRECT.GET.{name}");
-        let gets = api_patterns(domain, &[&get, &format!("{get}.>")]);
-        let v2_tokens = self.context.responder.server.ack_format.v2_tokens(name);
-        for (role, is_served, patterns) in [
-            (SubscriptionRole::Pulls, serves_consumers, pulls),
-            (
-                SubscriptionRole::Acks,
-                serves_consumers,
-                vec![format!("$JS.ACK.{name}.>")],
-            ),
+        let server = &self.context.responder.server;
+        let interests = &mut self.context.interests;
+        let pulls = api_patterns(&server.domain, &[&format!("CONSUMER.MSG.NEXT.{name}.*")]);
+        let v2_tokens = server.ack_format.v2_tokens(name);
+        for (role, patterns) in [
+            (SubscriptionRole::Pulls, pulls),
+            (SubscriptionRole::Acks, vec![format!("$JS.ACK.{name}.>")]),
             (
                 SubscriptionRole::FlowControl,
-                serves_consumers,
                 vec![format!("$JS.FC.{name}.>")],
             ),
             (
                 SubscriptionRole::AcksV2,
-                serves_consumers,
                 vec![format!("$JS.ACK.{v2_tokens}.*.*.*.*.*.>")],
             ),
             (
                 SubscriptionRole::FlowControlV2,
-                serves_consumers,
                 vec![format!("$JS.FC.{v2_tokens}.*.*")],
             ),
-            (SubscriptionRole::DirectGets, serves_direct_gets, gets),
         ] {
-            let patterns = if is_served { &patterns[..] } else { &[] };
-            let kind = match role {
-                SubscriptionRole::DirectGets => direct_get_kind,
-                _ => InterestKind::Plain,
-            };
-            self.context
-                .interests
-                .set_with_kind(kind, (self.key, role), patterns);
+            interests.set(
+                (self.key, role),
+                if serves_consumers { &patterns } else { &[] },
+            );
         }
+
+        let get = format!("DIRECT.GET.{name}");
+        let gets = api_patterns(&server.domain, &[&get, &format!("{get}.>")]);
+        let patterns = if serves_direct_gets { &gets[..] } else { &[] };
+        interests.set_with_kind(
+            direct_get_kind,
+            (self.key, SubscriptionRole::DirectGets),
+            patterns,
+        );
     }
 
     /// Subscribes to the stream's subjects and requests in a cluster, or ends these subscriptions
     /// if the replica does not serve. If it acknowledges publishes, advertises that to other
     /// servers, and subscribes to their inquiries.
     pub(super) fn subscribe_as_leader(&mut self, subjects: &[String], has_acks: bool) {
-        let account = &self.context.responder.account;
-        let inquiry_prefix = inquiries::prefix(account);
+        let inquiry_prefix = inquiries::prefix(&self.context.responder.account);
         let acked_subjects = if has_acks { subjects } else { &[] };
         let mut leader_markers = Vec::new();
         let mut request_patterns = Vec::new();
@@ -131,34 +132,22 @@ impl StreamView<'_> {
             request_patterns.push(format!("{inquiry_prefix}{subject}"));
         }
         if self.slot.is_serving {
-            let cluster = self.context.known_peers().cluster;
-            request_patterns.push(subjects::leader(cluster, account, &self.slot.name));
+            request_patterns.push(self.context.leader_subject(&self.slot.name));
         }
 
-        let interests = &mut self.context.interests;
-        interests.set_with_kind(
-            InterestKind::Shared,
-            (self.key, SubscriptionRole::LeaderMarkers),
-            &leader_markers,
-        );
-        interests.set((self.key, SubscriptionRole::Messages), subjects);
+        self.subscribe(SubscriptionRole::LeaderMarkers, &leader_markers);
+        self.subscribe(SubscriptionRole::Messages, subjects);
         self.sync_subscriptions();
 
         // This comes last, so that a server that finds the leader already knows its subjects.
-        self.context.interests.set_with_kind(
-            InterestKind::System,
-            (self.key, SubscriptionRole::Requests),
-            &request_patterns,
-        );
+        self.subscribe(SubscriptionRole::Requests, &request_patterns);
     }
 
     /// Subscribes to the stream's subjects on a standalone server. In a cluster, its replica does
     /// that.
     pub(super) fn subscribe_standalone(&mut self, subjects: &[String]) {
         if self.context.rules.always_serves {
-            self.context
-                .interests
-                .set((self.key, SubscriptionRole::Messages), subjects);
+            self.subscribe(SubscriptionRole::Messages, subjects);
         }
     }
 }

@@ -47,23 +47,20 @@ impl StreamTable {
         slot: StreamSlot,
         subjects: &[String],
     ) -> u32 {
-        let id = slot.id;
-        let name = slot.name.clone();
-        let key = self.slots.insert(slot);
-        self.hashed_ids.insert(id, key);
-        let previous = (self.by_name.insert(name, key), self.by_id.insert(id, key));
-        assert_eq!(
-            previous,
-            (None, None),
+        assert!(
+            self.check_unused(slot.id, &slot.name).is_ok(),
             "two streams have one name or number"
         );
+        let key = self.insert_unnamed(slot);
+        self.claim_name(key);
+
         let mut view = self.view(key, context);
         view.subscribe_standalone(subjects);
         view.sync_subscriptions();
         key
     }
 
-    /// Adds a stream that is only waiting for its files to be removed.
+    /// Adds a stream without its name, such as one that only waits for its files to be removed.
     pub(super) fn insert_unnamed(&mut self, slot: StreamSlot) -> u32 {
         let id = slot.id;
         let key = self.slots.insert(slot);
@@ -141,14 +138,13 @@ impl StreamTable {
     }
 
     pub(super) fn check_unused(&self, id: StreamId, name: &str) -> Result<(), &'static str> {
-        match (
-            self.by_name.contains_key(name),
-            self.by_id.contains_key(&id),
-        ) {
-            (true, _) => Err("another stream has the same name"),
-            (_, true) => Err("another stream has the same number"),
-            _ => Ok(()),
+        if self.by_name.contains_key(name) {
+            return Err("another stream has the same name");
         }
+        if self.by_id.contains_key(&id) {
+            return Err("another stream has the same number");
+        }
+        Ok(())
     }
 
     /// Maps the name in a stream's slot to that stream, replacing any previous owner of the name.

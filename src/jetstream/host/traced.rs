@@ -25,6 +25,7 @@ impl JetStreamAccount {
             }
             return None;
         };
+
         // Store the message with tracing disabled. Otherwise every delivery to a consumer would
         // request a trace from other servers again.
         let headers = headers::with(message.headers, DESTINATION, DISABLED.as_bytes());
@@ -32,6 +33,7 @@ impl JetStreamAccount {
             headers: &headers,
             ..*message
         };
+
         let host = &mut self.host;
         host.context.responder.time = time;
         if host.streams[key].is_open()
@@ -47,6 +49,7 @@ impl JetStreamAccount {
             host.view(key).touch();
             return Some(step);
         }
+
         // The stream is not open. Report the trace step now, without waiting for its files to be
         // read.
         if !is_trace_only {
@@ -54,6 +57,7 @@ impl JetStreamAccount {
         } else if host.streams[key].failure().is_none() {
             host.view(key).load();
         }
+
         let slot = &host.streams[key];
         Some(StreamStep {
             stream: slot.name.clone(),

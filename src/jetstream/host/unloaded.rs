@@ -80,6 +80,7 @@ impl Unloaded {
     ) -> Vec<ConsumerInfo> {
         let state = &self.checkpoint.state;
         let states = self.checkpoint.states();
+
         // Build a temporary stream without messages. Its hash seed need not be secret, because no
         // client-chosen key enters its hash tables.
         let seed = 0;
@@ -87,6 +88,7 @@ impl Unloaded {
         let Some(stream) = Stream::restore(Arc::clone(server), log, &states, seed, time) else {
             return Vec::new();
         };
+
         let names = stream.consumers().names_after(after).take(max);
         let infos = names.filter_map(|name| {
             let mut info = stream.consumer_info_at(name, time)?;

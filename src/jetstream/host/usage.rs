@@ -176,12 +176,14 @@ impl Usage {
             let parts = [message.subject.as_bytes(), message.headers, message.payload];
             (MESSAGE_OVERHEAD_BYTES + parts.iter().map(|part| part.len()).sum::<usize>()) as u64
         });
+
         let account = &*self.account;
         let server = &*self.capacity;
         let (usage, account_pool, server_pool) = match config.storage {
             Storage::Memory => (&mut self.memory, &account.memory, &server.memory),
             Storage::File => (&mut self.storage, &account.storage, &server.storage),
         };
+
         // More than the message itself may be stored: its whole batch, a counter's value, a
         // transformed subject, or the header that names its source.
         let has_batches = config.allow_atomic || config.allow_batched;
@@ -197,6 +199,7 @@ impl Usage {
                 leased
             }
         };
+
         let server_quota = available_in(server_pool, &mut usage.server_lease, needed);
         let account_quota = if !usage.is_limited {
             u64::MAX
@@ -208,6 +211,7 @@ impl Usage {
         } else {
             available_in(account_pool, &mut usage.account_lease, 0)
         };
+
         // Open batches are held in memory, like unwritten messages.
         let batches_max = server
             .disk
@@ -253,17 +257,20 @@ impl Usage {
         let bytes = stream.log().bytes();
         let usage = self.for_storage_mut(stream.config().storage);
         usage.bytes = usage.bytes - std::mem::replace(&mut accounted.bytes, bytes) + bytes;
+
         let unwritten = stream.log().pending_bytes();
         let unwritten = unwritten - unwritten % UNWRITTEN_GRANULARITY_BYTES;
         if unwritten != accounted.unwritten_bytes {
             let previous = std::mem::replace(&mut accounted.unwritten_bytes, unwritten);
             self.capacity.disk.update_pending_bytes(previous, unwritten);
         }
+
         let batch_bytes = stream.batches_bytes() as u64;
         if batch_bytes != accounted.batch_bytes {
             let previous = std::mem::replace(&mut accounted.batch_bytes, batch_bytes);
             self.account.open_batch_bytes.update(previous, batch_bytes);
         }
+
         self.index
             .recount(&mut accounted.index_bytes, stream.index_bytes());
         self.assets
@@ -298,13 +305,9 @@ impl Usage {
         open.cached_bytes = 0;
         let usage = self.for_storage_mut(open.stream.config().storage);
         let accounted = &open.accounted;
-        for bytes in [
-            &mut usage.bytes,
-            &mut usage.server_lease.0,
-            &mut usage.account_lease.0,
-        ] {
-            *bytes -= accounted.bytes;
-        }
+        usage.bytes -= accounted.bytes;
+        usage.server_lease.0 -= accounted.bytes;
+        usage.account_lease.0 -= accounted.bytes;
         self.index.bytes -= accounted.index_bytes;
         self.assets.bytes -= accounted.asset_bytes;
     }
@@ -313,13 +316,9 @@ impl Usage {
     pub(super) fn move_in(&mut self, open: &OpenStream) {
         let usage = self.for_storage_mut(open.stream.config().storage);
         let accounted = &open.accounted;
-        for bytes in [
-            &mut usage.bytes,
-            &mut usage.server_lease.0,
-            &mut usage.account_lease.0,
-        ] {
-            *bytes += accounted.bytes;
-        }
+        usage.bytes += accounted.bytes;
+        usage.server_lease.0 += accounted.bytes;
+        usage.account_lease.0 += accounted.bytes;
         self.index.bytes += accounted.index_bytes;
         self.assets.bytes += accounted.asset_bytes;
     }

@@ -11,6 +11,7 @@ use super::context::HostContext;
 use super::slot::{SlotState, StreamSlot};
 use crate::consumer::Interest;
 use trunkline_base::budget::cost;
+use trunkline_base::clock::MonoTime;
 use trunkline_log::Storage;
 
 #[derive(Debug)]
@@ -29,12 +30,20 @@ impl StreamView<'_> {
         self.account_work();
     }
 
+    /// Moves the stream's timer to `at`.
+    #[inline]
+    pub(super) fn set_timer(&mut self, at: MonoTime) {
+        let scheduler = &mut self.context.scheduler;
+        scheduler.set_timer(self.key, &mut self.slot.wake_at, at);
+    }
+
     /// Records that the stream has accepted `count` publishes or acks, for the commit delay. They
     /// only count if `reply` is not empty, which means that their clients are waiting.
     #[inline]
     pub(super) fn record_awaiting_ack(&mut self, reply: &[u8], count: usize) {
-        let open = self.slot.as_open().filter(|_| !reply.is_empty());
-        if let Some(log) = open.map(|it| it.stream.log())
+        if !reply.is_empty()
+            && let Some(open) = self.slot.as_open()
+            && let log = open.stream.log()
             && log.storage() == Storage::File
             && !log.allows_early_ack()
         {
@@ -49,16 +58,18 @@ impl StreamView<'_> {
     pub(super) fn account_work(&mut self) {
         self.context.scheduler.sending.push(self.key);
         self.context.scheduler.dirty.push(self.key);
+
         let slot = &mut *self.slot;
         let serves_consumers = slot.serves_consumers;
         let serves_gets = slot.serves_direct_gets;
         let Some(open) = slot.as_open_mut() else {
             return;
         };
+
         self.context.usage.update(open);
         let stream = &mut open.stream;
         let steps = stream.log().meter.take();
-        self.context.responder.meter.count(steps);
+        self.context.charge(steps);
         let subscriptions_match = (serves_consumers || stream.consumers().is_empty())
             && serves_gets == stream.config().allow_direct;
         let shortage = stream.shortages().take();
@@ -67,6 +78,7 @@ impl StreamView<'_> {
         let may_have_effects = stream.may_have_effects();
         slot.steps += (cost::STORE_MESSAGE + steps) as u64;
         self.context.scheduler.active.push(self.key);
+
         if rejected_count > 0 {
             self.record_backlog_rejections(rejected_count);
         }
@@ -87,7 +99,6 @@ impl StreamView<'_> {
         let time = self.context.responder.time;
         let slot = &mut *self.slot;
         let is_recovering = matches!(slot.state, SlotState::Recovering(_));
-
         let open = slot.as_open_mut().expect("only an open stream runs");
         self.context.usage.cache.update(self.key, open);
         let quota = self.context.quota(open, None);
@@ -96,6 +107,7 @@ impl StreamView<'_> {
         if open.stream.may_have_effects() {
             self.run_background(quota, clients);
         }
+
         let slot = &mut *self.slot;
         let id = slot.id;
         let open = slot.as_open_mut().expect("the stream is still open");
@@ -108,6 +120,8 @@ impl StreamView<'_> {
         if has_more || unblocks_background {
             self.context.scheduler.busy.push(self.key);
         }
+
+        // A client that waits for the held messages ends the wait for pipelined publishers.
         let commit_delay = &mut self.context.commit_delay;
         if commit_delay.awaits_pipelines() && commit_delay.is_holding(id) {
             if open.stream.has_waiting_readers() {
@@ -116,6 +130,7 @@ impl StreamView<'_> {
                 commit_delay.interrupt_pipelines(time.now);
             }
         }
+
         self.context.usage.cache.update(self.key, open);
         self.context.responder.alerts.extend(open.poll_alert());
         while let Some((subject, is_awaited)) = open.stream.dispatcher().poll_awaited_subject() {
@@ -124,11 +139,10 @@ impl StreamView<'_> {
                 .awaiting_subscriber
                 .set(self.key, subject, is_awaited);
         }
+
         let wake_at = open.next_deadline(time);
         let is_ready = open.stream.is_ready();
-        self.context
-            .scheduler
-            .set_timer(self.key, &mut slot.wake_at, wake_at);
+        self.set_timer(wake_at);
         self.account_work();
         self.publish_stream_advisories(clients);
         if is_recovering && is_ready {

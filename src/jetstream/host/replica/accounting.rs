@@ -36,23 +36,18 @@ impl ClusterUsage {
     /// Accounts for a stream that leaves for another host. Returns the usage of all of the
     /// account's streams.
     pub(super) fn move_out(&mut self, counted: &CountedUsage) -> BytesByTier {
-        if let Some(UsageShare {
-            tier,
-            storage_index,
-            bytes,
-            ..
-        }) = counted.share
-        {
-            self.local_bytes[tier][storage_index] -= bytes;
-            self.remote_bytes[tier][storage_index] =
-                self.remote_bytes[tier][storage_index].saturating_add(bytes);
+        if let Some(share) = counted.share {
+            self.local_bytes[share.tier][share.storage_index] -= share.bytes;
+            let remote = &mut self.remote_bytes[share.tier][share.storage_index];
+            *remote = remote.saturating_add(share.bytes);
         }
-        std::array::from_fn(|tier| {
-            [0, 1].map(|storage_index| {
-                self.remote_bytes[tier][storage_index]
-                    .saturating_add(self.local_bytes[tier][storage_index])
-            })
-        })
+        std::array::from_fn(|tier| [0, 1].map(|storage| self.total_bytes(tier, storage)))
+    }
+
+    /// The bytes of one tier and storage type, on all hosts.
+    #[inline]
+    fn total_bytes(&self, tier: usize, storage: usize) -> u64 {
+        self.remote_bytes[tier][storage].saturating_add(self.local_bytes[tier][storage])
     }
 
     /// Accounts for a stream that has arrived from another host. `total` is the account's usage as
@@ -118,21 +113,17 @@ impl ClusterContext {
         let Some(max) = StreamConfig::limit(max) else {
             return u64::MAX;
         };
+
         let stream_tier = tier_of(config);
         let storage = storage_index(config.storage);
-        let usage = &self.usage;
-        let used = |tier: usize| {
-            usage.remote_bytes[tier][storage].saturating_add(usage.local_bytes[tier][storage])
-        };
+        let used = |tier| self.usage.total_bytes(tier, storage);
         if limits.is_tier {
             return max.saturating_sub(used(stream_tier));
         }
         let per_tier = (1..=5).map(|tier| used(tier).saturating_mul(tier as u64));
         max.saturating_sub(per_tier.fold(0, u64::saturating_add)) / stream_tier as u64
     }
-}
 
-impl ClusterContext {
     /// Recounts a stream's usage after it has done work.
     #[inline]
     pub(in crate::host) fn recount(&mut self, slot: &mut StreamSlot, now: MonoTime) {
@@ -142,34 +133,41 @@ impl ClusterContext {
         {
             self.events.push_back(HostEvent::Resized);
         }
-        let current = slot
-            .as_open()
-            .filter(|_| slot.is_serving)
-            .map(|open| UsageShare {
+
+        // A host counts only the streams that it serves.
+        let mut current = None;
+        if slot.is_serving
+            && let Some(open) = slot.as_open()
+        {
+            current = Some(UsageShare {
                 tier: tier_of(open.stream.config()),
                 storage_index: storage_index(open.stream.config().storage),
                 bytes: open.stream.log().bytes(),
                 consumers: open.stream.consumers().len(),
             });
+        }
         let previous = std::mem::replace(&mut slot.counted_usage.share, current);
         if previous == current {
             return;
         }
+
         let id = slot.id;
         let usage = &mut self.usage;
-        previous.inspect(|old| usage.local_bytes[old.tier][old.storage_index] -= old.bytes);
-        current.inspect(|new| usage.local_bytes[new.tier][new.storage_index] += new.bytes);
-        if current.is_none() {
+        if let Some(old) = previous {
+            usage.local_bytes[old.tier][old.storage_index] -= old.bytes;
+        }
+        let Some(new) = current else {
             slot.counted_usage.is_reported = false;
-            self.events.push_back(HostEvent::Resigned(id.0));
-        } else if previous.is_none() {
+            return self.events.push_back(HostEvent::Resigned(id.0));
+        };
+        usage.local_bytes[new.tier][new.storage_index] += new.bytes;
+
+        if previous.is_none() {
             // The coordinator has counted this stream as another host's. Until it sends a new
             // tally, these bytes would count twice, and messages within the limit would be
             // rejected.
-            if let Some(new) = current {
-                let remote = &mut usage.remote_bytes[new.tier][new.storage_index];
-                *remote = remote.saturating_sub(new.bytes);
-            }
+            let remote = &mut usage.remote_bytes[new.tier][new.storage_index];
+            *remote = remote.saturating_sub(new.bytes);
             usage.unreported.insert(id);
             usage.report_at = Some(now);
         } else if std::mem::take(&mut slot.counted_usage.is_reported) {
@@ -186,12 +184,12 @@ impl StreamReplica {
         let open = slot.as_open();
         StreamUsage {
             number: slot.id.0,
-            bytes: open.map_or(0, |it| it.stream.log().bytes()),
-            memory: open.map_or([0; 2], |it| {
-                [it.accounted.index_bytes, it.accounted.asset_bytes]
+            bytes: open.map_or(0, |open| open.stream.log().bytes()),
+            memory: open.map_or([0; 2], |open| {
+                [open.accounted.index_bytes, open.accounted.asset_bytes]
             }),
             consumers: slot.consumer_count(),
-            in_lower_tiers: open.map_or([0; 4], |it| it.stream.consumers_in_lower_tiers()),
+            in_lower_tiers: open.map_or([0; 4], |open| open.stream.consumers_in_lower_tiers()),
             lead: (self.assignment.group, self.leader_state.term),
         }
     }
@@ -204,16 +202,15 @@ impl Replicas {
         if usage.report_at.take_if(|at| *at <= now).is_none() {
             return;
         }
+
         for id in std::mem::take(&mut usage.unreported) {
             if let Some(key) = streams.key_of(id).filter(|key| streams[*key].is_serving) {
                 let usage = self[key].usage(&streams[key]);
                 streams[key].counted_usage.is_reported = true;
-                context
-                    .cluster_mut()
-                    .events
-                    .push_back(HostEvent::Usage(usage));
+                context.send_event(HostEvent::Usage(usage));
             }
         }
+
         let counts = context.responder.requests;
         let reported =
             std::mem::replace(&mut context.cluster_mut().usage.reported_requests, counts);
@@ -224,7 +221,7 @@ impl Replicas {
                 ..counts
             };
             let event = HostEvent::ApiCounts(context.responder.account.to_string(), delta);
-            context.cluster_mut().events.push_back(event);
+            context.send_event(event);
         }
     }
 }

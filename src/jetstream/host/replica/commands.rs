@@ -1,20 +1,19 @@
 //! Handles the commands of the server's coordinator, which start and remove local replicas as the
 //! cluster's catalog requires. *Control path.*
 
+use super::stages::is_founder;
 use super::{ClusterContext, LeaderState, ReplicaStage, Replicas, StreamReplica};
-use crate::advisory::{Action, Advisory};
+use crate::advisory::Action;
 use crate::api;
 use crate::capacity::AccountCapacity;
-use crate::cluster::messages::{
-    HostCommand, HostEvent, LeaderReport, RecoveredFiles, StatusUpdate,
-};
+use crate::cluster::messages::{HostCommand, HostEvent, RecoveredFiles};
 use crate::cluster::{Assignment, Phase, subjects};
 use crate::config::{AccountLimits, Storage};
 use crate::consumer::Interest;
 use crate::errors::{ApiError, STREAM_OFFLINE};
 use crate::host::context::HostContext;
 use crate::host::deletions::DeletionReply;
-use crate::host::interests::{InterestKind, SubscriptionRole};
+use crate::host::interests::SubscriptionRole;
 use crate::host::slot::SlotState;
 use crate::host::table::StreamTable;
 use crate::host::view::StreamView;
@@ -25,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_consensus::replica::Replica;
-use trunkline_consensus::{Group, Identity, Members, RaftLog};
+use trunkline_consensus::{Members, RaftLog};
 
 /// Retry interval for a replica that could not be created.
 const CREATE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,27 +80,7 @@ impl Replicas {
                 }
             }
             HostCommand::Remove(number, is_deleted) => match streams.key_of(StreamId(number)) {
-                Some(key) => {
-                    let slot = &streams[key];
-                    if is_deleted {
-                        context.record_deletion(slot);
-                    }
-                    if is_deleted && slot.is_serving {
-                        let name = &slot.name.clone();
-                        let action = Action::Delete;
-                        context
-                            .responder
-                            .publish_advisory(&Advisory::Stream { name, action }, clients);
-                        streams.view(key, context).record_deletion(None);
-                        streams.view(key, context).stop_background(true);
-                    } else if !is_deleted && self[key].member.is_some() {
-                        // Another server may already be leader, and may have received the same
-                        // messages.
-                        self[key].set_serving(&mut streams.view(key, context), false);
-                        self[key].finish_resignation(context, Vec::new());
-                    }
-                    self.remove_replica(streams, context, key, None);
-                }
+                Some(key) => self.handle_remove_command(streams, context, key, is_deleted, clients),
                 None => {
                     self.missing.remove(&number);
                     context.cluster_mut().report_removal(number);
@@ -133,6 +112,33 @@ impl Replicas {
         }
     }
 
+    /// Removes a replica. `is_deleted` means that the whole stream was deleted, rather than moved
+    /// or scaled down.
+    fn handle_remove_command(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        key: u32,
+        is_deleted: bool,
+        clients: &mut dyn Interest,
+    ) {
+        let mut view = streams.view(key, context);
+        if is_deleted {
+            view.context.record_deletion(view.slot);
+        }
+
+        if is_deleted && view.slot.is_serving {
+            view.publish_advisory(Action::Delete, clients);
+            view.record_deletion(None);
+            view.stop_background(true);
+        } else if !is_deleted && self[key].member.is_some() {
+            // Another server may already be leader, and may have received the same messages.
+            self[key].set_serving(&mut view, false);
+            self[key].finish_resignation(context, Vec::new());
+        }
+        self.remove_replica(streams, context, key, None);
+    }
+
     pub(in crate::host) fn start_replica(
         &mut self,
         streams: &mut StreamTable,
@@ -145,6 +151,7 @@ impl Replicas {
         context.usage.join(&AccountLimits::default(), capacity);
         // Any stream with this name that is still here is about to be removed.
         streams.free_name(assignment.name());
+
         let Some(RecoveredFiles {
             directory,
             mut restored,
@@ -153,11 +160,12 @@ impl Replicas {
         else {
             return self.create(streams, context, assignment, None);
         };
+
         if let Restored::Offline(unopened) = &mut restored {
             unopened.entry = Some(assignment.entry());
         }
         let (spare_log, saved) = member
-            .map(|it| RaftLog::recovered(assignment.number, &it))
+            .map(|member| RaftLog::recovered(assignment.number, &member))
             .unzip();
         match streams.restore(context, directory, restored) {
             Ok(()) => {
@@ -184,88 +192,54 @@ impl Replicas {
         assignment: Arc<Assignment>,
         member_id: Option<u64>,
     ) {
-        let known_peers = Arc::clone(context.known_peers());
-        let boot_id = known_peers
-            .servers
-            .get(&known_peers.me)
-            .map_or(0, |me| me.boot);
-        let is_founder = assignment.phase == Phase::Creating
-            && assignment.founder == Some((known_peers.me, boot_id));
+        let is_new = assignment.phase == Phase::Creating;
+        let is_founder = is_new && is_founder(&assignment, context.known_peers());
         let has_lost_files = assignment.group == 0
             && assignment.phase == Phase::Ready
             && assignment.config.storage == Storage::File;
-        let restore_reply = assignment
-            .restore_for
-            .as_ref()
-            .filter(|_| is_founder)
-            .map(|it| &it.0[..]);
+        let restore_reply = match &assignment.restore_for {
+            Some(reply) if is_founder => Some(&reply.0[..]),
+            _ => None,
+        };
+
         streams.free_name(assignment.name());
         let id = StreamId(assignment.number);
-        let is_new = assignment.phase == Phase::Creating;
         let key = match streams.create(context, id, assignment.entry(), is_new) {
             Ok(key) => key,
             Err(error) => {
                 if let Some(reply) = restore_reply {
-                    context.responder.respond(
-                        reply,
-                        b"",
-                        &api::serialize_response(
-                            api::RESTORE_RESPONSE_TYPE,
-                            Err::<api::RestoreResponse, _>(error.clone()),
-                        ),
-                    );
+                    let response = Err::<api::RestoreResponse, _>(error.clone());
+                    let payload = api::serialize_response(api::RESTORE_RESPONSE_TYPE, response);
+                    context.responder.respond(reply, b"", &payload);
                 }
                 if is_founder {
-                    let number = assignment.number;
-                    let group = assignment.group;
-                    let revision = assignment.revision;
-                    let report = LeaderReport {
-                        number,
-                        group,
-                        revision,
-                        refusal: Some(error.clone()),
-                        ..LeaderReport::default()
-                    };
-                    context
-                        .cluster_mut()
-                        .events
-                        .push_back(HostEvent::Status(StatusUpdate::Report(report)));
+                    context.report_failed_creation(&assignment, error.clone());
                 }
                 self.missing.insert(assignment.number, (assignment, error));
                 self.retry_create_at = context.responder.time.now.after(CREATE_RETRY_INTERVAL);
                 return;
             }
         };
+
         if let Some((reply, new_stream)) = restore_reply.zip(streams[key].recovered_stream()) {
             new_stream.begin_restore(reply, context.responder.time);
         }
-        if let Some(new_stream) = streams[key].recovered_stream().filter(|_| has_lost_files) {
+        if has_lost_files && let Some(new_stream) = streams[key].recovered_stream() {
             new_stream.record_lost_files(assignment.reached, context.responder.time);
             let text =
                 "restarts empty: its only replica was on this server, and its files are missing";
             context.responder.raise_alert(assignment.name(), text);
         }
+
         self.missing.remove(&assignment.number);
         let mut replica = StreamReplica::new(Arc::clone(&assignment), ReplicaStage::Unreplicated);
         if member_id.is_some() || !is_founder && assignment.group > 0 {
-            let new_stream = streams[key]
-                .recovered_stream()
-                .expect("the stream was just created");
+            let new_stream = streams[key].stream_mut();
             new_stream.start_following(assignment.group);
             let member_id = member_id.unwrap_or_else(|| context.rng.next_u64() | 1);
-            let identity = Identity {
-                cluster: known_peers.cluster,
-                group: assignment.group,
-                member: member_id,
-            };
             let raft_log = new_raft_log(&assignment);
-            let group = Group::new(
-                identity,
-                known_peers.me,
-                Members::default(),
-                raft_log,
-                context.rng.next_u64(),
-            );
+            let group =
+                context.new_group(assignment.group, member_id, Members::default(), raft_log);
             replica.stage = ReplicaStage::Member;
             replica.member = Some(Replica::new(group, context.rng.next_u64()));
         } else {
@@ -297,14 +271,13 @@ impl Replicas {
             return;
         }
         self.retry_create_at = MonoTime::NEVER;
-        let retryable = self
+        let retryable: Vec<_> = self
             .missing
             .values()
-            .filter(|(_, error)| error.err_code != STREAM_OFFLINE.err_code);
-        for assignment in retryable
+            .filter(|(_, error)| error.err_code != STREAM_OFFLINE.err_code)
             .map(|(assignment, _)| Arc::clone(assignment))
-            .collect::<Vec<_>>()
-        {
+            .collect();
+        for assignment in retryable {
             self.create(streams, context, assignment, None);
         }
     }
@@ -322,11 +295,7 @@ impl Replicas {
             known_peers.me,
             replica.assignment.number,
         );
-        context.interests.set_with_kind(
-            InterestKind::System,
-            (key, SubscriptionRole::Frames),
-            &[subject],
-        );
+        context.subscribe(key, SubscriptionRole::Frames, &[subject]);
         // `true` means that the replica has arrived on this host.
         let placement_change = (replica.assignment.number, true);
         context
@@ -348,33 +317,40 @@ impl Replicas {
     ) {
         let replica = &mut self[key];
         replica.replacement_id = replacement_id;
-        if !matches!(
+        if matches!(
             streams[key].state,
             SlotState::Deleting(_) | SlotState::Deleted
         ) {
-            // Stop serving while still a member, so that the replica keeps listening for messages
-            // in flight.
-            replica.set_serving(&mut streams.view(key, context), false);
-            let member_log = replica
-                .member
-                .take()
-                .and_then(|mut it| it.group.raft_log.take());
-            replica.reads.reject_all(&mut context.responder);
-            replica.reject_consistent_gets(context);
-            for pull in replica.hold_responses(&mut streams.view(key, context)) {
-                context.end_pull(&pull);
-            }
-            streams[key].serves_reads = false;
-            context.interests.set((key, SubscriptionRole::Frames), &[]);
-            replica.spare_log = member_log
-                .map(Box::new)
-                .or_else(|| replica.spare_log.take());
-            replica.spare_log.iter_mut().for_each(|log| log.delete());
-            replica.stage = ReplicaStage::Unreplicated;
-            replica.rollback = None;
-            replica.leader_state = LeaderState::default();
-            streams.delete(context, key, DeletionReply::default());
+            return;
         }
+
+        // Stop serving while still a member, so that the replica keeps listening for messages in
+        // flight.
+        replica.set_serving(&mut streams.view(key, context), false);
+        let member_log = replica
+            .member
+            .take()
+            .and_then(|mut member| member.group.raft_log.take());
+
+        // Release the clients that are waiting.
+        replica.reads.reject_all(&mut context.responder);
+        replica.reject_consistent_gets(context);
+        for pull in replica.hold_responses(&mut streams.view(key, context)) {
+            context.responder.end_pull(&pull);
+        }
+        streams[key].serves_reads = false;
+        context.subscribe(key, SubscriptionRole::Frames, &[]);
+
+        if let Some(raft_log) = member_log {
+            replica.spare_log = Some(Box::new(raft_log));
+        }
+        if let Some(raft_log) = &mut replica.spare_log {
+            raft_log.delete();
+        }
+        replica.stage = ReplicaStage::Unreplicated;
+        replica.rollback = None;
+        replica.leader_state = LeaderState::default();
+        streams.delete(context, key, DeletionReply::default());
     }
 
     /// Handles the completed removal of a replica.
@@ -385,21 +361,15 @@ impl Replicas {
         key: u32,
     ) {
         let replica = self.remove(key);
-        match replica.replacement_id {
-            Some(member_id) => {
-                self.create(
-                    streams,
-                    context,
-                    Arc::clone(&replica.assignment),
-                    Some(member_id),
-                );
-                if let Some(key) = streams.key_of(StreamId(replica.assignment.number)) {
-                    self[key].founded_group = replica.founded_group;
-                }
-            }
-            None => context
-                .cluster_mut()
-                .report_removal(replica.assignment.number),
+        let number = replica.assignment.number;
+        if replica.replacement_id.is_none() {
+            return context.cluster_mut().report_removal(number);
+        }
+
+        let assignment = Arc::clone(&replica.assignment);
+        self.create(streams, context, assignment, replica.replacement_id);
+        if let Some(key) = streams.key_of(StreamId(number)) {
+            self[key].founded_group = replica.founded_group;
         }
     }
 }
@@ -407,21 +377,17 @@ impl Replicas {
 impl StreamReplica {
     /// Applies a new assignment. Returns whether the replica had been abandoned.
     fn reassign(&mut self, view: &mut StreamView<'_>, assignment: Arc<Assignment>) -> bool {
-        if let Some(member) = self
-            .member
-            .as_mut()
-            .filter(|_| assignment.wanted != self.assignment.wanted)
-        {
-            member
-                .group
-                .handle_peers_changed(view.context.responder.time.now);
-            if member.group.is_leader() {
-                member.group.invite(&assignment.wanted);
+        if assignment.wanted != self.assignment.wanted {
+            let time = view.context.responder.time;
+            self.membership_changed_at = Some(Time::since_epoch(time.wall));
+            if let Some(Replica { group, .. }) = &mut self.member {
+                group.handle_peers_changed(time.now);
+                if group.is_leader() {
+                    group.invite(&assignment.wanted);
+                }
             }
         }
-        if assignment.wanted != self.assignment.wanted {
-            self.membership_changed_at = Some(Time::since_epoch(view.context.responder.time.wall));
-        }
+
         self.assignment = assignment;
         self.next_report_at = MonoTime::ZERO;
         view.context.scheduler.busy.push(view.key);
@@ -430,16 +396,17 @@ impl StreamReplica {
 
     /// Stops serving, but keeps the files. Returns `false` if the replica was already abandoned.
     fn abandon(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) -> bool {
-        let is_newly_abandoned = !std::mem::replace(&mut self.is_abandoned, true);
-        if is_newly_abandoned {
-            self.resign(view);
-            self.update_subscriptions(view, clients);
-            let name = view.slot.name.clone();
-
-            let text = "is not loaded, and its files are kept: the cluster metadata does not assign it to this server";
-            view.context.responder.raise_alert(&name, text);
+        if self.is_abandoned {
+            return false;
         }
-        is_newly_abandoned
+
+        self.is_abandoned = true;
+        self.resign(view);
+        self.update_subscriptions(view, clients);
+        let text = "is not loaded, and its files are kept: the cluster metadata does not assign it \
+                    to this server";
+        view.context.responder.raise_alert(&view.slot.name, text);
+        true
     }
 }
 

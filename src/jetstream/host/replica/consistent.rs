@@ -54,10 +54,23 @@ pub(super) struct ConsistentGets {
     /// The identity of the Raft member that started the rounds. If it changes, the rounds are
     /// discarded.
     member: Option<Identity>,
-    /// The rounds in flight, as (round, end) pairs. `read_indexes` holds the completed rounds, as
-    /// (read index, end) pairs. Each pair covers the gets whose numbers are below `end`.
-    rounds: VecDeque<(u64, u64)>,
-    read_indexes: VecDeque<(u64, u64)>,
+    /// The rounds in flight, and those that have completed.
+    rounds: VecDeque<Round>,
+    read_indexes: VecDeque<ReadIndex>,
+}
+
+/// A round in flight, which covers the gets whose numbers are below `end`.
+#[derive(Clone, Copy, Debug)]
+struct Round {
+    number: u64,
+    end: u64,
+}
+
+/// The index that must be applied before the gets whose numbers are below `end` are served.
+#[derive(Clone, Copy, Debug)]
+struct ReadIndex {
+    index: u64,
+    end: u64,
 }
 
 /// The response to a get that cannot be confirmed. It uses neither 503, which clients treat as "no
@@ -79,10 +92,8 @@ impl ConsistentGets {
     }
 
     fn needs_round(&self) -> bool {
-        self.read_indexes
-            .back()
-            .map_or(self.first_number, |(_, end)| *end)
-            < self.next_number()
+        let last = self.read_indexes.back();
+        last.map_or(self.first_number, |last| last.end) < self.next_number()
     }
 
     /// Collects the group's responses, and starts a round for the gets that are not covered yet.
@@ -93,21 +104,23 @@ impl ConsistentGets {
         }
         self.collect_read_index(group);
         if self.needs_round()
-            && let Some(round) = group.request_read_index(now)
+            && let Some(number) = group.request_read_index(now)
         {
-            self.rounds.push_back((round, self.next_number()));
+            let end = self.next_number();
+            self.rounds.push_back(Round { number, end });
             group.respond_to_read_requests(now);
             self.collect_read_index(group);
         }
     }
 
     fn collect_read_index(&mut self, group: &Group) {
-        let read_index = group.read_index();
-        while let Some((round, end)) = self.rounds.front().copied()
-            && round <= read_index.round
+        let latest = group.read_index();
+        let index = latest.index;
+        while let Some(Round { end, .. }) = self
+            .rounds
+            .pop_front_if(|round| round.number <= latest.round)
         {
-            self.rounds.pop_front();
-            self.read_indexes.push_back((read_index.index, end));
+            self.read_indexes.push_back(ReadIndex { index, end });
         }
     }
 
@@ -121,15 +134,21 @@ impl ConsistentGets {
             .waiting
             .pop_front()
             .expect("the queue of gets is not empty");
-        (self.first_number, self.bytes) = (self.first_number + 1, self.bytes - get.size());
-        for queue in [&mut self.rounds, &mut self.read_indexes] {
-            while queue
-                .front()
-                .is_some_and(|(_, end)| *end <= self.first_number)
-            {
-                queue.pop_front();
-            }
-        }
+        self.first_number += 1;
+        self.bytes -= get.size();
+
+        // Drop the rounds that cover no waiting get.
+        let first = self.first_number;
+        while self
+            .rounds
+            .pop_front_if(|round| round.end <= first)
+            .is_some()
+        {}
+        while self
+            .read_indexes
+            .pop_front_if(|read| read.end <= first)
+            .is_some()
+        {}
         get
     }
 }
@@ -145,6 +164,7 @@ impl StreamReplica {
         if matches!(self.stage, ReplicaStage::Unreplicated) && self.assignment.group == 0 {
             return false;
         }
+
         let queued = QueuedMessage::new(get);
         let now = view.context.responder.time.now;
         let size = queued.size();
@@ -156,6 +176,7 @@ impl StreamReplica {
             (view.context.responder).respond(get.reply, TOO_MANY_REQUESTS, b"");
             return true;
         }
+
         *host_bytes += size;
         let gets = self.consistent_gets.get_or_insert_default();
         gets.bytes += size;
@@ -184,9 +205,14 @@ impl StreamReplica {
         view: &mut StreamView<'_>,
         clients: &mut dyn Interest,
     ) -> MonoTime {
-        if let Some(replica) = self.member.as_mut().filter(|_| !self.is_abandoned) {
-            (replica.group).respond_to_read_requests(view.context.responder.time.now);
+        if !self.is_abandoned
+            && let Some(member) = &mut self.member
+        {
+            member
+                .group
+                .respond_to_read_requests(view.context.responder.time.now);
         }
+
         let Some(mut gets) = self.consistent_gets.take() else {
             return MonoTime::NEVER;
         };
@@ -205,23 +231,27 @@ impl StreamReplica {
         let is_member = matches!(self.stage, ReplicaStage::Member) && !self.is_abandoned;
         let mut round_at = MonoTime::NEVER;
         let mut lacks_majority = false;
+
         // A replica that is receiving a snapshot requests no read index. A partly applied snapshot
         // is not a state that the stream ever had, and only a later index covers all of it.
-        match (self.member.as_mut()).filter(|it| is_member && !it.is_receiving()) {
-            Some(replica) => {
-                gets.advance_rounds(&mut replica.group, now);
-                round_at = replica.group.next_round_at();
-                lacks_majority = replica.group.lacks_majority(view.context.known_peers());
-            }
-            None => gets.clear_rounds(),
+        if is_member
+            && let Some(replica) = &mut self.member
+            && !replica.is_receiving()
+        {
+            gets.advance_rounds(&mut replica.group, now);
+            round_at = replica.group.next_round_at();
+            lacks_majority = replica.group.lacks_majority(view.context.known_peers());
+        } else {
+            gets.clear_rounds();
         }
+
         let applied = self.readable_index(view);
         let slice_end = view.context.responder.meter.limit_after(cost::SLICE);
         for _ in 0..GETS_PER_SLICE {
             let Some(&(deadline, _)) = gets.waiting.front() else {
                 return MonoTime::NEVER;
             };
-            let index = gets.read_indexes.front().map(|(index, _)| *index);
+            let index = gets.read_indexes.front().map(|read| read.index);
             let is_ready = index.is_some_and(|index| Some(index) <= applied);
             if !is_ready && !lacks_majority && deadline > now {
                 return if gets.needs_round() {
@@ -230,18 +260,18 @@ impl StreamReplica {
                     deadline
                 };
             }
+
             let get = gets.pop();
             view.context.cluster_mut().waiting_gets_bytes -= get.size();
-            view.context.responder.meter.count(cost::STORE_MESSAGE);
+            view.context.charge(cost::STORE_MESSAGE);
             if is_ready {
                 view.serve_gets(&get.as_publication(), &mut std::iter::empty(), clients);
             } else {
                 view.context.rejections.unconfirmed_gets += 1;
-                (view.context.responder).respond(
-                    get.as_publication().reply,
-                    UNCONFIRMED_STATUS,
-                    b"",
-                );
+                let reply = get.as_publication().reply;
+                view.context
+                    .responder
+                    .respond(reply, UNCONFIRMED_STATUS, b"");
                 // This replica is far behind, so it leaves the gets to the others until it has
                 // caught up.
                 if index.is_some() && !lacks_majority {
@@ -260,9 +290,12 @@ impl StreamReplica {
     /// The index up to which the stream has all entries. Returns `None` while it cannot serve
     /// reads.
     fn readable_index(&self, view: &mut StreamView<'_>) -> Option<u64> {
-        let group = &self.member.as_ref()?.group;
-        let stream = view.slot.recovered_stream();
-        let log = stream.filter(|_| self.rollback.is_none())?.log();
+        if self.rollback.is_some() {
+            return None;
+        }
+
+        let group = self.group()?;
+        let log = view.slot.recovered_stream()?.log();
         if !log.is_leading() {
             return Some(log.applied().index);
         }

@@ -7,13 +7,14 @@ use super::forwarding::{LeaderRequest, PendingRequests};
 use super::receipts::{Receipts, Tickets};
 use super::retirement::Retirements;
 use super::uncommitted_responses::UncommittedResponses;
-use crate::cluster::messages::HostEvent;
+use crate::cluster::messages::{self, ControlMessage, HostEvent, StatusUpdate};
+use crate::cluster::subjects;
 use crate::host::context::HostContext;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
 use trunkline_consensus::link::Address;
-use trunkline_consensus::{Frame, Peer, Peers};
+use trunkline_consensus::{Frame, Group, Identity, Members, Peer, Peers, RaftLog};
 
 #[derive(Debug)]
 pub(in crate::host) struct ClusterContext {
@@ -81,6 +82,45 @@ impl HostContext {
 
     pub(in crate::host) fn cluster_mut(&mut self) -> &mut ClusterContext {
         self.cluster.as_mut().expect("the host is in a cluster")
+    }
+
+    /// The subject on which the leader of one of the account's streams receives requests.
+    pub(in crate::host) fn leader_subject(&self, stream: &str) -> String {
+        subjects::leader(self.known_peers().cluster, &self.responder.account, stream)
+    }
+
+    /// Creates this server's member of the Raft group with the number `group`.
+    pub(super) fn new_group(
+        &mut self,
+        group: u64,
+        member: u64,
+        members: Members,
+        raft_log: Option<RaftLog>,
+    ) -> Group {
+        let Peers { cluster, me, .. } = **self.known_peers();
+        let identity = Identity {
+            cluster,
+            group,
+            member,
+        };
+        Group::new(identity, me, members, raft_log, self.rng.next_u64())
+    }
+
+    /// Queues an event for the server's coordinator.
+    pub(super) fn send_event(&mut self, event: HostEvent) {
+        self.cluster_mut().events.push_back(event);
+    }
+
+    /// Queues a message for the coordinator of the server `to`.
+    pub(super) fn send_control(&mut self, to: Peer, message: &ControlMessage) {
+        let subject = subjects::coordinator(self.known_peers().cluster, to);
+        let payload = messages::encode(message);
+        self.cluster_mut().messages.push_back((subject, payload));
+    }
+
+    /// Queues a status update, which the coordinator passes on to the meta leader.
+    pub(super) fn send_status(&mut self, update: StatusUpdate) {
+        self.send_event(HostEvent::Status(update));
     }
 
     pub(in crate::host) fn known_peers(&self) -> &Arc<Peers> {

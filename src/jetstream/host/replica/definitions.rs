@@ -19,7 +19,7 @@ use crate::cluster::messages::{Base64Bytes, DefinitionChanges, HostEvent};
 use crate::host::context::HostContext;
 use crate::host::slot::StreamSlot;
 use crate::host::view::StreamView;
-use crate::stream::Role;
+use crate::stream::{Role, Stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
@@ -96,8 +96,8 @@ impl HostContext {
             let entries = definitions
                 .by_name
                 .iter()
-                .map(|(name, it)| (&**name, &it.0[..]));
-            let entries = entries.filter(|(_, it)| !it.starts_with(DELETED_PREFIX));
+                .map(|(name, definition)| (&**name, &definition.0[..]))
+                .filter(|(_, definition)| !definition.starts_with(DELETED_PREFIX));
             stream
                 .definitions()
                 .define_consumers(entries, self.responder.time);
@@ -124,11 +124,15 @@ impl StreamReplica {
         else {
             return MonoTime::NEVER;
         };
+
         let stream = slot.recovered_stream();
-        let Some(stream) = stream.filter(|it| is_serving && it.role() == Role::Leading) else {
+        let Some(stream) = stream.filter(|stream| is_serving && stream.role() == Role::Leading)
+        else {
             *comparison = None;
             return MonoTime::NEVER;
         };
+
+        // A new leader compares every consumer that it or the catalog knows.
         let state = comparison.get_or_insert_with(|| {
             let unchecked = by_name
                 .keys()
@@ -145,56 +149,39 @@ impl StreamReplica {
         if state.unchecked.is_empty() && state.sent.is_empty() {
             return MonoTime::NEVER;
         }
+
         let since = state.unconfirmed_since;
         let is_timed_out = since.is_some_and(|since| now.since(since) >= CATALOG_TIMEOUT);
         let mut has_more = is_timed_out && stream.definitions().confirm_all_definitions();
         if state.resend_at.is_some_and(|at| at <= now) {
             state.unchecked.append(&mut state.sent);
         }
+
         if state.sent.is_empty() {
             let mut message = DefinitionChanges {
                 number,
                 group: self.assignment.group,
                 consumers: Vec::new(),
             };
-            for _ in 0..state.unchecked.len().min(COMPARISONS_PER_SLICE) {
-                if message.bytes() >= MAX_MESSAGE_BYTES {
-                    break;
-                }
-                let name = state.pop_next();
-                if let Some(deleted) = by_name
-                    .get(&name)
-                    .filter(|it| it.0.starts_with(DELETED_PREFIX))
-                {
-                    stream.definitions().remove_deleted(&name, &deleted.0);
-                    has_more = true;
-                }
-                let definition = stream.definitions().definition(&name).map(Base64Bytes);
-                if definition.as_ref() == by_name.get(&name)
-                    || stream.definitions().is_offline_consumer(&name)
-                {
-                    has_more |= stream.definitions().confirm_definition(&name);
-                } else {
-                    state.sent.insert(name.clone());
-                    message.consumers.push((name, definition));
-                }
-            }
+            has_more |= state.compare_slice(stream, by_name, &mut message);
             if message.consumers.is_empty() {
                 state.resend_at = None;
                 has_more |= !state.unchecked.is_empty();
-                state
-                    .unconfirmed_since
-                    .take_if(|_| state.unchecked.is_empty());
+                if state.unchecked.is_empty() {
+                    state.unconfirmed_since = None;
+                }
             } else {
                 state.unconfirmed_since.get_or_insert(now);
-                state.resend_at = Some(now.after(if is_timed_out {
+                let interval = if is_timed_out {
                     CATALOG_TIMEOUT
                 } else {
                     REPORT_INTERVAL
-                }));
+                };
+                state.resend_at = Some(now.after(interval));
                 cluster.events.push_back(HostEvent::Redefined(message));
             }
         }
+
         if has_more {
             view.context.scheduler.busy.push(view.key);
         }
@@ -203,6 +190,41 @@ impl StreamReplica {
 }
 
 impl Comparison {
+    /// Compares a bounded number of consumers with the catalog's `definitions`, and adds those that
+    /// differ to `message`. Returns whether the stream has work as a result.
+    fn compare_slice(
+        &mut self,
+        stream: &mut Stream,
+        definitions: &BTreeMap<String, Base64Bytes>,
+        message: &mut DefinitionChanges,
+    ) -> bool {
+        let mut has_work = false;
+        for _ in 0..self.unchecked.len().min(COMPARISONS_PER_SLICE) {
+            if message.bytes() >= MAX_MESSAGE_BYTES {
+                break;
+            }
+
+            let name = self.pop_next();
+            let in_catalog = definitions.get(&name);
+            if let Some(Base64Bytes(bytes)) = in_catalog
+                && bytes.starts_with(DELETED_PREFIX)
+            {
+                stream.definitions().remove_deleted(&name, bytes);
+                has_work = true;
+            }
+
+            let definition = stream.definitions().definition(&name).map(Base64Bytes);
+            if definition.as_ref() == in_catalog || stream.definitions().is_offline_consumer(&name)
+            {
+                has_work |= stream.definitions().confirm_definition(&name);
+            } else {
+                self.sent.insert(name.clone());
+                message.consumers.push((name, definition));
+            }
+        }
+        has_work
+    }
+
     /// Removes the next unchecked consumer after `last_checked`, wrapping around.
     fn pop_next(&mut self) -> String {
         let after_last = (Bound::Excluded(&*self.last_checked), Bound::Unbounded);

@@ -18,9 +18,16 @@ use trunkline_base::clock::MonoTime;
 
 #[derive(Debug, Default)]
 pub(super) struct FollowerReads {
-    /// Each item holds the Raft index that a get is waiting for, its deadline, and the get itself.
-    waiting: VecDeque<(u64, MonoTime, QueuedMessage)>,
+    waiting: VecDeque<WaitingGet>,
     bytes: usize,
+}
+
+#[derive(Debug)]
+struct WaitingGet {
+    message: QueuedMessage,
+    /// The Raft index that the follower must apply first.
+    index: u64,
+    deadline: MonoTime,
 }
 
 /// Limits on how long a get waits, and on the size of all waiting gets. Beyond either limit, a get
@@ -32,23 +39,23 @@ const READS_PER_SLICE: usize = 64;
 impl FollowerReads {
     /// Makes the waiting gets also wait for the entries up to `index`, which arrived before them.
     pub(super) fn wait_for(&mut self, index: u64) {
-        for (awaited_index, ..) in &mut self.waiting {
-            *awaited_index = index.max(*awaited_index);
+        for get in &mut self.waiting {
+            get.index = index.max(get.index);
         }
     }
 
     /// Rejects all gets because the replica is being removed. The status is "no responders", which
     /// clients cannot mistake for a value or a missing key.
     pub(super) fn reject_all(&mut self, responder: &mut Responder) {
-        for (.., get) in std::mem::take(self).waiting {
-            responder.respond(get.as_publication().reply, NO_RESPONDERS, b"");
+        for get in std::mem::take(self).waiting {
+            responder.respond(get.message.as_publication().reply, NO_RESPONDERS, b"");
         }
     }
 
     pub(super) fn next_deadline(&self) -> MonoTime {
         self.waiting
             .front()
-            .map_or(MonoTime::NEVER, |(_, deadline, _)| *deadline)
+            .map_or(MonoTime::NEVER, |get| get.deadline)
     }
 }
 
@@ -59,28 +66,33 @@ impl StreamReplica {
         view: &mut StreamView<'_>,
         get: &Publication<'_>,
     ) -> bool {
-        let open = view.slot.as_open();
-        let now = view.context.responder.time.now;
-        if open.is_some_and(|it| it.stream.has_consistent_reads()) {
-            return self.defer_consistent_get(view, get);
-        }
-        let open = open.filter(|it| it.stream.role() == Role::Following);
-        let Some(applied) = open.map(|it| it.stream.log().applied().index) else {
+        let Some(open) = view.slot.as_open() else {
             return false;
         };
-        let group = self.member.as_ref().map(|it| &it.group);
-        let last_index = group
-            .filter(|it| it.leader().is_some())
-            .map_or(0, |it| it.last().0);
-        let is_current = last_index <= applied && self.held_frames.is_none();
+        if open.stream.has_consistent_reads() {
+            return self.defer_consistent_get(view, get);
+        }
+        if open.stream.role() != Role::Following {
+            return false;
+        }
+
+        let index = match self.group() {
+            Some(group) if group.leader().is_some() => group.last().0,
+            _ => 0,
+        };
+        let is_current = index <= open.stream.log().applied().index && self.held_frames.is_none();
         if is_current && self.reads.waiting.is_empty() || self.reads.bytes > WAITING_BYTES_MAX {
             return false;
         }
-        let get = QueuedMessage::new(get);
-        self.reads.bytes += get.size();
-        self.reads
-            .waiting
-            .push_back((last_index, now.after(MAX_READ_DELAY), get));
+
+        let message = QueuedMessage::new(get);
+        let deadline = view.context.responder.time.now.after(MAX_READ_DELAY);
+        self.reads.bytes += message.size();
+        self.reads.waiting.push_back(WaitingGet {
+            message,
+            index,
+            deadline,
+        });
         view.context.scheduler.busy.push(view.key);
         true
     }
@@ -89,28 +101,23 @@ impl StreamReplica {
     /// passed.
     pub(super) fn run_reads(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
         for _ in 0..READS_PER_SLICE {
-            let slot = &mut *view.slot;
             let now = view.context.responder.time.now;
-            let applied = slot
-                .as_open()
-                .map_or(u64::MAX, |it| it.stream.log().applied().index);
-            let is_due = |reads: &&mut FollowerReads| {
-                let first = reads.waiting.front();
-                first.is_some_and(|(index, deadline, _)| *index <= applied || *deadline <= now)
-            };
-            let Some(reads) = Some(&mut self.reads).filter(is_due) else {
+            let open = view.slot.as_open();
+            let applied = open.map_or(u64::MAX, |open| open.stream.log().applied().index);
+            let reads = &mut self.reads;
+            let Some(get) = reads
+                .waiting
+                .pop_front_if(|get| get.index <= applied || get.deadline <= now)
+            else {
                 return;
             };
-            let (_, _, get) = reads
-                .waiting
-                .pop_front()
-                .expect("`is_due` has found a waiting get");
-            reads.bytes -= get.size();
+
+            reads.bytes -= get.message.size();
             if reads.waiting.is_empty() {
                 *reads = FollowerReads::default();
             }
-            view.context.responder.meter.count(cost::STREAM_REQUEST);
-            view.handle_request(&get.as_publication(), None, clients);
+            view.context.charge(cost::STREAM_REQUEST);
+            view.handle_request(&get.message.as_publication(), None, clients);
         }
         view.context.scheduler.busy.push(view.key);
     }

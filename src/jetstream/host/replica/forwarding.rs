@@ -8,12 +8,12 @@
 
 use super::receipts::may_be_relayed;
 use super::{ClusterContext, Replicas, StreamReplica};
-use crate::advisory::{Action, Advisory};
+use crate::advisory::Action;
 use crate::api::{self, Call, Kind, Success};
 use crate::cluster::messages::{self, Base64Bytes, ClientRequest, HostEvent, ToReplica};
 use crate::cluster::{is_for_stream, stepdown, subjects};
 use crate::config::{API_LEVEL, AccountLimits};
-use crate::consumer::{Interest, Status};
+use crate::consumer::Interest;
 use crate::errors::{
     ApiError, CLUSTER_NOT_AVAILABLE, CONSUMER_NOT_FOUND, INVALID_JSON, STREAM_TOO_MANY_REQUESTS,
 };
@@ -46,12 +46,23 @@ pub(super) struct PendingRequests {
     poll_at: Option<MonoTime>,
 }
 
-/// Requests, each with its stream and its arrival time.
-pub(super) type RequestQueue = VecDeque<(StreamId, Box<ClientRequest>, MonoTime)>;
+pub(super) type RequestQueue = VecDeque<WaitingRequest>;
 
-/// A request that is about to be sent to a stream's leader: the leader's subject, the request and,
-/// for a pull request, the stream's id.
-pub(in crate::host) type LeaderRequest = (String, Box<ClientRequest>, Option<StreamId>);
+#[derive(Debug)]
+pub(super) struct WaitingRequest {
+    stream: StreamId,
+    request: Box<ClientRequest>,
+    arrived_at: MonoTime,
+}
+
+/// A request that is about to be sent to a stream's leader.
+#[derive(Debug)]
+pub(in crate::host) struct LeaderRequest {
+    leader_subject: String,
+    request: Box<ClientRequest>,
+    /// The stream, if this is a pull request.
+    pull_stream: Option<StreamId>,
+}
 
 /// The parts of a host that are needed to pass requests on, to a stream's leader or to the server's
 /// coordinator.
@@ -80,17 +91,20 @@ impl PendingRequests {
     pub(super) fn take_for_stream(&mut self, stream: StreamId) -> RequestQueue {
         let requests = std::mem::take(&mut self.waiting).into_iter();
         let (taken, others): (RequestQueue, RequestQueue) =
-            requests.partition(|(id, ..)| *id == stream);
-        self.bytes -= taken.iter().map(|it| it.1.bytes()).sum::<usize>();
+            requests.partition(|waiting| waiting.stream == stream);
+        self.bytes -= taken
+            .iter()
+            .map(|waiting| waiting.request.bytes())
+            .sum::<usize>();
         self.waiting = others;
         taken
     }
 
     /// Puts the requests of a stream that has arrived from another shard at the front of the queue.
     pub(super) fn push_front(&mut self, requests: RequestQueue) {
-        for request in requests.into_iter().rev() {
-            self.bytes += request.1.bytes();
-            self.waiting.push_front(request);
+        for waiting in requests.into_iter().rev() {
+            self.bytes += waiting.request.bytes();
+            self.waiting.push_front(waiting);
             self.poll_at = Some(MonoTime::ZERO);
         }
     }
@@ -109,10 +123,8 @@ impl HostContext {
     /// without JetStream, and to the leaders' responses.
     pub(in crate::host) fn become_frontend(&mut self) {
         let relay_prefix = relayed::prefix_for(&self.responder.next_secret());
-        self.interests.set(
-            (RESPONSES_KEY, SubscriptionRole::Frontend),
-            &[format!("{relay_prefix}>")],
-        );
+        let responses = format!("{relay_prefix}>");
+        self.subscribe(RESPONSES_KEY, SubscriptionRole::Frontend, &[responses]);
         self.cluster_mut().tickets.relay_prefix = relay_prefix;
 
         let suffixes = [&REQUEST_PATTERNS[..], &["CONSUMER.PEER.*.*.*"]].concat();
@@ -143,32 +155,30 @@ impl Replicas {
         message: &Publication<'_>,
         clients: &mut dyn Interest,
     ) {
+        match role {
+            SubscriptionRole::Frontend if key == RESPONSES_KEY => {
+                return context.relay().handle_leader_response(message);
+            }
+            SubscriptionRole::Frontend => {
+                let limits = context.limits;
+                return context.relay().forward(limits, message, clients);
+            }
+            // Any client of the account may have published this, so it must not be treated as a
+            // Raft message.
+            SubscriptionRole::LeaderMarkers => return,
+            SubscriptionRole::Orphans => return context.handle_orphaned_request(key, message),
+            _ => {}
+        }
+
         let bytes = message.payload;
-        if role == SubscriptionRole::Frontend && key == RESPONSES_KEY {
-            return context.relay().handle_leader_response(message);
-        }
-        if role == SubscriptionRole::Frontend {
-            let limits = context.limits;
-            return context.relay().forward(limits, message, clients);
-        }
-        // Any client of the account may have published this, so it must not be treated as a Raft
-        // message.
-        if role == SubscriptionRole::LeaderMarkers {
-            return;
-        }
-        if role == SubscriptionRole::Orphans {
-            return context.handle_orphaned_request(key, message);
-        }
         if !messages::is_control(bytes) {
             if let Some(frame) = Frame::read(bytes) {
                 self.handle_frame(streams, context, key, frame);
             }
             return;
         }
-        context
-            .responder
-            .meter
-            .count(cost::STREAM_REQUEST + bytes.len() * cost::JSON_BYTE);
+
+        context.charge(cost::STREAM_REQUEST + bytes.len() * cost::JSON_BYTE);
         match messages::decode(bytes) {
             Some(ToReplica::Inquiry(inquiry)) if *inquiry.account == *context.responder.account => {
                 let mut view = streams.view(key, context);
@@ -221,21 +231,22 @@ impl Replicas {
         waited: Duration,
         clients: &mut dyn Interest,
     ) -> Option<Box<ClientRequest>> {
-        let leader_subject = subjects::leader(
-            context.known_peers().cluster,
-            &pull.account,
-            pull.pull_of.as_deref()?,
-        );
+        let leader_subject = context.leader_subject(pull.pull_of.as_deref()?);
+
         let local_key = streams.key_of(id);
         if let Some(key) = local_key.filter(|key| streams[*key].is_serving) {
             streams
                 .view(key, context)
                 .handle_request(&pull.message()?, None, clients);
         } else if pull.hops > 0 || waited >= LEADER_TIMEOUT {
-            context.relay().end_pull(&pull);
+            context.responder.end_pull(&pull.reply.0);
         } else if clients.has_system_receiver(leader_subject.as_bytes()) {
             let queue = &mut context.cluster_mut().leader_requests;
-            queue.push_back((leader_subject, pull, Some(id)));
+            queue.push_back(LeaderRequest {
+                leader_subject,
+                request: pull,
+                pull_stream: Some(id),
+            });
         } else {
             return Some(pull);
         }
@@ -253,11 +264,17 @@ impl Replicas {
         if pending.next_deadline() > now {
             return;
         }
-        for (id, request, arrived_at) in std::mem::take(pending).waiting {
+
+        for WaitingRequest {
+            stream,
+            request,
+            arrived_at,
+        } in std::mem::take(pending).waiting
+        {
             if let Some(request) =
-                self.try_handle_request(streams, context, id, request, arrived_at, clients)
+                self.try_handle_request(streams, context, stream, request, arrived_at, clients)
             {
-                context.relay().defer_request(id, request, arrived_at);
+                context.relay().defer_request(stream, request, arrived_at);
             }
         }
     }
@@ -272,24 +289,24 @@ impl Replicas {
         arrived_at: MonoTime,
         clients: &mut dyn Interest,
     ) -> Option<Box<ClientRequest>> {
-        if streams
-            .key_of(id)
-            .is_some_and(|key| streams[key].is_switching())
-        {
+        let key = streams.key_of(id);
+        if key.is_some_and(|key| streams[key].is_switching()) {
             return Some(client_request);
         }
+
         let waited = context.responder.time.now.since(arrived_at);
         if client_request.pull_of.is_some() {
-            if let Some((key, pull)) = streams.key_of(id).zip(client_request.message())
+            if let Some((key, pull)) = key.zip(client_request.message())
                 && streams[key].is_serving
             {
                 self[key].record_pull(&pull, context.responder.time.now);
             }
             return Replicas::forward_pull(streams, context, id, client_request, waited, clients);
         }
+
         let call = Call::parse(client_request.subject.as_bytes())?;
         let message = client_request.message()?;
-        let key = streams.key_of(id).filter(|key| {
+        let key = key.filter(|key| {
             let slot = &streams[*key];
             slot.is_serving
                 || client_request.is_for_any_replica
@@ -297,13 +314,11 @@ impl Replicas {
                     && slot.is_open()
         });
         let Some(key) = key else {
-            context
-                .cluster_mut()
-                .events
-                .push_back(HostEvent::Request(client_request));
+            context.send_event(HostEvent::Request(client_request));
             return None;
         };
-        let applied_revision = self[key].leader_state.applied_revision.0;
+
+        let applied_revision = self[key].leader_state.applied_revision;
         let lacks_reply_interest = !message.reply.is_empty()
             && waited < REPLY_INTEREST_TIMEOUT
             && !clients.exists(message.reply);
@@ -315,64 +330,19 @@ impl Replicas {
         {
             return Some(client_request);
         }
-        let cluster = self[key].describe_for(&streams.view(key, context), client_request.origin);
-        if let Some(open) = streams[key].as_open_mut() {
+
+        let mut view = streams.view(key, context);
+        let cluster = self[key].describe_for(&view, client_request.origin);
+        if let Some(open) = view.slot.as_open_mut() {
             open.stream.set_cluster_info(cluster);
         }
         if applied_revision < client_request.revision {
             context
                 .relay()
                 .reject_request(&client_request, CLUSTER_NOT_AVAILABLE);
-            return None;
+        } else {
+            self[key].execute_request(&mut view, &client_request, &call, &message, clients);
         }
-        // The meta leader has already decided this create or update request, so only respond to it.
-        if client_request.revision > 0 {
-            let forwarded = ForwardedRequest::new(&message, client_request.audited.clone());
-            streams
-                .view(key, context)
-                .respond_with_info(&forwarded, client_request.is_change);
-            let action = if call.kind == Kind::StreamCreate {
-                Action::Create
-            } else {
-                Action::Update
-            };
-            if client_request.is_change {
-                context.responder.publish_advisory(
-                    &Advisory::Stream {
-                        name: call.stream,
-                        action,
-                    },
-                    clients,
-                );
-            }
-        } else if call.is_stepdown() {
-            match self[key].step_down(&mut streams.view(key, context), &call, message.payload) {
-                Ok(()) => {
-                    let actor = client_request.actor.as_deref();
-                    streams
-                        .view(key, context)
-                        .record_now(history::Action::StepdownRequested, actor);
-                    let response = api::serialize_response(call.response_type, Ok(Success::DONE));
-                    context
-                        .relay()
-                        .send_response(&client_request, &response, false);
-                }
-                Err(error) => context.relay().reject_request(&client_request, error),
-            }
-            return None;
-        } else if is_for_stream(&call) {
-            streams.view(key, context).handle_request_as(
-                client_request.actor.as_deref(),
-                &message,
-                client_request.audited.as_deref(),
-                clients,
-            );
-        }
-        let commit_wait = streams[key].as_open().map(|it| (id, it.stream.log().end()));
-        let now = context.responder.time.now;
-        context
-            .cluster_mut()
-            .queue_receipt(&client_request, commit_wait, now);
         None
     }
 }
@@ -397,6 +367,7 @@ impl Relay<'_> {
                 .responder
                 .reject(&call, message.reply, INVALID_JSON.with(text));
         }
+
         let mut request = Box::new(ClientRequest {
             account: self.responder.account.to_string(),
             origin: self.cluster.known_peers.me,
@@ -413,11 +384,13 @@ impl Relay<'_> {
             },
             ..ClientRequest::default()
         });
+
         self.responder.requests.total += u64::from(call.is_counted());
         self.responder
             .meter
             .count(message.payload.len() * cost::JSON_BYTE);
         self.track_changed_streams(&call, &mut request);
+
         let cluster = &mut *self.cluster;
         let leader_subject =
             subjects::leader(cluster.known_peers.cluster, &request.account, call.stream);
@@ -432,10 +405,14 @@ impl Relay<'_> {
                 request.relay_prefix.clear();
             }
         }
+
         if is_direct {
-            cluster
-                .leader_requests
-                .push_back((leader_subject, request, None));
+            let leader_request = LeaderRequest {
+                leader_subject,
+                request,
+                pull_stream: None,
+            };
+            cluster.leader_requests.push_back(leader_request);
         } else {
             cluster.events.push_back(HostEvent::Request(request));
         }
@@ -469,8 +446,11 @@ impl Relay<'_> {
         mut send: impl FnMut(&str, &[u8]) -> bool,
     ) -> bool {
         let mut any_requeued = false;
-        while let Some((leader_subject, mut request, pull_stream)) =
-            self.cluster.leader_requests.pop_front()
+        while let Some(LeaderRequest {
+            leader_subject,
+            mut request,
+            pull_stream,
+        }) = self.cluster.leader_requests.pop_front()
         {
             request.hops = 1;
             let message = ToReplica::Request(request);
@@ -529,9 +509,10 @@ impl Relay<'_> {
         let Some(message) = request.message() else {
             return;
         };
+
         let call = Call::parse(request.subject.as_bytes());
-        if let Some(call) = call.filter(|_| is_error) {
-            self.responder.count_rejections(&call, 1);
+        if is_error && let Some(call) = &call {
+            self.responder.count_rejections(call, 1);
         }
         let reply = self
             .responder
@@ -562,40 +543,88 @@ impl Relay<'_> {
 
     /// Rejects all pending requests, because the server is stopping.
     pub(super) fn reject_pending(&mut self) {
-        for (_, request, _) in std::mem::take(&mut self.cluster.pending_requests).waiting {
-            self.reject_request(&request, CLUSTER_NOT_AVAILABLE);
+        for waiting in std::mem::take(&mut self.cluster.pending_requests).waiting {
+            self.reject_request(&waiting.request, CLUSTER_NOT_AVAILABLE);
         }
-    }
-
-    fn end_pull(&mut self, pull: &ClientRequest) {
-        let status = Status::LeadershipChange.to_string();
-        self.responder
-            .respond(&pull.reply.0, status.as_bytes(), b"");
     }
 
     fn reject_request(&mut self, request: &ClientRequest, error: ApiError) {
         if request.pull_of.is_some() {
-            self.end_pull(request);
+            self.responder.end_pull(&request.reply.0);
         } else if let Some(call) = Call::parse(request.subject.as_bytes()) {
             self.send_response(request, &error_response(&call, error), true);
         }
     }
 
-    fn defer_request(&mut self, id: StreamId, request: Box<ClientRequest>, arrived_at: MonoTime) {
+    fn defer_request(
+        &mut self,
+        stream: StreamId,
+        request: Box<ClientRequest>,
+        arrived_at: MonoTime,
+    ) {
         let now = self.responder.time.now;
         let pending = &mut self.cluster.pending_requests;
         if pending.bytes + request.bytes() > PENDING_BYTES_MAX {
             return self.reject_request(&request, STREAM_TOO_MANY_REQUESTS);
         }
+
         pending.bytes += request.bytes();
         pending
             .poll_at
             .get_or_insert_with(|| now.after(POLL_INTERVAL));
-        pending.waiting.push_back((id, request, arrived_at));
+        pending.waiting.push_back(WaitingRequest {
+            stream,
+            request,
+            arrived_at,
+        });
     }
 }
 
 impl StreamReplica {
+    /// Executes a request that has nothing left to wait for. `call` and `message` are its parsed
+    /// forms.
+    fn execute_request(
+        &mut self,
+        view: &mut StreamView<'_>,
+        request: &ClientRequest,
+        call: &Call<'_>,
+        message: &Publication<'_>,
+        clients: &mut dyn Interest,
+    ) {
+        let actor = request.actor.as_deref();
+        if request.revision > 0 {
+            // The meta leader has already decided this create or update request, so only respond.
+            let forwarded = ForwardedRequest::new(message, request.audited.clone());
+            view.respond_with_info(&forwarded, request.is_change);
+            if request.is_change {
+                let action = match call.kind {
+                    Kind::StreamCreate => Action::Create,
+                    _ => Action::Update,
+                };
+                view.publish_advisory(action, clients);
+            }
+        } else if call.is_stepdown() {
+            if let Err(error) = self.step_down(view, call, message.payload) {
+                return view.context.relay().reject_request(request, error);
+            }
+            view.record_now(history::Action::StepdownRequested, actor);
+            let response = api::serialize_response(call.response_type, Ok(Success::DONE));
+            return view
+                .context
+                .relay()
+                .send_response(request, &response, false);
+        } else if is_for_stream(call) {
+            view.handle_request_as(actor, message, request.audited.as_deref(), clients);
+        }
+
+        let open = view.slot.as_open();
+        let commit_wait = open.map(|open| (view.slot.id, open.stream.log().end()));
+        let now = view.context.responder.time.now;
+        view.context
+            .cluster_mut()
+            .queue_receipt(request, commit_wait, now);
+    }
+
     /// Handles a stepdown request. A consumer's leader is its stream's leader, so the stream steps
     /// down for both.
     fn step_down(
@@ -611,6 +640,7 @@ impl StreamReplica {
         if !call.consumer.is_empty() && stream.consumers().get(call.consumer).is_none() {
             return Err(CONSUMER_NOT_FOUND);
         }
+
         let Some(replica) = &self.member else {
             return Ok(());
         };
@@ -621,8 +651,8 @@ impl StreamReplica {
             &view.context.responder.server,
             now,
         )? {
-            let event = HostEvent::SteppingDown(self.assignment.number);
-            view.context.cluster_mut().events.push_back(event);
+            view.context
+                .send_event(HostEvent::SteppingDown(self.assignment.number));
             self.start_handover(view, successor, "a step-down was requested");
         }
         Ok(())

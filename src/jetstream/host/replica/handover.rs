@@ -5,6 +5,7 @@
 //! subscriptions.
 
 use super::StreamReplica;
+use crate::host::context::HostContext;
 use crate::host::view::StreamView;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
@@ -17,25 +18,53 @@ const QUIET_PERIOD: Duration = Duration::from_millis(60);
 /// nodes are not held back. Neither are those from the streams that this one mirrors or sources.
 const MAX_ANNOUNCE_WAIT: Duration = Duration::from_millis(300);
 
+/// A leadership transfer in progress.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Handover {
+    /// The id of the Raft member that will take over.
+    pub(super) successor: u64,
+    /// When the leader stops waiting for its final commit, or for the transfer.
+    pub(super) deadline: MonoTime,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TransferAnnouncement {
     /// The id of the Raft member that will take over.
     successor: u64,
     announced_at: MonoTime,
     /// The stream's next sequence, and when it last changed.
-    last_append: (Sequence, MonoTime),
+    next_sequence: Sequence,
+    appended_at: MonoTime,
 }
 
 impl TransferAnnouncement {
     pub(super) fn due_at(&self) -> MonoTime {
-        self.last_append
-            .1
+        self.appended_at
             .after(QUIET_PERIOD)
             .min(self.announced_at.after(MAX_ANNOUNCE_WAIT))
     }
 }
 
 impl StreamReplica {
+    /// When a leadership transfer must next be checked, if one is announced or in progress.
+    #[inline]
+    pub(super) fn next_handover_deadline(&self, context: &HostContext, now: MonoTime) -> MonoTime {
+        let mut wake_at = MonoTime::NEVER;
+        if let Some(handover) = self.leader_state.handover {
+            wake_at = handover.deadline;
+            let drained_at = self.drained_at(context);
+            if drained_at > now {
+                wake_at = wake_at.min(drained_at);
+            }
+        }
+        if let Some(announcement) = self.leader_state.announcement
+            && announcement.due_at() > now
+        {
+            wake_at = wake_at.min(announcement.due_at());
+        }
+        wake_at
+    }
+
     /// Announces a leadership transfer to `successor`.
     pub(super) fn start_handover(
         &mut self,
@@ -43,16 +72,15 @@ impl StreamReplica {
         successor: u64,
         reason: &str,
     ) {
-        if let Some(member) = self
-            .member
-            .as_ref()
-            .filter(|_| self.leader_state.announcement.is_none())
+        if self.leader_state.announcement.is_none()
+            && let Some(group) = self.group()
         {
-            member.group.log_debug(
+            group.log_debug(
                 successor,
                 format!("{reason}, so it is choosing a new leader"),
             );
         }
+
         let now = view.context.responder.time.now;
         if !view.slot.is_serving || view.context.scheduler.is_closing {
             self.drain_for_handover(view, successor);
@@ -62,7 +90,8 @@ impl StreamReplica {
                 successor,
                 announced_at: now,
                 // 0 is a placeholder, which the first poll replaces with the actual sequence.
-                last_append: (0, now),
+                next_sequence: 0,
+                appended_at: now,
             });
             view.touch();
         }
@@ -76,16 +105,14 @@ impl StreamReplica {
             .announcement
             .as_mut()
             .expect("a leadership transfer has been announced");
-        let stream = view
-            .slot
-            .recovered_stream()
-            .expect("a leader's stream is open");
-        if announcement.last_append.0 != stream.log().next_sequence() {
-            announcement.last_append = (stream.log().next_sequence(), now);
+        let stream = view.slot.stream_mut();
+        if announcement.next_sequence != stream.log().next_sequence() {
+            announcement.next_sequence = stream.log().next_sequence();
+            announcement.appended_at = now;
         }
+
         let successor = announcement.successor;
-        let is_due = announcement.due_at() <= now;
-        let is_done = is_due || view.context.scheduler.is_closing;
+        let is_done = announcement.due_at() <= now || view.context.scheduler.is_closing;
         if is_done {
             self.drain_for_handover(view, successor);
         }
@@ -97,18 +124,20 @@ impl StreamReplica {
     fn drain_for_handover(&mut self, view: &mut StreamView<'_>, successor: u64) {
         self.leader_state.announcement = None;
         self.set_serving(view, false);
-        let stream = view
-            .slot
-            .recovered_stream()
-            .expect("a leader's stream is open");
+
+        let stream = view.slot.stream_mut();
         for (subject, reply, body) in stream.wind_down(view.context.responder.time) {
             view.context
                 .relay()
                 .hold_pull(view.slot, subject, &reply, body);
         }
+
         let timeout = view.context.known_peers().stall_timeout();
-        self.leader_state.handover =
-            Some((successor, view.context.responder.time.now.after(timeout)));
+        let deadline = view.context.responder.time.now.after(timeout);
+        self.leader_state.handover = Some(Handover {
+            successor,
+            deadline,
+        });
         view.touch();
     }
 }

@@ -5,8 +5,7 @@
 //! the query arrived.
 
 use super::StreamReplica;
-use crate::cluster::messages::{self, ControlMessage};
-use crate::cluster::subjects;
+use crate::cluster::messages::ControlMessage;
 use crate::host::view::StreamView;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
@@ -49,6 +48,7 @@ impl StreamReplica {
             // Too many queries are waiting, so respond without naming a leader.
             return self.send_query_response(view, query_id, from, Some(false));
         }
+
         log.confirm_leadership();
         let query = ListQuery {
             query_id,
@@ -64,25 +64,23 @@ impl StreamReplica {
     #[inline]
     pub(super) fn run_list_queries(&mut self, view: &mut StreamView<'_>) -> MonoTime {
         loop {
-            let slot = &mut *view.slot;
             let now = view.context.responder.time.now;
-            let oldest = self.list_requests.front();
-            let Some(&ListQuery {
-                query_id,
-                from,
-                position,
-                deadline,
-            }) = oldest
-            else {
+            let Some(query) = self.list_requests.front() else {
                 return MonoTime::NEVER;
             };
-            let open = slot.as_open().filter(|_| slot.is_serving);
-            let is_confirmed = open.is_some_and(|it| it.stream.log().durable() >= position);
-            if open.is_some() && !is_confirmed && deadline > now {
-                return deadline;
+
+            let mut is_confirmed = false;
+            if view.slot.is_serving
+                && let Some(open) = view.slot.as_open()
+            {
+                is_confirmed = open.stream.log().durable() >= query.position;
+                if !is_confirmed && query.deadline > now {
+                    return query.deadline;
+                }
             }
+
+            self.send_query_response(view, query.query_id, query.from, Some(is_confirmed));
             self.list_requests.pop_front();
-            self.send_query_response(view, query_id, from, Some(is_confirmed));
         }
     }
 
@@ -98,10 +96,6 @@ impl StreamReplica {
         let info = include_leader.and_then(|include_leader| self.list_info(view, include_leader));
         let info = info.and_then(|info| serde_json::to_value(info.for_client()).ok());
         let response = ControlMessage::Surveyed(query_id, self.usage(view.slot), info);
-        let subject = subjects::coordinator(view.context.known_peers().cluster, from);
-        view.context
-            .cluster_mut()
-            .messages
-            .push_back((subject, messages::encode(&response)));
+        view.context.send_control(from, &response);
     }
 }

@@ -14,6 +14,7 @@
 //! | `repairing` | fetches corrupt messages from the other replicas |
 //! | `frames` | passes frames (Raft messages) into and out of the host |
 //! | `leadership` | takes over, serves, transfers leadership and rolls back |
+//! | `leader_report` | applies the catalog's configuration, and reports to the meta leader |
 //! | `handover` | announces a planned leadership transfer, so that clients wait |
 //! | `uncommitted_responses` | responses that wait for a commit that may never happen |
 //! | `retirement` | responds to messages that reach a stream after it has stopped serving |
@@ -42,6 +43,7 @@ mod follower_reads;
 mod forwarding;
 mod frames;
 mod handover;
+mod leader_report;
 mod leadership;
 mod list_queries;
 mod pulls;
@@ -56,8 +58,7 @@ mod stale;
 mod uncommitted_responses;
 
 use crate::cluster::Assignment;
-use crate::consumer::Interest;
-use crate::errors::ApiError;
+use crate::consumer::{Interest, Moment};
 use crate::host::slot::{SlotState, StreamSlot};
 use crate::host::view::StreamView;
 use crate::json::Time;
@@ -70,7 +71,7 @@ use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
 use trunkline_consensus::link::Address;
 use trunkline_consensus::replica::Replica;
-use trunkline_consensus::{Body, Frame, RaftLog, SavedMember};
+use trunkline_consensus::{Body, Frame, Group, RaftLog, SavedMember};
 use trunkline_log::{Position, Rollback};
 use trunkline_wal::{MemberEvent, MemberUpdate};
 
@@ -107,8 +108,8 @@ pub(super) struct StreamReplica {
     rollback: Option<Box<Rollback>>,
     /// The stream's state that is not in its log, held until the stream is reopened.
     unlogged_state: Option<Box<UnloggedState>>,
-    /// Since when no leader has been known, and whether an advisory has reported that.
-    leaderless: Option<(MonoTime, bool)>,
+    /// `None` while a leader is known.
+    leaderless: Option<stages::Leaderless>,
     /// Whether the meta leader has been notified that this replica has no leader.
     has_reported_status: bool,
     /// The earliest time to resend a report to the meta leader.
@@ -148,21 +149,37 @@ enum ReplicaStage {
 struct LeaderState {
     /// The Raft term in which the stream took over.
     term: u64,
-    since: Option<(MonoTime, Time)>,
-    /// The catalog revision that was applied, and the log position at which that is durable.
-    applied_revision: (u64, Position),
-    /// A revision that was rejected, with the error.
-    rejection: Option<(u64, ApiError)>,
-    /// The target of a leadership transfer, and the deadline for the final commit.
-    handover: Option<(u64, MonoTime)>,
+    since: Option<LeaderSince>,
+    /// The catalog revision that was applied.
+    applied_revision: u64,
+    /// The log position at which `applied_revision` is durable.
+    revision_position: Position,
+    rejection: Option<leader_report::RejectedRevision>,
+    handover: Option<handover::Handover>,
     /// The announcement that precedes `handover`.
     announcement: Option<handover::TransferAnnouncement>,
     stall: Option<uncommitted_responses::CommitStall>,
-    /// For a revision that reduces the replica count: the revision, and the next message to verify.
-    verify_progress: (u64, u64),
-    /// A summary of the last report, to detect changes: its revision, its number of voters,
-    /// `is_established` and `is_done`.
-    last_report: (u64, usize, bool, bool),
+    /// The last revision that has reduced the replica count, and so requires a verification.
+    verify_revision: u64,
+    /// The next message to verify for `verify_revision`.
+    verify_cursor: u64,
+    last_report: leader_report::ReportSummary,
+}
+
+/// When a stream took over, on both clocks.
+#[derive(Clone, Copy, Debug)]
+struct LeaderSince {
+    mono: MonoTime,
+    wall: Time,
+}
+
+impl LeaderSince {
+    fn new(time: Moment) -> LeaderSince {
+        LeaderSince {
+            mono: time.now,
+            wall: Time::since_epoch(time.wall),
+        }
+    }
 }
 
 /// Interval at which a report is resent until the catalog reflects it.
@@ -199,11 +216,17 @@ impl StreamReplica {
         })
     }
 
+    /// The member's view of the Raft group, if the replica has a member.
+    #[inline]
+    fn group(&self) -> Option<&Group> {
+        self.member.as_ref().map(|member| &member.group)
+    }
+
     fn raft_log(&mut self) -> Option<&mut RaftLog> {
         let member_log = self
             .member
             .as_mut()
-            .and_then(|it| it.group.raft_log.as_mut());
+            .and_then(|member| member.group.raft_log.as_mut());
         member_log.or(self.spare_log.as_deref_mut())
     }
 
@@ -218,7 +241,7 @@ impl StreamReplica {
         if let Some(member) = &mut self.member {
             member.group.take_updates(shard, &mut emit);
         }
-        if let Some(deletion) = self.spare_log.as_mut().and_then(|it| it.take_deletion()) {
+        if let Some(deletion) = self.spare_log.as_mut().and_then(|log| log.take_deletion()) {
             emit(deletion);
         }
     }
@@ -252,10 +275,9 @@ impl StreamReplica {
             retirement_key: _,
             pulls: _,
         } = self;
+
         replica.iter().for_each(Replica::check_invariants);
-        let has_log = replica
-            .as_ref()
-            .is_some_and(|it| it.group.raft_log.is_some());
+        let has_log = self.group().is_some_and(|group| group.raft_log.is_some());
         assert!(
             !(has_log && spare_log.is_some()),
             "a stream has one Raft log on a server"
@@ -266,10 +288,13 @@ impl StreamReplica {
                 ReplicaStage::Unreplicated | ReplicaStage::Opening(_)
             ) || replica.is_none()
         );
+
         if let Some(member) = replica
             && let SlotState::Open(open) = &slot.state
             && let log = open.stream.log()
-            && log.replication().is_some_and(|it| it.closed_count() > 0)
+            && log
+                .replication()
+                .is_some_and(|replication| replication.closed_count() > 0)
         {
             assert!(
                 leader_state.term <= member.group.term(),
@@ -292,6 +317,12 @@ impl StreamSlot {
             _ => None,
         }
     }
+
+    /// Like `recovered_stream`, for a caller that has checked that there is one.
+    #[inline]
+    fn stream_mut(&mut self) -> &mut Stream {
+        self.recovered_stream().expect("the stream is open")
+    }
 }
 
 impl StreamReplica {
@@ -303,6 +334,7 @@ impl StreamReplica {
         if self.held_frames.is_some() {
             self.replay_held_frames(view);
         }
+
         let now = view.context.responder.time.now;
         let mut wake_at = MonoTime::NEVER;
         if matches!(view.slot.state, SlotState::Deleting(_) | SlotState::Deleted) {
@@ -314,6 +346,7 @@ impl StreamReplica {
             {
                 stream.restore_unlogged_state(*unlogged_state);
             }
+
             let mut status = self.run_stage(view);
             wake_at = self.run_repairs(view, &mut status);
             status = status.or(self.run_member(view, clients));
@@ -328,72 +361,66 @@ impl StreamReplica {
             }
         }
         wake_at = wake_at.min(self.run_consistent_gets(view, clients));
-        if let Some(replica) = self.member.as_mut().filter(|_| !self.is_abandoned) {
-            let cluster = view.context.cluster_mut();
-            let number = self.assignment.number;
-            wake_at = wake_at.min(replica.group.announce_commit(now));
-            if self.reads.next_deadline() < MonoTime::NEVER {
-                replica.group.expedite_commit(now);
-            }
-            for (peer, frame) in replica.group.outbox.drain(..) {
-                let address = Address {
-                    cluster: cluster.known_peers.cluster,
-                    stream: number,
-                };
-                cluster.frames.push_back((peer, address, frame));
-            }
-            let context = &mut *view.context;
-            let known_peers = &context
-                .cluster
-                .as_ref()
-                .expect("a host with replicas is in a cluster")
-                .known_peers;
-            replica.group.take_debug_lines(known_peers, |line| {
-                let account = &context.responder.account;
-                let stream = &view.slot.name;
-                context
-                    .rejections
-                    .debug_lines
-                    .push(format!("RAFT [{account} > {stream}] {line}"));
-            });
-            wake_at = wake_at.min(replica.next_deadline());
-            if replica.group.is_quiescent()
-                && let Some(open) = view.slot.as_open_mut()
-            {
-                replica.group.outbox = Vec::new();
-                open.flush_on_quiesce(now);
-            }
-        }
-        if let Some((_, deadline)) = self.leader_state.handover {
-            let drained_at = self.drained_at(view.context);
-            wake_at = wake_at.min(if drained_at > now {
-                drained_at.min(deadline)
-            } else {
-                deadline
-            });
-        }
-
-        let announcement = self.leader_state.announcement.map(|it| it.due_at());
-        wake_at = wake_at.min(
-            announcement
-                .filter(|at| *at > now)
-                .unwrap_or(MonoTime::NEVER),
-        );
+        wake_at = wake_at.min(self.take_member_outputs(view, now));
+        wake_at = wake_at.min(self.next_handover_deadline(view.context, now));
         wake_at = wake_at.min(self.run_list_queries(view));
         self.run_reads(view, clients);
-        let slot = &mut *view.slot;
         wake_at = wake_at.min(self.reads.next_deadline());
-        // If one of the stream's timers is due, the stream is already marked as busy.
-        let stream_wake = Some(slot.wake_at)
-            .filter(|wake_at| *wake_at > now)
-            .unwrap_or(MonoTime::NEVER);
-        if slot.wake_at <= now && slot.as_open().is_some() {
+
+        // The replica shares its timer with the stream, which runs now if its own time is due.
+        let slot = &mut *view.slot;
+        if slot.wake_at > now {
+            wake_at = wake_at.min(slot.wake_at);
+        } else if slot.as_open().is_some() {
             view.context.scheduler.busy.push(view.key);
         }
-        view.context
-            .scheduler
-            .set_timer(view.key, &mut slot.wake_at, stream_wake.min(wake_at));
+        view.set_timer(wake_at);
         view.account_work();
+    }
+
+    /// Queues the member's outgoing frames and debug lines. Returns the member's next deadline.
+    #[inline]
+    fn take_member_outputs(&mut self, view: &mut StreamView<'_>, now: MonoTime) -> MonoTime {
+        let Some(replica) = &mut self.member else {
+            return MonoTime::NEVER;
+        };
+        if self.is_abandoned {
+            return MonoTime::NEVER;
+        }
+
+        let announce_at = replica.group.announce_commit(now);
+        if self.reads.next_deadline() < MonoTime::NEVER {
+            replica.group.expedite_commit(now);
+        }
+
+        let context = &mut *view.context;
+        let cluster = context
+            .cluster
+            .as_mut()
+            .expect("a host with replicas is in a cluster");
+        for (peer, frame) in replica.group.outbox.drain(..) {
+            let address = Address {
+                cluster: cluster.known_peers.cluster,
+                stream: self.assignment.number,
+            };
+            cluster.frames.push_back((peer, address, frame));
+        }
+        replica
+            .group
+            .take_debug_lines(&cluster.known_peers, |line| {
+                let account = &context.responder.account;
+                let line = format!("RAFT [{account} > {}] {line}", view.slot.name);
+                context.rejections.debug_lines.push(line);
+            });
+
+        let wake_at = announce_at.min(replica.next_deadline());
+        if replica.group.is_quiescent()
+            && let Some(open) = view.slot.as_open_mut()
+        {
+            replica.group.outbox = Vec::new();
+            open.flush_on_quiesce(now);
+        }
+        wake_at
     }
 
     /// Handles a frame of the stream's group. Returns the id of the member that must replace this
@@ -405,15 +432,20 @@ impl StreamReplica {
             self.hold_frame(frame);
             return None;
         }
+
         slot.steps +=
             (cost::OPERATION + frame.max_encoded_len() / cost::COPIED_BYTES_PER_STEP) as u64;
-        if matches!(frame.body, Body::Repair(..)) && !self.is_abandoned {
+        if self.is_abandoned {
+            return None;
+        }
+        if matches!(frame.body, Body::Repair(..)) {
             view.context.scheduler.busy.push(view.key);
             self.handle_repair_frame(view, frame);
             return None;
         }
+
         let is_stale = matches!(self.stage, ReplicaStage::Stale(..));
-        let replica = self.member.as_mut().filter(|_| !self.is_abandoned)?;
+        let replica = self.member.as_mut()?;
         let log = match &slot.state {
             SlotState::Open(open) if !is_stale && self.rollback.is_none() => {
                 Some(open.stream.log())
@@ -423,6 +455,7 @@ impl StreamReplica {
         let leader = frame.from;
         let snapshot_gaps = replica.handle_frame(frame, log, now);
         view.context.scheduler.busy.push(view.key);
+
         // The group has admitted the new member, so a majority has everything that is committed.
         let (gaps, ReplicaStage::Stale(stale)) = (snapshot_gaps?, &mut self.stage) else {
             return None;

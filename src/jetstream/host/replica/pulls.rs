@@ -41,9 +41,14 @@ pub(super) struct SharedPulls {
     /// term.
     inherited: String,
     inherited_term: u64,
-    /// While a new leader is searching for those clients: the time of the next attempt, and the
-    /// attempts left.
-    search: Option<(MonoTime, u8)>,
+    search: Option<ClientSearch>,
+}
+
+/// A new leader's search for the clients of the inherited pull requests.
+#[derive(Clone, Copy, Debug)]
+struct ClientSearch {
+    next_attempt_at: MonoTime,
+    attempts_left: u8,
 }
 
 /// Delay after a pull request before the leader checks whether it is still waiting.
@@ -74,21 +79,26 @@ impl SharedPulls {
     /// Ends the inherited pull requests whose clients are reachable.
     fn search(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
         let now = view.context.responder.time.now;
-        let (at, attempts_left) = self.search.unwrap_or((now, MAX_SEARCHES));
-        if at > now {
-            return;
-        }
+        let attempts_left = match self.search {
+            Some(search) if search.next_attempt_at > now => return,
+            Some(search) => search.attempts_left,
+            None => MAX_SEARCHES,
+        };
+
         let mut unreachable = String::new();
         for reply in self.inherited.split_terminator(' ') {
             if clients.exists(reply.as_bytes()) {
-                view.context.end_pull(reply.as_bytes());
+                view.context.responder.end_pull(reply.as_bytes());
             } else if attempts_left > 0 {
                 unreachable.extend([reply, " "]);
             }
         }
-        self.search =
-            (!unreachable.is_empty()).then(|| (now.after(SEARCH_INTERVAL), attempts_left - 1));
+        self.search = (!unreachable.is_empty()).then(|| ClientSearch {
+            next_attempt_at: now.after(SEARCH_INTERVAL),
+            attempts_left: attempts_left - 1,
+        });
         self.inherited = unreachable;
+
         // The other followers still have the inherited list. A nonzero hash makes the next check
         // replace it.
         self.sent_hash = self.sent_hash.max(1);
@@ -102,6 +112,7 @@ impl StreamReplica {
         if self.member.is_none() {
             return;
         }
+
         let pulls = self.pulls.get_or_insert_default();
         pulls.schedule_check(now.after(NEW_PULL_DELAY));
         if let Some(last_used) = pulls.heartbeat_clients.get_mut(pull.reply) {
@@ -116,7 +127,7 @@ impl StreamReplica {
 
     /// Stores a part of the list sent by the leader of `term`.
     pub(super) fn inherit_pulls(&mut self, term: u64, replies: String, continues: bool) {
-        if (self.member.as_ref()).is_some_and(|it| it.group.term() <= term) {
+        if self.group().is_some_and(|group| group.term() <= term) {
             let pulls = self.pulls.get_or_insert_default();
             if continues && pulls.inherited_term == term {
                 pulls.inherited.push_str(&replies)
@@ -132,8 +143,8 @@ impl StreamReplica {
     /// deposed leader's followers keep their list, because that leader may be unable to reach the
     /// clients.
     pub(super) fn withdraw_pulls(&mut self, view: &mut StreamView<'_>) {
-        let is_leader = self.member.as_ref().is_some_and(|it| it.group.is_leader());
-        if self.pulls.take().is_some_and(|it| it.sent_hash != 0) && is_leader {
+        let is_leader = self.group().is_some_and(|group| group.is_leader());
+        if self.pulls.take().is_some_and(|pulls| pulls.sent_hash != 0) && is_leader {
             self.send_pulls(view, "");
         }
     }
@@ -149,24 +160,31 @@ impl StreamReplica {
         let Some(mut pulls) = self.pulls.take_if(|_| view.slot.is_serving) else {
             return MonoTime::NEVER;
         };
+
         if !pulls.inherited.is_empty() {
             // A leader that transfers leadership withdraws its list, but that message may still be
             // on its way. So ignore the list of such a leader.
-            let member = self.member.as_ref();
-            if member.is_some_and(|it| it.group.handover_term == pulls.inherited_term) {
+            if self
+                .group()
+                .is_some_and(|group| group.handover_term == pulls.inherited_term)
+            {
                 pulls.inherited.clear();
             }
             pulls.search(view, clients);
         }
+
         if pulls.check_at.take_if(|at| *at <= now).is_some() {
             self.list_pulls(&mut pulls, view, clients);
         } else if pulls.sent_hash != 0 {
             pulls.schedule_check(now.after(ENDED_PULL_DELAY));
         }
-        let next = pulls.search.map_or(MonoTime::NEVER, |(at, _)| at);
-        let next = next.min(pulls.check_at.unwrap_or(MonoTime::NEVER));
+
+        let search_at = pulls
+            .search
+            .map_or(MonoTime::NEVER, |search| search.next_attempt_at);
+        let wake_at = search_at.min(pulls.check_at.unwrap_or(MonoTime::NEVER));
         self.pulls = Some(pulls);
-        next
+        wake_at
     }
 
     /// Sends the list of waiting pull requests to the followers, unless they already have it.
@@ -180,6 +198,7 @@ impl StreamReplica {
         let (Some(open), Some(member)) = (view.slot.as_open(), &self.member) else {
             return;
         };
+
         pulls
             .heartbeat_clients
             .retain(|reply, last_used| now.since(*last_used) < CLIENT_TTL && clients.exists(reply));
@@ -190,28 +209,37 @@ impl StreamReplica {
             pulls.waiting_count += 1;
             replies.insert(reply.into());
         });
+
         let mut list = String::new();
-        for reply in replies.iter().filter_map(|it| std::str::from_utf8(it).ok()) {
+        for reply in replies
+            .iter()
+            .filter_map(|reply| std::str::from_utf8(reply).ok())
+        {
             if !reply.is_empty() {
                 list.extend([reply, " "]);
             }
         }
+
         let items = consumers.len() + replies.len();
         let group = &member.group;
-        view.context.responder.meter.count(items * cost::LOOKUP);
+        view.context.charge(items * cost::LOOKUP);
         pulls.earliest_check_at =
             now.after(COOLDOWN_PER_ITEM * u32::try_from(items).unwrap_or(u32::MAX));
+
         // A follower that has restarted needs the list again.
         let servers = &view.context.known_peers().servers;
-        let followers = group.members().voters();
-        let followers = followers.filter(|it| group.progress(it.id, now).is_replicating);
-        let boot_ids = followers.filter_map(|it| Some(servers.get(&it.peer)?.boot));
+        let boot_ids = group
+            .members()
+            .voters()
+            .filter(|voter| group.progress(voter.id, now).is_replicating)
+            .filter_map(|voter| Some(servers.get(&voter.peer)?.boot));
         // Setting bit 1 keeps the hash distinct from 0 (an empty list) and 1 (an inherited list).
         let hash = if list.is_empty() {
             0
         } else {
             boot_ids.fold(fnv_1a_64(list.as_bytes()), u64::wrapping_add) | 2
         };
+
         if std::mem::replace(&mut pulls.sent_hash, hash) != hash {
             pulls.earliest_check_at = pulls.earliest_check_at.max(now.after(LIST_COOLDOWN));
             self.send_pulls(view, &list);
@@ -222,6 +250,7 @@ impl StreamReplica {
         let Some(member) = &self.member else {
             return;
         };
+
         let term = member.group.term();
         let cluster = view.context.cluster_mut();
         let peers = &cluster.known_peers;
@@ -261,7 +290,7 @@ fn split_list(mut list: &str) -> Vec<&str> {
 fn has_heartbeats(body: &[u8]) -> bool {
     const FIELD: &[u8] = br#""idle_heartbeat":"#;
     let value = memchr::memmem::find(body, FIELD).map(|at| &body[at + FIELD.len()..]);
-    value.is_some_and(|it| matches!(it.trim_ascii_start().first(), Some(b'1'..=b'9')))
+    value.is_some_and(|value| matches!(value.trim_ascii_start().first(), Some(b'1'..=b'9')))
 }
 
 #[cfg(test)]

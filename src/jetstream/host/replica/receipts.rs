@@ -15,8 +15,8 @@
 
 use super::ClusterContext;
 use crate::api::{Call, Kind};
-use crate::cluster::messages::{self, ClientRequest, ControlMessage};
-use crate::cluster::{is_for_stream, subjects};
+use crate::cluster::is_for_stream;
+use crate::cluster::messages::{ClientRequest, ControlMessage};
 use crate::errors::{CLUSTER_NOT_AVAILABLE, STREAM_GENERAL};
 use crate::host::context::HostContext;
 use crate::host::responder::Responder;
@@ -174,15 +174,11 @@ impl Tickets {
         if *open.reply != *reply {
             return None;
         }
-        self.remove(ticket)
+        self.close(ticket)
     }
 
-    /// Closes the ticket of a request whose leader has responded to the client directly.
-    pub(super) fn close(&mut self, ticket: u64) {
-        self.remove(ticket);
-    }
-
-    fn remove(&mut self, ticket: u64) -> Option<OpenTicket> {
+    /// Closes a ticket, if it is open.
+    pub(super) fn close(&mut self, ticket: u64) -> Option<OpenTicket> {
         let open = self
             .open
             .iter_mut()
@@ -197,7 +193,7 @@ impl Tickets {
         new_peers: &Peers,
         now: MonoTime,
     ) {
-        let mut were_up = old_peers.servers.iter().filter(|(_, it)| it.is_up);
+        let mut were_up = old_peers.servers.iter().filter(|(_, server)| server.is_up);
         let is_lost = were_up.any(|(peer, old)| {
             let new = new_peers.servers.get(peer);
             new.is_none_or(|new| !new.is_up || new.boot != old.boot)
@@ -270,7 +266,9 @@ impl Tickets {
 impl Receipts {
     pub(super) fn next_deadline(&self) -> MonoTime {
         let first = self.0.front();
-        first.map_or(MonoTime::NEVER, |it| it.check_at.after(TIMER_SLACK))
+        first.map_or(MonoTime::NEVER, |receipt| {
+            receipt.check_at.after(TIMER_SLACK)
+        })
     }
 }
 
@@ -304,15 +302,16 @@ impl HostContext {
         let mut due = BTreeMap::<_, Vec<_>>::new();
         let is_uncommitted = |(id, end): (StreamId, Position)| {
             let slot = streams.key_of(id).map(|key| &streams[key]);
-            let open = slot.filter(|it| it.is_serving).and_then(|it| it.as_open());
-            open.is_some_and(|it| it.stream.log().durable() < end)
+            let open = slot
+                .filter(|slot| slot.is_serving)
+                .and_then(|slot| slot.as_open());
+            open.is_some_and(|open| open.stream.log().durable() < end)
         };
         for _ in 0..ITEMS_PER_SLICE {
             let queue = &mut self.cluster_mut().receipts.0;
-            if queue.front().is_none_or(|it| it.check_at > now) {
+            let Some(mut receipt) = queue.pop_front_if(|receipt| receipt.check_at <= now) else {
                 break;
-            }
-            let mut receipt = queue.pop_front().expect("it is due");
+            };
             if now.since(receipt.created_at) < TICKET_TIMEOUT
                 && receipt.commit_wait.is_some_and(is_uncommitted)
             {
@@ -323,14 +322,12 @@ impl HostContext {
             }
             self.responder.meter.count(cost::OPERATION);
         }
+
         for (to, tickets) in due {
             let control = ControlMessage::Receipts(self.responder.account.to_string(), tickets);
-            let cluster = self.cluster_mut();
-            let subject = subjects::coordinator(cluster.known_peers.cluster, to);
-            cluster
-                .messages
-                .push_back((subject, messages::encode(&control)));
+            self.send_control(to, &control);
         }
+
         let queue = &mut self.cluster_mut().receipts.0;
         if queue.is_empty() {
             *queue = VecDeque::new();

@@ -8,7 +8,7 @@
 //! | anything else | The replica becomes stale, and gets a full snapshot: `stages`. |
 
 use super::{ReplicaStage, StreamReplica};
-use crate::host::open_failure::Salvage;
+use crate::host::open_failure::{OpenFailure, Salvage};
 use crate::host::view::StreamView;
 use crate::ids::LogId;
 use crate::stream::Role;
@@ -54,12 +54,12 @@ impl RepairState {
     /// Call this while the replica is its group's leader but cannot serve. Returns whether it
     /// should let another member try now.
     pub(super) fn should_yield_leadership(&mut self, now: MonoTime) -> bool {
-        let is_due = self
-            .elected_at
-            .get_or_insert(now)
-            .after(MAX_LEADER_REPAIR_WAIT)
-            <= now;
-        self.elected_at.take_if(|_| is_due).is_some()
+        let elected_at = *self.elected_at.get_or_insert(now);
+        let is_due = elected_at.after(MAX_LEADER_REPAIR_WAIT) <= now;
+        if is_due {
+            self.elected_at = None;
+        }
+        is_due
     }
 
     /// Whether the leader has a message that this replica could not repair. That is assumed if the
@@ -74,13 +74,14 @@ impl StreamReplica {
     /// Handles a frame that contains a repair step.
     pub(super) fn handle_repair_frame(&mut self, view: &mut StreamView<'_>, frame: Frame) {
         let now = view.context.responder.time.now;
-        let stream = view
-            .slot
-            .recovered_stream()
-            .filter(|_| self.rollback.is_none());
+        let stream = match self.rollback {
+            None => view.slot.recovered_stream(),
+            Some(_) => None,
+        };
+
         match (&frame.body, &mut self.stage) {
             (&Body::Repair(last, RepairStep::Fork { time }), _) => {
-                if let Some(stream) = stream.filter(|it| it.role() == Role::Leading)
+                if let Some(stream) = stream.filter(|stream| stream.role() == Role::Leading)
                     && let Some(member) = &mut self.member
                     && stream.record_fork(last, time)
                 {
@@ -99,7 +100,7 @@ impl StreamReplica {
                 ),
                 _,
             ) => {
-                if let Some(stream) = stream.filter(|it| it.role() == Role::Leading) {
+                if let Some(stream) = stream.filter(|stream| stream.role() == Role::Leading) {
                     let last = (last_term, index);
                     stream.handle_testimony(&Testimony { member, last, term });
                 }
@@ -120,7 +121,7 @@ impl StreamReplica {
                 let repairs = self.repairs.get_or_insert_default();
                 repairs
                     .exchange
-                    .handle_frame(frame, stream.map(|it| it.log_mut()), now);
+                    .handle_frame(frame, stream.map(|stream| stream.log_mut()), now);
             }
         }
     }
@@ -133,10 +134,11 @@ impl StreamReplica {
         status: &mut SliceStatus,
     ) -> MonoTime {
         let is_open = self.member.is_some() && self.rollback.is_none();
-        let stream = view.slot.recovered_stream().filter(|_| is_open);
-        let Some(log) = stream.map(|it| it.log_mut()) else {
+        let (Some(stream), true) = (view.slot.recovered_stream(), is_open) else {
             return self.respond_without_files(view);
         };
+
+        let log = stream.log_mut();
         log.enable_repairs();
         if self.repairs.is_none() && log.damage().is_none() {
             return MonoTime::NEVER;
@@ -151,7 +153,8 @@ impl StreamReplica {
         let (Some(repairs), Some(member)) = (&mut self.repairs, &mut self.member) else {
             return MonoTime::NEVER;
         };
-        let is_permanent = view.slot.failure().is_some_and(|it| it.is_permanent());
+
+        let is_permanent = view.slot.failure().is_some_and(OpenFailure::is_permanent);
         let id = LogId::Stream(view.slot.id);
         match view.slot.salvage() {
             Some(Salvage::Messages(log)) => {
@@ -160,9 +163,9 @@ impl StreamReplica {
                     .respond_from_partial_log(log, &mut member.group);
                 let mut ops = Vec::new();
                 log.take_requests(&mut ops);
-                ops.retain(|it| {
+                ops.retain(|op| {
                     matches!(
-                        it.kind,
+                        op.kind,
                         FileOpKind::Read { .. } | FileOpKind::ReadIndex { .. }
                     )
                 });
@@ -183,6 +186,7 @@ impl StreamReplica {
         // A stale replica needs no repair, because it is about to get a full snapshot. The
         // exception is a replica that must found the stream's new group.
         let is_needed = matches!(self.stage, ReplicaStage::Member) || self.must_found(&known_peers);
+
         let open = view
             .slot
             .as_open_mut()
@@ -194,14 +198,16 @@ impl StreamReplica {
             .group;
         let repairs = self.repairs.get_or_insert_default();
         let log = open.stream.log_mut();
+
+        // Respond to the other replicas, and request the missing messages from them.
         let was_waiting = log.awaits_messages();
         let may_apply = group.last().0 > log.applied().index;
         repairs.exchange.respond(log, group, may_apply);
         if is_needed {
             // A departing server keeps its files until the other replicas are known to be intact.
             let wanted = &self.assignment.wanted;
-            let is_leaving = |it: &&Peer| !wanted.contains(it) && known_peers.is_up(**it);
-            let leaving = self.assignment.active.iter().filter(is_leaving);
+            let active = self.assignment.active.iter();
+            let leaving = active.filter(|&peer| !wanted.contains(peer) && known_peers.is_up(*peer));
             let servers: Vec<Peer> = wanted.iter().chain(leaving).copied().collect();
             let donors = Donors {
                 servers: &servers,
@@ -215,10 +221,15 @@ impl StreamReplica {
         if was_waiting && !log.awaits_messages() {
             *status = SliceStatus::More;
         }
-        let is_unrecorded = group.leader().is_some_and(|it| it != known_peers.me)
+
+        // A follower gives the leader some time to record a message as lost.
+        let is_unrecorded = group
+            .leader()
+            .is_some_and(|leader| leader != known_peers.me)
             && !self.accepts_damage
             && !log.unlisted_losses().is_empty();
         repairs.unrecorded_since = is_unrecorded.then(|| repairs.unrecorded_since.unwrap_or(now));
+
         let is_repairing = log.is_repairing();
         let must_be_reopened = log.must_be_reopened();
         if is_needed && is_repairing {
@@ -226,10 +237,14 @@ impl StreamReplica {
         } else if open.stream.role() == Role::Leading && open.stream.record_damage() {
             *status = SliceStatus::More;
         }
+
         let name = self.assignment.name();
-        let stall_reason = repairs.exchange.stalled_at(now).filter(|_| is_needed);
-        let stall_reason =
-            stall_reason.map(|(sequence, servers)| stall_text(sequence, &servers, &known_peers));
+        let mut stall_reason = None;
+        if let Some((sequence, servers)) = repairs.exchange.stalled_at(now)
+            && is_needed
+        {
+            stall_reason = Some(stall_text(sequence, &servers, &known_peers));
+        }
         if stall_reason != repairs.stall_reason {
             if let Some(text) = &stall_reason {
                 view.context.responder.raise_alert(name, text);
@@ -238,6 +253,7 @@ impl StreamReplica {
             // Lets readers that cannot wait get their error.
             *status = SliceStatus::More;
         }
+
         let repaired_count = if is_repairing {
             0
         } else {
@@ -250,13 +266,11 @@ impl StreamReplica {
                  messages from its other replicas: {repaired_count}"
             ));
         }
-        let record_deadline = repairs
-            .unrecorded_since
-            .map(|since| since.after(LOSS_RECORD_TIMEOUT));
-        let wake_at = repairs
-            .exchange
-            .next_deadline()
-            .min(record_deadline.unwrap_or(MonoTime::NEVER));
+
+        let mut wake_at = repairs.exchange.next_deadline();
+        if let Some(since) = repairs.unrecorded_since {
+            wake_at = wake_at.min(since.after(LOSS_RECORD_TIMEOUT));
+        }
         let has_work = is_unrecorded || is_needed && is_repairing;
         if !has_work && repairs.exchange.is_idle() {
             self.repairs = None;

@@ -15,7 +15,7 @@
 
 use super::definitions::CatalogDefinitions;
 use super::forwarding::RequestQueue;
-use super::leadership::is_assignment_stable;
+use super::leader_report::is_assignment_stable;
 use super::{ClusterContext, ReplicaStage, Replicas, StreamReplica};
 use crate::cluster::Assignment;
 use crate::cluster::messages::{BytesByTier, HostEvent};
@@ -77,6 +77,7 @@ impl StreamReplica {
             }
             _ => false,
         };
+
         // A former leader must stay on this host while it still responds to late messages.
         let is_retiring =
             (self.retirement_key).is_some_and(|key| cluster.retirements.contains(key));
@@ -118,7 +119,12 @@ impl StreamReplica {
 
     #[cold]
     pub(super) fn replay_held_frames(&mut self, view: &mut StreamView<'_>) {
-        for frame in self.held_frames.take().into_iter().flat_map(|it| it.frames) {
+        for frame in self
+            .held_frames
+            .take()
+            .into_iter()
+            .flat_map(|held| held.frames)
+        {
             let replacement_id = self.handle_frame(view, frame);
             assert!(replacement_id.is_none(), "a stale replica does not move");
         }
@@ -139,6 +145,7 @@ impl Replicas {
         if known_peers.servers.is_empty() {
             *known_peers = Arc::clone(&incoming.known_peers);
         }
+
         let mut placeholder =
             StreamReplica::new(Arc::clone(&incoming.assignment), ReplicaStage::Unreplicated);
         view.slot.serves_reads = incoming.serves_reads;
@@ -152,6 +159,7 @@ impl Replicas {
         let mut replica = self.remove(view.key);
         let id = view.slot.id;
         assert!(!replica.has_update_in_flight(), "an update stays behind");
+
         replica.retirement_key = None;
         view.slot.is_serving = false;
         view.slot.serves_reads = false;
@@ -160,8 +168,9 @@ impl Replicas {
             SubscriptionRole::Requests,
             SubscriptionRole::LeaderMarkers,
         ] {
-            view.context.interests.set((view.key, role), &[]);
+            view.subscribe(role, &[]);
         }
+
         let counted_usage = std::mem::take(&mut view.slot.counted_usage);
         let cluster = view.context.cluster_mut();
         cluster.placement_changes.push_back((id.0, false));
@@ -190,22 +199,28 @@ impl Replicas {
             account_usage,
             known_peers,
         } = in_transit;
+
         let id = view.slot.id;
         let now = view.context.responder.time.now;
+
         let placeholder_frames = self.remove(view.key).held_frames;
-        for frame in placeholder_frames.into_iter().flat_map(|it| it.frames) {
+        for frame in placeholder_frames.into_iter().flat_map(|held| held.frames) {
             replica.hold_frame(frame);
         }
+
         // The replica may have missed a change of the peer list while in transit.
         if let Some(member) = &mut replica.member
             && !Arc::ptr_eq(&known_peers, view.context.known_peers())
         {
             member.group.handle_peers_changed(now);
         }
+
         let cluster = view.context.cluster_mut();
         cluster.waiting_gets_bytes += replica.waiting_gets_bytes();
         self.insert(view.key, replica);
-        cluster.definitions.extend(definitions.map(|it| (id.0, it)));
+        if let Some(definitions) = definitions {
+            cluster.definitions.insert(id.0, definitions);
+        }
         cluster.pending_requests.push_front(requests);
         cluster
             .usage

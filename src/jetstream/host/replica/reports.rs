@@ -20,7 +20,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::cold::SortCold;
-use trunkline_consensus::{Peer, Peers};
+use trunkline_consensus::{Group, Peer, Peers};
 
 impl StreamReplica {
     /// Describes the replica's group and mirrors for a client. `server` is the client's server, and
@@ -37,6 +37,7 @@ impl StreamReplica {
         let streams = this_stream.into_iter().chain(&self.mirrors);
         let mut alternates: Vec<Alternate> = streams.map(alternate).collect();
         alternates.sort_cold_by_key(|entry| entry.cluster != known_peers.cluster_of(&[server]));
+
         Cluster {
             alternates,
             ..self.describe(
@@ -55,9 +56,9 @@ impl StreamReplica {
         now: MonoTime,
     ) -> Cluster {
         let assignment = &self.assignment;
-        let is_single = assignment.active == [known_peers.me]
-            && self.member.as_ref().is_none_or(|it| it.group.is_leader());
-        let Some(member) = self.member.as_ref().filter(|_| !is_single) else {
+        let is_single =
+            assignment.active == [known_peers.me] && self.group().is_none_or(Group::is_leader);
+        let (Some(member), false) = (&self.member, is_single) else {
             return Cluster {
                 name: known_peers.cluster_name.clone(),
                 leader: known_peers.name(known_peers.me),
@@ -65,22 +66,25 @@ impl StreamReplica {
                 ..Cluster::default()
             };
         };
+
         // A server that is neither desired nor a member only has leftover files.
-        let is_member = |peer| member.group.members().0.iter().any(|it| it.peer == peer);
-        let servers = assignment
-            .active
-            .iter()
-            .copied()
-            .filter(|it| assignment.wanted.contains(it) || is_member(*it));
-        let mut cluster = ReplicaView(member).describe_with_leader(
-            member.group.leader().filter(|_| include_leader),
-            assignment.group_name(),
-            &servers.collect::<Vec<_>>(),
-            known_peers,
-            now,
-        );
-        let since = self.leader_state.since.filter(|_| include_leader);
-        cluster.leader_since = since.map(|(_, since)| since);
+        let members = &member.group.members().0;
+        let mut servers = assignment.active.clone();
+        servers.retain(|peer| {
+            assignment.wanted.contains(peer) || members.iter().any(|member| member.peer == *peer)
+        });
+
+        let leader = if include_leader {
+            member.group.leader()
+        } else {
+            None
+        };
+        let name = assignment.group_name();
+        let mut cluster =
+            ReplicaView(member).describe_with_leader(leader, name, &servers, known_peers, now);
+        if include_leader && let Some(since) = self.leader_state.since {
+            cluster.leader_since = Some(since.wall);
+        }
         cluster.desired = self.desired_state(known_peers);
         cluster
     }
@@ -95,17 +99,19 @@ impl StreamReplica {
             peer: peer.to_string(),
         };
         let replicas: Vec<_> = assignment.wanted.iter().map(to_desired_peer).collect();
-        let (kind, description) = if replicas.iter().any(|it| it.offline) {
+
+        let (kind, description) = if replicas.iter().any(|replica| replica.offline) {
             ("quorum", "a target server is down")
         } else if assignment
             .wanted
             .iter()
-            .all(|it| assignment.voters.contains(it))
+            .all(|peer| assignment.voters.contains(peer))
         {
             ("membership", "the old replicas are being removed")
         } else {
             ("catchup", "the new replicas are receiving their copies")
         };
+
         Some(Box::new(Desired {
             created: self.membership_changed_at.unwrap_or(assignment.created),
             name: known_peers.cluster_of(&assignment.wanted).to_owned(),
@@ -135,15 +141,13 @@ impl StreamReplica {
         slot: &StreamSlot,
         known_peers: &Peers,
     ) -> Option<String> {
-        let stall = self
-            .repairs
-            .as_ref()
-            .and_then(|it| it.stall_reason.as_ref());
-        let stall = stall.map(|text| format!("it {text}"));
-        stall.or_else(|| {
-            self.static_not_current_reason(slot, known_peers)
-                .map(str::to_owned)
-        })
+        if let Some(repairs) = &self.repairs
+            && let Some(text) = &repairs.stall_reason
+        {
+            return Some(format!("it {text}"));
+        }
+        self.static_not_current_reason(slot, known_peers)
+            .map(str::to_owned)
     }
 
     fn static_not_current_reason(
@@ -151,36 +155,44 @@ impl StreamReplica {
         slot: &StreamSlot,
         known_peers: &Peers,
     ) -> Option<&'static str> {
-        let log = slot
-            .as_open()
-            .filter(|_| matches!(slot.state, SlotState::Open(_)))
-            .map(|open| open.stream.log());
-        match (&self.stage, &self.member, log) {
-            _ if self.is_abandoned || slot.is_arriving() => None,
-            (ReplicaStage::Stale(..), ..) => Some("it is waiting for a copy from a leader"),
-            (_, _, None) if slot.failure().is_some() => slot.failure().map(|it| it.outage.text()),
-            (_, _, None) | (ReplicaStage::Opening(_), ..) => Some("its files are being read"),
-            // No client knows of the stream yet.
-            _ if self.assignment.phase == Phase::Creating => None,
-            (_, Some(_), Some(log)) if log.is_repairing() => {
-                Some("it is repairing damaged messages")
-            }
-            (_, Some(member), Some(log)) if member.has_fault(Some(log)) => {
-                Some("its disk is not accepting writes")
-            }
-            (_, Some(_), _) if self.is_dispensable(known_peers.me) => None,
-            (_, Some(member), Some(log)) => {
-                // A small lag is normal under load, but entries missed during an absence are a
-                // problem.
-                let group = &member.group;
-                let applied = log.applied().index;
-                let is_taking_over = group.is_leader() && applied < group.last().0;
-                let is_behind = !slot.is_serving && (!self.has_caught_up || is_taking_over);
-                (ReplicaView(member).not_current_reason(applied))
-                    .or_else(|| is_behind.then_some("it is catching up with its leader"))
-            }
-            (_, None, _) => None,
+        if self.is_abandoned || slot.is_arriving() {
+            return None;
         }
+        if matches!(self.stage, ReplicaStage::Stale(..)) {
+            return Some("it is waiting for a copy from a leader");
+        }
+        if let Some(failure) = slot.failure() {
+            return Some(failure.outage.text());
+        }
+        let log = match &slot.state {
+            SlotState::Open(open) if !matches!(self.stage, ReplicaStage::Opening(_)) => {
+                open.stream.log()
+            }
+            _ => return Some("its files are being read"),
+        };
+
+        // No client knows of the stream yet.
+        if self.assignment.phase == Phase::Creating {
+            return None;
+        }
+
+        let member = self.member.as_ref()?;
+        if log.is_repairing() {
+            return Some("it is repairing damaged messages");
+        }
+        if member.has_fault(Some(log)) {
+            return Some("its disk is not accepting writes");
+        }
+        if self.is_dispensable(known_peers.me) {
+            return None;
+        }
+
+        // A small lag is normal under load, but entries missed during an absence are a problem.
+        let applied = log.applied().index;
+        let is_taking_over = member.group.is_leader() && applied < member.group.last().0;
+        let is_behind = !slot.is_serving && (!self.has_caught_up || is_taking_over);
+        let lag_reason = ReplicaView(member).not_current_reason(applied);
+        lag_reason.or_else(|| is_behind.then_some("it is catching up with its leader"))
     }
 
     /// Whether the replica is about to be removed, and so need not hold up a rolling restart. While
@@ -193,6 +205,27 @@ impl StreamReplica {
 }
 
 impl HostContext {
+    /// Publishes the advisories that a stream and its consumers have a new leader, or have lost
+    /// their quorum.
+    pub(super) fn publish_leader_events<'a>(
+        &mut self,
+        stream: &str,
+        consumers: impl Iterator<Item = &'a str>,
+        cluster: &Cluster,
+        is_lost: bool,
+        clients: &mut dyn Interest,
+    ) {
+        for consumer in [None].into_iter().chain(consumers.map(Some)) {
+            let event = ClusterEvent::Leader {
+                stream,
+                consumer,
+                cluster,
+                is_lost,
+            };
+            self.publish_cluster_event(&event, clients);
+        }
+    }
+
     /// Publishes an advisory in the account, and in the system account.
     pub(in crate::host) fn publish_cluster_event(
         &mut self,
@@ -254,6 +287,7 @@ impl Replicas {
                 Storage::File => &mut totals.reserved_storage,
             };
             *reserved = reserved.saturating_add(reservation(config));
+
             let is_replicated = u64::from(config.num_replicas > 1);
             let is_led = u64::from(slot.is_serving);
             totals.replicated += is_replicated;
@@ -272,6 +306,7 @@ impl JetStreamAccount {
         let (host, Some(replicas)) = (&self.host, &self.host.replicas) else {
             return Vec::new();
         };
+
         let known_peers = host.context.known_peers();
         let reports = host
             .streams
@@ -283,15 +318,15 @@ impl JetStreamAccount {
                 let log = slot.as_open().map(|open| open.stream.log());
                 let applied = log.map_or(0, |log| log.applied().index);
                 let name = replica.assignment.group_name();
-                let since = replica.leader_state.since.map(|(_, it)| it);
+                let since = replica.leader_state.since.map(|since| since.wall);
                 ReplicaReport {
                     stream: slot.name.clone(),
                     replicas: replica.assignment.replicas(),
                     consumers: slot.consumer_count(),
                     is_leader: slot.is_serving,
                     cluster: replica.describe(known_peers, true, time.now),
-                    group: replica.member.as_ref().map(|it| {
-                        ReplicaView(it).report(name, applied, since, known_peers, time.now)
+                    group: replica.member.as_ref().map(|member| {
+                        ReplicaView(member).report(name, applied, since, known_peers, time.now)
                     }),
                     scrubbed_at: log.and_then(|log| scrubbed_at(log, replica.assignment.created)),
                     alert: replica.not_current_reason(slot, known_peers),

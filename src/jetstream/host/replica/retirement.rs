@@ -17,8 +17,7 @@ use super::StreamReplica;
 use super::receipts::is_read_only;
 use crate::api::Call;
 use crate::cluster::messages::{self, ClientRequest, HostEvent, ToReplica};
-use crate::cluster::subjects;
-use crate::consumer::{Interest, ReplySubject, Status, parse_ack};
+use crate::consumer::{Interest, ReplySubject, parse_ack};
 use crate::failures;
 use crate::host::context::HostContext;
 use crate::host::interests::{InterestKind, SubscriptionRole};
@@ -45,11 +44,24 @@ pub(super) struct Retirements {
     key_counter: u32,
     /// The streams' removed subscriptions, each with its key in `by_key`.
     removed_interests: BTreeMap<InterestId, (u32, SubscriptionRole)>,
-    /// Delayed errors, oldest first: the time to send each, its subject and its payload.
-    errors: VecDeque<(MonoTime, Box<[u8]>, Vec<u8>)>,
+    /// Oldest first.
+    errors: VecDeque<DelayedError>,
     /// Total size of the errors, and of the reply subjects of the waiting pull requests.
     bytes: usize,
     check_at: Option<MonoTime>,
+}
+
+#[derive(Debug)]
+struct DelayedError {
+    send_at: MonoTime,
+    reply: Box<[u8]>,
+    payload: Vec<u8>,
+}
+
+impl DelayedError {
+    fn bytes(&self) -> usize {
+        ITEM_OVERHEAD_BYTES + self.reply.len() + self.payload.len()
+    }
 }
 
 #[derive(Debug, Default)]
@@ -63,8 +75,9 @@ struct Retirement {
     sole_leader_until: MonoTime,
     /// When the stream stopped serving, or when the last message arrived.
     last_message_at: MonoTime,
-    /// When the current quiet period ends, and the number of consecutive quiet periods.
-    quiet_periods: (MonoTime, u8),
+    quiet_period_ends_at: MonoTime,
+    /// The number of periods that have ended since the last message.
+    quiet_periods: u8,
     /// Pull requests to end once the next leader is serving, and the deadline for that.
     pulls: Vec<ReplySubject>,
     pulls_deadline: MonoTime,
@@ -94,6 +107,17 @@ const MAX_DELAYED_BYTES: usize = 8 << 20;
 const ITEM_OVERHEAD_BYTES: usize = 64;
 const ERRORS_PER_SLICE: usize = 256;
 
+impl Retirement {
+    fn restart_quiet_periods(&mut self, now: MonoTime) {
+        self.quiet_period_ends_at = now.after(QUIET_PERIOD);
+        self.quiet_periods = 0;
+    }
+
+    fn has_next_leader(&self, clients: &mut dyn Interest) -> bool {
+        clients.has_system_receiver(self.leader_subject.as_bytes())
+    }
+}
+
 impl Retirements {
     pub(super) fn contains(&self, key: u32) -> bool {
         self.by_key.contains_key(&key)
@@ -105,10 +129,11 @@ impl Retirements {
 
     /// Whether errors or pull requests are waiting, or more messages may be in flight.
     pub(super) fn is_busy(&self, now: MonoTime) -> bool {
-        let is_busy = |it: &Retirement| {
-            it.throttle_until.is_some() || now < it.last_message_at.after(SHUTDOWN_QUIET_TIME)
-        };
-        self.bytes > 0 || self.by_key.values().any(is_busy)
+        self.bytes > 0
+            || self.by_key.values().any(|retirement| {
+                retirement.throttle_until.is_some()
+                    || now < retirement.last_message_at.after(SHUTDOWN_QUIET_TIME)
+            })
     }
 
     /// The key for the stream whose leader has this subject.
@@ -133,13 +158,13 @@ impl StreamReplica {
     /// When all messages that were in flight to this leader have probably arrived. A stopping
     /// server does not wait for them.
     pub(super) fn drained_at(&self, context: &HostContext) -> MonoTime {
-        let key = self
-            .retirement_key
-            .filter(|_| !context.scheduler.is_closing);
-        let retirement = key.and_then(|key| context.cluster().retirements.by_key.get(&key));
-        retirement.map_or(MonoTime::ZERO, |it| {
-            it.last_message_at.after(DRAIN_QUIET_TIME)
-        })
+        if !context.scheduler.is_closing
+            && let Some(key) = self.retirement_key
+            && let Some(retirement) = context.cluster().retirements.by_key.get(&key)
+        {
+            return retirement.last_message_at.after(DRAIN_QUIET_TIME);
+        }
+        MonoTime::ZERO
     }
 
     /// Asks all servers to hold back the publishes, pull requests and acks for a stream that is
@@ -148,7 +173,7 @@ impl StreamReplica {
         let context = &mut *view.context;
         let assignment = &self.assignment;
         let now = context.responder.time.now;
-        let cluster = context.known_peers().cluster;
+
         let mut patterns = vec![handovers::IN_PROGRESS.to_owned()];
         for (_, role, pattern) in context.interests.stream_subscriptions(view.key) {
             if matches!(
@@ -161,17 +186,18 @@ impl StreamReplica {
                 patterns.push(handovers::prefix(&assignment.account) + pattern);
             }
         }
-        let leader_subject = subjects::leader(cluster, &assignment.account, assignment.name());
+
+        let leader_subject = context.leader_subject(assignment.name());
         let retirements = &mut context.cluster_mut().retirements;
-        let key = *self
-            .retirement_key
-            .insert(retirements.key_for(&leader_subject));
+        let key = retirements.key_for(&leader_subject);
+        self.retirement_key = Some(key);
         let retirement = retirements.by_key.entry(key).or_default();
         retirement.leader_subject = leader_subject;
-        retirement.quiet_periods = (now.after(QUIET_PERIOD), 0);
+        retirement.restart_quiet_periods(now);
         retirement.sole_leader_until = now.after(SOLE_LEADER_WINDOW);
         retirement.throttle_until = Some(now.after(handovers::WAIT_MAX));
         retirements.schedule_check(now.after(POLL_INTERVAL));
+
         (context.interests).set_with_kind(
             InterestKind::System,
             (key, SubscriptionRole::LeaderMarkers),
@@ -185,12 +211,9 @@ impl StreamReplica {
         let assignment = &self.assignment;
         let has_acks = !view.slot.config().unwrap_or(&assignment.config).no_ack;
         let now = context.responder.time.now;
-        let leader_subject = subjects::leader(
-            context.known_peers().cluster,
-            &assignment.account,
-            assignment.name(),
-        );
-        let group = self.member.as_ref().map(|it| &it.group);
+        let leader_subject = context.leader_subject(assignment.name());
+        let group = self.member.as_ref().map(|member| &member.group);
+
         let mut removed = Vec::new();
         let mut patterns = vec![orphans::LISTENER_SUBJECT.to_owned()];
         for (id, role, pattern) in context.interests.stream_subscriptions(view.key) {
@@ -209,11 +232,12 @@ impl StreamReplica {
                 patterns.push(orphans::prefix(account) + pattern);
             }
         }
+
         let retirements = &mut context.cluster_mut().retirements;
         let key = retirements.key_for(&leader_subject);
         self.retirement_key = Some(key);
         let is_sole_leader =
-            group.is_none_or(|it| it.is_leader() && it.term() == self.leader_state.term);
+            group.is_none_or(|group| group.is_leader() && group.term() == self.leader_state.term);
         let retirement = retirements.by_key.entry(key).or_default();
         retirement.outcome_unknown_ack = publish_error_ack(assignment.name(), &outcome_unknown());
         retirement.sole_leader_until = if is_sole_leader {
@@ -223,22 +247,19 @@ impl StreamReplica {
         };
         retirement.leader_subject = leader_subject;
         retirement.last_message_at = now;
-        retirement.quiet_periods = (now.after(QUIET_PERIOD), 0);
-        for id in std::mem::replace(
-            &mut retirement.interest_ids,
-            removed.iter().map(|it| it.0).collect(),
-        ) {
+        retirement.restart_quiet_periods(now);
+
+        // These subscriptions replace those of the stream's previous retirement.
+        for id in retirement.interest_ids.drain(..) {
             retirements.removed_interests.remove(&id);
         }
-        retirements
-            .removed_interests
-            .extend(removed.into_iter().map(|(id, role)| (id, (key, role))));
+        for (id, role) in removed {
+            retirement.interest_ids.push(id);
+            retirements.removed_interests.insert(id, (key, role));
+        }
         retirements.schedule_check(now.after(QUIET_PERIOD));
-        context.interests.set_with_kind(
-            InterestKind::System,
-            (key, SubscriptionRole::Orphans),
-            &patterns,
-        );
+
+        context.subscribe(key, SubscriptionRole::Orphans, &patterns);
     }
 
     /// Records that the stream has resigned, so another server may serve it. The pull requests in
@@ -249,12 +270,12 @@ impl StreamReplica {
         mut pulls: Vec<ReplySubject>,
     ) {
         let retirements = &mut context.cluster_mut().retirements.by_key;
-        if let Some(retirement) = self
-            .retirement_key
-            .and_then(|key| retirements.get_mut(&key))
+        if let Some(key) = self.retirement_key
+            && let Some(retirement) = retirements.get_mut(&key)
         {
             retirement.sole_leader_until = MonoTime::ZERO;
         }
+
         pulls.sort_cold();
         pulls.dedup();
         for pull in pulls {
@@ -270,12 +291,8 @@ impl HostContext {
         &self,
         id: InterestId,
     ) -> Option<(u32, SubscriptionRole)> {
-        self.cluster
-            .as_ref()?
-            .retirements
-            .removed_interests
-            .get(&id)
-            .copied()
+        let retirements = &self.cluster.as_ref()?.retirements;
+        retirements.removed_interests.get(&id).copied()
     }
 
     pub(in crate::host) fn handle_orphaned_request(&mut self, key: u32, orphan: &Publication<'_>) {
@@ -284,14 +301,18 @@ impl HostContext {
         else {
             return;
         };
+
         let plain_subject = self.responder.without_domain(subject.as_bytes());
-        let role = match Call::parse(&plain_subject) {
+        let role = if orphan.reply.is_empty() {
             // An orphan from the account itself always has a reply subject. One without is a
             // request that another server has forwarded to the leader.
-            _ if orphan.reply.is_empty() => SubscriptionRole::Requests,
-            Some(_) => SubscriptionRole::Pulls,
-            None if parse_ack(&plain_subject).is_some() => SubscriptionRole::Acks,
-            None => SubscriptionRole::Messages,
+            SubscriptionRole::Requests
+        } else if Call::parse(&plain_subject).is_some() {
+            SubscriptionRole::Pulls
+        } else if parse_ack(&plain_subject).is_some() {
+            SubscriptionRole::Acks
+        } else {
+            SubscriptionRole::Messages
         };
         self.handle_retired_message(key, role, &Publication { subject, ..*orphan });
     }
@@ -307,9 +328,14 @@ impl HostContext {
         let Some(retirement) = self.cluster_mut().retirements.by_key.get_mut(&key) else {
             return;
         };
+
         retirement.last_message_at = now;
-        retirement.quiet_periods.1 = 0;
+        retirement.quiet_periods = 0;
         let is_sole_leader = now < retirement.sole_leader_until;
+        if role != SubscriptionRole::Requests && message.reply.is_empty() {
+            return;
+        }
+
         match role {
             SubscriptionRole::Requests => match messages::decode(message.payload) {
                 Some(ToReplica::Request(mut request)) => {
@@ -318,7 +344,6 @@ impl HostContext {
                 }
                 _ => self.responder.meter.count(cost::OPERATION),
             },
-            _ if message.reply.is_empty() => {}
             SubscriptionRole::Pulls => self.end_pull_later(Some(key), message.reply.into()),
             SubscriptionRole::Messages if !is_sole_leader => {
                 let error = retirement.outcome_unknown_ack.clone();
@@ -340,14 +365,13 @@ impl HostContext {
         else {
             return;
         };
+
         // If there is a revision, the meta leader has made the change, and the stream only reports
         // it.
         if is_sole_leader || is_read_only(call.kind) || request.revision > 0 {
-            return self
-                .cluster_mut()
-                .events
-                .push_back(HostEvent::Request(request));
+            return self.send_event(HostEvent::Request(request));
         }
+
         let now = self.responder.time.now;
         self.cluster_mut().queue_receipt(&request, None, now);
         self.responder.count_rejections(&call, 1);
@@ -358,11 +382,16 @@ impl HostContext {
     }
 
     fn reject_later(&mut self, reply: Box<[u8]>, payload: Vec<u8>) {
-        let at = self.responder.time.now.after(ERROR_DELAY);
+        let send_at = self.responder.time.now.after(ERROR_DELAY);
+        let error = DelayedError {
+            send_at,
+            reply,
+            payload,
+        };
         let retirements = &mut self.cluster_mut().retirements;
-        retirements.bytes += ITEM_OVERHEAD_BYTES + reply.len() + payload.len();
-        retirements.errors.push_back((at, reply, payload));
-        retirements.schedule_check(at);
+        retirements.bytes += error.bytes();
+        retirements.errors.push_back(error);
+        retirements.schedule_check(send_at);
         if retirements.bytes > MAX_DELAYED_BYTES {
             self.send_oldest_error();
         }
@@ -370,31 +399,27 @@ impl HostContext {
 
     fn send_oldest_error(&mut self) {
         let retirements = &mut self.cluster_mut().retirements;
-        if let Some((_, reply, payload)) = retirements.errors.pop_front() {
-            retirements.bytes -= ITEM_OVERHEAD_BYTES + reply.len() + payload.len();
-            self.responder.respond(&reply, b"", &payload);
+        if let Some(error) = retirements.errors.pop_front() {
+            retirements.bytes -= error.bytes();
+            self.responder.respond(&error.reply, b"", &error.payload);
         }
     }
 
     fn end_pull_later(&mut self, key: Option<u32>, reply: ReplySubject) {
         let now = self.responder.time.now;
         let retirements = &mut self.cluster_mut().retirements;
+        let is_full = retirements.bytes >= MAX_DELAYED_BYTES;
         let retirement = key.and_then(|key| retirements.by_key.get_mut(&key));
-        let Some(retirement) = retirement.filter(|_| retirements.bytes < MAX_DELAYED_BYTES) else {
-            return self.end_pull(&reply);
+        let (Some(retirement), false) = (retirement, is_full) else {
+            return self.responder.end_pull(&reply);
         };
+
         if retirement.pulls.is_empty() {
             retirement.pulls_deadline = now.after(MAX_PULL_HOLD);
         }
         retirements.bytes += ITEM_OVERHEAD_BYTES + reply.len();
         retirement.pulls.push(reply);
         retirements.schedule_check(now.after(POLL_INTERVAL));
-    }
-
-    /// Notifies the client of a pull request that it must pull again.
-    pub(super) fn end_pull(&mut self, reply: &[u8]) {
-        let status = Status::LeadershipChange.to_string();
-        self.responder.respond(reply, status.as_bytes(), b"");
     }
 
     /// Sends the errors that are due, ends pull requests, and forgets streams that no longer
@@ -404,62 +429,66 @@ impl HostContext {
         if self.cluster().retirements.next_deadline() > now {
             return;
         }
+
         for _ in 0..ERRORS_PER_SLICE {
             let oldest = self.cluster().retirements.errors.front();
-            if oldest.is_none_or(|(at, ..)| *at > now) {
+            if oldest.is_none_or(|error| error.send_at > now) {
                 break;
             }
             self.send_oldest_error();
         }
-        let retirements = &mut self.cluster_mut().retirements;
-        let mut next_check = retirements
-            .errors
-            .front()
-            .map_or(MonoTime::NEVER, |(at, ..)| *at);
-        if next_check <= now {
-            return;
+
+        let oldest = self.cluster().retirements.errors.front();
+        let next_error_at = oldest.map_or(MonoTime::NEVER, |error| error.send_at);
+        if next_error_at > now {
+            self.scan_retirements(next_error_at, clients);
         }
+    }
+
+    /// Advances the timers of every retirement, and schedules the next check.
+    fn scan_retirements(&mut self, next_error_at: MonoTime, clients: &mut dyn Interest) {
+        let now = self.responder.time.now;
+        let retirements = &mut self.cluster_mut().retirements;
         // Errors that are due in quick succession share one scan of the streams.
-        next_check = next_check.max(now.after(POLL_INTERVAL));
+        let poll_at = now.after(POLL_INTERVAL);
+        let mut next_check = next_error_at.max(poll_at);
+
         let mut pulls = Vec::new();
         let mut expired = Vec::new();
         let mut unthrottled = Vec::new();
         for (key, retirement) in &mut retirements.by_key {
             if let Some(until) = retirement.throttle_until {
                 let has_resigned = retirement.sole_leader_until == MonoTime::ZERO;
-                if until <= now
-                    || has_resigned
-                        && clients.has_system_receiver(retirement.leader_subject.as_bytes())
-                {
+                if until <= now || has_resigned && retirement.has_next_leader(clients) {
                     retirement.throttle_until = None;
                     unthrottled.push(*key);
                 }
-                next_check = next_check.min(now.after(POLL_INTERVAL));
+                next_check = next_check.min(poll_at);
             }
+
             if !retirement.pulls.is_empty() {
-                if retirement.pulls_deadline <= now
-                    || clients.has_system_receiver(retirement.leader_subject.as_bytes())
-                {
+                if retirement.pulls_deadline <= now || retirement.has_next_leader(clients) {
                     pulls.append(&mut retirement.pulls)
                 } else {
-                    next_check = next_check.min(now.after(POLL_INTERVAL));
+                    next_check = next_check.min(poll_at);
                 }
             }
-            if retirement.quiet_periods.0 <= now {
-                retirement.quiet_periods = (
-                    now.after(QUIET_PERIOD),
-                    retirement.quiet_periods.1.saturating_add(1),
-                );
+
+            if retirement.quiet_period_ends_at <= now {
+                retirement.quiet_period_ends_at = now.after(QUIET_PERIOD);
+                retirement.quiet_periods = retirement.quiet_periods.saturating_add(1);
             }
-            if retirement.quiet_periods.1 > 2 && retirement.pulls.is_empty() {
+            if retirement.quiet_periods > 2 && retirement.pulls.is_empty() {
                 expired.push(*key)
             } else {
-                next_check =
-                    next_check.min(retirement.quiet_periods.0.max(now.after(POLL_INTERVAL)));
+                next_check = next_check.min(retirement.quiet_period_ends_at.max(poll_at));
             }
         }
+
         retirements.check_at = Some(next_check);
-        retirements.bytes -= (pulls.iter().map(|it| ITEM_OVERHEAD_BYTES + it.len())).sum::<usize>();
+        for reply in &pulls {
+            retirements.bytes -= ITEM_OVERHEAD_BYTES + reply.len();
+        }
         if retirements.errors.is_empty() {
             retirements.errors = VecDeque::new();
         }
@@ -472,15 +501,15 @@ impl HostContext {
                 retirements.removed_interests.remove(&id);
             }
         }
+
         for key in unthrottled {
-            self.interests
-                .set((key, SubscriptionRole::LeaderMarkers), &[]);
+            self.subscribe(key, SubscriptionRole::LeaderMarkers, &[]);
         }
         for key in expired {
-            self.interests.set((key, SubscriptionRole::Orphans), &[]);
+            self.subscribe(key, SubscriptionRole::Orphans, &[]);
         }
         for reply in pulls {
-            self.end_pull(&reply);
+            self.responder.end_pull(&reply);
         }
     }
 }

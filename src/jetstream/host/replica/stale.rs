@@ -21,7 +21,7 @@ pub(super) struct StaleReplica {
     pub(super) status: ReplicaStatus,
     previous_member: Option<Replica>,
     /// Whether the files must be set aside.
-    must_set_aside: bool,
+    pub(super) must_set_aside: bool,
     /// The stream has applied everything that the previous member's entries can supply.
     has_applied_all: bool,
     /// Whether replay has skipped a hole (a range of lost entries) in the previous member's Raft
@@ -75,11 +75,13 @@ impl StateMachine for AfterHole<'_> {
 impl StaleReplica {
     /// `is_intact` means that the member is intact, and was only superseded by a later group.
     pub(super) fn new(previous_member: Option<Replica>, is_intact: bool) -> Box<StaleReplica> {
-        let group = previous_member.as_ref().map(|it| &it.group);
+        let group = previous_member.as_ref().map(|member| &member.group);
         let mut status = group.map(status_of).unwrap_or_default();
-        let has_reliable_log = |group: &Group| !group.is_broken() && !ends_with_hole(group);
-        status.log = status.log.filter(|_| group.is_some_and(has_reliable_log));
+        if group.is_some_and(|group| group.is_broken() || ends_with_hole(group)) {
+            status.log = None;
+        }
         status.is_whole = is_intact && group.is_some();
+
         Box::new(StaleReplica {
             status,
             must_set_aside: group.is_some_and(Group::has_forked),
@@ -98,11 +100,7 @@ impl StaleReplica {
     pub(super) fn has_forked(&self) -> bool {
         self.previous_member
             .as_ref()
-            .is_some_and(|it| it.group.has_forked())
-    }
-
-    pub(super) fn must_set_aside(&self) -> bool {
-        self.must_set_aside
+            .is_some_and(|member| member.group.has_forked())
     }
 
     /// Marks the files to be set aside when they are removed. Returns whether they contain all
@@ -121,29 +119,26 @@ impl StaleReplica {
     /// The previous member, if its entries continue `log`.
     fn continuing_member(&self, log: &Log) -> Option<&Group> {
         let Applied { group, index, .. } = log.applied();
-        let previous_member = self.previous_member.as_ref().map(|it| &it.group);
-        previous_member.filter(|it| it.identity().group == group && index >= it.cache_extent().0)
+        let previous = &self.previous_member.as_ref()?.group;
+        (previous.identity().group == group && index >= previous.cache_extent().0)
+            .then_some(previous)
     }
 
     /// The term and index of the last entry up to which this replica can give a stream every entry.
     pub(super) fn reach(&self, log: &Log) -> Option<(u64, u64)> {
-        Some(
-            self.continuing_member(log)?
-                .last_intact(log.applied().index),
-        )
+        let group = self.continuing_member(log)?;
+        Some(group.last_intact(log.applied().index))
     }
 
     /// The first sequence that another leader may have given to another message. A sole voter had
     /// no other leader.
     pub(super) fn first_doubtful(&self) -> Option<Sequence> {
-        let voters = self
-            .previous_member
-            .as_ref()?
-            .group
-            .members()
-            .voters()
-            .count();
-        self.first_uncommitted.filter(|_| voters > 1)
+        let members = self.previous_member.as_ref()?.group.members();
+        if members.voters().count() > 1 {
+            self.first_uncommitted
+        } else {
+            None
+        }
     }
 
     /// Runs a bounded part of applying all of the previous member's entries to `stream`, whether
@@ -153,11 +148,14 @@ impl StaleReplica {
             self.has_applied_all = true;
             return SliceStatus::Idle;
         }
+
         let previous_member = self
             .previous_member
             .as_mut()
             .expect("a previous member that continues the log exists");
         let last = previous_member.group.last().0;
+
+        // Apply the committed entries first, to learn where they end.
         if self.first_uncommitted.is_none() {
             let committed = previous_member.group.committed().min(last);
             match previous_member.apply_up_to(committed, stream) {
@@ -165,39 +163,36 @@ impl StaleReplica {
                 status => return status,
             }
         }
+
         let lost = &mut self.lost_in_holes;
         let status = if self.has_skipped_hole {
             previous_member.apply_up_to(last, &mut AfterHole { stream, lost })
         } else {
             previous_member.apply_up_to(last, stream)
         };
+
         let applied = stream.log().applied();
-        match previous_member.group.hole_after(applied.index.min(last)) {
-            Some(hole)
-                if status == SliceStatus::Idle
-                    && hole < last
-                    && !previous_member.is_mid_entry() =>
-            {
-                self.has_skipped_hole = true;
-                let index = hole;
-                stream
-                    .log_mut()
-                    .replicator()
-                    .set_applied(Applied { index, ..applied });
-                SliceStatus::More
-            }
-            _ => {
-                self.has_applied_all = status == SliceStatus::Idle;
-                status
-            }
+        if status == SliceStatus::Idle
+            && let Some(index) = previous_member.group.hole_after(applied.index.min(last))
+            && index < last
+            && !previous_member.is_mid_entry()
+        {
+            self.has_skipped_hole = true;
+            stream
+                .log_mut()
+                .replicator()
+                .set_applied(Applied { index, ..applied });
+            return SliceStatus::More;
         }
+        self.has_applied_all = status == SliceStatus::Idle;
+        status
     }
 
     /// Handles a reopening of the stream's files: a partly applied entry starts over.
     pub(super) fn forget_log(&mut self) {
-        self.previous_member
-            .iter_mut()
-            .for_each(Replica::reset_log_state);
+        if let Some(member) = &mut self.previous_member {
+            member.reset_log_state();
+        }
         self.has_applied_all = false;
     }
 
@@ -212,10 +207,8 @@ impl StaleReplica {
         leader: u64,
         now: MonoTime,
     ) -> bool {
-        if let Some(previous_member) = self
-            .previous_member
-            .as_ref()
-            .filter(|_| self.status.is_whole)
+        if self.status.is_whole
+            && let Some(previous_member) = &self.previous_member
             && let Some(testimony) = Testimony::from_group(&previous_member.group, u64::MAX)
             && !gaps.is_empty()
         {
@@ -226,10 +219,11 @@ impl StaleReplica {
                 return false;
             }
         }
+
         let applied = log.applied().index;
         let has_unapplied_entries = self
             .continuing_member(log)
-            .is_some_and(|it| it.last().0 > applied + u64::from(ends_with_hole(it)));
+            .is_some_and(|group| group.last().0 > applied + u64::from(ends_with_hole(group)));
         self.must_set_aside |= gaps.iter().any(|&(first, last)| {
             log.first_in(first, last).is_some()
                 || has_unapplied_entries && log.next_sequence() <= last
@@ -237,9 +231,12 @@ impl StaleReplica {
         if !self.must_set_aside {
             return true;
         }
+
         if !self.set_aside(log) {
             return false;
         }
+
+        // A forked replica first lets the leader record the fork.
         let deadline = *self
             .report_fork_until
             .get_or_insert_with(|| now.after(FORK_REPORT_DURATION));

@@ -35,17 +35,20 @@ pub(super) struct UncommittedResponses {
 #[derive(Debug)]
 struct HeldResponses {
     responses: PendingResponses,
-    /// The member that proposed the entries, and its term at that time.
-    proposer: Option<(Identity, u64)>,
+    /// The member that proposed the entries.
+    proposer: Option<Identity>,
+    /// The term in which it proposed them.
+    term: u64,
     since: MonoTime,
 }
 
 /// How long a leader has held responses without a commit or any other progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CommitStall {
-    /// The commit position of the log, and the commit index of the group, which also advances for
-    /// the parts of an entry.
-    committed: (Position, u64),
+    /// The commit position of the log.
+    position: Position,
+    /// The commit index of the group, which also advances for the parts of an entry.
+    index: u64,
     /// The duration in ticks, so that a pause of this server counts as only one tick.
     ticks: u32,
     /// How many of the most recent ticks passed without a commit by any other leader on this
@@ -97,9 +100,11 @@ impl UncommittedResponses {
     #[inline]
     pub(super) fn resolve_entries(&mut self, stream_number: u64, group: &Group) {
         for held in self.by_stream.get_mut(&stream_number).into_iter().flatten() {
-            let Some((_, term)) = held.proposer.filter(|(it, _)| *it == group.identity()) else {
+            if held.proposer != Some(group.identity()) {
                 continue;
-            };
+            }
+
+            let term = held.term;
             while let Some(index) = held.responses.first_unresolved_entry() {
                 // A term's entries end where a later term starts.
                 let probe_index = index.min(group.committed()).max(group.cache_extent().0);
@@ -122,6 +127,7 @@ impl UncommittedResponses {
         if self.next_deadline() > now {
             return;
         }
+
         let mut next_check = MonoTime::NEVER;
         self.by_stream.retain(|_, held_sets| {
             held_sets.retain_mut(|held| {
@@ -129,9 +135,13 @@ impl UncommittedResponses {
                     let deadline = held.deadline();
                     let has_more =
                         held.responses
-                            .release(deadline <= now, RESPONSES_PER_SLICE, |it| {
+                            .release(deadline <= now, RESPONSES_PER_SLICE, |response| {
                                 responder.meter.count(cost::OPERATION);
-                                responder.respond(it.subject, it.headers, it.payload);
+                                responder.respond(
+                                    response.subject,
+                                    response.headers,
+                                    response.payload,
+                                );
                             });
                     if !held.responses.is_empty() {
                         next_check = next_check.min(if has_more { now } else { deadline });
@@ -150,15 +160,16 @@ impl StreamReplica {
     /// Returns the reply subjects of pull requests whose last message or status has not been sent.
     pub(super) fn hold_responses(&self, view: &mut StreamView<'_>) -> Vec<ReplySubject> {
         let stream = view.slot.recovered_stream();
-        let Some(stream) = stream.filter(|it| it.log().is_leading()) else {
+        let Some(stream) = stream.filter(|stream| stream.log().is_leading()) else {
             return Vec::new();
         };
+
         let (responses, pulls) = stream.take_pending_responses();
         if !responses.is_empty() {
-            let member = self.member.as_ref();
             let held = HeldResponses {
                 responses,
-                proposer: member.map(|it| (it.group.identity(), self.leader_state.term)),
+                proposer: self.group().map(Group::identity),
+                term: self.leader_state.term,
                 since: view.context.responder.time.now,
             };
             let uncommitted = &mut view.context.cluster_mut().uncommitted_responses;
@@ -174,30 +185,37 @@ impl StreamReplica {
     pub(super) fn watch_stall(&mut self, view: &mut StreamView<'_>) -> MonoTime {
         let stream = view.slot.recovered_stream();
         let Some(stream) =
-            stream.filter(|it| it.has_uncommitted_responses() && it.log().is_leading())
+            stream.filter(|stream| stream.has_uncommitted_responses() && stream.log().is_leading())
         else {
             self.leader_state.stall = None;
             return MonoTime::NEVER;
         };
-        let committed = stream.log().durable();
+
+        // Any progress starts the count over.
         let now = view.context.responder.time.now;
-        let group = self.member.as_ref().map(|it| &it.group);
-        let server_committed_at = || group.map_or(MonoTime::ZERO, Group::server_committed_at);
-        let committed = (committed, group.map_or(0, Group::committed));
-        let has_progressed = |stall: &CommitStall| {
+        let group = self.member.as_ref().map(|member| &member.group);
+        let position = stream.log().durable();
+        let index = group.map_or(0, Group::committed);
+        self.leader_state.stall.take_if(|stall| {
             let known_peers = view.context.known_peers();
-            stall.tick_at <= now
-                && group.is_some_and(|it| it.has_progressed_since(stall.since, known_peers, now))
-        };
-        (self.leader_state.stall).take_if(|it| it.committed != committed || has_progressed(it));
+            (stall.position, stall.index) != (position, index)
+                || stall.tick_at <= now
+                    && group.is_some_and(|group| {
+                        group.has_progressed_since(stall.since, known_peers, now)
+                    })
+        });
+
+        let server_committed_at = || group.map_or(MonoTime::ZERO, Group::server_committed_at);
         let stall = self.leader_state.stall.get_or_insert_with(|| CommitStall {
-            committed,
+            position,
+            index,
             ticks: 0,
             idle_ticks: 0,
             server_committed_at: server_committed_at(),
             since: now,
             tick_at: now.after(STALL_TICK),
         });
+
         if stall.tick_at <= now {
             stall.ticks = stall.ticks.saturating_add(1);
             stall.tick_at = now.after(STALL_TICK);
@@ -207,14 +225,15 @@ impl StreamReplica {
             } else {
                 0
             };
+
             let peer_timeout = view.context.known_peers().stall_timeout();
             let publish_timeout = peer_timeout.saturating_mul(2).max(MIN_PUBLISH_TIMEOUT);
             let include_publishes = STALL_TICK * stall.idle_ticks >= publish_timeout
                 || STALL_TICK * stall.ticks >= publish_timeout.max(MAX_COMMIT_WAIT);
             if stall.ticks >= REQUEST_TIMEOUT_TICKS {
                 let responder = &mut view.context.responder;
-                stream.fail_stalled_responses(include_publishes, |it| {
-                    responder.respond(it.subject, it.headers, it.payload);
+                stream.fail_stalled_responses(include_publishes, |response| {
+                    responder.respond(response.subject, response.headers, response.payload);
                 });
             }
         }

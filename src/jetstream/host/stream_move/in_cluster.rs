@@ -23,7 +23,7 @@ impl Moves {
     /// Whether a leaving stream's member holds back its updates from the write-ahead log.
     #[cold]
     pub(in crate::host) fn holds_updates(&self, key: u32) -> bool {
-        let stage = self.leaving.get(&key).map(|it| it.stage);
+        let stage = self.leaving.get(&key).map(|leaving| leaving.stage);
         matches!(stage, Some(MoveStage::Draining | MoveStage::Requested))
     }
 }
@@ -45,6 +45,7 @@ impl StreamHost {
         {
             self.moves.cancel(streams, context, key);
         }
+
         let replicas = self.replicas.as_mut().expect("the host is in a cluster");
         replicas.handle_command(streams, context, command, clients);
     }
@@ -78,10 +79,13 @@ impl StreamHost {
         let context = &mut self.context;
         let replica = &mut self.replicas.as_mut().expect("the host is in a cluster")[key];
         let slot = &streams[key];
-        let leaving = self.moves.leaving.get_mut(&key);
-        let Some(leaving) = leaving.filter(|_| !slot.is_switching()) else {
+        if slot.is_switching() {
+            return;
+        }
+        let Some(leaving) = self.moves.leaving.get_mut(&key) else {
             return;
         };
+
         if !slot.is_open() || !replica.can_move(context) {
             self.moves.cancel(streams, context, key);
         } else if leaving.stage == MoveStage::Draining && !replica.has_update_in_flight() {
@@ -102,6 +106,7 @@ impl StreamHost {
         if !matches!(role, SubscriptionRole::Frames | SubscriptionRole::Requests) {
             return false;
         }
+
         let slot = &self.streams[key];
         let has_backlog = match slot.state {
             SlotState::Arriving(_) => true,

@@ -130,9 +130,7 @@ impl Moves {
         let deadlines = self.leaving.values().map(|leaving| leaving.deadline);
         deadlines.min().unwrap_or(MonoTime::NEVER)
     }
-}
 
-impl Moves {
     pub(super) fn start(
         &mut self,
         streams: &mut StreamTable,
@@ -148,6 +146,7 @@ impl Moves {
         {
             return false;
         }
+
         let leaving = OutgoingMove {
             from,
             to,
@@ -157,6 +156,7 @@ impl Moves {
         self.leaving.insert(key, leaving);
         let slot = &mut streams[key];
         slot.is_leaving = true;
+
         // Early acknowledgements would keep the stream on this shard for as long as a burst lasts.
         if let Some(log) = slot.as_open_mut().map(|open| open.stream.log_mut())
             && log.allows_early_ack()
@@ -165,6 +165,7 @@ impl Moves {
         {
             log.require_sync();
         }
+
         slot.as_open_mut()
             .expect("a stream that can leave is open")
             .cancel_flush_timer();
@@ -191,6 +192,7 @@ impl Moves {
         if slot.ops_in_flight > 0 || needs_sync || leaving.stage != MoveStage::Writing {
             return;
         }
+
         leaving.stage = MoveStage::FlushingWal;
         match log.map(|log| log.storage()) {
             Some(Storage::Memory) => self.request_approval(streams, context, key),
@@ -208,7 +210,7 @@ impl Moves {
         key: u32,
     ) {
         let leaving = self.leaving.get_mut(&key);
-        if let Some(leaving) = leaving.filter(|it| it.stage == MoveStage::FlushingWal) {
+        if let Some(leaving) = leaving.filter(|leaving| leaving.stage == MoveStage::FlushingWal) {
             // A replica first completes its updates, and then asks the coordinator.
             if !context.rules.reports_to_frontend {
                 leaving.stage = MoveStage::Draining;
@@ -251,12 +253,8 @@ impl Moves {
             streams[key].is_leaving = false;
             context.scheduler.dirty.push(key);
             context.scheduler.busy.push(key);
-            context.send_all_no_responders(
-                &streams[key]
-                    .no_responder_requests
-                    .take()
-                    .unwrap_or_default(),
-            );
+            let requests = streams[key].no_responder_requests.take();
+            context.send_all_no_responders(&requests.unwrap_or_default());
         }
     }
 
@@ -274,14 +272,14 @@ impl Moves {
             return false;
         };
         let is_ready = can_leave(&streams[key], context) && streams[key].ops_in_flight == 0;
-        let leaving = self
-            .leaving
-            .get_mut(&key)
-            .filter(|it| it.stage == MoveStage::Requested);
-        let Some(leaving) = leaving.filter(|leaving| is_ready && leaving.to == to) else {
+        let leaving = self.leaving.get_mut(&key).filter(|leaving| {
+            is_ready && leaving.stage == MoveStage::Requested && leaving.to == to
+        });
+        let Some(leaving) = leaving else {
             self.cancel(streams, context, key);
             return false;
         };
+
         leaving.deadline = MonoTime::NEVER;
         streams[key].no_responder_requests.get_or_insert_default();
         let open = streams[key]
@@ -295,6 +293,7 @@ impl Moves {
                 .view(key, context)
                 .set_subscriptions(true, config.allow_direct);
         }
+
         self.gates.push_back(Gate::Leaving {
             stream: id,
             interests: context.interests.subscription_ids(key),
@@ -326,6 +325,7 @@ impl Moves {
                     .as_ref()
                     .map_or(context.limits, |_| AccountLimits::default());
                 context.usage.join(&limits, &capacity);
+
                 let name = config.name.clone();
                 let subjects = config.served_subjects().to_vec();
                 if replica.is_some() {
@@ -338,6 +338,7 @@ impl Moves {
                 if let Some((replicas, replica)) = replicas.zip(replica) {
                     replicas.prepare_arrival(&mut streams.view(key, context), &replica);
                 }
+
                 // Two events are outstanding: the stream's arrival and the gate's switch.
                 self.arriving.insert(key, 2);
                 self.gates.push_back(Gate::Arriving {
@@ -376,17 +377,19 @@ impl Moves {
             // During shutdown the stream stays here, so that this host writes its files.
             return;
         }
+
         let leaving = self
             .leaving
             .remove(&key)
             .expect("the stream has an outgoing move");
         let mut view = streams.view(key, context);
         // The next dead letter reopens the inbox. A letter in flight is resent with the same id.
-        if (view.slot.as_open()).is_some_and(|open| {
-            open.stream.has_dead_letter_inbox() || open.stream.is_republishing()
-        }) {
+        if let Some(open) = view.slot.as_open()
+            && (open.stream.has_dead_letter_inbox() || open.stream.is_republishing())
+        {
             view.stop_background(false);
         }
+
         let replica = replicas.map(|replicas| replicas.depart(&mut view));
         let slot = &mut streams[key];
         let id = slot.id;
@@ -396,13 +399,13 @@ impl Moves {
             unreachable!("only an open stream moves");
         };
         let no_responder_requests = slot.no_responder_requests.take().unwrap_or_default();
+
         streams.release_name(context, key);
         context.usage.move_out(key, &mut open);
-        context
-            .interests
-            .set((key, SubscriptionRole::Messages), &[]);
+        context.subscribe(key, SubscriptionRole::Messages, &[]);
         streams.view(key, context).sync_subscriptions();
         streams.remove(context, key);
+
         self.departed_count += 1;
         self.gates.push_back(Gate::Remove { stream: id });
         let message = ToHost::Move(id, MoveStep::Arrive(open, no_responder_requests, replica));
@@ -417,15 +420,15 @@ impl Moves {
         mut open: Box<OpenStream>,
     ) {
         context.usage.move_in(&open);
-        let server = Arc::clone(&context.responder.server);
-        let tier = (context.limits).for_replicas(open.stream.config().num_replicas);
-        open.stream
-            .set_limits(tier.unwrap_or(context.limits), server);
+
+        let replicas = open.stream.config().num_replicas;
+        context.apply_limits(&mut open.stream, replicas);
         // The stream has missed subscription changes while in transit.
         open.stream.dispatcher().recheck_push_interest(0..=u64::MAX);
         if context.scheduler.is_closing {
             open.stream.dispatcher().shut_down();
         }
+
         let old_state = std::mem::replace(&mut streams[key].state, SlotState::Open(open));
         assert!(matches!(old_state, SlotState::Arriving(_)), "it comes once");
         self.arrived_count += 1;
@@ -452,18 +455,22 @@ impl Moves {
 /// Whether nothing on this host is waiting for the stream, and this host has nothing to report to a
 /// user about it.
 fn can_leave(slot: &StreamSlot, context: &HostContext) -> bool {
+    let SlotState::Open(open) = &slot.state else {
+        return false;
+    };
+
     // The subscriptions of feeds (mirrors and sources) and of transfers (backups and restores)
     // change too often to be switched by a gate. A follower runs no feeds.
+    let stream = &open.stream;
     let is_follower = !context.rules.is_serving(slot);
-    let is_movable = |open: &OpenStream| {
-        !open.stream.log().needs_retry()
-            && (is_follower || !open.stream.config().has_origins())
-            && !open.stream.has_transfers()
-            && open.stream.service().is_none()
-            && !open.stream.has_dead_letters()
-            && !open.stream.is_republishing()
-    };
-    (slot.is_open() && slot.is_reported_open && slot.as_open().is_some_and(is_movable))
+    slot.is_open()
+        && slot.is_reported_open
+        && !stream.log().needs_retry()
+        && (is_follower || !stream.config().has_origins())
+        && !stream.has_transfers()
+        && stream.service().is_none()
+        && !stream.has_dead_letters()
+        && !stream.is_republishing()
         && !context.damaged.contains(&slot.name)
         && context.startup.list_requests.is_empty()
         && context.responder.audits.is_empty()
