@@ -254,22 +254,34 @@ impl<O: Copy + Ord> DeferredStream<O> {
         }
     }
 
-    /// Defers a small commit batch that has no other linked operations, if possible. Returns
-    /// whether it did.
-    pub(crate) fn defer(&mut self, owner: O, chain: &[FileOp], view: &WalView) -> bool {
-        let (Some(commit), [write, sync]) = (commit_write(chain), chain) else {
+    /// Whether `chain` can be deferred: it is a commit batch without other linked operations, which
+    /// continues the stream's last successful one. A pending move is no obstacle, because a new
+    /// commit batch cancels it.
+    pub(crate) fn can_defer(&self, chain: &[FileOp]) -> bool {
+        let (Some(commit), [_, _]) = (commit_write(chain), chain) else {
             return false;
         };
 
-        let is_idle =
-            !self.is_waiting() && self.open_commit.is_none() && self.forget == ForgetState::Idle;
-        let pending_before = self.tail.pending_bytes();
+        let is_idle = self.held_chains.is_empty()
+            && !self.is_removed
+            && self.open_commit.is_none()
+            && self.forget == ForgetState::Idle;
         let has_capacity =
-            pending_before + total_len(commit.chunks) <= PENDING_BYTES_MAX && self.error.is_none();
-        if !(is_idle && has_capacity && self.tail.is_open && self.tail.is_continued_by(commit)) {
-            return false;
-        }
+            self.tail.pending_bytes() + total_len(commit.chunks) <= PENDING_BYTES_MAX;
+        is_idle
+            && has_capacity
+            && self.error.is_none()
+            && self.tail.is_open
+            && self.tail.is_continued_by(commit)
+    }
 
+    /// Defers a commit batch for which [`Self::can_defer`] holds.
+    pub(crate) fn defer(&mut self, owner: O, chain: &[FileOp], view: &WalView) {
+        let (Some(commit), [write, sync]) = (commit_write(chain), chain) else {
+            unreachable!("only a plain commit batch is deferred");
+        };
+
+        let pending_before = self.tail.pending_bytes();
         self.tail.add(commit.chunks);
         if pending_before == 0 {
             self.oldest_needed = view.next_batch;
@@ -282,7 +294,6 @@ impl<O: Copy + Ord> DeferredStream<O> {
             batch: None,
             early_batch: None,
         });
-        true
     }
 
     /// Offers the commit batch that was just deferred to the early log.

@@ -13,7 +13,7 @@
 //! |---|---|
 //! | `wal` | connects the parts, and writes one batch at a time |
 //! | `member_table`, `member_log` | all Raft members, and a single member |
-//! | `write_behind`, `deferred_stream` | the write-behind, and one of its streams |
+//! | `write_behind`, `deferred_stream` | the route of each commit batch, and one deferring stream |
 //! | `stream_write_buffer` | a stream's bytes that are only in the WAL |
 //! | `early_log` | a page cache copy of the records that are acknowledged before their fsync |
 //! | `unflushed` | the streams with such batches in the cached pages of their own segments |

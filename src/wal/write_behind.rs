@@ -9,6 +9,8 @@
 //! [`UnflushedStreams`] and has a mark in the early log, so that startup can tell that the batch
 //! may have been lost.
 //!
+//! [`AckRoute`] lists all ways in which a commit batch reaches its acknowledgement.
+//!
 //! Gain: without this, `streams-500` reaches a quarter of its rate.
 //!
 //! Deferred batches reach their segments within about 5 s. A batch is fsynced in its segment
@@ -56,6 +58,36 @@ impl Deferral {
     }
 }
 
+/// How the commit batch of an unreplicated file stream reaches the point at which it may be
+/// acknowledged. [`WriteBehind::choose_route`] is the only place that chooses.
+///
+/// | route | [`Deferral`] | batch | acknowledged after |
+/// |---|---|---|---|
+/// | `Wal` | `Flushed` | up to 32 KiB | the WAL's next durable write |
+/// | `EarlyLog` | `Written` | up to 256 KiB | the early log's write to the page cache |
+/// | `Burst` | `Written` | larger, or without an fsync | its segment's write to the page cache |
+/// | `Segment` | any | any | its segment's fsync |
+///
+/// Two things that also decide when a client gets its ack are not routes. A memory stream has no
+/// commit batches, so its changes count as durable at once (`Log::durable`). A host's commit delay
+/// only postpones the start of a batch, which then takes one of these routes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AckRoute {
+    /// The batch shares a write of the WAL with other streams, and reaches its segment later
+    /// (docs/decisions/0034).
+    Wal,
+    /// Like `Wal`, and the batch is first copied to the early log (docs/decisions/0051). If the
+    /// early log rejects it, it waits for the WAL after all.
+    EarlyLog,
+    /// The batch is written to its segment, and acknowledged before the fsync
+    /// (docs/decisions/0063). If the disk has fallen behind by the end of that write, it waits for
+    /// the fsync after all.
+    Burst,
+    /// The operations run as they are. This is the fallback for the other routes, and the route of
+    /// everything else: a replica's batches, and operations that are not commit batches.
+    Segment,
+}
+
 #[derive(Debug)]
 pub(crate) struct WriteBehind<O> {
     /// The streams that have had a small or early commit batch while the shard was busy.
@@ -87,15 +119,16 @@ pub(crate) struct WriteBehind<O> {
     pub(crate) commit_batches: u64,
 }
 
-/// Returns the write with which `chain` appends a commit batch to an existing segment. A chain that
-/// creates its segment does not count, because startup might not find that file.
-fn find_segment_append(chain: &mut [FileOp]) -> Option<&mut FileOp> {
-    if chain.iter().any(|op| matches!(op.kind, FileOpKind::Create)) {
-        return None;
-    }
-    chain
-        .iter_mut()
-        .find(|op| op.is_append && matches!(op.kind, FileOpKind::Write { .. }))
+/// Whether `op` is the write of a commit batch.
+fn is_batch_write(op: &FileOp) -> bool {
+    op.is_append && matches!(op.kind, FileOpKind::Write { .. })
+}
+
+/// Whether `chain` appends a commit batch to an existing segment. A chain that creates its segment
+/// does not count, because startup might not find that file.
+fn appends_to_segment(chain: &[FileOp]) -> bool {
+    chain.iter().any(is_batch_write)
+        && !chain.iter().any(|op| matches!(op.kind, FileOpKind::Create))
 }
 
 impl<O: Copy + Ord> WriteBehind<O> {
@@ -193,64 +226,92 @@ impl<O: Copy + Ord> WriteBehind<O> {
         }
         let mut chain = std::mem::take(&mut self.chain);
 
-        // Classify the chain as a small commit batch, a burst, or neither.
-        let mut is_small = false;
-        if let Some(write) = commit_write(&chain) {
-            // A short write whose fsync also covers a burst does not count as small.
-            let covered_bytes = self.unflushed.start_sync(stream);
-            is_small = deferral.accepts(total_len(write.chunks) + covered_bytes);
-        }
-        let mut burst = None;
-        if !is_small && deferral == Deferral::Written {
-            burst = find_segment_append(&mut chain);
-        }
-
-        // Either kind starts the tracking of its stream, if the shard is busy.
-        let mut should_track = false;
-        if is_small || burst.is_some() {
-            self.count_small_batch(deferral, view.now);
-            should_track = self.is_busy(view.now) && !view.is_stopping;
-        }
-        if should_track {
-            if let Some(write) = burst {
-                self.has_bursts = true;
-                write.reports_early = self.may_ack_early(stream, early.as_deref_mut(), view.now);
+        let route = self.choose_route(&chain, deferral, early.as_deref_mut(), view);
+        match route {
+            AckRoute::Wal | AckRoute::EarlyLog => self.commit_batches += 1,
+            AckRoute::Burst => {
+                let write = chain.iter_mut().find(|op| is_batch_write(op));
+                write.expect("a burst has a write").reports_early = true;
             }
-            let directory = &chain[0].directory;
-            self.streams
-                .entry(stream)
-                .or_insert_with(|| DeferredStream::new(Arc::clone(directory)));
+            AckRoute::Segment => {}
         }
 
         // A tracked stream takes the chain, and either defers it or submits it when it may.
-        let may_defer = is_small
-            && should_track
-            && view.can_defer
-            && self.pending_bytes < TOTAL_PENDING_BYTES_MAX;
-        let mut is_deferred = false;
         let is_known = self.update_stream(stream, view, outputs, |deferred| {
             if chain[0].is_append {
                 deferred.detaching = None;
             }
-            is_deferred = may_defer && deferred.defer(owner, &chain, view);
-            if !is_deferred {
+            if matches!(route, AckRoute::Burst | AckRoute::Segment) {
                 return deferred.enqueue(owner, std::mem::take(&mut chain));
             }
 
+            deferred.defer(owner, &chain, view);
             chain.clear();
-            if deferral == Deferral::Written
+            if route == AckRoute::EarlyLog
                 && let Some(early) = early
             {
                 deferred.write_early(early, view);
             }
         });
-        self.commit_batches += u64::from(is_deferred);
 
         // The operations of any other stream pass through.
         let forwarded = chain.drain(..).map(|request| Output::File(owner, request));
         outputs.outputs.extend(forwarded);
         self.chain = chain;
         is_known
+    }
+
+    /// Chooses the route of a complete chain of linked operations. A small batch or a burst also
+    /// counts towards the shard being busy, and starts the tracking of its stream. `early` is
+    /// `None` while the early log cannot be used.
+    fn choose_route(
+        &mut self,
+        chain: &[FileOp],
+        deferral: Deferral,
+        early: Option<&mut EarlyLog>,
+        view: &WalView,
+    ) -> AckRoute {
+        let directory = &chain[0].directory;
+        let stream = directory.number;
+
+        // A short write whose fsync also covers a burst does not count as small.
+        let mut is_small = false;
+        if let Some(write) = commit_write(chain) {
+            let covered_bytes = self.unflushed.start_sync(stream);
+            is_small = deferral.accepts(total_len(write.chunks) + covered_bytes);
+        }
+        let is_burst = !is_small && deferral == Deferral::Written && appends_to_segment(chain);
+        if !is_small && !is_burst {
+            return AckRoute::Segment;
+        }
+
+        // Only a busy shard takes the other routes. One batch with `Written` makes it busy.
+        self.count_small_batch(deferral, view.now);
+        if !self.is_busy(view.now) || view.is_stopping {
+            return AckRoute::Segment;
+        }
+        let deferred = self
+            .streams
+            .entry(stream)
+            .or_insert_with(|| DeferredStream::new(Arc::clone(directory)));
+
+        if is_burst {
+            self.has_bursts = true;
+            return if self.may_ack_early(stream, early, view.now) {
+                AckRoute::Burst
+            } else {
+                AckRoute::Segment
+            };
+        }
+
+        let wal_has_capacity = view.can_defer && self.pending_bytes < TOTAL_PENDING_BYTES_MAX;
+        if !wal_has_capacity || !deferred.can_defer(chain) {
+            AckRoute::Segment
+        } else if deferral == Deferral::Written && early.is_some() {
+            AckRoute::EarlyLog
+        } else {
+            AckRoute::Wal
+        }
     }
 
     fn may_ack_early(&self, stream: u64, early: Option<&mut EarlyLog>, now: MonoTime) -> bool {

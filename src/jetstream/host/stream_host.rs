@@ -450,7 +450,8 @@ impl StreamHost {
         self.context.scheduler.file_ops.pop_front()
     }
 
-    /// Whether a log's small commit batches may go through the write-ahead log.
+    /// What a log's commit batches may be acknowledged from. Within that, the write-ahead log
+    /// chooses each batch's route (`AckRoute` in `wal/write_behind.rs`).
     #[inline]
     pub(super) fn deferral(&self, log: LogId) -> Deferral {
         let open = self.streams.open_log(log.stream());
