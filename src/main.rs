@@ -28,6 +28,7 @@ fn main() -> ExitCode {
     if let Some(function) = checksum::crc32c() {
         trunkline::log::install_crc32c(function);
     }
+
     let args: Vec<OsString> = std::env::args_os().collect();
     let (identity, arguments) = Identity::from_command_line(&args);
     let action = match parse_command_line(&identity, arguments, &ProcessConfigEnv) {
@@ -37,6 +38,7 @@ fn main() -> ExitCode {
             return ExitCode::from(CommandLineError::EXIT_CODE);
         }
     };
+
     let status = match action {
         Action::Run(options) => run(&options, None, &identity, Inbox::open()),
         Action::Configure(request) => configure(&identity, &request),
@@ -91,13 +93,12 @@ fn configure(identity: &Identity, request: &FileRequest) -> ExitCode {
     let configured = match request.configure(&ProcessConfigEnv) {
         Ok(configured) => configured,
         Err(errors) => {
-            show_error(format_args!(
-                "{program}: {}",
-                config_file::format_lines(&errors)
-            ));
+            let errors = config_file::format_lines(&errors);
+            show_error(format_args!("{program}: {errors}"));
             return ExitCode::FAILURE;
         }
     };
+
     // There is no signal inbox if the file is only being checked.
     let Some(inbox) = inbox else {
         return check(program, request, &configured.options);
@@ -114,6 +115,7 @@ fn check(program: &str, request: &FileRequest, options: &Options) -> ExitCode {
         show_error(format_args!("{program}: {error}"));
         return ExitCode::FAILURE;
     }
+
     if let Some(warning) = migrate::warning(options) {
         show_error(format_args!("{program}: warning: {warning}"));
     }
@@ -121,6 +123,7 @@ fn check(program: &str, request: &FileRequest, options: &Options) -> ExitCode {
     for note in file.iter().flat_map(|file| &file.notes) {
         show_error(format_args!("{program}: warning: {note}"));
     }
+
     let digest = file.map_or("", |file| &file.digest);
     show_error(format_args!(
         "{program}: configuration file {} is valid ({digest})",
@@ -150,10 +153,8 @@ fn run(
     match inbox {
         Ok(inbox) => ExitCode::from(supervisor::run(options, request, identity, inbox)),
         Err(error) => {
-            show_error(format_args!(
-                "{}: could not install signal handlers: {error}",
-                identity.program
-            ));
+            let text = format!("could not install signal handlers: {error}");
+            show_error(format_args!("{}: {text}", identity.program));
             ExitCode::FAILURE
         }
     }

@@ -29,13 +29,19 @@ pub(super) struct ShardHost {
     clock: Clock,
     store_dir: PathBuf,
     pub(super) is_in_cluster: bool,
-    /// Each stream's shard and account in the last listing, by stream number.
-    locations: Arc<BTreeMap<u64, (ShardId, AccountId)>>,
+    /// Each stream's location in the last listing, by stream number.
+    locations: Arc<BTreeMap<u64, Location>>,
     /// The streams that have since been found on another shard.
     moved: RefCell<BTreeMap<u64, ShardId>>,
     /// The revision of the meta group in the last snapshot, or `None` if streams were still
     /// awaiting adoption.
     pub(super) known_revision: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+struct Location {
+    shard: ShardId,
+    account: AccountId,
 }
 
 impl ShardHost {
@@ -64,15 +70,17 @@ impl ShardHost {
         let time = self.wall_clock();
         let known_revision = self.known_revision;
         let streams = self.list();
+
         let catalog = self.call(ShardId(0), move |shard| {
             shard.coordinator()?.catalog_for_archive(known_revision)
         });
         let catalog = catalog.flatten();
         if let Some(new_catalog) = &catalog {
             // A stream has no creation time while it is awaiting adoption.
-            let is_settled = new_catalog.streams.iter().all(|it| it.created > 0);
+            let is_settled = new_catalog.streams.iter().all(|stream| stream.created > 0);
             self.known_revision = is_settled.then_some(new_catalog.revision);
         }
+
         StreamListing {
             time,
             streams,
@@ -87,28 +95,24 @@ impl ShardHost {
             let mut from = TapCursor::default();
             while let Some(Some(page)) = self.call(shard, move |shard| shard.list_for_archive(from))
             {
-                locations.extend(
-                    page.streams
-                        .iter()
-                        .map(|it| (it.number, (shard, page.account))),
-                );
+                let account = page.account;
+                for stream in &page.streams {
+                    locations.insert(stream.number, Location { shard, account });
+                }
                 streams.extend(page.streams);
                 from = page.next;
             }
         }
         self.locations = Arc::new(locations);
+
         // Also ask the coordinator, because all servers of a deleted stream may be down.
         let deleted = self.call(ShardId(0), |shard| {
             // `true` selects the deleted streams.
             shard.coordinator()?.stream_numbers(true)
         });
-        streams.extend(
-            deleted
-                .flatten()
-                .into_iter()
-                .flatten()
-                .map(|it| TappedStream::deleted(it, Vec::new())),
-        );
+        for number in deleted.flatten().unwrap_or_default() {
+            streams.push(TappedStream::deleted(number, Vec::new()));
+        }
         streams
     }
 
@@ -116,16 +120,13 @@ impl ShardHost {
     /// archive.
     pub(super) fn saved_deletions(&self) -> Deletions {
         let text = read_line(&self.store_dir, DELETED_LIST_FILE).ok().flatten();
-        text.and_then(|it| serde_json::from_str(&it).ok())
+        text.and_then(|text| serde_json::from_str(&text).ok())
             .unwrap_or_default()
     }
 
     pub(super) fn save_deletions(&self, deletions: &Deletions) -> io::Result<()> {
-        write_line(
-            &self.store_dir,
-            DELETED_LIST_FILE,
-            &serde_json::to_string(deletions)?,
-        )
+        let text = serde_json::to_string(deletions)?;
+        write_line(&self.store_dir, DELETED_LIST_FILE, &text)
     }
 
     fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
@@ -147,34 +148,28 @@ impl ShardHost {
     }
 
     fn file_error(&self, error: &io::Error) -> Error {
-        Error::Unavailable(format!(
-            "{} cannot be used: {error}",
-            self.store_dir.join(CLAIM_FILE).display()
-        ))
+        let path = self.store_dir.join(CLAIM_FILE);
+        Error::Unavailable(format!("{} cannot be used: {error}", path.display()))
     }
 }
 
 impl Host for ShardHost {
     fn request_tap(&self, stream: u64, request: TapRequest) -> Result<TapChunk, TapError> {
-        let (listed_shard, account) =
-            *self.locations.get(&stream).ok_or(TapError::NotServedHere)?;
-        let first_shard = self
-            .moved
-            .borrow()
-            .get(&stream)
-            .copied()
-            .unwrap_or(listed_shard);
-        for shard in
-            std::iter::once(first_shard).chain(self.shards().filter(|it| *it != first_shard))
-        {
-            match self.call(shard, move |shard| {
-                shard.handle_tap_request(account, StreamId(stream), request)
-            }) {
+        let listed = *self.locations.get(&stream).ok_or(TapError::NotServedHere)?;
+        let first_shard = *self.moved.borrow().get(&stream).unwrap_or(&listed.shard);
+
+        // Start where the stream was last seen. It may have moved to any other shard since.
+        let other_shards = self.shards().filter(|shard| *shard != first_shard);
+        for shard in std::iter::once(first_shard).chain(other_shards) {
+            let response = self.call(shard, move |shard| {
+                shard.handle_tap_request(listed.account, StreamId(stream), request)
+            });
+            match response {
                 None | Some(Err(TapError::NotServedHere)) => {}
                 Some(response) => {
-                    self.moved
-                        .borrow_mut()
-                        .extend((shard != first_shard).then_some((stream, shard)));
+                    if shard != first_shard {
+                        self.moved.borrow_mut().insert(stream, shard);
+                    }
                     return response;
                 }
             }

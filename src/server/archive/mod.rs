@@ -63,7 +63,8 @@ struct Driver {
     settings: Settings,
     bucket: Arc<S3Bucket>,
     host: ShardHost,
-    events: (Sender<Event>, Receiver<Event>),
+    events_tx: Sender<Event>,
+    events_rx: Receiver<Event>,
     status: watch::Sender<ArchiveStatus>,
     logger: Logger,
 }
@@ -73,14 +74,14 @@ struct Driver {
 /// # Errors
 /// If the configuration is unusable.
 pub fn open_bucket(options: &Options) -> Result<Option<S3Bucket>, String> {
-    let Some((archive, keys)) = options
-        .jetstream
-        .as_ref()
-        .and_then(|it| Some((it.archive.as_ref()?, &it.keys)))
-    else {
+    let Some(jetstream) = &options.jetstream else {
         return Ok(None);
     };
-    if keys.key.is_some() && archive.key.is_none() {
+    let Some(archive) = &jetstream.archive else {
+        return Ok(None);
+    };
+
+    if jetstream.keys.key.is_some() && archive.key.is_none() {
         return Err("The store is encrypted, so the `archive` block needs a `key` too".to_owned());
     }
     S3Bucket::new(archive).map(Some)
@@ -102,6 +103,8 @@ impl RunningArchive {
             .archive
             .clone()
             .expect("the bucket was opened from these options");
+
+        let (events_tx, events_rx) = mpsc::channel();
         let driver = Driver {
             settings: Settings::for_memory(
                 options.memory.bytes / MEMORY_DIVISOR,
@@ -117,19 +120,20 @@ impl RunningArchive {
                 jetstream.directory(),
                 options.is_replicated(),
             ),
-            events: mpsc::channel(),
+            events_tx,
+            events_rx,
             logger: logger.clone(),
         };
         let running = RunningArchive {
-            events: driver.events.0.clone(),
+            events: driver.events_tx.clone(),
             status: driver.status.subscribe(),
         };
-        let spawned = thread::Builder::new()
+
+        thread::Builder::new()
             .name("archive".to_owned())
-            .spawn(|| driver.run());
-        spawned
-            .map(|_| running)
-            .map_err(|error| format!("Could not start a thread: {error}"))
+            .spawn(|| driver.run())
+            .map_err(|error| format!("Could not start a thread: {error}"))?;
+        Ok(running)
     }
 
     /// Stops the archive. Returns whether the last changes reached the bucket in time.
@@ -146,13 +150,14 @@ impl Driver {
             let cluster = self.host.cluster_number();
             // A clustered server cannot archive until it knows its cluster's number.
             let stop = if cluster.is_none() && self.host.is_in_cluster {
-                match self.events.1.recv_timeout(Duration::from_secs(1)) {
+                match self.events_rx.recv_timeout(Duration::from_secs(1)) {
                     Ok(Event::Stop(sender)) => Some((sender, true)),
                     _ => None,
                 }
             } else {
                 self.serve(cluster)
             };
+
             if let Some((sender, is_complete)) = stop {
                 // The server may have stopped waiting.
                 let _ = sender.send(is_complete);
@@ -167,7 +172,7 @@ impl Driver {
     fn serve(&mut self, cluster: Option<u64>) -> Option<(Sender<bool>, bool)> {
         let mut archiver = Archiver::new(ArchiverConfig {
             bucket: Arc::clone(&self.bucket) as _,
-            key: self.options.key.as_ref().map(|it| it.expose().to_owned()),
+            key: self.options.key.as_ref().map(|key| key.expose().to_owned()),
             cluster,
             writer: self.host.random(),
             settings: self.settings,
@@ -175,12 +180,14 @@ impl Driver {
         self.host.known_revision = None;
         let mut deletions = self.host.saved_deletions();
         archiver.restore_deletions(&deletions, self.host.now());
+
         let mut list_at = MonoTime::ZERO;
         let mut status_at = MonoTime::ZERO;
         let mut stop = None;
         let mut has_final_list = false;
         let mut has_cluster_changed = false;
         loop {
+            // Start a round when one is due, and a last one after a stop request.
             let now = self.host.now();
             let is_final_list = stop.is_some() && !has_final_list && !archiver.has_jobs_in_flight();
             if list_at <= now || is_final_list {
@@ -188,24 +195,27 @@ impl Driver {
                     && self
                         .host
                         .cluster_number()
-                        .is_some_and(|it| Some(it) != cluster);
+                        .is_some_and(|current| Some(current) != cluster);
                 archiver.start_round(self.host.list_snapshot(), now);
                 if is_final_list {
                     archiver.request_checkpoint();
                 }
                 status_at = now;
                 list_at = now.after(self.settings.interval);
-                has_final_list = has_final_list || is_final_list;
+                has_final_list |= is_final_list;
             } else if archiver.needs_list() {
                 archiver.finish_round(self.host.list_snapshot());
             }
+
+            // Run the jobs that are ready.
             while !has_cluster_changed && let Some(job) = archiver.take_job(now) {
                 self.spawn(job);
             }
-            archiver
-                .log_records
-                .drain(..)
-                .for_each(|record| self.logger.log(record));
+            for record in archiver.log_records.drain(..) {
+                self.logger.log(record);
+            }
+
+            // Save the deletions, and update the monitor.
             if status_at <= now || !archiver.has_jobs_in_flight() {
                 let current_deletions = archiver.deletions();
                 if current_deletions != deletions
@@ -216,18 +226,27 @@ impl Driver {
                 self.publish_status(&archiver, now);
                 status_at = now.after(STATUS_INTERVAL);
             }
+
             if (has_cluster_changed || has_final_list) && !archiver.has_jobs_in_flight() {
                 return stop.map(|sender| (sender, archiver.behind_since().is_none()));
             }
             if stop.is_some() && !archiver.has_jobs_in_flight() {
                 continue;
             }
-            let wake_at = Some(archiver.retry_at())
-                .filter(|at| *at > now)
-                .map_or(list_at, |at| at.min(list_at));
-            match self.events.1.recv_timeout(wake_at.since(self.host.now())) {
+
+            // Wait for a job to finish, for a retry, or for the next round.
+            let retry_at = archiver.retry_at();
+            let wake_at = if retry_at > now {
+                retry_at.min(list_at)
+            } else {
+                list_at
+            };
+            match self.events_rx.recv_timeout(wake_at.since(self.host.now())) {
                 Ok(Event::Done(job)) => archiver.finish(*job, self.host.now()),
-                Ok(Event::Stop(sender)) => (stop, list_at) = (Some(sender), MonoTime::ZERO),
+                Ok(Event::Stop(sender)) => {
+                    stop = Some(sender);
+                    list_at = MonoTime::ZERO;
+                }
                 Err(_) => {}
             }
         }
@@ -235,9 +254,10 @@ impl Driver {
 
     fn spawn(&self, mut job: Job) {
         let host = self.host.clone();
-        let events = self.events.0.clone();
+        let events = self.events_tx.clone();
         // Send the job only after spawning, so that it is not lost if the spawn fails.
         let (sender, jobs) = mpsc::channel::<Job>();
+
         let spawned = thread::Builder::new()
             .name("archive-io".to_owned())
             .spawn(move || {
@@ -247,13 +267,14 @@ impl Driver {
                     drop(events.send(Event::Done(Box::new(job))));
                 }
             });
+
         match spawned {
             Ok(_) => sender
                 .send(job)
                 .expect("the spawned thread holds the receiver"),
             Err(error) => {
                 job.fail(format!("no thread could be started: {error}"));
-                drop(self.events.0.send(Event::Done(Box::new(job))));
+                drop(self.events_tx.send(Event::Done(Box::new(job))));
             }
         }
     }

@@ -68,25 +68,25 @@ pub(super) enum ErrorClass {
 impl Page {
     pub(super) fn parse(body: &[u8]) -> Option<Page> {
         let page: Page = quick_xml::de::from_str(&String::from_utf8_lossy(body)).ok()?;
-        let is_truncation_flag = |it: &Element| matches!(it, Element::IsTruncated(_));
+        let is_truncation_flag = |line: &Element| matches!(line, Element::IsTruncated(_));
         // Every real listing has `IsTruncated`. Without it, this is some other XML document.
         page.lines.iter().any(is_truncation_flag).then_some(page)
     }
 
     pub(super) fn is_truncated(&self) -> bool {
         let mut lines = self.lines.iter();
-        lines.any(|it| matches!(it, Element::IsTruncated(true)))
+        lines.any(|line| matches!(line, Element::IsTruncated(true)))
     }
 
     /// The query parameters that request the next page.
     pub(super) fn next_page_params(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let markers = self.lines.iter().filter_map(|it| match it {
+        let markers = self.lines.iter().filter_map(|line| match line {
             Element::NextContinuationToken(text) => Some(("continuation-token", &**text)),
             Element::NextKeyMarker(text) => Some(("key-marker", &**text)),
             Element::NextVersionIdMarker(text) => Some(("version-id-marker", &**text)),
             _ => None,
         });
-        markers.filter(|it| !it.1.is_empty())
+        markers.filter(|(_, value)| !value.is_empty())
     }
 }
 
@@ -95,7 +95,7 @@ impl Object {
     /// invalid, so that the object never counts as old.
     pub(super) fn modified(&self) -> u64 {
         let time = self.last_modified.parse::<jiff::Timestamp>().ok();
-        time.and_then(|it| it.as_nanosecond().try_into().ok())
+        time.and_then(|time| time.as_nanosecond().try_into().ok())
             .unwrap_or(u64::MAX)
     }
 }
@@ -104,8 +104,10 @@ impl ErrorResponse {
     pub(super) fn parse(status: u16, body: &[u8]) -> ErrorResponse {
         let parsed: ErrorResponse =
             quick_xml::de::from_str(&String::from_utf8_lossy(body)).unwrap_or_default();
-        let code = parsed.code.chars();
-        let code = code.filter(|it| it.is_ascii_alphanumeric() || *it == '.');
+        let code = parsed
+            .code
+            .chars()
+            .filter(|c| c.is_ascii_alphanumeric() || *c == '.');
         ErrorResponse {
             status,
             code: code.take(64).collect(),
@@ -144,9 +146,7 @@ impl ErrorResponse {
             (401 | 403, _) => ": check the credentials, and the policy of the bucket",
             _ => "",
         };
-        format!("{} {}", self.status, self.code)
-            .trim_end()
-            .to_owned()
-            + advice
+        let status = format!("{} {}", self.status, self.code);
+        format!("{}{advice}", status.trim_end())
     }
 }

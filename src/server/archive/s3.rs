@@ -27,7 +27,8 @@ const MIN_BYTES_PER_SECOND: u64 = 16 << 10;
 const SLOW_ATTEMPT: Duration = Duration::from_secs(10);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// Minimum and maximum number of objects requested per page of a listing.
-const PAGE_SIZE_RANGE: (usize, usize) = (16, 1000);
+const MIN_PAGE_SIZE: usize = 16;
+const MAX_PAGE_SIZE: usize = 1000;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')
@@ -81,6 +82,17 @@ struct S3Request<'a> {
     range: Option<Range<usize>>,
 }
 
+struct S3Response {
+    status: u16,
+    body: Vec<u8>,
+}
+
+/// The version of an object that a [`VersionView`] selects.
+struct SelectedVersion {
+    object: Object,
+    is_delete_marker: bool,
+}
+
 /// Why a request's last attempt failed.
 enum Failure {
     /// No response was received, for the given reason.
@@ -105,7 +117,7 @@ impl S3Bucket {
                 &options.kms_key_id,
             ),
         ];
-        let encryption = encryption.into_iter();
+
         Ok(S3Bucket {
             agent: agent_for(&url, options.ca_file.clone())
                 .map_err(|reason| format!("The archive cannot use TLS: {reason}"))?,
@@ -113,7 +125,8 @@ impl S3Bucket {
             url,
             prefix: options.prefix.clone(),
             encryption: encryption
-                .filter_map(|it| Some((it.0, it.1.clone()?)))
+                .into_iter()
+                .filter_map(|(name, value)| Some((name, value.clone()?)))
                 .collect(),
             attempts: 3,
             view: VersionView::Current,
@@ -133,23 +146,24 @@ impl S3Bucket {
             ..S3Request::default()
         };
         match self.try_with_retries(&call, self.attempts) {
-            Err(Failure::Rejected(it)) if it.is_unsupported() => return Ok(Versioning::Off),
-            Err(Failure::Rejected(it)) if it.class() != ErrorClass::Transient => {
+            Err(Failure::Rejected(error)) if error.is_unsupported() => return Ok(Versioning::Off),
+            Err(Failure::Rejected(error)) if error.class() != ErrorClass::Transient => {
                 return Ok(Versioning::Denied);
             }
             Err(failure) => return Err(self.error(&call, failure)),
-            Ok((_, response_body)) if Page::parse(&response_body).is_none() => {
+            Ok(response) if Page::parse(&response.body).is_none() => {
                 return Ok(Versioning::Off);
             }
             Ok(_) => {}
         }
+
         // Objects from before versioning was enabled have no version id, so keep listing until a
         // page shows one.
         let mut versioning = Versioning::Off;
         self.for_each_page("", "versions=&max-keys=1000", |page, _| {
             for line in &page.lines {
                 match line {
-                    Element::Version(it) if ["", "null"].contains(&&*it.version_id) => {}
+                    Element::Version(object) if ["", "null"].contains(&&*object.version_id) => {}
                     Element::Version(_) | Element::DeleteMarker(_) => versioning = Versioning::On,
                     // The service has ignored the parameter, and lists plain objects.
                     Element::Contents(_) => return false,
@@ -161,7 +175,7 @@ impl S3Bucket {
         Ok(versioning)
     }
 
-    fn request(&self, call: &S3Request<'_>) -> Result<(u16, Vec<u8>), Error> {
+    fn request(&self, call: &S3Request<'_>) -> Result<S3Response, Error> {
         self.try_with_retries(call, self.attempts)
             .map_err(|failure| self.error(call, failure))
     }
@@ -170,32 +184,26 @@ impl S3Bucket {
         Error::Unavailable(match failure {
             Failure::NoResponse(reason) => reason,
             Failure::Rejected(rejection) => {
-                format!(
-                    "{} responded to a {} with {}",
-                    self.url,
-                    call.method,
-                    rejection.text()
-                )
+                let S3Request { method, .. } = call;
+                let text = rejection.text();
+                format!("{} responded to a {method} with {text}", self.url)
             }
         })
     }
 
     #[expect(clippy::disallowed_methods, reason = "no shard calls it")]
-    fn try_with_retries(
-        &self,
-        call: &S3Request<'_>,
-        attempts: u32,
-    ) -> Result<(u16, Vec<u8>), Failure> {
+    fn try_with_retries(&self, call: &S3Request<'_>, attempts: u32) -> Result<S3Response, Failure> {
         let mut attempt = 1;
         loop {
             let clock = Clock::start();
             let failure = match self.try_once(call) {
-                Err(Failure::Rejected(it)) if it.class() != ErrorClass::Transient => {
-                    return Err(Failure::Rejected(it));
+                Err(Failure::Rejected(error)) if error.class() != ErrorClass::Transient => {
+                    return Err(Failure::Rejected(error));
                 }
                 Err(failure) => failure,
                 success => return success,
             };
+
             // A timeout takes as long as several attempts, so it counts as several.
             let is_slow = Duration::from_nanos(clock.now().nanos()) >= SLOW_ATTEMPT;
             attempt += if is_slow { 3 } else { 1 };
@@ -206,13 +214,15 @@ impl S3Bucket {
         }
     }
 
-    fn try_once(&self, call: &S3Request<'_>) -> Result<(u16, Vec<u8>), Failure> {
+    fn try_once(&self, call: &S3Request<'_>) -> Result<S3Response, Failure> {
         let request = self.signed_request(call).map_err(Failure::NoResponse)?;
         let kind = call.method;
         let clock = Clock::start();
         let result = self.send(kind, request, call.body);
-        let (status, bytes) = result.as_ref().map_or((0, 0), |(status, response_body)| {
-            (*status, call.body.len() + response_body.len())
+
+        // A request without a response is counted under status 0.
+        let (status, bytes) = result.as_ref().map_or((0, 0), |response| {
+            (response.status, call.body.len() + response.body.len())
         });
         self.status.send_modify(|archive_status| {
             let stats = archive_status.requests.entry((kind, status)).or_default();
@@ -220,32 +230,36 @@ impl S3Bucket {
             stats.bytes += bytes as u64;
             stats.time += Duration::from_nanos(clock.now().nanos());
         });
-        match result {
-            Ok((200..300, response_body)) => Ok((status, response_body)),
+
+        let response = result.map_err(|error| {
+            Failure::NoResponse(format!("{} did not respond to a {kind}: {error}", self.url))
+        })?;
+        match status {
+            200..300 => Ok(response),
             // The range starts past the end of the object.
-            Ok((416, _)) => Ok((206, Vec::new())),
-            Ok((_, response_body)) => Err(Failure::Rejected(ErrorResponse::parse(
+            416 => Ok(S3Response {
+                status: 206,
+                body: Vec::new(),
+            }),
+            _ => Err(Failure::Rejected(ErrorResponse::parse(
                 status,
-                &response_body,
-            ))),
-            Err(error) => Err(Failure::NoResponse(format!(
-                "{} did not respond to a {kind}: {error}",
-                self.url
+                &response.body,
             ))),
         }
     }
 
     /// Gets an object. An error is attributed to the object only if the bucket still responds to a
     /// listing.
-    fn fetch(&self, name: &str, range: Option<Range<usize>>) -> Result<(u16, Vec<u8>), Error> {
+    fn fetch(&self, name: &str, range: Option<Range<usize>>) -> Result<S3Response, Error> {
         let target = match self.view {
             VersionView::Current => name.to_owned(),
             // Names are relative to the listed prefix, so the object itself has the empty name.
             _ => match self.versions(name, 1)?.remove("") {
-                Some(it) => format!("{name}?versionId={}", escaped(&it.version_id)),
+                Some(object) => format!("{name}?versionId={}", escaped(&object.version_id)),
                 None => return Err(Error::Missing(name.to_owned())),
             },
         };
+
         let call = S3Request {
             method: "GET",
             target: &target,
@@ -253,18 +267,18 @@ impl S3Bucket {
             ..S3Request::default()
         };
         let failure = match self.try_with_retries(&call, self.attempts.max(MIN_GET_ATTEMPTS)) {
-            Err(Failure::Rejected(it)) if it.class() == ErrorClass::Missing => {
+            Err(Failure::Rejected(error)) if error.class() == ErrorClass::Missing => {
                 return Err(Error::Missing(name.to_owned()));
             }
             Err(failure) => failure,
-            Ok(response_body) => return Ok(response_body),
+            Ok(response) => return Ok(response),
         };
-        if self
-            .for_each_page(name, "list-type=2&max-keys=1", |_, _| false)
-            .is_err()
-        {
+
+        let listing = self.for_each_page(name, "list-type=2&max-keys=1", |_, _| false);
+        if listing.is_err() {
             return Err(self.error(&call, failure));
         }
+
         // Retry once, because the bucket may have recovered just before the listing.
         self.try_once(&call).map_err(|failure| {
             let reason = match failure {
@@ -285,6 +299,7 @@ impl S3Bucket {
                 .method(method)
                 .uri(format!("{}/{}{target}", self.url, self.prefix)),
         };
+
         if method == "PUT" {
             // The signature covers this digest, so signing the payload too would add nothing.
             request = request.header("content-md5", BASE64.encode(&content_md5(call.body)));
@@ -295,6 +310,7 @@ impl S3Bucket {
         if let Some(range) = &call.range {
             request = request.header("range", format!("bytes={}-{}", range.start, range.end - 1));
         }
+
         let request = request
             .header("x-amz-content-sha256", "UNSIGNED-PAYLOAD")
             .body(());
@@ -310,27 +326,24 @@ impl S3Bucket {
         kind: &str,
         request: Request<()>,
         body: &[u8],
-    ) -> Result<(u16, Vec<u8>), ureq::Error> {
+    ) -> Result<S3Response, ureq::Error> {
         let mut response = match kind {
             "PUT" => {
                 // The socket buffer absorbs megabytes at once, and a slow link appears stalled
                 // while they drain. Extend the timeout by the time that this may take.
-                let stall_timeout = Some(
-                    STALL_TIMEOUT
-                        + Duration::from_secs(
-                            body.len().min(SOCKET_BUFFER_BYTES) as u64 / MIN_BYTES_PER_SECOND,
-                        ),
-                );
-                let request = self.agent.configure_request(request.map(|()| body));
-                self.agent.run(
-                    request
-                        .timeout_per_read(stall_timeout)
-                        .timeout_per_write(stall_timeout)
-                        .build(),
-                )?
+                let buffered_bytes = body.len().min(SOCKET_BUFFER_BYTES) as u64;
+                let drain_time = Duration::from_secs(buffered_bytes / MIN_BYTES_PER_SECOND);
+                let request = self
+                    .agent
+                    .configure_request(request.map(|()| body))
+                    .timeout_per_read(Some(STALL_TIMEOUT + drain_time))
+                    .timeout_per_write(Some(STALL_TIMEOUT + drain_time))
+                    .build();
+                self.agent.run(request)?
             }
             _ => self.agent.run(request)?,
         };
+
         let status = response.status().as_u16();
         let body = response.body_mut();
         let expected = body
@@ -338,6 +351,7 @@ impl S3Bucket {
             .unwrap_or(0)
             .min(2 * MAX_RESPONSE_BYTES);
         let mut response_body = Vec::with_capacity(usize::try_from(expected).unwrap_or(0));
+
         let limit = if matches!((kind, status), ("GET", 200 | 206)) {
             MAX_OBJECT_BYTES
         } else {
@@ -347,7 +361,10 @@ impl S3Bucket {
             .limit(limit)
             .reader()
             .read_to_end(&mut response_body)?;
-        Ok((status, response_body))
+        Ok(S3Response {
+            status,
+            body: response_body,
+        })
     }
 
     /// Calls `on_page` with each page of a listing and its prefix, until it returns `false`.
@@ -361,26 +378,25 @@ impl S3Bucket {
         let first_query = format!("prefix={}&{options}", escaped(&prefix));
         let mut query = first_query.clone();
         let invalid_listing = || {
-            Error::Unavailable(format!(
-                "{} returned a response that is not an S3 listing",
-                self.url
-            ))
+            let text = format!("{} returned a response that is not an S3 listing", self.url);
+            Error::Unavailable(text)
         };
+
         loop {
-            let (_, response_body) = self.request(&S3Request {
+            let response = self.request(&S3Request {
                 method: "LIST",
                 target: &query,
                 ..S3Request::default()
             })?;
-            let page = Page::parse(&response_body).ok_or_else(invalid_listing)?;
+            let page = Page::parse(&response.body).ok_or_else(invalid_listing)?;
             if !on_page(&page, &prefix) || !page.is_truncated() {
                 return Ok(());
             }
-            let next = page
-                .next_page_params()
-                .fold(first_query.clone(), |query, (name, value)| {
-                    format!("{query}&{name}={}", escaped(value))
-                });
+
+            let mut next = first_query.clone();
+            for (name, value) in page.next_page_params() {
+                next += &format!("&{name}={}", escaped(value));
+            }
             if next == query || next == first_query {
                 return Err(invalid_listing());
             }
@@ -391,17 +407,14 @@ impl S3Bucket {
     /// Lists the versions that the view selects, for at least `min_count` objects, keyed by their
     /// names after `folder`.
     fn versions(&self, folder: &str, min_count: usize) -> Result<BTreeMap<String, Object>, Error> {
-        // The selected version of each name, and whether it is a delete marker. The versions of a
-        // key are listed consecutively, newest first.
-        let mut versions: BTreeMap<String, (Object, bool)> = BTreeMap::new();
-        let options = format!(
-            "versions=&max-keys={}",
-            min_count.clamp(PAGE_SIZE_RANGE.0, PAGE_SIZE_RANGE.1)
-        );
+        // The versions of a key are listed consecutively, newest first.
+        let mut versions: BTreeMap<String, SelectedVersion> = BTreeMap::new();
+        let page_size = min_count.clamp(MIN_PAGE_SIZE, MAX_PAGE_SIZE);
+        let options = format!("versions=&max-keys={page_size}");
         let mut unfinished_name = None;
         self.for_each_page(folder, &options, |page, prefix| {
             for line in &page.lines {
-                let (object, is_marker) = match line {
+                let (object, is_delete_marker) = match line {
                     Element::Version(object) => (object, false),
                     Element::DeleteMarker(object) => (object, true),
                     _ => continue,
@@ -409,40 +422,50 @@ impl S3Bucket {
                 let Some(name) = object.key.strip_prefix(prefix) else {
                     continue;
                 };
-                let selected_time = versions.get(name).map(|it| it.0.modified());
+
+                let selected_time = versions.get(name).map(|version| version.object.modified());
                 let time = object.modified();
-                let is_newest = object.is_latest;
                 let is_selected = match self.view {
-                    VersionView::Current => is_newest,
+                    VersionView::Current => object.is_latest,
                     VersionView::Undeleted => {
-                        !is_marker && selected_time.is_none_or(|it| time <= it)
+                        !is_delete_marker && selected_time.is_none_or(|selected| time <= selected)
                     }
                     VersionView::At(at) => {
-                        time <= at && selected_time.is_none_or(|it| time > it || is_newest)
+                        let is_newer = selected_time.is_none_or(|selected| time > selected);
+                        time <= at && (is_newer || object.is_latest)
                     }
                 };
                 if is_selected {
-                    versions.insert(name.to_owned(), (object.clone(), is_marker));
+                    let version = SelectedVersion {
+                        object: object.clone(),
+                        is_delete_marker,
+                    };
+                    versions.insert(name.to_owned(), version);
                 }
             }
+
             // The next page may have more versions of this page's last key.
-            let last = page
+            unfinished_name = page
                 .next_page_params()
-                .find(|it| it.0 == "key-marker" && page.is_truncated());
-            unfinished_name = last
-                .and_then(|it| it.1.strip_prefix(prefix))
+                .find(|(name, _)| *name == "key-marker" && page.is_truncated())
+                .and_then(|(_, key)| key.strip_prefix(prefix))
                 .map(str::to_owned);
-            // Count the names that are neither deleted (`it.1.1` marks a delete marker) nor
-            // unfinished.
-            let mut visible = versions
-                .iter()
-                .filter(|it| !it.1.1 && Some(it.0) != unfinished_name.as_ref());
+
+            // Continue until `min_count` names are neither deleted nor unfinished.
+            let mut visible = versions.iter().filter(|(name, version)| {
+                !version.is_delete_marker && Some(*name) != unfinished_name.as_ref()
+            });
             min_count == usize::MAX || visible.nth(min_count - 1).is_none()
         })?;
-        let visible = versions
+
+        if let Some(name) = unfinished_name {
+            versions.remove(&name);
+        }
+        Ok(versions
             .into_iter()
-            .filter(|it| !it.1.1 && Some(&it.0) != unfinished_name.as_ref());
-        Ok(visible.map(|(name, (object, _))| (name, object)).collect())
+            .filter(|(_, version)| !version.is_delete_marker)
+            .map(|(name, version)| (name, version.object))
+            .collect())
     }
 }
 
@@ -458,17 +481,17 @@ impl Bucket for S3Bucket {
     }
 
     fn get(&self, name: &str) -> Result<Vec<u8>, Error> {
-        Ok(self.fetch(name, None)?.1)
+        Ok(self.fetch(name, None)?.body)
     }
 
     fn get_range(&self, name: &str, range: Range<usize>) -> Result<Vec<u8>, Error> {
-        Ok(match self.fetch(name, Some(range.clone()))? {
-            (206, part) => part,
-            // A store may ignore the range.
-            (_, object) => {
-                object[range.start.min(object.len())..range.end.min(object.len())].to_vec()
-            }
-        })
+        let S3Response { status, body } = self.fetch(name, Some(range.clone()))?;
+        if status == 206 {
+            return Ok(body);
+        }
+
+        // The store has ignored the range, and sent the whole object.
+        Ok(body[range.start.min(body.len())..range.end.min(body.len())].to_vec())
     }
 
     fn list(&self, folder: &str, min_count: usize) -> Result<Vec<ListedObject>, Error> {
@@ -478,20 +501,22 @@ impl Bucket for S3Bucket {
         };
         if self.view != VersionView::Current {
             let objects = self.versions(folder, min_count)?;
-            return Ok(objects.iter().map(|(name, it)| listed(name, it)).collect());
+            return Ok(objects
+                .iter()
+                .map(|(name, object)| listed(name, object))
+                .collect());
         }
+
         let mut objects: Vec<ListedObject> = Vec::new();
-        let options = format!(
-            "list-type=2&max-keys={}",
-            min_count.clamp(PAGE_SIZE_RANGE.0, PAGE_SIZE_RANGE.1)
-        );
+        let page_size = min_count.clamp(MIN_PAGE_SIZE, MAX_PAGE_SIZE);
+        let options = format!("list-type=2&max-keys={page_size}");
         self.for_each_page(folder, &options, |page, prefix| {
-            objects.extend(page.lines.iter().filter_map(|it| match it {
-                Element::Contents(it) => Some(listed(it.key.strip_prefix(prefix)?, it)),
+            objects.extend(page.lines.iter().filter_map(|line| match line {
+                Element::Contents(object) => Some(listed(object.key.strip_prefix(prefix)?, object)),
                 _ => None,
             }));
             // Some stores do not list in name order, in which case all pages are needed.
-            objects.len() < min_count || !objects.is_sorted_by_key(|it| &it.name)
+            objects.len() < min_count || !objects.is_sorted_by_key(|object| &object.name)
         })?;
         Ok(objects)
     }
@@ -503,11 +528,11 @@ impl Bucket for S3Bucket {
         };
         let mut folders = Vec::new();
         self.for_each_page(folder, options, |page, prefix| {
-            let names = page.lines.iter().filter_map(|it| match it {
-                Element::CommonPrefixes(it) => it.prefix.strip_prefix(prefix),
+            let names = page.lines.iter().filter_map(|line| match line {
+                Element::CommonPrefixes(child) => child.prefix.strip_prefix(prefix),
                 _ => None,
             });
-            folders.extend(names.map(|it| it.trim_end_matches('/').to_owned()));
+            folders.extend(names.map(|name| name.trim_end_matches('/').to_owned()));
             true
         })?;
         folders.sort_cold();
@@ -522,7 +547,7 @@ impl Bucket for S3Bucket {
             ..S3Request::default()
         };
         match self.try_with_retries(&call, self.attempts) {
-            Err(Failure::Rejected(it)) if it.class() == ErrorClass::Missing => Ok(()),
+            Err(Failure::Rejected(error)) if error.class() == ErrorClass::Missing => Ok(()),
             result => result
                 .map(drop)
                 .map_err(|failure| self.error(&call, failure)),
@@ -538,13 +563,14 @@ fn bucket_url(options: &Archive) -> String {
     let Archive { bucket, region, .. } = options;
     let domain_suffix = if region.starts_with("cn-") { ".cn" } else { "" };
     let amazon = format!("https://s3.{region}.amazonaws.com{domain_suffix}");
-    // Amazon's wildcard certificate does not cover a bucket name with a dot.
-    let is_virtual_default = options.endpoint.is_none() && !bucket.contains('.');
     let endpoint = options.endpoint.as_ref().unwrap_or(&amazon);
-    if options
-        .addressing
-        .map_or(is_virtual_default, |it| it == Addressing::Virtual)
-    {
+
+    let is_virtual = match options.addressing {
+        Some(addressing) => addressing == Addressing::Virtual,
+        // Amazon's wildcard certificate does not cover a bucket name with a dot.
+        None => options.endpoint.is_none() && !bucket.contains('.'),
+    };
+    if is_virtual {
         endpoint.replacen("://", &format!("://{bucket}."), 1)
     } else {
         format!("{endpoint}/{bucket}")

@@ -47,6 +47,7 @@ impl Signing {
             .with_file_read(SigningEnv)
             .with_http_send(SigningEnv)
             .with_crypto(SigningEnv);
+
         let s3_signer = RequestSigner::new("s3", &options.region);
         let (signer, advice) = match options.credentials {
             CredentialSource::Environment => (
@@ -98,15 +99,13 @@ pub(super) fn agent_for(url: &str, ca_file: Option<PathBuf>) -> Result<Agent, St
         .max_redirects(0)
         .proxy(None)
         .build();
+
     if url.starts_with("https:") {
-        https::agent(
-            config,
-            &ResolverTls {
-                ca_file,
-                ..ResolverTls::default()
-            },
-            |path| ThisMachine.read(path),
-        )
+        let tls = ResolverTls {
+            ca_file,
+            ..ResolverTls::default()
+        };
+        https::agent(config, &tls, |path| ThisMachine.read(path))
     } else {
         Ok(config.new_agent())
     }
@@ -121,11 +120,10 @@ impl HttpSend for SigningEnv {
         } else {
             agent.run(request.map(|body| body.to_vec()))
         };
+
         let (head, mut body) = response.map_err(to_error)?.into_parts();
-        Ok(Response::from_parts(
-            head,
-            body.read_to_vec().map_err(to_error)?.into(),
-        ))
+        let body = body.read_to_vec().map_err(to_error)?;
+        Ok(Response::from_parts(head, body.into()))
     }
 }
 

@@ -76,13 +76,13 @@ impl Lookup {
                 let grants = grants.ok_or(GrantLookupResult::NoResponse)?;
                 let mut listing = Listing::new(subject, body, grants)?;
                 while let Some((request, body)) = listing.poll_request() {
-                    listing.handle_response(
-                        &self.request_jetstream(inquiry, &request, &body).await?,
-                    )?;
+                    let response = self.request_jetstream(inquiry, &request, &body).await?;
+                    listing.handle_response(&response)?;
                 }
                 return Ok(listing.finish());
             }
         };
+
         let response = self.request_jetstream(inquiry, &request, b"").await?;
         Ok(parse_lookup_result(&inquiry.target, &response))
     }
@@ -101,19 +101,20 @@ impl Lookup {
                 .map_err(|_| GrantLookupResult::NoResponse)
         };
         let mut pending = open_request()?;
-        let repeated_timeout = ATTEMPT_TIMEOUTS
-            .last()
-            .filter(|_| inquiry.purpose == LookupPurpose::Publish);
+
         // A lookup for a publish repeats the last timeout until its overall time limit.
-        let waits = ATTEMPT_TIMEOUTS
-            .iter()
-            .chain(repeated_timeout.into_iter().cycle());
-        for (attempt, &wait) in waits.enumerate() {
+        let attempts = match inquiry.purpose {
+            LookupPurpose::Publish => usize::MAX,
+            LookupPurpose::Refresh | LookupPurpose::Request => ATTEMPT_TIMEOUTS.len(),
+        };
+        for attempt in 0..attempts {
+            let wait = ATTEMPT_TIMEOUTS[attempt.min(ATTEMPT_TIMEOUTS.len() - 1)];
             let sent = pending.send(&subject, Vec::new(), body.to_vec()).await;
             let response = match sent {
                 Ok(()) => timeout(wait, pending.response()).await,
                 Err(error) => Ok(Err(error)),
             };
+
             match response {
                 // "No responders" even after the regular attempts: no JetStream is reachable, so
                 // the published message would not find a stream either.

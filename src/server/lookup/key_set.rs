@@ -54,24 +54,24 @@ impl Header {
             .others
             .get("cty")
             .and_then(Value::as_str)
-            .is_some_and(|it| it.eq_ignore_ascii_case("jwt"));
+            .is_some_and(|kind| kind.eq_ignore_ascii_case("jwt"));
         let mut unsupported = ["crit", "b64", "zip", "enc"]
             .into_iter()
             .chain(is_nested.then_some("cty"));
-        if let Some(name) = unsupported.find(|it| self.others.contains_key(*it)) {
+        if let Some(name) = unsupported.find(|name| self.others.contains_key(*name)) {
             return Some(format!("its header has {name:?}, which is not supported"));
         }
+
         // Other kinds of tokens have a type of their own (RFC 8725 §3.11).
         let kind = self.typ.as_ref()?.to_ascii_lowercase();
         let name = kind
             .trim_start_matches("application/")
             .strip_suffix("+jwt")?;
-        (!matches!(name, "at" | "id_token")).then(|| {
-            format!(
-                "its type {:?} is not an access or ID token",
-                format!("{kind:.32}")
-            )
-        })
+        if matches!(name, "at" | "id_token") {
+            return None;
+        }
+        let kind = format!("{kind:.32}");
+        Some(format!("its type {kind:?} is not an access or ID token"))
     }
 }
 
@@ -98,6 +98,7 @@ impl KeySet {
                 )
             })
         });
+
         let compile = |jwk: WebKey| {
             let key = serde_json::from_value(jwk.jwk.clone()).ok()?;
             let decoding_key = DecodingKey::from_jwk(&key).ok()?;
@@ -124,18 +125,21 @@ impl KeySet {
         if let Some(reason) = header.problem() {
             return Err(InvalidToken::Other(reason));
         }
-        let allowed = provider.algorithms.iter().find(|it| **it == header.alg);
-        let Some(algorithm) = allowed.and_then(|it| it.parse::<Algorithm>().ok()) else {
+
+        let allowed = provider.algorithms.iter().find(|name| **name == header.alg);
+        let Some(algorithm) = allowed.and_then(|name| name.parse::<Algorithm>().ok()) else {
             let name = format!("{:.32}", header.alg);
             let reason = format!("it is signed with {name:?}, which is not in algorithms");
             return Err(InvalidToken::Other(reason));
         };
+
         let mut validation = Validation::new(algorithm);
         validation.set_issuer(&provider.issuer_names());
         validation.set_audience(&provider.audiences);
         validation.set_required_spec_claims(&["iss", "aud", "exp"]);
         validation.validate_nbf = true;
         validation.leeway = LEEWAY_SECONDS;
+
         let is_candidate = |key: &&Key| {
             let WebKey { id, algorithms, .. } = &key.jwk;
             algorithms.contains(&header.alg.as_str())

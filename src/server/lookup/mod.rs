@@ -60,7 +60,7 @@ pub const MAX_QUEUED_JOBS: usize = 16_384;
 /// The parts of the server that the thread uses.
 #[derive(Debug)]
 pub struct Dependencies {
-    pub bells: Doorbells,
+    pub doorbells: Doorbells,
     pub keys: ServerKeys,
     /// Secrets from which reply subjects are generated: the first for requests to services, the
     /// second for requests to JetStream.
@@ -100,7 +100,7 @@ impl Lookups {
     ) -> io::Result<Lookups> {
         let (sender, mut commands) = unbounded_channel();
         let Dependencies {
-            bells: doorbells,
+            doorbells,
             keys,
             secrets: [secrets, jetstream_secrets],
             logger,
@@ -123,6 +123,7 @@ impl Lookups {
                 jetstream_permits: Semaphore::new(inquiries::MAX_CONCURRENT_LOOKUPS),
                 system_account,
             });
+
             spawn_local(Rc::clone(&lookup).serve(lookup_jobs));
             while let Some(command) = commands.recv().await {
                 let lookup = Rc::clone(&lookup);
@@ -179,11 +180,8 @@ impl Lookup {
     async fn check(&self, check: Check) -> CheckResult {
         match check {
             Check::Callout(request) => {
-                let timed_out = |_| {
-                    Err(callout_unavailable(
-                        "Authorization callout response not received in time",
-                    ))
-                };
+                let reason = "Authorization callout response not received in time";
+                let timed_out = |_| Err(callout_unavailable(reason));
                 let result = timeout(request.timeout, self.run_callout(request)).await;
                 CheckResult::Callout(result.unwrap_or_else(timed_out))
             }
@@ -211,15 +209,14 @@ impl Lookup {
         if waiter.strong_count() == 0 {
             return Err(callout_unavailable("The client has disconnected"));
         }
+
+        // Sign the request, and encrypt it if the service has a key.
         let invalid = |reason| Rejection::Token(LoginFailure::CalloutInvalid, reason);
-        let service = delegation
-            .xkey
-            .as_deref()
-            .map(XKey::from_public_key)
-            .transpose();
+        let service = delegation.xkey.as_deref().map(XKey::from_public_key);
         let exchange = Exchange {
             server: &self.keys,
             service_key: service
+                .transpose()
                 .map_err(|error| invalid(format!("Invalid xkey of the callout: {error}")))?,
             user_nkey: KeyPair::new_user().public_key(),
         };
@@ -228,14 +225,12 @@ impl Lookup {
         let body = exchange
             .build_request(&delegation.issuer, client_info, validity)
             .map_err(invalid)?;
-        let headers = match exchange.service_key {
-            Some(_) => headers::with(
-                b"",
-                XKEY_HEADER,
-                self.keys.encryption.public_key().as_bytes(),
-            ),
-            None => Vec::new(),
-        };
+        let mut headers = Vec::new();
+        if exchange.service_key.is_some() {
+            let public_key = self.keys.encryption.public_key();
+            headers = headers::with(b"", XKEY_HEADER, public_key.as_bytes());
+        }
+
         request
             .send(SUBJECT, headers, body)
             .await
@@ -255,6 +250,9 @@ impl Lookup {
         let key = fetch.key.clone();
         let result = spawn_blocking(move || reader.read(&key)).await;
         let result = result.unwrap_or_else(|error| Err(error.to_string()));
+
+        // A cache turns to the services if it has no valid token, and a full resolver to the other
+        // servers if it has no file.
         let is_valid = result
             .as_ref()
             .is_ok_and(|token| !token.claims.base.has_expired(unix_seconds()));
@@ -262,18 +260,12 @@ impl Lookup {
             .as_ref()
             .is_err_and(|reason| reason == token_files::NOT_FOUND);
         let remote_result = match source.trust.resolver {
-            Resolver::Cache {
-                timeout: time_limit,
-                ..
-            } if !is_valid => {
-                timeout(time_limit, self.fetch_from_services(&source, &fetch.key)).await
+            Resolver::Cache { timeout: limit, .. } if !is_valid => {
+                timeout(limit, self.fetch_from_services(&source, &fetch.key)).await
             }
             Resolver::Full { .. } if is_absent => {
-                timeout(
-                    Resolver::DEFAULT_TIMEOUT,
-                    self.fetch_from_peers(&source, &fetch.key),
-                )
-                .await
+                let from_peers = self.fetch_from_peers(&source, &fetch.key);
+                timeout(Resolver::DEFAULT_TIMEOUT, from_peers).await
             }
             _ => {
                 return FetchResult {
@@ -300,9 +292,8 @@ impl Lookup {
         loop {
             let response = request.response().await?;
             if !response.is_empty() {
-                return source
-                    .trust
-                    .verify(key, &String::from_utf8_lossy(&response));
+                let text = String::from_utf8_lossy(&response);
+                return source.trust.verify(key, &text);
             }
         }
     }

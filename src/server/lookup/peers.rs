@@ -34,14 +34,14 @@ impl Lookup {
         if peer_count == 0 {
             return result;
         }
+
         // Expect one more response than there are peers, because this server responds too.
         let mut request = self.request_token(key, peer_count + 1).await?;
         for _ in 0..=peer_count {
             let response = request.response().await?;
             if !response.is_empty() {
-                result = source
-                    .trust
-                    .verify(key, &String::from_utf8_lossy(&response));
+                let text = String::from_utf8_lossy(&response);
+                result = source.trust.verify(key, &text);
             }
             if result.is_ok() {
                 break;

@@ -85,6 +85,7 @@ impl Providers {
         for provider in providers {
             self.ensure_task(provider);
         }
+
         let mut issuers = self.issuers.borrow_mut();
         issuers.retain(|existing, _| providers.contains(existing));
         for issuer_task in issuers.values() {
@@ -101,11 +102,10 @@ impl Providers {
             .iter()
             .find(|(existing, _)| existing.issuer == provider.issuer);
         let existing = KeyState {
-            keys: previous
-                .map(|(_, it)| Rc::clone(&it.state.borrow().keys))
-                .unwrap_or_default(),
+            keys: previous.map_or_default(|(_, task)| Rc::clone(&task.state.borrow().keys)),
             ..KeyState::default()
         };
+
         let issuer_task = issuers.entry(Arc::clone(provider)).or_insert_with(|| {
             let (sender, state) = watch::channel(existing);
             let fetch_requested = Rc::new(Notify::new());
@@ -124,10 +124,8 @@ impl Providers {
                 task: spawn_local(fetching),
             }
         });
-        (
-            issuer_task.state.clone(),
-            Rc::clone(&issuer_task.fetch_requested),
-        )
+        let fetch_requested = Rc::clone(&issuer_task.fetch_requested);
+        (issuer_task.state.clone(), fetch_requested)
     }
 
     /// Verifies a token, refreshing the issuer's keys first if its key is unknown.
@@ -136,11 +134,9 @@ impl Providers {
     /// Why the token is invalid, for the log.
     pub(super) async fn verify(&self, check: &TokenCheck) -> Result<(), Rejection> {
         let (mut state, fetch_requested) = self.ensure_task(&check.provider);
-        let verify = |state: &KeyState| {
-            state
-                .keys
-                .verify(&check.provider, check.token.expose_bytes())
-        };
+        let token = check.token.expose_bytes();
+        let verify = |state: &KeyState| state.keys.verify(&check.provider, token);
+
         let mut current = state.borrow_and_update().clone();
         let mut verdict = verify(&current);
         if verdict == Err(InvalidToken::UnknownKey) {
@@ -152,6 +148,7 @@ impl Providers {
                 verdict = verify(&current);
             }
         }
+
         let rejected = |reason: &str| Rejection::oidc(LoginFailure::InvalidToken, reason);
         verdict.map_err(|invalid| match (invalid, current.problem) {
             (InvalidToken::Other(reason), _) => rejected(&reason),
@@ -182,6 +179,7 @@ async fn fetch_loop(
         OidcKeys::File(_) => REQUEST_TIMEOUT,
         OidcKeys::Url(_) | OidcKeys::Discovered => 3 * REQUEST_TIMEOUT,
     };
+
     let mut unfinished = None;
     loop {
         let task_provider = Arc::clone(&provider);
@@ -194,6 +192,7 @@ async fn fetch_loop(
                 Err(stall_reason(&provider))
             }
         };
+
         // Consume any pending fetch request, because this fetch has satisfied it.
         let _ = timeout(Duration::ZERO, fetch_requested.notified()).await;
         let wait = if fetched.is_ok() {
@@ -201,27 +200,31 @@ async fn fetch_loop(
         } else {
             RETRY_DELAY
         };
+
         state.send_modify(|state| {
             let old_problem = state.problem.take();
             match fetched {
                 Ok(keys) => {
-                    state.problem = keys.warning.as_ref().map(|it| format!("the key set {it}"));
+                    state.problem = keys
+                        .warning
+                        .as_ref()
+                        .map(|text| format!("the key set {text}"));
                     state.keys = Rc::new(keys);
                 }
                 Err(reason) => state.problem = Some(format!("{NOT_FETCHED}: {reason}")),
             }
+
             if state.problem != old_problem {
                 let (level, status) = match &state.problem {
                     Some(problem) => (Level::Warn, &**problem),
                     None => (Level::Info, "the keys are fetched again"),
                 };
-                logger.log(Record::new(
-                    level,
-                    format!("OIDC issuer {:?}: {status}", provider.issuer),
-                ));
+                let text = format!("OIDC issuer {:?}: {status}", provider.issuer);
+                logger.log(Record::new(level, text));
             }
             state.is_cooling_down = true;
         });
+
         let _ = timeout(MIN_FETCH_INTERVAL, reloaded.notified()).await;
         // Return `false` so that watchers are not notified. Logins wait for a change only while a
         // fetch is due, and would mistake this for its result.
@@ -273,27 +276,23 @@ fn fetch(provider: &OidcProvider) -> Result<KeySet, String> {
 /// Discovers the URL of the issuer's keys.
 fn discover(provider: &OidcProvider) -> Result<String, String> {
     let issuer = &provider.issuer;
-    let url = format!(
-        "{}/.well-known/openid-configuration",
-        issuer.trim_end_matches('/')
-    );
+    let base = issuer.trim_end_matches('/');
+    let url = format!("{base}/.well-known/openid-configuration");
     let document = serde_json::from_slice::<serde_json::Value>(&get(provider, &url)?);
     let document = document.map_err(|reason| format!("{url:?} did not return JSON: {reason}"))?;
-    // The keys may only come over plain HTTP if the issuer itself uses it.
-    let is_safe = |keys_url: &&str| {
-        is_safe_for_keys(keys_url)
-            && (keys_url.starts_with("https:") || issuer.starts_with("http:"))
-    };
     if document["issuer"] != issuer.as_str() {
-        return Err(format!(
-            "{url:?} names the issuer {:.200}",
-            document["issuer"].to_string()
-        ));
+        let named = document["issuer"].to_string();
+        return Err(format!("{url:?} names the issuer {named:.200}"));
     }
-    let keys_url = document["jwks_uri"].as_str().filter(is_safe);
-    keys_url
-        .map(str::to_owned)
-        .ok_or_else(|| format!("{url:?} has no jwks_uri with https://"))
+
+    // The keys may only come over plain HTTP if the issuer itself uses it.
+    if let Some(keys_url) = document["jwks_uri"].as_str()
+        && is_safe_for_keys(keys_url)
+        && (keys_url.starts_with("https:") || issuer.starts_with("http:"))
+    {
+        return Ok(keys_url.to_owned());
+    }
+    Err(format!("{url:?} has no jwks_uri with https://"))
 }
 
 /// Sends a GET request. The CA and token files are reread each time, because Kubernetes rotates
@@ -314,13 +313,13 @@ fn get(provider: &OidcProvider, url: &str) -> Result<Vec<u8>, String> {
     } else {
         config.new_agent()
     };
+
     let mut request = agent.get(url);
     if let Some(path) = &provider.token_file {
-        let token = String::from_utf8_lossy(&ThisMachine.read(path)?)
-            .trim()
-            .to_owned();
-        request = request.header("Authorization", format!("Bearer {token}"));
+        let token = String::from_utf8_lossy(&ThisMachine.read(path)?).into_owned();
+        request = request.header("Authorization", format!("Bearer {}", token.trim()));
     }
+
     let to_error = |reason: &dyn std::fmt::Display| format!("{url:?}: {reason}");
     let mut response = request.call().map_err(|error| to_error(&error))?;
     if response.status() != 200 {

@@ -85,11 +85,9 @@ impl Requesters {
                 "{MAX_PENDING} server requests are already waiting for this service"
             ));
         }
-        let reply = format!(
-            "{}.{}",
-            requester.inbox,
-            self.secrets.borrow_mut().next_name()
-        );
+
+        let name = self.secrets.borrow_mut().next_name();
+        let reply = format!("{}.{name}", requester.inbox);
         let (sender, responses) = mpsc::channel(capacity);
         requester.pending.borrow_mut().insert(reply.clone(), sender);
         Ok(Request {
@@ -110,6 +108,7 @@ impl Requesters {
         self.by_account
             .borrow_mut()
             .insert(account, Rc::clone(&requester));
+
         let task_requester = Rc::clone(&requester);
         let doorbells = self.doorbells.clone();
         spawn_local(async move {
@@ -133,8 +132,10 @@ impl Requester {
             Write(Option<Outgoing>),
             ClientEvent(io::Result<ClientEvent>),
         }
+
         let mut client = LocalClient::internal(doorbells, account).await?;
         client.subscribe(&[format!("{}.*", self.inbox)]).await?;
+
         loop {
             let write = async { Event::Write(to_write.recv().await) };
             let event = async { Event::ClientEvent(client.next_event().await) };
@@ -179,11 +180,9 @@ impl Request {
         headers: Vec<u8>,
         body: Vec<u8>,
     ) -> Result<(), &'static str> {
-        let subject = subject.to_owned();
-        let reply = self.reply.clone();
         let outgoing = Outgoing {
-            subject,
-            reply,
+            subject: subject.to_owned(),
+            reply: self.reply.clone(),
             headers,
             body,
         };

@@ -22,14 +22,13 @@ fn split_credentials(url: &str) -> (String, Option<String>) {
     let Some((login, _)) = authority.rsplit_once('@') else {
         return (url.to_owned(), None);
     };
+
     let (user, password) = login.split_once(':').unwrap_or((login, ""));
     let user_and_password: Vec<u8> =
         percent_encoding::percent_decode_str(&format!("{user}:{password}")).collect();
     let header = format!("Basic {}", data_encoding::BASE64.encode(&user_and_password));
-    (
-        format!("{scheme}://{}", &rest[login.len() + 1..]),
-        Some(header),
-    )
+    let bare_url = format!("{scheme}://{}", &rest[login.len() + 1..]);
+    (bare_url, Some(header))
 }
 
 /// A resolver, ready for use.
@@ -41,6 +40,7 @@ pub struct TokenSource {
 
 impl TokenSource {
     /// Prepares the resolver that `trust` configures.
+    ///
     /// # Errors
     /// If a file of `resolver_tls` cannot be used.
     pub fn new(trust: &Arc<Trust>) -> Result<TokenSource, String> {
@@ -50,6 +50,7 @@ impl TokenSource {
             .max_redirects(0)
             .proxy(None)
             .build();
+
         let agent = match &trust.resolver {
             Resolver::Url { base, tls } if base.to_ascii_lowercase().starts_with("https:") => {
                 https::agent(config, tls, |path| ThisMachine.read(path))
@@ -177,6 +178,7 @@ impl TokenSource {
         if response.status() != 200 {
             return Err(to_error(&response.status()));
         }
+
         let body = response
             .body_mut()
             .with_config()

@@ -38,6 +38,7 @@ pub fn list(directory: &TokenDirectory) -> Result<Vec<String>, String> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(go_error(&error)),
     };
+
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let mut keys: Vec<String> = names
         .filter_map(|name| Some(name.strip_suffix(EXTENSION)?.to_owned()))
@@ -70,6 +71,7 @@ pub fn read_cached(directory: &TokenDirectory, key: &str, ttl: Duration) -> Resu
     if !ttl.is_zero() && age > Some(ttl) {
         return Err(NOT_FOUND.to_owned());
     }
+
     let file = regular_file::open(&path(directory, key)?);
     // If the time cannot be updated, the file is merely evicted earlier.
     let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
@@ -83,21 +85,20 @@ pub fn read_cached(directory: &TokenDirectory, key: &str, ttl: Duration) -> Resu
 pub fn evict_for(directory: &TokenDirectory, key: &str) -> Result<(), String> {
     let mut others = list(directory)?;
     others.retain(|other| other != key);
+
     let excess = (others.len() + 1).saturating_sub(directory.files_max);
     if excess > 0 {
         others.sort_cold_by_key(|other| last_used_at(directory, other));
     }
-    others
-        .iter()
-        .take(excess)
-        .try_for_each(|other| remove(directory, other))
+    for other in others.iter().take(excess) {
+        remove(directory, other)?;
+    }
+    Ok(())
 }
 
 fn last_used_at(directory: &TokenDirectory, key: &str) -> Option<SystemTime> {
-    fs::metadata(path(directory, key).ok()?)
-        .ok()?
-        .modified()
-        .ok()
+    let metadata = fs::metadata(path(directory, key).ok()?).ok()?;
+    metadata.modified().ok()
 }
 
 /// Writes an account's token, creating the directory if necessary.
@@ -106,12 +107,10 @@ fn last_used_at(directory: &TokenDirectory, key: &str) -> Option<SystemTime> {
 /// If the directory is full, or the file cannot be written.
 pub fn save(directory: &TokenDirectory, key: &str, token: &str) -> Result<(), String> {
     let path = path(directory, key)?;
-    if directory.files_max > 0 && !path.exists() {
-        let files = list(directory)?.len();
-        if files >= directory.files_max {
-            return Err("jwt store is full".to_owned());
-        }
+    if directory.files_max > 0 && !path.exists() && list(directory)?.len() >= directory.files_max {
+        return Err("jwt store is full".to_owned());
     }
+
     let write = || -> io::Result<()> {
         fs::create_dir_all(&directory.path)?;
         let (temp_path, mut file) = create_temp_file(&path)?;

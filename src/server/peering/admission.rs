@@ -11,9 +11,12 @@ use trunkline_configuration::config::Cluster;
 use trunkline_routing::auth::{ServerCredentials, has_same_route_auth};
 use trunkline_routing::links::{LinkCloseReason, LinkFamily};
 
-/// The admission rules of the route port and the gateway port, where configured. Both are expressed
-/// as `Cluster` options.
-pub(super) type Rules = Vec<(LinkFamily, Cluster)>;
+/// The admission rules of the route port or the gateway port. Both are expressed as `Cluster`
+/// options.
+pub(super) struct PortRules {
+    family: LinkFamily,
+    options: Cluster,
+}
 
 impl Shared {
     /// Checks a server's credentials, one password at a time across all connections.
@@ -32,39 +35,38 @@ impl Shared {
 
     /// Fails a handshake that started under outdated rules. The dialling server retries.
     pub(super) fn check_rules_version(&self, rules_version: u64) -> Result<(), HandshakeError> {
-        let text = "the configuration was reloaded during the handshake";
-        if self.rules_version.get() == rules_version {
-            Ok(())
-        } else {
-            Err(HandshakeError::Failed(text.to_owned()))
+        if self.rules_version.get() != rules_version {
+            let text = "the configuration was reloaded during the handshake";
+            return Err(HandshakeError::Failed(text.to_owned()));
         }
+        Ok(())
     }
 
-    pub(super) fn rules(&self) -> Rules {
-        let routes = self.membership.iter();
-        let routes =
-            routes.map(|state| (LinkFamily::Routes, state.borrow().setup().options.clone()));
-        let gateways = self.gateways.iter();
-        let gateways = gateways.map(|state| {
-            (
-                LinkFamily::Gateways,
-                state.borrow().options().to_cluster_auth(),
-            )
+    /// The rules of each configured port.
+    pub(super) fn rules(&self) -> Vec<PortRules> {
+        let routes = self.membership.iter().map(|membership| PortRules {
+            family: LinkFamily::Routes,
+            options: membership.borrow().setup().options.clone(),
+        });
+        let gateways = self.gateways.iter().map(|gateways| PortRules {
+            family: LinkFamily::Gateways,
+            options: gateways.borrow().options().to_cluster_auth(),
         });
         routes.chain(gateways).collect()
     }
 
-    pub(super) fn recheck_links_if_changed(self: &Rc<Self>, old_rules: &Rules) {
+    pub(super) fn recheck_links_if_changed(self: &Rc<Self>, old_rules: &[PortRules]) {
         let rules = self.rules();
         let mut pairs = old_rules.iter().zip(&rules);
-        if pairs.all(|((_, old), (_, new))| has_same_route_auth(old, new)) {
+        if pairs.all(|(old, new)| has_same_route_auth(&old.options, &new.options)) {
             return;
         }
+
         self.rules_version.set(self.rules_version.get() + 1);
         let version = self.recheck_version.get() + 1;
         self.recheck_version.set(version);
-        for (family, rules) in rules {
-            spawn_local(Rc::clone(self).recheck_links(family, Arc::new(rules), version));
+        for PortRules { family, options } in rules {
+            spawn_local(Rc::clone(self).recheck_links(family, Arc::new(options), version));
         }
     }
 
@@ -75,6 +77,7 @@ impl Shared {
             LinkFamily::Routes => self.membership().borrow().distinct_credentials(),
             _ => self.gateways().borrow().credentials(),
         };
+
         for credentials in all_credentials {
             // A link whose certificate fails the `pinned_certs` check is closed without a password
             // check.
@@ -88,25 +91,20 @@ impl Shared {
             } else {
                 Some(LinkCloseReason::Unpinned)
             };
+
             if self.recheck_version.get() != version {
                 return;
             }
             let Some(close_reason) = close_reason else {
                 continue;
             };
-            match family {
-                LinkFamily::Routes => {
-                    let now = self.clock.now();
-                    self.membership().borrow_mut().close_with_credentials(
-                        &credentials,
-                        close_reason,
-                        now,
-                    );
-                }
-                _ => self
-                    .gateways()
-                    .borrow_mut()
-                    .close_with_credentials(&credentials, close_reason),
+
+            if family == LinkFamily::Routes {
+                let mut membership = self.membership().borrow_mut();
+                membership.close_with_credentials(&credentials, close_reason, self.clock.now());
+            } else {
+                let mut gateways = self.gateways().borrow_mut();
+                gateways.close_with_credentials(&credentials, close_reason);
             }
             self.settle();
         }

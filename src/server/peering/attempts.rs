@@ -27,6 +27,7 @@ pub(super) async fn race<T>(
     let count = u32::try_from(attempts.len()).unwrap_or(u32::MAX);
     assert!(count > 0, "a dial has a place to go");
     let attempt_delay = MAX_ATTEMPT_DELAY.min(START_WINDOW / count);
+
     let mut unstarted = attempts.map(Box::pin).enumerate();
     let mut running = Vec::new();
     let mut failures = Vec::new();
@@ -35,6 +36,8 @@ pub(super) async fn race<T>(
         if running.is_empty() {
             break;
         }
+
+        // Start the next attempt as soon as one fails, or else after `attempt_delay`.
         let next_result = poll_fn(|context| {
             for (position, (_, attempt)) in running.iter_mut().enumerate() {
                 if let Poll::Ready(outcome) = attempt.as_mut().poll(context) {
@@ -51,10 +54,10 @@ pub(super) async fn race<T>(
             }
         }
     }
-    let rank = |(index, error): &(usize, HandshakeError)| (error.is_unreachable(), *index);
+
     let (index, error) = failures
         .into_iter()
-        .min_by_key(rank)
+        .min_by_key(|(index, error)| (error.is_unreachable(), *index))
         .expect("every attempt has failed, and there was at least one");
     (index, Err(error))
 }

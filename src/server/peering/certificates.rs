@@ -107,7 +107,8 @@ impl Certificates {
         if let Some(tls) = block_if_selected(default_tls, should_load) {
             self.gateways = Some(load_endpoints(tls, &[], warn)?);
         }
-        let pinned = default_tls.and_then(|it| it.pinned_certs.as_ref());
+
+        let pinned = default_tls.and_then(|tls| tls.pinned_certs.as_ref());
         for remote in &gateway.gateways {
             if let Some(mut tls) =
                 block_if_selected(remote.tls.as_ref().or(default_tls), should_load).cloned()
@@ -138,6 +139,7 @@ impl Certificates {
                 hub.crl_warnings.iter().cloned().for_each(warn);
                 connectors.hub = Some(hub);
             }
+
             let proxy_tls = remote.proxy.as_ref().and_then(|proxy| proxy.tls.as_ref());
             if let Some(tls) = block_if_selected(proxy_tls, should_load) {
                 let proxy = connector(tls, std::iter::empty())?;

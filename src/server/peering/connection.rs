@@ -132,6 +132,7 @@ impl Connection {
         if !self.decoded.0.is_empty() {
             return Err(HandshakeError::Unexpected);
         }
+
         let mut outgoing = Vec::new();
         let handshake = TlsHandshake::dial(connector, host, &mut outgoing);
         self.tls_handshake_with_timeout(connector.timeout, handshake, outgoing, link_kind)
@@ -146,11 +147,8 @@ impl Connection {
         link_kind: &str,
     ) -> TlsResult {
         let handshake = handshake.map_err(|failure| HandshakeError::Failed(failure.text))?;
-        let tls_info = timeout(
-            time_limit,
-            self.tls_handshake(handshake, outgoing, link_kind),
-        )
-        .await;
+        let handshake = self.tls_handshake(handshake, outgoing, link_kind);
+        let tls_info = timeout(time_limit, handshake).await;
         let timed_out = |_| HandshakeError::Failed(format!("TLS {link_kind} handshake timeout"));
         Ok(tls_info.map_err(timed_out)??.peer.into_iter().next())
     }
@@ -169,16 +167,20 @@ impl Connection {
                 Ok(Progress::Finished) => break handshake.into_stream(&mut outgoing),
                 Err(failure) => break Err(failure),
             }
+
             self.socket
                 .write_all(&std::mem::take(&mut outgoing))
                 .await?;
             incoming.extend(self.read().await?);
         };
+
+        // Send the last message even after a failure, since it may be an alert.
         let sent = self.socket.write_all(&outgoing).await;
         let to_error =
             |text| HandshakeError::Failed(format!("TLS {link_kind} handshake error: {text}"));
         let (stream, tls_info) = finished.map_err(|failure| to_error(failure.text))?;
         sent?;
+
         self.stages = Stages::encrypted(stream);
         self.decode(&mut incoming, Stages::open)?;
         Ok(tls_info)
@@ -305,9 +307,8 @@ impl Connection {
             match parser::parse(&self.decoded.0, &LIMITS) {
                 Ok(RouteStep::Op(RouteOp::Err(text), _)) => {
                     let text = String::from_utf8_lossy(text);
-                    return Err(HandshakeError::RejectedByPeer(
-                        text.trim_matches('\'').to_owned(),
-                    ));
+                    let reason = text.trim_matches('\'').to_owned();
+                    return Err(HandshakeError::RejectedByPeer(reason));
                 }
                 Ok(RouteStep::Op(op, len)) => return Ok((read(op), len)),
                 Ok(RouteStep::Incomplete(_)) => self.receive().await?,

@@ -31,8 +31,14 @@ const MAX_ADDRESSES: usize = 8;
 
 /// The addresses of a name, or why there are none.
 type LookupResult = Result<Vec<SocketAddr>, String>;
-/// Yields the result and its time once the lookup thread has finished.
-type PendingLookup = watch::Receiver<Option<(LookupResult, MonoTime)>>;
+/// Yields a value once the lookup thread has finished.
+type PendingLookup = watch::Receiver<Option<FinishedLookup>>;
+
+#[derive(Clone, Debug)]
+struct FinishedLookup {
+    result: LookupResult,
+    at: MonoTime,
+}
 
 /// The lookups whose results no dial has consumed yet.
 #[derive(Debug, Default)]
@@ -48,9 +54,11 @@ impl DnsResolver {
         if let Ok(address) = host.parse() {
             return Ok(vec![SocketAddr::new(address, port)]);
         }
+
         let addresses = self.await_result(host, clock).await;
         let mut addresses = addresses.map_err(|reason| format!("lookup {host}: {reason}"))?;
         addresses.iter_mut().for_each(|entry| entry.set_port(port));
+
         let rotation = clock.now().nanos().checked_rem(addresses.len() as u64);
         addresses.rotate_left(usize::try_from(rotation.unwrap_or(0)).unwrap_or(0));
         addresses.truncate(MAX_ADDRESSES);
@@ -60,46 +68,45 @@ impl DnsResolver {
     async fn await_result(&self, host: &str, clock: Clock) -> LookupResult {
         let mut lookup = self.join_or_start(host, clock)?;
         let waited = timeout(LOOKUP_TIMEOUT, lookup.wait_for(Option::is_some)).await;
-        let result = waited.map_err(|_| "i/o timeout")?;
-        let result = result.ok().and_then(|result| result.clone());
+        let finished = waited.map_err(|_| "i/o timeout")?;
+        let finished = finished.ok().and_then(|finished| finished.clone());
+
+        // Consume the result, unless a newer lookup has replaced it.
         let mut lookups = self.0.borrow_mut();
-        if lookups
-            .get(host)
-            .is_some_and(|entry| entry.same_channel(&lookup))
+        if let Some(entry) = lookups.get(host)
+            && entry.same_channel(&lookup)
         {
             lookups.remove(host);
         }
-        result.ok_or("the lookup failed")?.0
+        finished.ok_or("the lookup failed")?.result
     }
 
     fn join_or_start(&self, host: &str, clock: Clock) -> Result<PendingLookup, String> {
         let mut lookups = self.0.borrow_mut();
         let now = clock.now();
-        lookups.retain(|_, lookup| {
-            let result = lookup.borrow();
-            result
-                .as_ref()
-                .is_none_or(|(_, at)| now.since(*at) < RESULT_TTL)
+        lookups.retain(|_, lookup| match &*lookup.borrow() {
+            Some(finished) => now.since(finished.at) < RESULT_TTL,
+            None => true,
         });
         if let Some(lookup) = lookups.get(host) {
             return Ok(lookup.clone());
         }
-        if lookups
-            .values()
-            .filter(|entry| entry.borrow().is_none())
-            .count()
-            >= MAX_THREADS
-        {
+
+        let running = lookups.values().filter(|entry| entry.borrow().is_none());
+        if running.count() >= MAX_THREADS {
             return Err(format!("{MAX_THREADS} other lookups are still pending"));
         }
+
         let (sender, lookup) = watch::channel(None);
         let name = host.to_owned();
         let thread = std::thread::Builder::new().name("dns".to_owned());
         let spawned = thread.spawn(move || {
-            let addresses = system_lookup(&name);
-            sender.send_replace(Some((addresses, clock.now())));
+            let result = system_lookup(&name);
+            let at = clock.now();
+            sender.send_replace(Some(FinishedLookup { result, at }));
         });
         spawned.map_err(|error| error.to_string())?;
+
         lookups.insert(host.to_owned(), lookup.clone());
         Ok(lookup)
     }

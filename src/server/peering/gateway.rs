@@ -13,7 +13,6 @@ use super::handshakes::{CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT, NOT_AUTHORIZED};
 use super::{Shared, attempts};
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -62,6 +61,8 @@ async fn handshake_inbound(
         Some(tls) => connection.accept_tls(&tls.acceptor, LINK_KIND).await?,
         None => None,
     };
+
+    // Send `INFO`, and wait for `CONNECT`.
     let greeting = shared.gateways().borrow().local_info();
     let started_at = shared.clock.now();
     let login = async {
@@ -77,6 +78,8 @@ async fn handshake_inbound(
         let text = "attempted to connect to gateway port";
         return Err(HandshakeError::RejectedLocally(text.to_owned()));
     }
+
+    // Check the credentials, and wait for the peer's `INFO`.
     let login = Some(Login {
         user: connect.user,
         password: Secret::new(connect.pass),
@@ -95,6 +98,7 @@ async fn handshake_inbound(
     if info.gateway != connect.gateway {
         return Err(HandshakeError::Unexpected);
     }
+
     shared.check_rules_version(rules_version)?;
     let peer = completed_handshake(&greeting, info, connection, round_trip, credentials);
     let mut gateways = shared.gateways().borrow_mut();
@@ -121,11 +125,13 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: GatewayDial) {
         let is_connected = connected.is_ok();
         // After a connect, only the winner is used up. Otherwise all URLs of this round have
         // failed.
-        remaining.drain(if is_connected {
+        let used = if is_connected {
             index..index + 1
         } else {
             0..count
-        });
+        };
+        remaining.drain(used);
+
         let result = match connected {
             Ok((connection, round_trip)) => {
                 handshake_outbound(&shared, &dial, url, connection, round_trip).await
@@ -139,12 +145,17 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: GatewayDial) {
         {
             shared.log_rate_limited(format!("{url} - Gateway {:?}: {reason:.320}", dial.name));
         }
+
         match result {
             Ok(()) => return,
             Err(_) if has_reached_server && !is_connected => {}
-            Err(error) => (failure, has_reached_server) = (format!("{url}: {error}"), is_connected),
+            Err(error) => {
+                failure = format!("{url}: {error}");
+                has_reached_server = is_connected;
+            }
         }
     }
+
     let now = shared.clock.now();
     (shared.gateways().borrow_mut()).handle_dial_failure(&dial, &failure, now);
     shared.settle();
@@ -161,15 +172,14 @@ async fn handshake_outbound(
     let connector = {
         let tls = shared.tls.borrow();
         let default_connector = tls.gateways.as_ref().map(|endpoints| &endpoints.connector);
-        tls.by_cluster
-            .get(&dial.name)
-            .or(default_connector)
-            .map(Arc::clone)
+        let connector = tls.by_cluster.get(&dial.name).or(default_connector);
+        connector.cloned()
     };
     let certificate = match &connector {
         Some(connector) => connection.dial_tls(connector, &url.host, LINK_KIND).await?,
         None => None,
     };
+
     let local_info = shared.gateways().borrow().local_info();
     let exchange = async {
         let info = connection.expect_info().await?;
@@ -178,6 +188,7 @@ async fn handshake_outbound(
             connection.reject(&reason).await;
             return Err(HandshakeError::RejectedLocally(reason));
         }
+
         let login = url.login.clone().unwrap_or_default();
         let connect = RouteConnect {
             user: login.user,
@@ -197,6 +208,7 @@ async fn handshake_outbound(
     let info = timeout(HANDSHAKE_TIMEOUT, exchange)
         .await
         .map_err(timed_out)??;
+
     shared.check_rules_version(rules_version)?;
     let credentials = ServerCredentials {
         login: None,

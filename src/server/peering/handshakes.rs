@@ -54,15 +54,14 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
     let mut connection = Connection::new(socket, address);
     let address = connection.address;
     let result = handshake_inbound(&shared, &mut connection).await;
+
     let is_expected = matches!(&result, Err(AcceptError::Handshake(error)) if error.is_expected());
     let (text, sends_error) = match result {
         Ok(AcceptedLink::Route(info)) => return shared.hand_over(connection, *info),
         Ok(AcceptedLink::Replicas(agreed)) => {
             if let Err(error) = replica_link::hand_over(&shared, connection, *agreed) {
-                shared.log(
-                    Level::Debug,
-                    format!("{address} - Replica link rejected: {error}"),
-                );
+                let text = format!("{address} - Replica link rejected: {error}");
+                shared.log(Level::Debug, text);
                 // A replica link races with the route to its server, and is dialled again if it
                 // loses, so this rejection counts as expected.
                 shared.count_rejection(address, &error.to_string(), true);
@@ -82,6 +81,7 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
         Err(AcceptError::Refused(rejection)) => (rejection.to_string(), true),
         Err(AcceptError::Reported(text)) => (text, true),
     };
+
     shared.report_rejection("Route", address, &text, is_expected);
     if sends_error {
         // Best effort: a peer that does not read never gets the error.
@@ -95,70 +95,66 @@ async fn handshake_inbound(
 ) -> Result<AcceptedLink, AcceptError> {
     let rules_version = shared.rules_version.get();
     let certificate = tls_handshake(shared, connection, None).await?;
+
     let auth_timeout = shared.membership().borrow().setup().options.auth_timeout();
     let timed_out = |_| AcceptError::Reported("Authentication Timeout".to_owned());
-    let connect_op = timeout(auth_timeout, read_login(shared, connection)).await;
-    let (connect, round_trip) = connect_op.map_err(timed_out)??;
-    let connect_op = Some(Login {
-        user: connect.user.clone(),
-        password: Secret::new(&connect.pass),
-    });
+    let login = timeout(auth_timeout, read_login(shared, connection)).await;
+    let (connect, round_trip) = login.map_err(timed_out)??;
     let credentials = ServerCredentials {
-        login: connect_op,
+        login: Some(Login {
+            user: connect.user.clone(),
+            password: Secret::new(&connect.pass),
+        }),
         certificate,
     };
+
     let negotiate = async {
         check_login(shared, &connect, credentials.clone()).await?;
-        let name = &connect.cluster;
-        let is_dynamic = connect.cluster_dynamic;
         shared.update_membership(|membership, now| {
-            membership.reconcile_cluster_name(name, is_dynamic, now)
+            membership.reconcile_cluster_name(&connect.cluster, connect.cluster_dynamic, now)
         })?;
-        let mut info = connection.expect_info().await?;
-        let from = connection.address;
-        shared.update_membership(|membership, now| {
-            membership.handle_inbound_info(&info, from, now)
-        })?;
-        if let Some(requested_shards) = info.trunkline_replica_link {
-            let peer = Handshake {
-                info,
-                address: connection.address,
-                compression: Compression::Off,
-                round_trip,
-                credentials,
-            };
-            let agreed = replica_link::handshake_inbound(
-                shared,
-                connection,
-                peer,
-                requested_shards,
-                rules_version,
-            );
-            return Ok(AcceptedLink::Replicas(Box::new(agreed.await?)));
-        }
-        let compression = agreed_compression(shared, &info, round_trip)?;
-        if let Some(s2) = s2_stage(compression) {
-            connection.enable_compression(s2)?;
-            connection
-                .send(&local_info_with_compression(shared, compression).line())
-                .await?;
-            info = connection.expect_info().await?;
-        }
+
         let peer = Handshake {
-            info,
+            info: connection.expect_info().await?,
             address: connection.address,
-            compression,
+            compression: Compression::Off,
             round_trip,
             credentials,
         };
-        shared.check_rules_version(rules_version)?;
-        let info =
-            shared.update_membership(|membership, now| membership.handle_inbound(peer, now))?;
-        Ok(AcceptedLink::Route(Box::new(info)))
+        negotiate_inbound(shared, connection, peer, rules_version).await
     };
-    timeout(HANDSHAKE_TIMEOUT, negotiate)
-        .await
-        .map_err(timed_out)?
+    let negotiated = timeout(HANDSHAKE_TIMEOUT, negotiate).await;
+    negotiated.map_err(timed_out)?
+}
+
+/// Completes the handshake of an authenticated server, whose first `INFO` is in `peer`.
+async fn negotiate_inbound(
+    shared: &Shared,
+    connection: &mut Connection,
+    mut peer: Handshake,
+    rules_version: u64,
+) -> Result<AcceptedLink, AcceptError> {
+    shared.update_membership(|membership, now| {
+        membership.handle_inbound_info(&peer.info, peer.address, now)
+    })?;
+    if let Some(shards) = peer.info.trunkline_replica_link {
+        let agreed =
+            replica_link::handshake_inbound(shared, connection, peer, shards, rules_version);
+        return Ok(AcceptedLink::Replicas(Box::new(agreed.await?)));
+    }
+
+    // With compression, both sides send `INFO` again, in S2.
+    peer.compression = agreed_compression(shared, &peer.info, peer.round_trip)?;
+    if let Some(s2) = s2_stage(peer.compression) {
+        connection.enable_compression(s2)?;
+        let local_info = local_info_with_compression(shared, peer.compression);
+        connection.send(&local_info.line()).await?;
+        peer.info = connection.expect_info().await?;
+    }
+
+    shared.check_rules_version(rules_version)?;
+    let info = shared.update_membership(|membership, now| membership.handle_inbound(peer, now))?;
+    Ok(AcceptedLink::Route(Box::new(info)))
 }
 
 /// Sends `INFO` and waits for `CONNECT`. Also returns the round-trip time.
@@ -198,15 +194,15 @@ async fn check_login(
 
 /// Establishes one outbound link to the server at the dial's address.
 pub(super) async fn dial(shared: Rc<Shared>, dial: Dial) {
-    shared.log(
-        Level::Debug,
-        format!("Trying to connect to route on {}", dial.url),
-    );
+    let text = format!("Trying to connect to route on {}", dial.url);
+    shared.log(Level::Debug, text);
+
     let mut failure = DialFailure::Failed(format!("lookup {}: no such host", dial.url.host));
     let addresses = addresses(&shared, &dial).await.unwrap_or_else(|reason| {
         failure = DialFailure::Failed(reason);
         Vec::new()
     });
+
     for address in addresses {
         failure = match dial_address(&shared, &dial, address).await {
             Ok((connection, info)) => return shared.hand_over(connection, info),
@@ -218,6 +214,7 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: Dial) {
             break;
         }
     }
+
     shared.update_membership(|membership, now| {
         membership.handle_dial_failure(dial.id, &failure, now)
     });
@@ -242,10 +239,12 @@ async fn dial_address(
     let (mut connection, round_trip) = shared.connect_to(address, CONNECT_TIMEOUT).await?;
     let rules_version = shared.rules_version.get();
     let certificate = tls_handshake(shared, &mut connection, Some(&dial.url.host)).await?;
+
     let handshake = handshake_outbound(shared, dial, &mut connection, round_trip, certificate);
     let peer = timeout(HANDSHAKE_TIMEOUT, handshake)
         .await
         .map_err(timed_out)??;
+
     shared.check_rules_version(rules_version)?;
     let info = shared
         .update_membership(|membership, now| membership.handle_dialled(dial.id, peer, now))?;
@@ -263,21 +262,19 @@ async fn handshake_outbound(
     // Never send the route's password to another kind of port.
     let port = info.port_kind();
     if port != PortKind::Route {
-        return Err(DialFailure::Rejected(format!(
-            "this is not a route port, but {port}"
-        )));
+        let text = format!("this is not a route port, but {port}");
+        return Err(DialFailure::Rejected(text));
     }
+
     let verdict = shared
         .update_membership(|membership, now| membership.handle_first_info(dial.id, &info, now));
     if matches!(verdict, Err(DialFailure::Rejected(_))) {
         // The dial has failed, regardless of the peer's response.
-        let _ = timeout(
-            CONNECT_TIMEOUT,
-            reveal_name_conflict(shared, dial, &info, connection),
-        )
-        .await;
+        let reveal = reveal_name_conflict(shared, dial, &info, connection);
+        let _ = timeout(CONNECT_TIMEOUT, reveal).await;
     }
     verdict?;
+
     let compression = agreed_compression(shared, &info, round_trip)?;
     let local_info = local_info_with_compression(shared, compression);
     connection
@@ -290,6 +287,8 @@ async fn handshake_outbound(
         connection.enable_compression(s2)?;
         connection.expect_info().await?;
     }
+
+    // Request a slot. The `PING` makes the peer respond even if it has no subscriptions.
     let mut request =
         shared.update_membership(|membership, _| membership.request_slot(dial.id, &info))?;
     request.compression = local_info.compression;
@@ -324,16 +323,17 @@ async fn reveal_name_conflict(
     } else if remote.cluster == local_info.cluster || remote.cluster_dynamic {
         return Ok(());
     }
+
     connection.send(&lines).await?;
     connection.expect_no_error().await
 }
 
 pub(super) fn connect_op(local_info: &RouteInfo, url: &RouteUrl) -> RouteConnect {
-    let connect_op = url.login.clone().unwrap_or_default();
+    let login = url.login.clone().unwrap_or_default();
     RouteConnect {
         echo: true,
-        user: connect_op.user,
-        pass: connect_op.password.expose().to_owned(),
+        user: login.user,
+        pass: login.password.expose().to_owned(),
         tls_required: local_info.tls_required,
         headers: local_info.headers,
         name: local_info.server_id.clone(),

@@ -57,17 +57,13 @@ pub(super) fn dial(shared: Rc<Shared>, mut dial: HubDial) -> impl Future<Output 
             }
             Err(error) => {
                 let reason = error.to_string();
+                let mut hubs = shared.hubs.borrow_mut();
                 if error.is_unreachable() {
-                    shared
-                        .hubs
-                        .borrow_mut()
-                        .handle_dial_unreachable(&dial, &reason, now)
+                    hubs.handle_dial_unreachable(&dial, &reason, now);
                 } else {
-                    shared
-                        .hubs
-                        .borrow_mut()
-                        .handle_dial_failure(&dial, &reason, now)
+                    hubs.handle_dial_failure(&dial, &reason, now);
                 }
+                drop(hubs);
                 shared.settle();
             }
         }
@@ -80,11 +76,13 @@ async fn handshake_outbound(
     tls: RemoteConnectors,
 ) -> Result<(Connection, Handshake), HandshakeError> {
     let signer = Signer::load(dial.remote.credentials.clone()).await?;
+
     let connects = (dial.candidates.iter()).map(|url| connect(shared, &dial.remote, url, &tls));
     let (index, connected) = attempts::race(connects).await;
     dial.choose(index);
     let (mut connection, round_trip) = connected?;
     dial.has_connected = true;
+
     let (greeting, certificate) = read_greeting(shared, dial, tls.hub, &mut connection).await?;
     let login = log_in(shared, dial, signer, &mut connection, greeting, round_trip);
     let timed_out =
@@ -121,26 +119,24 @@ async fn read_greeting(
     let remote = &dial.remote;
     let url = &dial.url;
     let wants_tls = url.is_secure || connector.is_some();
-    let handshakes_first = |tls: &Tls| tls.handshake_first != HandshakeFirst::No;
-    let is_tls_first =
-        wants_tls && (url.is_websocket || remote.tls.as_ref().is_some_and(handshakes_first));
+    let tls = remote.tls.as_ref();
+    let handshakes_first = tls.is_some_and(|tls| tls.handshake_first != HandshakeFirst::No);
+    let is_tls_first = wants_tls && (url.is_websocket || handshakes_first);
     let mut certificate = if is_tls_first {
         tls_handshake(dial, connector.clone(), connection).await?
     } else {
         None
     };
+
     let first_info = async {
         if url.is_websocket {
             upgrade_to_websocket(shared, dial, connection).await?;
         }
         connection.expect_info().await
     };
-    let timed_out = |_| {
-        HandshakeError::no_greeting(
-            is_tls_first || url.is_websocket,
-            "tls { handshake_first: true }",
-        )
-    };
+    let starts_exchange = is_tls_first || url.is_websocket;
+    let timed_out =
+        |_| HandshakeError::no_greeting(starts_exchange, "tls { handshake_first: true }");
     let time_limit = remote.first_info_timeout;
     let info = match timeout(time_limit, first_info).await.map_err(timed_out)? {
         // A load balancer accepts the connection, and closes it if it reaches no server.
@@ -149,19 +145,22 @@ async fn read_greeting(
         }
         outcome => outcome,
     }?;
+
     let port = info.port_kind();
     if port != PortKind::Leaf {
         let text = format!("attempted to connect to wrong port: this is {port}");
         return Err(HandshakeError::RejectedLocally(text));
     }
-    match (wants_tls, info.tls_required) {
-        _ if is_tls_first || url.is_websocket => {}
-        (_, true) => certificate = tls_handshake(dial, connector, connection).await?,
-        (true, false) => {
-            let text = "this remote is configured for TLS, and the other server has none";
-            return Err(HandshakeError::RejectedLocally(text.to_owned()));
-        }
-        (false, false) => {}
+
+    // Otherwise the hub's `INFO` says whether TLS follows.
+    if starts_exchange {
+        return Ok((info, certificate));
+    }
+    if info.tls_required {
+        certificate = tls_handshake(dial, connector, connection).await?;
+    } else if wants_tls {
+        let text = "this remote is configured for TLS, and the other server has none";
+        return Err(HandshakeError::RejectedLocally(text.to_owned()));
     }
     Ok((info, certificate))
 }
@@ -194,6 +193,7 @@ async fn upgrade_to_websocket(
     let random = u128::from(secrets.next_u64()) << 64 | u128::from(secrets.next_u64());
     let request = UpgradeRequest::new(random.to_le_bytes(), dial.remote.ws_no_masking);
     connection.send(request.head(&dial.url).as_bytes()).await?;
+
     let response = connection.expect_http_head().await?;
     let needs_masks = request.check(&response);
     let needs_masks =
@@ -211,6 +211,7 @@ async fn log_in(
 ) -> Result<Handshake, HandshakeError> {
     let local_info = shared.local_info.borrow().clone();
     let remote = &dial.remote;
+
     let unknown =
         || HandshakeError::RejectedLocally("unsupported leafnode compression mode".to_owned());
     let remote_mode = Compression::from_name(&info.compression).ok_or_else(unknown)?;
@@ -228,15 +229,18 @@ async fn log_in(
         connection.enable_compression(s2)?;
         info = connection.expect_info().await?;
     }
+
     let mut connect = login(&local_info, dial, compression);
     if let Some(signer) = signer {
         signer.sign(&info.nonce, &mut connect)?;
     }
     connection.send(&connect.line()).await?;
+
     let expects_response = info.info_on_connect;
     while expects_response && !info.connect_info {
         info = connection.expect_info().await?;
     }
+
     // nats-server rejects an old version immediately after the `INFO` that answers `CONNECT`.
     connection.check_peer_error().await?;
     info.headers &= local_info.headers;

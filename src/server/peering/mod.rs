@@ -117,7 +117,11 @@ pub struct Dependencies {
 }
 
 /// A snapshot of the other servers, for clients and for the monitor.
-pub type ClusterSnapshot = (Topology, MeshStatus);
+#[derive(Clone, Debug, PartialEq)]
+pub struct ClusterSnapshot {
+    pub topology: Topology,
+    pub status: MeshStatus,
+}
 
 /// The supervisor's handle to the peering thread, which exits when this is dropped.
 #[derive(Debug)]
@@ -142,34 +146,28 @@ impl Peering {
     ) -> io::Result<Peering> {
         let (sender, commands) = unbounded_channel();
         tasks::spawn_thread("peering", async move || {
-            let Dependencies {
-                route_socket,
-                gateway_socket,
-                shard_doorbells: doorbells,
-                clock,
-                logger,
-                link_events: events,
-                secrets,
-            } = dependencies;
+            let doorbells = dependencies.shard_doorbells;
             let (directive_tx, directives) = unbounded_channel();
             let shared = Rc::new(Shared::new(
                 setup,
                 directive_tx,
                 doorbells.clone(),
-                secrets,
-                clock,
-                logger,
+                dependencies.secrets,
+                dependencies.clock,
+                dependencies.logger,
             ));
+
             spawn_local(deliver_directives(directives, doorbells));
-            spawn_local(Rc::clone(&shared).receive_link_events(events));
+            spawn_local(Rc::clone(&shared).receive_link_events(dependencies.link_events));
             spawn_local(Rc::clone(&shared).dial_when_due());
             spawn_local(Rc::clone(&shared).report_changes(on_change));
-            let routes = route_socket.map(|socket| {
+            let routes = dependencies.route_socket.map(|socket| {
                 spawn_local(Rc::clone(&shared).accept(socket, "Route", handshakes::accept))
             });
-            let gateways = gateway_socket.map(|socket| {
+            let gateways = dependencies.gateway_socket.map(|socket| {
                 spawn_local(Rc::clone(&shared).accept(socket, "Gateway", gateway::accept))
             });
+
             shared.run_commands(commands, [routes, gateways]).await;
         })?;
         Ok(Peering(sender))
@@ -206,8 +204,10 @@ struct Shared {
     directive_tx: UnboundedSender<(ShardId, Directive)>,
     doorbells: Doorbells,
     resolver: DnsResolver,
-    /// Wakes the dialling task (index 0) and the reporting task (index 1).
-    has_changed: [Notify; 2],
+    /// Wakes the dialling task.
+    dials_changed: Notify,
+    /// Wakes the reporting task.
+    snapshot_changed: Notify,
     /// Allows one password check at a time, so that guessing can occupy at most one core.
     password_permit: Arc<Semaphore>,
     /// Incremented on each change to the admission rules.
@@ -239,6 +239,7 @@ impl Shared {
             .map(|config| Gateways::new(config, seed(), now));
         let mut hubs = Hubs::new(setup.topology.cluster.clone(), seed());
         hubs.configure(&setup.leafnodes, now);
+
         Shared {
             membership: membership.map(RefCell::new),
             gateways: gateways.map(RefCell::new),
@@ -250,7 +251,8 @@ impl Shared {
             directive_tx,
             doorbells,
             resolver: DnsResolver::default(),
-            has_changed: [Notify::new(), Notify::new()],
+            dials_changed: Notify::new(),
+            snapshot_changed: Notify::new(),
             password_permit: Arc::new(Semaphore::new(1)),
             rules_version: Cell::new(0),
             recheck_version: Cell::new(0),
@@ -294,8 +296,10 @@ impl Shared {
             }
             effects = membership.take_effects();
         }
+
         effects.extend(hubs.take_effects());
         effects.extend(gateways.iter_mut().flat_map(|state| state.take_effects()));
+
         for effect in effects {
             match effect {
                 Effect::Log(record) => self.logger.log(record),
@@ -306,7 +310,8 @@ impl Shared {
                 }
             }
         }
-        self.has_changed.iter().for_each(Notify::notify_one);
+        self.dials_changed.notify_one();
+        self.snapshot_changed.notify_one();
     }
 
     fn post(&self, shard: ShardId, directive: Directive) {
@@ -326,8 +331,9 @@ impl Shared {
         let Ok(new_link) = connection.into_link(info) else {
             return self.handle_link_event(link.number, LinkEvent::Ended { was_silent: false });
         };
+
         self.post(link.shard, Directive::Link(Box::new(new_link)));
-        if let Some(gateways) = self.gateways.as_ref().filter(|_| is_first_route) {
+        if is_first_route && let Some(gateways) = &self.gateways {
             let command = LinkCommand::Send(gateways.borrow().gossip_for_new_server());
             self.post(link.shard, Directive::LinkCommand(link.number, command));
         }
@@ -344,10 +350,10 @@ impl Shared {
         let addresses = self.resolver.resolve(host, port, self.clock).await;
         let addresses = addresses.map_err(HandshakeError::Unreachable)?;
         if addresses.is_empty() {
-            return Err(HandshakeError::Unreachable(format!(
-                "lookup {host}: no such host"
-            )));
+            let text = format!("lookup {host}: no such host");
+            return Err(HandshakeError::Unreachable(text));
         }
+
         let connects = addresses
             .iter()
             .map(|address| self.connect_to(*address, time_limit));
@@ -374,12 +380,11 @@ impl Shared {
     fn log_rate_limited(&self, text: String) {
         let now = self.clock.now();
         let last = self.unauthenticated_logged_at.get();
-        let is_due = last.is_none_or(|at| now.since(at) >= UNAUTHENTICATED_LOG_INTERVAL);
-        if is_due {
-            self.unauthenticated_logged_at.set(Some(now));
+        if last.is_some_and(|at| now.since(at) < UNAUTHENTICATED_LOG_INTERVAL) {
+            return self.log(Level::Debug, text);
         }
-        let level = if is_due { Level::Error } else { Level::Debug };
-        self.log(level, text);
+        self.unauthenticated_logged_at.set(Some(now));
+        self.log(Level::Error, text);
     }
 
     /// Logs and counts a rejected connection. `link_kind` names the kind of link.
@@ -402,6 +407,7 @@ impl Shared {
             ),
             _ => ("link_handshake", "a route or gateway handshake failed"),
         };
+
         let reason = Reason::new(Outcome::RejectedConnection, name).expected_if(is_expected);
         let mut failure = Failure::new(reason, text).with_detail(detail);
         failure.scope.client = address.ip().to_string();
@@ -466,8 +472,8 @@ impl Shared {
         self: Rc<Self>,
         mut events: UnboundedReceiver<(ClientNumber, LinkEvent)>,
     ) {
-        while let Some((number, events)) = events.recv().await {
-            self.handle_link_event(number, events);
+        while let Some((number, event)) = events.recv().await {
+            self.handle_link_event(number, event);
         }
     }
 
@@ -477,6 +483,7 @@ impl Shared {
         if matches!(event, LinkEvent::Ended { .. }) {
             self.placement.borrow_mut().remove(number);
         }
+
         self.hubs
             .borrow_mut()
             .handle_link_event(number, &event, now);
@@ -490,6 +497,7 @@ impl Shared {
                 event => gateways.handle_link_event(number, event, now),
             }
         }
+
         if let Some(membership) = &self.membership {
             membership
                 .borrow_mut()
@@ -502,7 +510,7 @@ impl Shared {
         loop {
             let now = self.clock.now();
             let deadline = self.start_dials(now);
-            let notified = self.has_changed[0].notified();
+            let notified = self.dials_changed.notified();
             match deadline {
                 Some(at) => or(notified, sleep(at.since(now))).await,
                 None => notified.await,
@@ -516,7 +524,8 @@ impl Shared {
         while let Some(dial) = hubs.next_dial(now) {
             spawn_local(leaf::dial(Rc::clone(self), dial));
         }
-        let mut deadlines = [hubs.deadline(), None, None];
+        let mut deadlines = vec![hubs.deadline()];
+
         if let Some(mut membership) = self.membership.as_ref().map(RefCell::borrow_mut) {
             while let Some(dial) = membership.next_dial(now) {
                 spawn_local(handshakes::dial(Rc::clone(self), dial));
@@ -524,14 +533,16 @@ impl Shared {
             while let Some(dial) = membership.next_replica_dial() {
                 spawn_local(replica_link::dial(Rc::clone(self), dial));
             }
-            deadlines[1] = membership.deadline();
+            deadlines.push(membership.deadline());
         }
+
         if let Some(mut gateways) = self.gateways.as_ref().map(RefCell::borrow_mut) {
             while let Some(dial) = gateways.next_dial(now) {
                 spawn_local(gateway::dial(Rc::clone(self), dial));
             }
-            deadlines[2] = gateways.deadline();
+            deadlines.push(gateways.deadline());
         }
+
         deadlines.into_iter().flatten().min()
     }
 
@@ -543,7 +554,7 @@ impl Shared {
                 on_change(last.insert(snapshot).clone());
                 sleep(COALESCE_INTERVAL).await;
             }
-            self.has_changed[1].notified().await;
+            self.snapshot_changed.notified().await;
         }
     }
 
@@ -556,7 +567,7 @@ impl Shared {
         if let Some(gateways) = self.gateways.as_ref().map(RefCell::borrow) {
             status.gateways = gateways.status();
         }
-        (topology, status)
+        ClusterSnapshot { topology, status }
     }
 
     /// Accepts connections, and runs `handshake_fn` for each. `link_kind` names the kind of link
@@ -570,12 +581,11 @@ impl Shared {
         let listener = match TcpListener::from_std(socket.into()) {
             Ok(listener) => listener,
             Err(error) => {
-                return self.log(
-                    Level::Error,
-                    format!("{link_kind}s are not accepted: {error}"),
-                );
+                let text = format!("{link_kind}s are not accepted: {error}");
+                return self.log(Level::Error, text);
             }
         };
+
         let mut handshakes: VecDeque<JoinHandle<()>> = VecDeque::new();
         loop {
             let (socket, address) = match listener.accept().await {
@@ -586,6 +596,8 @@ impl Shared {
                     continue;
                 }
             };
+
+            // At the limit, evict the oldest handshake.
             handshakes.retain(|handshake| !handshake.is_finished());
             if handshakes.len() >= MAX_HANDSHAKES {
                 handshakes.pop_front().iter().for_each(JoinHandle::abort);

@@ -44,6 +44,7 @@ pub(super) async fn handshake_inbound(
     if let Some(s2) = s2_stage(peer.compression) {
         connection.enable_compression(s2)?;
     }
+
     Ok(ReplicaHandshake {
         peer,
         // The dialling server lists its own shard first, so swap them.
@@ -70,14 +71,15 @@ async fn handshake_outbound(
     let (mut connection, _) = shared.connect_to(dial.address, CONNECT_TIMEOUT).await?;
     let rules_version = shared.rules_version.get();
     let certificate = tls_handshake(shared, &mut connection, Some(&dial.url.host)).await?;
+
     let exchange = async {
         let info = connection.expect_info().await?;
         // Never send the route's password to a different server.
         if info.port_kind() != PortKind::Route || info.server_id != dial.server_id {
-            return Err(HandshakeError::Failed(
-                "a different server responded".to_owned(),
-            ));
+            let text = "a different server responded";
+            return Err(HandshakeError::Failed(text.to_owned()));
         }
+
         let request = RouteInfo {
             trunkline_replica_link: Some(dial.shards),
             compression: dial.compression.name().to_owned(),
@@ -94,6 +96,7 @@ async fn handshake_outbound(
     if let Some(s2) = s2_stage(dial.compression) {
         connection.enable_compression(s2)?;
     }
+
     let peer = Handshake {
         info,
         address: connection.address,
@@ -127,6 +130,7 @@ pub(super) fn hand_over(
         Rejection::Duplicate => HandshakeError::Closed,
         other => HandshakeError::RejectedLocally(other.to_string()),
     })?;
+
     let link = info.link;
     match connection.into_link(info) {
         Ok(new_link) => shared.post(link.shard, Directive::ReplicaLink(Box::new(new_link))),

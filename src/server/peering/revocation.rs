@@ -17,21 +17,21 @@ impl Shared {
         if !tls.has_revocations() {
             return;
         }
+
         // Invalidate the handshakes in progress, which use the old lists.
         self.rules_version.set(self.rules_version.get() + 1);
+
         if let Some(membership) = &self.membership {
             let connector = tls.routes.as_ref().map(|endpoints| &endpoints.connector);
             let mut membership = membership.borrow_mut();
             let mut revoked = membership.distinct_credentials();
             revoked.retain(|credentials| is_revoked(connector, credentials));
             for credentials in revoked {
-                membership.close_with_credentials(
-                    &credentials,
-                    LinkCloseReason::Revoked,
-                    self.clock.now(),
-                );
+                let now = self.clock.now();
+                membership.close_with_credentials(&credentials, LinkCloseReason::Revoked, now);
             }
         }
+
         if let Some(gateways) = &self.gateways {
             let default_connector = tls.gateways.as_ref().map(|endpoints| &endpoints.connector);
             gateways.borrow_mut().close_revoked(|dialled, credentials| {
@@ -39,6 +39,7 @@ impl Shared {
                 is_revoked(cluster_connector.or(default_connector), credentials)
             });
         }
+
         self.close_revoked_hubs();
     }
 

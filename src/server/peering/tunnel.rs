@@ -33,17 +33,16 @@ pub(super) async fn open(
     let to_error =
         |reason| HandshakeError::Unreachable(format!("failed to connect to proxy: {reason}"));
     let (mut connection, _) = connected.map_err(to_error)?;
+
     if let Some(connector) = tls {
-        let tls = timeout(
-            connector.timeout,
-            relay_tls(connection, &connector, &proxy.host),
-        )
-        .await;
+        let handshake = relay_tls(connection, &connector, &proxy.host);
+        let tls = timeout(connector.timeout, handshake).await;
         let tls = tls.unwrap_or_else(|_| Err(HandshakeError::timed_out()));
         let to_error =
             |reason| HandshakeError::Failed(format!("proxy TLS handshake failed: {reason}"));
         connection = tls.map_err(to_error)?;
     }
+
     let request = tunnel_request(url, proxy.login.as_ref());
     let started_at = shared.clock.now();
     let exchange = async {
@@ -51,6 +50,7 @@ pub(super) async fn open(
         connection.expect_http_head().await
     };
     let response = timeout(time_limit, exchange).await;
+
     // A proxy stays silent while the hub's host is not responding, so a timeout counts as
     // unreachable.
     let response = response.unwrap_or_else(|_| Err(HandshakeError::timed_out()));
@@ -74,6 +74,7 @@ async fn relay_tls(
     let client = Arc::clone(&connector.config);
     let tls = TlsConnector::from(client).connect(name, proxy_connection.into_socket());
     let (mut from_proxy, mut to_proxy) = split(tls.await?);
+
     let (mut relay_end, link_end) = UnixStream::pair()?;
     spawn_local(async move {
         let (mut from_link, mut to_link) = relay_end.split();
@@ -82,6 +83,7 @@ async fn relay_tls(
         // Ignore the result: the link detects the closed socket, and logs it.
         let _ = or(inbound, outbound).await;
     });
+
     // A connection only reads and writes, so a Unix socket can stand in for a TCP socket.
     let socket = TcpStream::from_std(OwnedFd::from(link_end.into_std()?).into())?;
     Ok(Connection::new(socket, address))

@@ -89,17 +89,21 @@ impl Broker<'_> {
         }
 
         let settings = &self.running.settings;
-        let changes = self
-            .reloading
-            .is_none()
-            .then(|| mode.loader().take_changes(&settings.options));
+        let changes = if self.reloading.is_none() {
+            Some(mode.loader().take_changes(&settings.options))
+        } else {
+            None
+        };
         mode.write_log();
         for fetch in mode.loader.take_fetches() {
             lookups.fetch(&mode.source, fetch);
         }
+
+        // Changes stay with the loader while other settings are being distributed.
         let Some(changes) = changes else {
             return;
         };
+
         if changes.is_empty() {
             return self.release_waiters(changes.waiters);
         }
@@ -127,12 +131,14 @@ impl Broker<'_> {
 
     /// The time until the account loader's next deadline.
     pub(super) fn accounts_due_in(&self) -> Option<Duration> {
+        if self.reloading.is_some() {
+            return None;
+        }
         let at = self.operator_mode.as_ref()?.loader.deadline()?;
+
         // Cap the wait, because the wall clock may be stepped in the meantime.
         let seconds_left = at.saturating_sub(unix_seconds()).clamp(0, 60);
-        self.reloading
-            .is_none()
-            .then_some(Duration::from_secs(seconds_left.unsigned_abs()))
+        Some(Duration::from_secs(seconds_left.unsigned_abs()))
     }
 }
 
@@ -151,13 +157,16 @@ pub fn load_now<W>(
         progress::advance();
         fetches.append(&mut loader.take_fetches());
     }
+
     loop {
         let changes = loader.take_changes(&settings.options);
+
         if changes.is_empty() {
             return Ok(());
         }
-        let next = settings.with_accounts(&changes.accounts, &changes.logins);
-        *settings = next.map_err(|error| error.to_string())?;
+        *settings = settings
+            .with_accounts(&changes.accounts, &changes.logins)
+            .map_err(|error| error.to_string())?;
     }
 }
 
@@ -175,6 +184,7 @@ impl OperatorMode {
         let Some(trust) = settings.options.trust() else {
             return Ok(None);
         };
+
         let mut mode = OperatorMode {
             loader: AccountLoader::new(&settings.options),
             source: Arc::new(TokenSource::new(trust)?),
@@ -183,8 +193,10 @@ impl OperatorMode {
             deleted_at: BTreeMap::new(),
             has_new_deletions: false,
         };
+
         mode.source.probe()?;
         mode.preload();
+
         let system = settings
             .accounts
             .name(settings.accounts.system())
@@ -198,10 +210,12 @@ impl OperatorMode {
             }
         }
         load_now(&mut mode.loader, &mode.source, settings)?;
+
         if is_public_key(&system, &KeyPairType::Account) && !mode.loader.keys().contains(&system) {
             mode.bootstrap(&system);
             load_now(&mut mode.loader, &mode.source, settings)?;
         }
+
         mode.write_log();
         Ok(Some(mode))
     }
@@ -223,18 +237,19 @@ impl OperatorMode {
     pub(super) fn reload(&mut self, source: TokenSource) {
         self.source = Arc::new(source);
         self.preload();
+
+        // A deleted account returns if the new configuration preloads its token.
         for key in Vec::from_iter(self.deleted_at.keys().cloned()) {
             if self.source.trust.resolver == Resolver::Memory && self.source.read(&key).is_ok() {
                 self.restore_account(&key);
             }
         }
+
         for key in self.loader.keys() {
             match self.source.trust.resolver {
                 Resolver::Memory if self.source.read(&key).is_err() => {
-                    self.log(
-                        Level::Info,
-                        format!("Reloaded: deleting account [removed]: {key:?}"),
-                    );
+                    let text = format!("Reloaded: deleting account [removed]: {key:?}");
+                    self.log(Level::Info, text);
                     self.remove_account(key);
                 }
                 Resolver::Memory | Resolver::Url { .. } => {}
@@ -245,6 +260,7 @@ impl OperatorMode {
                 }
             }
         }
+
         self.loader.rebuild_all();
     }
 
@@ -269,63 +285,57 @@ impl OperatorMode {
         at.is_some_and(|at| unix_seconds() - at < DELETION_GRACE_SECONDS)
     }
 
-    pub(super) fn handle_fetched(
-        &mut self,
-        FetchResult {
-            fetch,
-            result,
-            is_new,
-        }: FetchResult,
-    ) {
+    /// Passes a fetched token to the loader, and stores it if it is new.
+    pub(super) fn handle_fetched(&mut self, fetched: FetchResult) {
         let now = unix_seconds();
-        let result = if is_new && self.is_recently_deleted(&fetch.key) {
+        let fetch = fetched.fetch;
+        let result = if fetched.is_new && self.is_recently_deleted(&fetch.key) {
             Err("account missing".to_owned())
         } else {
-            result
+            fetched.result
         };
-        if result.is_ok() && self.loader.is_pending(&fetch) {
-            self.restore_account(&fetch.key);
-        }
+
         match &result {
-            Ok(token) if is_new && self.loader.is_pending(&fetch) => {
-                if let Err(reason) = self.source.store(token) {
+            Ok(token) if self.loader.is_pending(&fetch) => {
+                self.restore_account(&fetch.key);
+                if fetched.is_new
+                    && let Err(reason) = self.source.store(token)
+                {
                     self.log_store_error(&fetch.key, &reason);
                 }
             }
-            Err(_) if self.loader.has_placeholder(&fetch.key) => {}
             // Log at most once per second.
-            Err(reason) if std::mem::replace(&mut self.warned_at, now) != now => {
-                self.log(
-                    Level::Warn,
-                    format!("Account [{}] fetch failed: {reason:.1000}", fetch.key),
-                );
+            Err(reason) if !self.loader.has_placeholder(&fetch.key) && self.warned_at != now => {
+                self.warned_at = now;
+                let text = format!("Account [{}] fetch failed: {reason:.1000}", fetch.key);
+                self.log(Level::Warn, text);
             }
             _ => {}
         }
+
         self.loader().handle_fetch_result(&fetch, result);
     }
 
     /// Handles a `$SYS` request to update, merge or delete account tokens.
-    pub(super) fn handle_claims_request(
-        &mut self,
-        ClaimsRequest { change, reply }: ClaimsRequest,
-        options: &Options,
-    ) {
-        let response = match change {
+    pub(super) fn handle_claims_request(&mut self, request: ClaimsRequest, options: &Options) {
+        let response = match request.change {
             ClaimsChange::Update { account, token } => {
                 self.update(account, &token, TokenOrigin::Push)
             }
             ClaimsChange::Merge { account, token } => self.merge(account, &token),
             ClaimsChange::Delete { token } => self.delete(options, &token),
         };
+
         let level = match response.error {
             Some(_) => Level::Error,
             None => Level::Debug,
         };
         self.log(level, response.log_line());
+
+        // The response is sent once the change is in effect on all shards.
         let key = response.account.clone();
         let is_loading = response.error.is_none() && self.loader.is_in_use(&key);
-        let waiter = Waiter::Request(reply, response);
+        let waiter = Waiter::Request(request.reply, response);
         if is_loading {
             self.loader.load(&key, Some(waiter))
         } else {
@@ -354,10 +364,8 @@ impl OperatorMode {
     }
 
     fn log_store_error(&self, key: &str, reason: &str) {
-        self.log(
-            Level::Error,
-            format!("The token of account {key} is not stored: {reason}"),
-        );
+        let text = format!("The token of account {key} is not stored: {reason}");
+        self.log(Level::Error, text);
     }
 
     fn log(&self, level: Level, text: String) {
@@ -370,6 +378,7 @@ impl OperatorMode {
         }
     }
 
+    /// Validates an account's new token, stores it, and passes it to the loader.
     fn update(
         &mut self,
         requested_account: Option<String>,
@@ -378,10 +387,10 @@ impl OperatorMode {
     ) -> ClaimsResponse {
         let source = Arc::clone(&self.source);
         let directory = source.trust.resolver.directory();
-        let response = |account: &str, message: &str, error: Option<String>| ClaimsResponse {
+        let response = |account: &str, message: &str, error: Option<&str>| ClaimsResponse {
             account: account.to_owned(),
             message: message.to_owned(),
-            error,
+            error: error.map(str::to_owned),
         };
         let (failed_text, invalid_text, skipped_text, done_text) = match source.trust.resolver {
             Resolver::Cache { .. } => (
@@ -397,66 +406,57 @@ impl OperatorMode {
                 "jwt updated",
             ),
         };
-        let account_label = requested_account
-            .as_deref()
-            .filter(|_| directory.is_none())
-            .unwrap_or("n/a")
-            .to_owned();
+
+        // Decode the token. Errors name the requested account only if there is no directory.
+        let account_label = match (&requested_account, directory) {
+            (Some(account), None) => account,
+            _ => "n/a",
+        };
         if token.is_empty() && directory.is_none() {
-            let reason = "request body is empty".to_owned();
-            return response(&account_label, "jwt update error", Some(reason));
+            let reason = "request body is empty";
+            return response(account_label, "jwt update error", Some(reason));
         }
         let text = String::from_utf8_lossy(token);
         let claims = match Token::account(&text) {
             Ok(claims) => claims,
-            Err(error) => return response(&account_label, failed_text, Some(error.to_string())),
+            Err(error) => return response(account_label, failed_text, Some(&error.to_string())),
         };
+
+        // Validate its claims.
         let key = claims.base.subject.clone();
-        if requested_account
-            .as_ref()
-            .is_some_and(|requested_account| *requested_account != key)
+        if let Some(requested) = &requested_account
+            && *requested != key
         {
-            let reason = "subject does not match jwt content".to_owned();
-            return response(
-                &requested_account.unwrap_or_default(),
-                failed_text,
-                Some(reason),
-            );
+            let reason = "subject does not match jwt content";
+            return response(requested, failed_text, Some(reason));
         }
         let issues = claims.issues(0);
         if issues.has_errors() {
-            return match directory {
-                Some(_) => {
-                    let reason = format!("validation errors: [{issues}]");
-                    response(&key, invalid_text, Some(reason))
-                }
-                None => response(
-                    &key,
-                    failed_text,
-                    Some("account validation failed".to_owned()),
-                ),
-            };
+            if directory.is_none() {
+                return response(&key, failed_text, Some("account validation failed"));
+            }
+            let reason = format!("validation errors: [{issues}]");
+            return response(&key, invalid_text, Some(&reason));
         }
         if origin == TokenOrigin::Push
             && let Err(reason) = check_mappings(&claims.claims)
         {
             let message = directory.map_or(failed_text, |_| invalid_text);
-            return response(&key, message, Some(reason));
+            return response(&key, message, Some(&reason));
         }
+
+        // Verify and store the token, unless this server has no use for it.
         let is_in_use = self.loader.is_in_use(&key);
         if !is_in_use && !source.stores_unloaded(&key) {
             return response(&key, skipped_text, None);
         }
         let Ok(token) = source.trust.verify(&key, &text) else {
-            return response(
-                &key,
-                failed_text,
-                Some("account validation failed".to_owned()),
-            );
+            return response(&key, failed_text, Some("account validation failed"));
         };
         if let Err(reason) = source.store(&token) {
-            return response(&key, failed_text, Some(reason));
+            return response(&key, failed_text, Some(&reason));
         }
+
         self.restore_account(&key);
         if is_in_use {
             self.loader().update(token)
@@ -466,6 +466,7 @@ impl OperatorMode {
         response(&key, done_text, None)
     }
 
+    /// Applies another server's token, if it is newer and its account was not just deleted.
     fn merge(&mut self, account: String, token: &str) -> ClaimsResponse {
         match self.source.trust.verify(&account, token) {
             Ok(verified)
@@ -481,6 +482,7 @@ impl OperatorMode {
         }
     }
 
+    /// Deletes the accounts that an operator's deletion token lists.
     fn delete(&mut self, options: &Options, token: &[u8]) -> ClaimsResponse {
         let token = Token::decode(&String::from_utf8_lossy(token));
         let subject = token
@@ -500,6 +502,7 @@ impl OperatorMode {
                 };
             }
         };
+
         let source = Arc::clone(&self.source);
         let directory = source.trust.resolver.directory();
         let mut count = 0;
@@ -514,17 +517,16 @@ impl OperatorMode {
                 Err(reason) => failures.push(reason),
             }
         }
-        match failures.len() {
-            0 => ClaimsResponse {
-                message: format!("deleted {count} accounts"),
-                ..ClaimsResponse::default()
-            },
-            failed => ClaimsResponse {
-                message: format!("deleted {count} accounts, failed for {failed}"),
-                error: Some(failures.join("\n")),
-                ..ClaimsResponse::default()
-            },
+
+        let mut response = ClaimsResponse {
+            message: format!("deleted {count} accounts"),
+            ..ClaimsResponse::default()
+        };
+        if !failures.is_empty() {
+            response.message += &format!(", failed for {}", failures.len());
+            response.error = Some(failures.join("\n"));
         }
+        response
     }
 }
 
@@ -545,6 +547,7 @@ fn accounts_to_delete(options: &Options, token: &Token) -> Result<Vec<String>, S
     if trust.signer_strictness(&token.base.issuer).is_none() {
         return rejected("not trusted");
     }
+
     let listed = match &token.body {
         Body::Other(fields) => fields
             .get("accounts")
@@ -553,18 +556,17 @@ fn accounts_to_delete(options: &Options, token: &Token) -> Result<Vec<String>, S
     };
     let system = options.accounts.get(options.system_account.index());
     let system = system.map_or("", |account| account.name.as_str());
+
     let mut accounts = Vec::new();
     for account in listed.ok_or("malformed request")? {
-        match account.as_str() {
-            Some(key) if !is_public_key(key, &KeyPairType::Account) => {
-                return rejected("malformed request");
-            }
-            Some(key) if key == system => {
-                return rejected("not allowed to delete system account");
-            }
-            Some(key) => accounts.push(key.to_owned()),
-            None => return rejected("malformed request"),
+        let key = account.as_str().ok_or("malformed request")?;
+        if !is_public_key(key, &KeyPairType::Account) {
+            return rejected("malformed request");
         }
+        if key == system {
+            return rejected("not allowed to delete system account");
+        }
+        accounts.push(key.to_owned());
     }
     Ok(accounts)
 }

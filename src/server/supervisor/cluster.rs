@@ -6,7 +6,7 @@
 //! for `INFO`. Changes that arrive in the meantime are deferred, and the latest wins.
 
 use super::peer_info::{self, Ports};
-use super::{Broker, Message, process};
+use super::{Broker, Message, process, thread_error};
 use crate::peering::{self, Certificates, ClusterSnapshot, Peering};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -27,8 +27,14 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// The open ports for routes and gateways.
 #[derive(Debug)]
 pub(super) struct ServerPorts {
-    routes: Option<(OwnedFd, SocketAddr)>,
-    gateways: Option<(OwnedFd, SocketAddr)>,
+    routes: Option<OpenPort>,
+    gateways: Option<OpenPort>,
+}
+
+#[derive(Debug)]
+struct OpenPort {
+    socket: OwnedFd,
+    address: SocketAddr,
 }
 
 /// The supervisor's state for the links to other servers.
@@ -58,13 +64,15 @@ impl ServerPorts {
     /// # Errors
     /// A message for the log, worded as in nats-server.
     pub(super) fn open(options: &Options) -> Result<ServerPorts, String> {
-        let open = |kind: &str, host: &str, port: u16| {
-            listener::open(host, port).map_err(|error| {
-                let bind_address = host_port(host, port);
-                let reason = go_error(&error);
-                format!("Error listening on {kind} port: {port} - listen tcp {bind_address}: bind: {reason}")
-            })
+        let open = |kind: &str, host: &str, port: u16| match listener::open(host, port) {
+            Ok((socket, address)) => Ok(OpenPort { socket, address }),
+            Err(error) => Err(format!(
+                "Error listening on {kind} port: {port} - listen tcp {}: bind: {}",
+                host_port(host, port),
+                go_error(&error)
+            )),
         };
+
         let cluster = options.cluster.as_ref();
         let gateway = options.gateway.as_ref();
         let routes = cluster.map(|config| open("router", &config.host, config.port));
@@ -76,11 +84,11 @@ impl ServerPorts {
     }
 
     pub(super) fn route_address(&self) -> Option<SocketAddr> {
-        self.routes.as_ref().map(|(_, address)| *address)
+        self.routes.as_ref().map(|port| port.address)
     }
 
     pub(super) fn gateway_address(&self) -> Option<SocketAddr> {
-        self.gateways.as_ref().map(|(_, address)| *address)
+        self.gateways.as_ref().map(|port| port.address)
     }
 }
 
@@ -120,13 +128,21 @@ pub(super) fn initial_topology(options: &Options, ports: &Ports) -> Result<Topol
     // `None` means that a cluster name must be generated. A standalone server has an empty name.
     let name = match &options.cluster {
         Some(cluster) => cluster.name.clone(),
-        None => (options.cluster_name_without_port.clone()).or_else(|| Some(String::new())),
+        None => Some(
+            options
+                .cluster_name_without_port
+                .clone()
+                .unwrap_or_default(),
+        ),
     };
-    let cluster = options.cluster.iter().filter(|_| options.has_replicas());
-    let routes = cluster.flat_map(|cluster| &cluster.routes);
+    let routes = match &options.cluster {
+        Some(cluster) if options.has_replicas() => cluster.routes.as_slice(),
+        _ => &[],
+    };
+
     Ok(Topology {
         routed: RoutedPeers {
-            unreachable_routes: routes.map(ToString::to_string).collect(),
+            unreachable_routes: routes.iter().map(ToString::to_string).collect(),
             ..RoutedPeers::default()
         },
         is_dynamic: name.is_none(),
@@ -141,6 +157,7 @@ impl Broker<'_> {
     pub(super) fn join_cluster(&mut self) -> Result<(), String> {
         self.announce_ports();
         self.update_peering()?;
+
         let cluster = self.running.settings.options.cluster.as_ref();
         if cluster.is_some_and(|config| config.awaits_sync) && !self.await_sync() {
             let text = "Accepting clients before all routes have sent their subscriptions";
@@ -153,11 +170,13 @@ impl Broker<'_> {
         let settings = &self.running.settings;
         let ports = &self.peers.ports;
         let display = |host, address: SocketAddr| host_port(listening_host(host), address.port());
+
         if let Some((gateway, address)) = settings.options.gateway.as_ref().zip(ports.gateways) {
             self.info(format!("Gateway name is {}", gateway.name));
             let display = display(&gateway.host, address);
             self.info(format!("Listening for gateways connections on {display}"));
         }
+
         if let Some((cluster, address)) = settings.options.cluster.as_ref().zip(ports.routes) {
             let topology = &settings.info.topology;
             self.info(format!("Cluster name is {}", topology.cluster));
@@ -182,31 +201,34 @@ impl Broker<'_> {
         if !settings.options.has_peers() {
             return Ok(());
         }
+
+        // The local account of each leaf node remote must be loaded.
         if let Some(mode) = &mut self.operator_mode {
             let leafnodes = settings.options.leafnodes.iter();
             for remote in leafnodes.flat_map(|leaf| &leaf.remotes) {
                 mode.loader().require(&remote.account);
             }
         }
+
         let tls = peers.tls.clone();
         let setup = peer_info::peering_setup(settings, &peers.ports, self.doorbells.shards(), tls);
         if let Some(peering) = &peers.peering {
             peering.reload(setup);
         } else if let Some(pending) = peers.unstarted_resources.take() {
             let dependencies = peering::Dependencies {
-                route_socket: pending.sockets.routes.map(|(socket, _)| socket),
-                gateway_socket: pending.sockets.gateways.map(|(socket, _)| socket),
+                route_socket: pending.sockets.routes.map(|port| port.socket),
+                gateway_socket: pending.sockets.gateways.map(|port| port.socket),
                 shard_doorbells: self.doorbells.clone(),
                 clock: self.clock,
                 logger: self.logger.clone(),
                 link_events: pending.link_events,
                 secrets: process::secrets()?,
             };
+
             // The send fails once the server is stopping, which is harmless.
             let on_change =
                 move |snapshot| drop(pending.sender.send(Message::Cluster(Box::new(snapshot))));
-            let peering = Peering::start(setup, dependencies, on_change);
-            let peering = peering.map_err(|error| format!("Could not start a thread: {error}"))?;
+            let peering = Peering::start(setup, dependencies, on_change).map_err(thread_error)?;
             if self.lame_duck.has_started() {
                 peering.enter_lame_duck();
             }
@@ -220,7 +242,8 @@ impl Broker<'_> {
     fn await_sync(&mut self) -> bool {
         let deadline = self.clock.now().after(SYNC_TIMEOUT);
         while let Ok(message) = self.messages.recv_timeout(deadline.since(self.clock.now())) {
-            let is_synced = matches!(&message, Message::Cluster(snapshot) if snapshot.1.is_synced);
+            let is_synced =
+                matches!(&message, Message::Cluster(snapshot) if snapshot.status.is_synced);
             self.deferred.push_back(message);
             if is_synced {
                 return true;
@@ -230,18 +253,21 @@ impl Broker<'_> {
     }
 
     /// Handles a change in the set of other servers.
-    pub(super) fn handle_cluster_change(&mut self, (topology, status): ClusterSnapshot) {
+    pub(super) fn handle_cluster_change(&mut self, snapshot: ClusterSnapshot) {
         if let Some(monitor) = &self.monitor {
-            monitor.update_mesh_status(self.peers.with_addresses(status));
+            monitor.update_mesh_status(self.peers.with_addresses(snapshot.status));
         }
-        self.peers.next_topology = Some(topology);
+        self.peers.next_topology = Some(snapshot.topology);
     }
 
     /// Distributes a new topology to the shards, unless other settings are being distributed.
     pub(super) fn advance_topology(&mut self) {
-        let is_idle = self.reloading.is_none();
-        let next = self.peers.next_topology.take_if(|_| is_idle);
+        if self.reloading.is_some() {
+            return;
+        }
+
         let settings = &self.running.settings;
+        let next = self.peers.next_topology.take();
         let Some(topology) = next.filter(|next| *next != *settings.info.topology) else {
             return;
         };

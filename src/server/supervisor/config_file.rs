@@ -18,6 +18,7 @@ impl ConfigEnv for ProcessConfigEnv {
         let to_error =
             |operation: &str, error: &Error| format!("{operation} {path}: {}", go_error(error));
         let file = regular_file::open(Path::new(path)).map_err(|error| to_error("open", &error))?;
+
         let mut bytes = Vec::new();
         // Read one byte beyond the limit, so that an oversized file is detected.
         let max_bytes = FILES_BYTES_MAX as u64 + 1;

@@ -30,11 +30,13 @@ type Stamps = Vec<Option<Stamp>>;
 /// Identifies a version of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stamp {
-    device_and_inode: (u64, u64),
+    device: u64,
+    inode: u64,
     size: u64,
-    /// The ctime, in seconds and nanoseconds. Unlike the mtime, it also changes with the
-    /// permissions, and no program can set it back.
-    changed_at: (i64, i64),
+    /// The ctime. Unlike the mtime, it also changes with the permissions, and no program can set it
+    /// back.
+    ctime_seconds: i64,
+    ctime_nanoseconds: i64,
 }
 
 impl WatchedBlock {
@@ -77,9 +79,11 @@ fn stamps(tls: &Tls) -> Stamps {
     let file_stamps = tls.files().map(|path| {
         let meta = metadata(path).ok()?;
         Some(Stamp {
-            device_and_inode: (meta.dev(), meta.ino()),
+            device: meta.dev(),
+            inode: meta.ino(),
             size: meta.size(),
-            changed_at: (meta.ctime(), meta.ctime_nsec()),
+            ctime_seconds: meta.ctime(),
+            ctime_nanoseconds: meta.ctime_nsec(),
         })
     });
     file_stamps.collect()

@@ -40,6 +40,7 @@ impl Broker<'_> {
         if self.hub_domain_due_in().is_none() || !domain.matches_hub.load(Relaxed) {
             return;
         }
+
         let waited = now.since(*self.hub_domain_since.get_or_insert(now));
         let knows_streams =
             !settings.options.is_replicated() || domain.knows_meta_state.load(Relaxed);

@@ -160,8 +160,10 @@ struct Listener<'a> {
     policy: ListenerPolicy,
     /// The start of the log line that announces the listener. The address follows it.
     announcement: String,
-    /// The listener's list in the ports file, and the scheme of its URLs there.
-    ports_entry: (&'static str, &'static str),
+    /// The name of the listener's list in the ports file.
+    name: &'static str,
+    /// The scheme of the listener's URLs in the ports file.
+    scheme: &'static str,
 }
 
 enum ListenerAddress<'a> {
@@ -186,15 +188,14 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
             ..ListenerPolicy::default()
         },
         announcement: "Listening for client connections on ".to_owned(),
-        ports_entry: (
-            CLIENTS,
-            if options.requires_tls() {
-                "tls"
-            } else {
-                "nats"
-            },
-        ),
+        name: CLIENTS,
+        scheme: if options.requires_tls() {
+            "tls"
+        } else {
+            "nats"
+        },
     });
+
     let unix_socket = options.unix_socket.as_ref().map(|path| Listener {
         address: ListenerAddress::UnixSocket(UnixAddress {
             path,
@@ -203,8 +204,10 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
         }),
         policy: ListenerPolicy::default(),
         announcement: "Listening for client connections on ".to_owned(),
-        ports_entry: ("unix", "unix"),
+        name: "unix",
+        scheme: "unix",
     });
+
     let websocket = options.websocket.as_ref().map(|websocket| Listener {
         address: ListenerAddress::Port {
             host: listening_host(&websocket.host),
@@ -224,14 +227,12 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
             "Listening for websocket clients on {}://",
             websocket.scheme()
         ),
-        ports_entry: (WEBSOCKET, websocket.scheme()),
+        name: WEBSOCKET,
+        scheme: websocket.scheme(),
     });
+
     let gateway = options.http_gateway.as_ref().map(|gateway| {
-        let scheme = if gateway.tls.is_some() {
-            "https"
-        } else {
-            "http"
-        };
+        let scheme = gateway.tls.as_ref().map_or("http", |_| "https");
         Listener {
             address: ListenerAddress::Port {
                 host: &gateway.host,
@@ -243,9 +244,11 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
                 ..ListenerPolicy::default()
             },
             announcement: format!("Listening for HTTP clients on {scheme}://"),
-            ports_entry: (HTTP_GATEWAY, scheme),
+            name: HTTP_GATEWAY,
+            scheme,
         }
     });
+
     let console = options.console.as_ref().map(|console| Listener {
         address: ListenerAddress::Port {
             host: &console.host,
@@ -266,8 +269,10 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
             ..ListenerPolicy::default()
         },
         announcement: format!("The console is at {}://", console.scheme()),
-        ports_entry: (CONSOLE, console.scheme()),
+        name: CONSOLE,
+        scheme: console.scheme(),
     });
+
     let leafs = options.leaf_port().map(|leaf| Listener {
         address: ListenerAddress::Port {
             host: listening_host(&leaf.host),
@@ -279,8 +284,10 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
             ..ListenerPolicy::default()
         },
         announcement: "Listening for leafnode connections on ".to_owned(),
-        ports_entry: (LEAFS, scheme_of(leaf.tls.as_ref())),
+        name: LEAFS,
+        scheme: scheme_of(leaf.tls.as_ref()),
     });
+
     let mqtt = options.mqtt.as_ref().map(|mqtt| {
         let scheme = mqtt.tls.as_ref().map_or("mqtt", |_| "tls");
         Listener {
@@ -294,16 +301,14 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
                 ..ListenerPolicy::default()
             },
             announcement: format!("Listening for MQTT clients on {scheme}://"),
-            ports_entry: (MQTT, scheme),
+            name: MQTT,
+            scheme,
         }
     });
-    port.into_iter()
-        .chain(websocket)
-        .chain(gateway)
-        .chain(leafs)
-        .chain(mqtt)
-        .chain(console)
-        .chain(unix_socket)
+
+    [port, websocket, gateway, leafs, mqtt, console, unix_socket]
+        .into_iter()
+        .flatten()
         .collect()
 }
 
@@ -313,8 +318,8 @@ fn scheme_of(tls: Option<&Tls>) -> &'static str {
 
 /// The policies of all listeners.
 pub(super) fn policies(options: &Options, tls: &TlsBlocks) -> ListenerPolicies {
-    let listeners = listeners(options, tls).into_iter();
-    listeners
+    listeners(options, tls)
+        .into_iter()
         .map(|listener| Arc::new(listener.policy))
         .collect()
 }
@@ -324,14 +329,30 @@ pub(super) fn take_http_sockets(
     listening: &mut ListeningSockets,
     policies: &ListenerPolicies,
 ) -> Vec<(ListenerId, OwnedFd)> {
-    let indexed = (0..)
-        .map(ListenerId)
-        .zip(&mut listening.sockets)
-        .zip(policies.iter());
-    let relayed = indexed.filter(|(_, policy)| policy.is_relayed());
-    relayed
-        .filter_map(|((id, listener_socket), _)| Some((id, listener_socket.socket.take()?)))
-        .collect()
+    let mut taken = Vec::new();
+    let sockets = listening.sockets.iter_mut().zip(policies.iter());
+    for (index, (listener, policy)) in (0..).zip(sockets) {
+        if policy.is_relayed()
+            && let Some(socket) = listener.socket.take()
+        {
+            taken.push((ListenerId(index), socket));
+        }
+    }
+    taken
+}
+
+/// The kinds of peer that connect to a listener with this policy.
+fn role_of(policy: &ListenerPolicy) -> ListenerRole {
+    if policy.is_for_leafs {
+        return ListenerRole::Leafs;
+    }
+    if policy.is_for_mqtt {
+        return ListenerRole::Mqtt;
+    }
+    match &policy.websocket {
+        Some(websocket) if websocket.accepts_leafs => ListenerRole::ClientsAndLeafs,
+        _ => ListenerRole::Clients,
+    }
 }
 
 /// The open listeners, in the order of [`listeners`].
@@ -362,28 +383,24 @@ impl OpenListeners {
         let mut sockets = Vec::new();
         let mut opened = Vec::new();
         for listener in listeners(options, &TlsBlocks::default()) {
-            let name = listener.ports_entry.0;
+            let name = listener.name;
             let (mut socket, open_listener) = match listener.address {
                 ListenerAddress::Port { host, port } => open_port(name, host, port)?,
                 ListenerAddress::UnixSocket(address) => open_unix_socket(name, address, start)?,
             };
-            socket.role = match &listener.policy.websocket {
-                _ if listener.policy.is_for_leafs => ListenerRole::Leafs,
-                _ if listener.policy.is_for_mqtt => ListenerRole::Mqtt,
-                Some(websocket) if websocket.accepts_leafs => ListenerRole::ClientsAndLeafs,
-                _ => ListenerRole::Clients,
-            };
+            socket.role = role_of(&listener.policy);
             sockets.push(socket);
             opened.push(open_listener);
         }
+
         let cluster = options.cluster.as_ref();
         let listening_sockets = ListeningSockets {
             // Assume at least two peers: a seed server lists no routes, and one name may resolve to
             // all servers.
-            peers: cluster.map_or(0, |it| it.routes.len().max(2) as u64),
-            routes_per_peer: cluster.map_or(0, |it| {
+            peers: cluster.map_or(0, |cluster| cluster.routes.len().max(2) as u64),
+            routes_per_peer: cluster.map_or(0, |cluster| {
                 // The pool, one route per pinned account, and one for the system account.
-                u64::from(it.pool_size) + it.accounts.len() as u64 + 1
+                u64::from(cluster.pool_size) + cluster.accounts.len() as u64 + 1
             }),
             sockets,
             connections_max: options.max_connections,
@@ -453,30 +470,19 @@ impl OpenListeners {
             .map(|(scheme, address)| urls(scheme, address))
             .unwrap_or_default();
         let mut lists = vec![(CLIENTS, Vec::new()), ("monitoring", monitoring)];
-        let scheme = scheme_of(
-            options
-                .cluster
-                .as_ref()
-                .and_then(|config| config.tls.as_ref()),
-        );
-        lists.extend(
-            ports
-                .routes
-                .map(|address| ("cluster", urls(scheme, address))),
-        );
-        let scheme = scheme_of(
-            options
-                .gateway
-                .as_ref()
-                .and_then(|config| config.tls.as_ref()),
-        );
-        lists.extend(
-            ports
-                .gateways
-                .map(|address| ("gateway", urls(scheme, address))),
-        );
+        if let Some(address) = ports.routes {
+            let cluster = options.cluster.as_ref();
+            let tls = cluster.and_then(|cluster| cluster.tls.as_ref());
+            lists.push(("cluster", urls(scheme_of(tls), address)));
+        }
+        if let Some(address) = ports.gateways {
+            let gateway = options.gateway.as_ref();
+            let tls = gateway.and_then(|gateway| gateway.tls.as_ref());
+            lists.push(("gateway", urls(scheme_of(tls), address)));
+        }
+
         for (listener, opened) in self.with_config(options) {
-            let (name, scheme) = listener.ports_entry;
+            let Listener { name, scheme, .. } = listener;
             let urls = match opened.address {
                 Some(address) => urls(scheme, address),
                 None => vec![opened.display_address.clone()],
@@ -514,6 +520,7 @@ fn open_port(
             _ => format!("Error listening on port: {bind_address}, {reason:?}"),
         }
     })?;
+
     let socket = ListeningSocket {
         socket: Some(socket),
         kind: ListenerKind::Port,
@@ -539,6 +546,7 @@ fn open_unix_socket(
         let reason = format!("listen unix {path}: bind: {}", go_error(&error));
         format!("Error listening on Unix socket: {path}, {reason:?}")
     })?;
+
     let socket = ListeningSocket {
         socket: Some(socket),
         kind: ListenerKind::UnixSocket,

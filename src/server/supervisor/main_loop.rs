@@ -18,9 +18,11 @@ impl Broker<'_> {
             self.advance_accounts();
             self.advance_topology();
             self.advance_hub_domain();
+
             if let Some(deferred) = self.deferred.pop_front() {
                 return Ok(deferred);
             }
+
             let pinning_wait = self
                 .pinning
                 .as_ref()
@@ -38,6 +40,7 @@ impl Broker<'_> {
                 self.check_cores();
                 continue;
             }
+
             match self.messages.recv_timeout(wait) {
                 Ok(message) => return Ok(message),
                 Err(RecvTimeoutError::Timeout) => {}
@@ -52,6 +55,7 @@ impl Broker<'_> {
         let Some(change) = self.pinning.as_mut().and_then(|pinning| pinning.check(now)) else {
             return;
         };
+
         let (text, unpinned_reason) = match change {
             PinChange::Unpin => (
                 format!("{}: the scheduler may move them", pinning::CROWDED_REASON),
@@ -136,6 +140,7 @@ impl Broker<'_> {
                 Err(_) => break 1,
             }
         };
+
         // Hand over the streams' leadership first, except after a failure or SIGINT.
         self.stop(exit_code == 0 && !is_interrupted);
         exit_code
@@ -147,10 +152,12 @@ impl Broker<'_> {
         }
         self.lame_duck.start();
         self.info(ENTERING_LAME_DUCK);
+
         self.announce_departure(StopKind::LameDuck);
         if let Some(peering) = &self.peers.peering {
             peering.enter_lame_duck();
         }
+
         self.http = None;
         self.listeners.remove_files();
         let duration = self.running.settings.options.lame_duck_duration;
@@ -160,8 +167,9 @@ impl Broker<'_> {
 
     fn ping_shards(&mut self) {
         if self.watchdog.may_ping() {
-            self.shards()
-                .for_each(|shard| self.watchdog.record_ping(shard));
+            for shard in self.shards() {
+                self.watchdog.record_ping(shard);
+            }
             self.send_to_all(|| Directive::Ping);
         }
     }

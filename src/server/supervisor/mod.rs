@@ -62,7 +62,7 @@ mod watchdog;
 mod watchers;
 
 use crate::archive::{self, RunningArchive};
-use crate::lookup::{FetchResult, Lookups, TokenSource};
+use crate::lookup::{self, FetchResult, Lookups, TokenSource};
 use crate::peering::ClusterSnapshot;
 use crate::system::{self, ClaimsRequest, ReloadReply, StopKind};
 use accounts::OperatorMode;
@@ -75,7 +75,7 @@ use reload::{Reloading, Running};
 use service_manager::ServiceManager;
 use signals::Inbox;
 use std::collections::VecDeque;
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, Sender};
 use std::thread::JoinHandle;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::ShardId;
@@ -110,6 +110,7 @@ pub fn run(
     };
     inbox.log_to(&logger);
     process::abort_on_panic();
+
     let code = match Broker::start(options, request, identity, &logger, inbox) {
         Ok(broker) => broker.run_main_loop(),
         Err(reason) => {
@@ -117,6 +118,7 @@ pub fn run(
             1
         }
     };
+
     logger.flush_and_stop();
     code
 }
@@ -132,8 +134,14 @@ pub fn check(options: &Options) -> Result<(), String> {
     archive::open_bucket(options)?;
     store_limits::detect_limits(&mut options.clone())?;
     options.trust().map(TokenSource::new).transpose()?;
-    let compiled = Accounts::compile(&options.accounts, options.system_account);
-    compiled.map(|_| ()).map_err(|error| error.to_string())
+    Accounts::compile(&options.accounts, options.system_account)
+        .map_err(|error| error.to_string())?;
+    Ok(())
+}
+
+/// The message for a thread that could not be spawned.
+fn thread_error(error: std::io::Error) -> String {
+    format!("Could not start a thread: {error}")
 }
 
 /// A running broker.
@@ -150,10 +158,7 @@ struct Broker<'a> {
     /// The thread for external lookups. `None` until the options first need it. Until then,
     /// `unstarted_lookups` holds what it needs to start.
     lookups: Option<Lookups>,
-    unstarted_lookups: Option<(
-        crate::lookup::Dependencies,
-        std::sync::mpsc::Sender<Message>,
-    )>,
+    unstarted_lookups: Option<UnstartedLookups>,
     /// Present with the HTTP gateway, the console's port, or WebSocket over HTTP/2.
     http: Option<HttpServer>,
     archive: Option<RunningArchive>,
@@ -170,6 +175,12 @@ struct Broker<'a> {
     lame_duck: LameDuckState,
     /// When this server first found that it shares its hub's JetStream domain.
     hub_domain_since: Option<MonoTime>,
+}
+
+/// What the lookup thread needs in order to start.
+struct UnstartedLookups {
+    dependencies: lookup::Dependencies,
+    sender: Sender<Message>,
 }
 
 /// Messages to the main thread.

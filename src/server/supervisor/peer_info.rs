@@ -3,7 +3,7 @@
 use super::process_files::addresses;
 use crate::peering::{Certificates, Setup};
 use std::net::SocketAddr;
-use trunkline_configuration::config::{Cluster, Gateway, HostPort, Leafnodes, Options};
+use trunkline_configuration::config::{Cluster, Gateway, HostPort, Options};
 use trunkline_configuration::config::{Placement, host_port, listening_host};
 use trunkline_protocols::protocol::info::Topology;
 use trunkline_protocols::protocol::route::greeting::{ROUTE_PROTOCOL, RouteInfo, Rules};
@@ -34,13 +34,17 @@ pub(super) fn peering_setup(
         local_info: gateway_info(&local_info, options, address),
         options: options.clone(),
     });
+
     let cluster = options.cluster.as_ref().zip(ports.routes);
     let cluster = cluster.map(|(cluster, address)| {
-        let system = settings.system.map(|id| settings.accounts.name(id));
-        let system = system.map(str::to_owned);
         // The system account gets a pinned route of its own. Avoid listing it twice.
-        let system = system.filter(|name| !cluster.accounts.contains(name));
-        let gateway_url = gateway.as_ref().map(|it| it.local_info.gateway_url.clone());
+        let system = settings
+            .system
+            .map(|id| settings.accounts.name(id).to_owned())
+            .filter(|name| !cluster.accounts.contains(name));
+        let gateway_url = gateway
+            .as_ref()
+            .map(|setup| setup.local_info.gateway_url.clone());
         links::ClusterSetup {
             local_info: RouteInfo {
                 gateway_url: gateway_url.unwrap_or_default(),
@@ -55,6 +59,7 @@ pub(super) fn peering_setup(
             options: cluster.clone(),
         }
     });
+
     Setup {
         local_info: RouteInfo {
             jetstream: settings.info.jetstream,
@@ -78,12 +83,15 @@ pub(super) fn peering_setup(
 
 /// The address at which leaf nodes can reach this server, unless it must not be advertised.
 pub(super) fn leaf_urls(options: &Options, ports: &Ports) -> Vec<String> {
-    let leaf = options.leaf_port().filter(|leaf| !leaf.no_advertise);
-    let to_url = |(leaf, address): (&Leafnodes, _)| {
-        let (host, port) = reachable_address(leaf.advertise.as_ref(), &leaf.host, address);
-        host_port(&host, port)
+    let (Some(leaf), Some(address)) = (options.leaf_port(), ports.leafs) else {
+        return Vec::new();
     };
-    leaf.zip(ports.leafs).map(to_url).into_iter().collect()
+    if leaf.no_advertise {
+        return Vec::new();
+    }
+
+    let (host, port) = reachable_address(leaf.advertise.as_ref(), &leaf.host, address);
+    vec![host_port(&host, port)]
 }
 
 /// The `INFO` fields that are common to all kinds of link.
@@ -127,13 +135,12 @@ fn route_info(
     let topology = &settings.info.topology;
     let options = &settings.options;
     let advertised = cluster.advertise.as_ref();
-    let host = advertised.map_or_else(
-        || listening_host(&cluster.host),
-        |address_config| &address_config.host,
-    );
-    let port = advertised.and_then(|address_config| address_config.port);
-    let port = port.unwrap_or_else(|| address.port());
+    let (host, port) = match advertised {
+        Some(HostPort { host, port }) => (host.as_str(), port.unwrap_or(address.port())),
+        None => (listening_host(&cluster.host), address.port()),
+    };
     let url = advertised.map(|_| format!("nats-route://{}/", host_port(host, port)));
+
     let websocket = options.websocket.as_ref();
     let permissions = cluster.permissions.as_ref();
     RouteInfo {
@@ -150,8 +157,8 @@ fn route_info(
             &options.host,
             ports.clients,
         ),
-        ws_connect_urls: websocket.map_or_else(Vec::new, |it| {
-            client_urls(it.advertise.as_ref(), &it.host, ports.websocket)
+        ws_connect_urls: websocket.map_or_else(Vec::new, |config| {
+            client_urls(config.advertise.as_ref(), &config.host, ports.websocket)
         }),
         leafnode_urls: leaf_urls(options, ports),
         compression: cluster.compression.name().to_owned(),
@@ -183,9 +190,11 @@ fn client_urls(
         // server that it is connected to for a newly discovered one.
         return vec![host_port(listening_host(host), listening.port())];
     }
-    let is_routable = |address: &SocketAddr| !address.ip().is_loopback();
-    let routable = addresses(listening).filter(is_routable);
-    routable.map(|address| address.to_string()).collect()
+
+    addresses(listening)
+        .filter(|address| !address.ip().is_loopback())
+        .map(|address| address.to_string())
+        .collect()
 }
 
 /// The single host and port at which other servers can reach a listener. For a wildcard listener,
@@ -198,8 +207,10 @@ fn reachable_address(
     if let Some(HostPort { host, port }) = advertised {
         return (host.clone(), port.unwrap_or(listening.port()));
     }
-    let candidates = addresses(listening).filter(|_| listening.ip().is_unspecified());
-    let best = candidates.min_by_key(|address| address.ip().is_loopback());
-    let host = best.map_or_else(|| listening_host(host).to_owned(), |it| it.ip().to_string());
-    (host, listening.port())
+    if listening.ip().is_unspecified()
+        && let Some(best) = addresses(listening).min_by_key(|address| address.ip().is_loopback())
+    {
+        return (best.ip().to_string(), listening.port());
+    }
+    (listening_host(host).to_owned(), listening.port())
 }

@@ -77,6 +77,7 @@ impl Pinning {
     /// needed.
     pub(super) fn check(&mut self, now: MonoTime) -> Option<PinChange> {
         self.check_at = now.after(POLL_INTERVAL);
+
         let shards = self.shards.iter().map(|shard| shard.sched_stats());
         let sample = CpuSample {
             at: now,
@@ -84,15 +85,19 @@ impl Pinning {
             shards: shards.collect::<Option<_>>()?,
         };
         let previous = self.sample.replace(sample.clone())?;
+
         let is_pinned = self.policy.is_pinned();
         let change = self
             .policy
             .update(now, sample.crowding(&previous, is_pinned))?;
+
         match change {
-            PinChange::Unpin => self.shards.iter().for_each(|shard| {
-                // This fails only if the thread has exited, in which case the process exits too.
-                let _ = shard.unpin();
-            }),
+            PinChange::Unpin => {
+                for shard in &self.shards {
+                    // This fails only if the thread has exited, and then the process exits too.
+                    let _ = shard.unpin();
+                }
+            }
             PinChange::Pin => {
                 let Some(cores) = cores::assign_current_cores(&self.shards) else {
                     // The process now has fewer cores than at startup.
@@ -118,6 +123,7 @@ impl CpuSample {
         let shards = self.shards.iter().zip(&previous.shards);
         let deltas: Vec<SchedStats> = shards.map(|(now, earlier)| now.since(*earlier)).collect();
         let all_shards_run_time: Duration = deltas.iter().map(|shard| shard.run_time).sum();
+
         let shares = deltas.iter().map(|shard| {
             // Discount the time that this process's own threads may have used on the shard's core.
             // Other shards count among those threads only while unpinned, since pinned shards never
@@ -128,6 +134,7 @@ impl CpuSample {
                 shard.run_time
             };
             let other_threads_time = process.saturating_sub(shard_time);
+
             let slices = u32::try_from(shard.slices).unwrap_or(u32::MAX);
             let waited = shard
                 .wait_time

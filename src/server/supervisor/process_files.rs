@@ -54,6 +54,7 @@ impl PortsFile {
     ) -> Result<PortsFile, ProcessFileError> {
         let name = format!("{}_{}.ports", identity.program, std::process::id());
         let path = directory.join(name);
+
         let written = serde_json::to_vec(&Ports(lists))
             .map_err(io::Error::from)
             .and_then(|json| write_atomically(&path, &json, PORTS_FILE_MODE));
@@ -131,8 +132,9 @@ impl Serialize for Ports<'_> {
 
 /// The URLs of a port. A wildcard listener has one per interface address.
 pub(super) fn urls(scheme: &str, listening: SocketAddr) -> Vec<String> {
-    let url = |address| format!("{scheme}://{address}");
-    addresses(listening).map(url).collect()
+    addresses(listening)
+        .map(|address| format!("{scheme}://{address}"))
+        .collect()
 }
 
 /// The addresses of a listener, with a wildcard expanded to those of all interfaces.
@@ -142,8 +144,8 @@ pub(super) fn addresses(listening: SocketAddr) -> impl Iterator<Item = SocketAdd
     } else {
         vec![listening.ip()]
     };
-    let with_port = move |ip: IpAddr| SocketAddr::new(ip.to_canonical(), listening.port());
-    ips.into_iter().map(with_port)
+    ips.into_iter()
+        .map(move |ip| SocketAddr::new(ip.to_canonical(), listening.port()))
 }
 
 /// Atomically replaces the file at `path` with `bytes`. A pipe, symlink or device is written to
@@ -160,6 +162,7 @@ fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => true,
         Err(error) => return Err(error),
     };
+
     if !is_replaceable {
         let mut file = OpenOptions::new()
             .write(true)
@@ -171,6 +174,7 @@ fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
             .open(path)?;
         return file.write_all(bytes);
     }
+
     let mut temporary = OsString::from(path);
     temporary.push(format!(".{}.tmp", std::process::id()));
     let written = create_new(Path::new(&temporary), mode)

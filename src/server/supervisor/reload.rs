@@ -101,6 +101,7 @@ impl Broker<'_> {
         let Some(sender) = reload_report::connect() else {
             return self.reload(None);
         };
+
         let (reply, outcome) = oneshot::channel();
         // Without the thread the connection closes, and the command says that it got no outcome.
         let _ = std::thread::Builder::new()
@@ -110,6 +111,7 @@ impl Broker<'_> {
                     sender.send(&outcome);
                 }
             });
+
         self.reload(Some(reply));
     }
 
@@ -120,14 +122,17 @@ impl Broker<'_> {
             reloading.next_requesters.extend(requesters);
             return;
         }
+
         self.service_manager.reloading();
         match self.prepare_reload() {
             Ok(prepared) => self.apply_reload(prepared, requesters),
             Err(reason) => {
                 let text = format!("Failed to reload server configuration: {reason}");
                 self.log(Level::Error, text);
-                // `true` means that the reload was rejected.
-                self.monitor.iter().for_each(|it| it.record_reload(true));
+                if let Some(monitor) = &self.monitor {
+                    // `true` means that the reload was rejected.
+                    monitor.record_reload(true);
+                }
                 self.service_manager.reload_rejected();
                 respond(requesters, &Err(reason));
             }
@@ -148,12 +153,10 @@ impl Broker<'_> {
             }
             return;
         }
-        let is_requested_again = reloading.is_requested_again;
-        let requesters = std::mem::take(&mut reloading.requesters);
-        let next_requesters = std::mem::take(&mut reloading.next_requesters);
-        let waiters = reloading.waiters.take();
-        self.reloading = None;
-        if let Some(waiters) = waiters {
+
+        // The last shard has finished.
+        let finished = self.reloading.take().expect("a reload is in progress");
+        if let Some(waiters) = finished.waiters {
             if let Some(monitor) = &self.monitor {
                 let settings = &self.running.settings;
                 monitor.update_accounts(Arc::clone(&settings.accounts), settings.info.clone());
@@ -166,24 +169,29 @@ impl Broker<'_> {
             }
             match &mut self.operator_mode {
                 // The reload completes only once the new configuration's accounts are applied too.
-                Some(mode) => mode.loader().after_changes(Waiter::Reload(requesters)),
-                None => self.finish_reload(requesters),
+                Some(mode) => mode
+                    .loader()
+                    .after_changes(Waiter::Reload(finished.requesters)),
+                None => self.finish_reload(finished.requesters),
             }
             self.advance_accounts();
         }
-        if is_requested_again {
-            self.reload_for(next_requesters);
+
+        if finished.is_requested_again {
+            self.reload_for(finished.next_requesters);
         }
     }
 
     /// Completes a reload, once the configuration is in effect on all shards.
     pub(super) fn finish_reload(&mut self, requesters: Vec<ReloadReply>) {
         let file = self.running.settings.options.config_file.as_ref();
-        let digest = file.map(|file| format!("({})", file.digest));
-        let digest = digest.unwrap_or_default();
+        let digest = file.map_or_default(|file| format!("({})", file.digest));
         self.info(format!("Reloaded server configuration {digest}"));
-        // `false` means that the reload was not rejected.
-        self.monitor.iter().for_each(|it| it.record_reload(false));
+
+        if let Some(monitor) = &self.monitor {
+            // `false` means that the reload was not rejected.
+            monitor.record_reload(false);
+        }
         respond(requesters, &Ok(()));
         self.service_manager.ready();
     }
@@ -200,36 +208,34 @@ impl Broker<'_> {
         let tls = self.running.monitor_tls.clone();
         let certificate_expiries = self.running.certificate_expiries.clone();
         if let Err(reason) = monitor.reload(options, info, accounts, tls, certificate_expiries) {
-            self.log(
-                Level::Error,
-                format!("Monitoring keeps its certificate: {reason}"),
-            );
+            let text = format!("Monitoring keeps its certificate: {reason}");
+            self.log(Level::Error, text);
         }
     }
 
     /// Performs all fallible steps of a reload, without changing anything.
     fn prepare_reload(&self) -> Result<PreparedReload, String> {
-        let Running {
-            request,
-            client_address,
-            nonce_key,
-            store,
-            settings,
-            ..
-        } = &self.running;
+        let running = &self.running;
+        let settings = &running.settings;
         let old = &settings.options;
         let no_file = "can only reload config when a file is provided using -c or --config";
-        let request = request.as_ref().ok_or(no_file)?;
-        let configured = request.reconfigure(&ProcessConfigEnv, &old.accounts);
-        let configured = configured.map_err(|errors| config_file::format_one_line(&errors))?;
+        let request = running.request.as_ref().ok_or(no_file)?;
+
+        let configured = request
+            .reconfigure(&ProcessConfigEnv, &old.accounts)
+            .map_err(|errors| config_file::format_one_line(&errors))?;
         let mut options = configured.options;
-        let change_lines = reload_check::compare(&mut options, old, store.as_ref())?;
-        let mut info = server_info(&options, &settings.info.server_id, *client_address);
+        let change_lines = reload_check::compare(&mut options, old, running.store.as_ref())?;
+
+        // `INFO` keeps the ports and the topology, which the file does not determine.
+        let mut info = server_info(&options, &settings.info.server_id, running.client_address);
         info.websocket.clone_from(&settings.info.websocket);
         info.mqtt_port = settings.info.mqtt_port;
         info.topology = Arc::clone(&settings.info.topology);
-        let settings = settings.reloaded(&options, info, *nonce_key);
-        let settings = settings.map_err(|error| error.to_string())?;
+        let settings = settings
+            .reloaded(&options, info, running.nonce_key)
+            .map_err(|error| error.to_string())?;
+
         let log = if has_same_logging(old, &options) {
             None
         } else {
@@ -241,27 +247,14 @@ impl Broker<'_> {
             listener_policies: listening::policies(&options, &tls),
             connections_max: options.max_connections,
         };
-        let warnings = configured.warnings.iter().map(ConfigError::headline);
-        let memory_warning = options.memory_warning();
-        let memory_warning = memory_warning.filter(|_| options.jetstream != old.jetstream);
-        // Notes about the file are repeated on each reload. Other warnings appear only when they
-        // are new.
-        let old_warnings = old.warnings();
-        let file = options.config_file.as_ref();
-        let is_note = |text: &String| file.is_some_and(|it| it.notes.contains(text));
-        let option_warnings = options.warnings().into_iter();
-        let option_warnings =
-            option_warnings.filter(|text| is_note(text) || !old_warnings.contains(text));
+
         Ok(PreparedReload {
             resolver: options.trust().map(TokenSource::new).transpose()?,
             reload,
             tls,
             log,
             change_lines,
-            warnings: warnings
-                .chain(option_warnings)
-                .chain(memory_warning)
-                .collect(),
+            warnings: reload_warnings(&configured.warnings, old, &options),
         })
     }
 
@@ -274,9 +267,11 @@ impl Broker<'_> {
             change_lines,
             warnings,
         } = prepared;
+
         for warning in warnings {
             self.log(Level::Warn, warning);
         }
+
         let settings = Arc::clone(&reload.settings);
         let old = std::mem::replace(&mut self.running.settings, settings);
         self.running.listener_policies = reload.listener_policies.clone();
@@ -285,6 +280,8 @@ impl Broker<'_> {
         self.running.watchers = Watchers::new(&tls.watched);
         self.running.monitor_tls = tls.clients;
         self.peers.tls = tls.peers;
+
+        // Update the other threads.
         if let Some(http) = &self.http {
             http.reload(reload.listener_policies.clone());
         }
@@ -294,6 +291,7 @@ impl Broker<'_> {
         if let Err(reason) = self.update_lookups() {
             self.log(Level::Error, reason);
         }
+
         self.rewrite_process_files(&old.options);
         for line in change_lines {
             self.info(line);
@@ -301,6 +299,7 @@ impl Broker<'_> {
         if let Some(change) = log {
             self.logger.apply_change(change);
         }
+
         self.distribute(reload, requesters, None);
     }
 
@@ -343,10 +342,8 @@ impl Broker<'_> {
     /// nats-server.
     fn rewrite_process_files(&mut self, old: &Options) {
         let options = &self.running.settings.options;
-        if let Some(path) = options
-            .pid_file
-            .as_ref()
-            .filter(|path| old.pid_file.as_ref() != Some(path))
+        if let Some(path) = &options.pid_file
+            && options.pid_file != old.pid_file
             && let Err(error) = process_files::write_pid_file(path)
         {
             // Use nats-server's prefix, followed by Go's wording of the error.
@@ -355,15 +352,20 @@ impl Broker<'_> {
             let text = format!("Failed to write pidfile: {}", reason.unwrap_or(&text));
             self.log(Level::Error, text);
         }
+
         if options.ports_file_dir == old.ports_file_dir {
             return;
         }
+        self.remove_ports_file();
+        self.write_ports_file();
+    }
+
+    pub(super) fn remove_ports_file(&mut self) {
         if let Some(file) = self.ports_file.take()
             && let Err(error) = file.remove()
         {
             self.log(Level::Error, error.to_string());
         }
-        self.write_ports_file();
     }
 
     /// Writes the ports file, if a directory is configured for it.
@@ -378,6 +380,7 @@ impl Broker<'_> {
         let Some(directory) = &options.ports_file_dir else {
             return;
         };
+
         let lists = self
             .listeners
             .ports_lists(options, *monitor_address, &self.peers.ports);
@@ -386,6 +389,26 @@ impl Broker<'_> {
             Err(error) => self.log(Level::Error, error.to_string()),
         }
     }
+}
+
+/// The warnings to log for a reload. Notes about the file are repeated on each reload, whereas
+/// other warnings about the options appear only when they are new.
+fn reload_warnings(file_warnings: &[ConfigError], old: &Options, new: &Options) -> Vec<String> {
+    let mut warnings: Vec<String> = file_warnings.iter().map(ConfigError::headline).collect();
+
+    let old_warnings = old.warnings();
+    let file = new.config_file.as_ref();
+    for text in new.warnings() {
+        let is_note = file.is_some_and(|file| file.notes.contains(&text));
+        if is_note || !old_warnings.contains(&text) {
+            warnings.push(text);
+        }
+    }
+
+    if new.jetstream != old.jetstream {
+        warnings.extend(new.memory_warning());
+    }
+    warnings
 }
 
 fn respond(requesters: Vec<ReloadReply>, outcome: &Result<(), String>) {
@@ -397,13 +420,12 @@ fn respond(requesters: Vec<ReloadReply>, outcome: &Result<(), String>) {
 
 /// Whether both sets of options have the same logging configuration.
 fn has_same_logging(old: &Options, new: &Options) -> bool {
-    let log_settings = |options: &Options| {
-        (
-            (options.log_file.clone(), options.log_format),
-            (options.syslog, options.remote_syslog.clone()),
-            (options.logtime, options.logtime_utc),
-            (options.debug, options.trace),
-        )
-    };
-    log_settings(old) == log_settings(new)
+    old.log_file == new.log_file
+        && old.log_format == new.log_format
+        && old.syslog == new.syslog
+        && old.remote_syslog == new.remote_syslog
+        && old.logtime == new.logtime
+        && old.logtime_utc == new.logtime_utc
+        && old.debug == new.debug
+        && old.trace == new.trace
 }

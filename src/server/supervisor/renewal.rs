@@ -32,10 +32,12 @@ impl Broker<'_> {
         if self.certificates_due_in() != Some(Duration::ZERO) {
             return;
         }
+
         let now = self.clock.now();
         let running = &mut self.running;
         let mut lines = Vec::new();
         let mut is_renewed = false;
+
         // Deduplicate log lines, because several blocks may name the same files.
         let mut add_line = |level: Level, text: String| {
             let line = (level, text);
@@ -43,6 +45,7 @@ impl Broker<'_> {
                 lines.push(line);
             }
         };
+
         for (files, event) in running.watchers.run_round(now, &running.settings.options) {
             match event {
                 FileEvent::Read(read_result) => {
@@ -77,6 +80,7 @@ impl Broker<'_> {
                 ),
             }
         }
+
         if is_renewed {
             self.distribute_certificates();
         }
@@ -93,6 +97,7 @@ impl Broker<'_> {
         self.running.certificate_expiries = blocks.expiries();
         self.running.monitor_tls.clone_from(&blocks.clients);
         self.peers.tls = blocks.peers.clone();
+
         if let Some(http) = &self.http {
             http.reload(self.running.listener_policies.clone());
         }
@@ -100,6 +105,7 @@ impl Broker<'_> {
             peering.renew_certificates(blocks.peers.clone());
         }
         self.update_monitor();
+
         // With no account changes, this makes a copy of the settings that affects no session.
         match settings.with_accounts(&[], &[]) {
             Ok(unchanged) => {

@@ -61,10 +61,12 @@ impl<'a> ServiceManager<'a> {
         if socket_name().is_none() {
             return Ok(None);
         }
+
         let watchdog = Self::watchdog_interval();
         let interval = watchdog.map_or(PROGRESS_INTERVAL, |interval| {
             interval.min(PROGRESS_INTERVAL)
         });
+
         let mut observer = progress::Observer::from_now();
         let report = move || {
             // Errors are ignored here. They are logged once, by the report that ends startup or
@@ -151,6 +153,7 @@ fn send(states: &[NotifyState<'_>]) -> io::Result<()> {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(&name)?,
     };
+
     let text: String = states.iter().map(|state| format!("{state}\n")).collect();
     let socket = UnixDatagram::unbound()?;
     socket.set_write_timeout(Some(SEND_TIMEOUT))?;

@@ -77,6 +77,7 @@ impl Inbox {
                 register_conditional_shutdown(signal, 2, Arc::new(true.into()))?;
             }
         }
+
         let (sender, messages) = channel();
         let startup = Arc::new(Startup::default());
         let real_time = libc::SIGRTMIN()..=libc::SIGRTMAX();
@@ -85,6 +86,7 @@ impl Inbox {
             .chain(IGNORED_SIGNALS)
             .chain(real_time);
         let mut signals = with_signals_blocked(|| Signals::new(caught))?;
+
         let thread_sender = sender.clone();
         let thread_startup = Arc::clone(&startup);
         std::thread::Builder::new()
@@ -100,6 +102,7 @@ impl Inbox {
                     }
                 }
             })?;
+
         Ok(Inbox {
             messages,
             sender,
@@ -162,9 +165,11 @@ impl StartupState {
             self.wants_lame_duck = true;
             return;
         }
+
         for file in self.socket_files.iter().filter_map(Weak::upgrade) {
             file.remove();
         }
+
         if let Some(logger) = &self.logger {
             let info = |text: &str| logger.log(Record::new(Level::Info, text.to_owned()));
             info(&format!("Trapped {:?} signal", signal_text(signal)));

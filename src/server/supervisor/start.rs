@@ -9,12 +9,11 @@ use super::pinning::Pinning;
 use super::reload::Running;
 use super::service_manager::ServiceManager;
 use super::signals::Inbox;
-use super::threads::{OpenStore, Spawned};
+use super::threads::OpenStore;
 use super::watchdog::Watchdog;
 use super::watchers::Watchers;
-use super::{
-    Broker, Message, cluster, listening, process, process_files, store_limits, threads, tuning,
-};
+use super::{Broker, Message, UnstartedLookups, cluster, listening, process, process_files};
+use super::{store_limits, thread_error, threads, tuning};
 use crate::archive::{self, RunningArchive};
 use crate::lookup::{self, Lookups};
 use crate::system;
@@ -49,6 +48,7 @@ use trunkline_runtime::driver_choice::DriverChoice;
 use trunkline_shards::session::settings::Settings;
 
 impl<'a> Broker<'a> {
+    /// Runs the startup steps in order, and returns once the server accepts clients.
     pub(super) fn start(
         options: &Options,
         request: Option<&FileRequest>,
@@ -56,62 +56,50 @@ impl<'a> Broker<'a> {
         logger: &'a Logger,
         inbox: Inbox,
     ) -> Result<Self, String> {
-        let progress_reports = ServiceManager::report_progress()
-            .map_err(|error| format!("Could not start a thread: {error}"))?;
+        let progress_reports = ServiceManager::report_progress().map_err(thread_error)?;
         let keys = ServerKeys {
             signing: nkeys::KeyPair::new_server(),
             encryption: nkeys::XKey::new(),
         };
         let server_id = keys.signing.public_key();
-        let server_name = options
-            .server_name
-            .clone()
-            .unwrap_or_else(|| server_id.clone());
+        let server_name = options.server_name.as_ref().unwrap_or(&server_id);
         let (shard_count, shortfall_reason) =
             cores::shard_count(options.shards, options.memory_limit);
-        log_banner(logger, identity, &server_id, &server_name, shard_count);
+        log_banner(logger, identity, &server_id, server_name, shard_count);
         if let Some(reason) = shortfall_reason {
             logger.log(Record::new(Level::Info, reason));
         }
-        if let Some(file) = &options.config_file {
-            let text = format!("Using configuration file: {} ({})", file.path, file.digest);
-            logger.log(Record::new(Level::Info, text));
-        }
-        if let Auth::Operators(trust) = &options.auth {
-            let operators = trust.operators.iter();
-            let lines = operators.flat_map(|operator| operator.startup_lines());
-            for line in std::iter::once("Trusted Operators".to_owned()).chain(lines) {
-                logger.log(Record::new(Level::Info, line));
-            }
-        }
-        for warning in options.warnings() {
-            logger.log(Record::new(Level::Warn, warning));
-        }
+        log_configuration(logger, options);
+
+        // Choose the I/O driver, and load the certificates.
         locked_memory::prepare(shard_count);
         let driver_choice = DriverChoice::new(options.io, shard_count, logger)?;
         let warn = |text| logger.log(Record::new(Level::Warn, text));
         let tls = TlsBlocks::load(options, warn)?;
         let bucket = archive::open_bucket(options)?;
         process::check_descriptor_limit(logger);
+
+        // Open the ports.
         let (monitor, monitor_address) =
             open_monitor(options, tls.clients.as_deref(), logger)?.unzip();
         let server_ports = ServerPorts::open(options)?;
         let (mut listening_sockets, listeners) = OpenListeners::open(options, &inbox.startup)?;
+
         // Write the pid file after opening the ports, so that a second server with this
         // configuration fails before it overwrites the file. Write it before opening the store, so
         // that tools can signal a server that is still starting.
         if let Some(path) = &options.pid_file {
             process_files::write_pid_file(path).map_err(|error| error.to_string())?;
         }
+
+        // Build `INFO` from the addresses that were bound.
         let client_address = listeners.client_address();
         let mut info = server_info(options, &server_id, client_address);
-        info.websocket = options.websocket.as_ref().and_then(|websocket| {
-            let client_address = listeners.websocket_address()?;
-            Some((
-                listening_host(&websocket.host).to_owned(),
-                client_address.port(),
-            ))
-        });
+        if let Some(websocket) = &options.websocket
+            && let Some(address) = listeners.websocket_address()
+        {
+            info.websocket = Some((listening_host(&websocket.host).to_owned(), address.port()));
+        }
         info.mqtt_port = listeners.mqtt_port();
         let ports = Ports {
             clients: client_address,
@@ -122,14 +110,15 @@ impl<'a> Broker<'a> {
         };
         info.topology = Arc::new(cluster::initial_topology(options, &ports)?);
         let nonce_key = process::nonce_key()?;
+
         // Record the port that the kernel chose, for a reload to compare against.
         let mut resolved = Options {
             port: client_address.map_or(options.port, |client_address| client_address.port()),
             ..options.clone()
         };
-        store_limits::store_dir_warning(options)
-            .into_iter()
-            .for_each(warn);
+        if let Some(warning) = store_limits::store_dir_warning(options) {
+            warn(warning);
+        }
         store_limits::detect_limits(&mut resolved)?;
         let jetstream = resolved.jetstream.iter();
         for line in jetstream.flat_map(Jetstream::startup_lines) {
@@ -138,6 +127,8 @@ impl<'a> Broker<'a> {
         let mut settings =
             Settings::new(&resolved, info, nonce_key).map_err(|error| error.to_string())?;
         tuning::apply(&settings.capacity);
+
+        // Recover the streams, and load the accounts that own them.
         let store = OpenStore::open(&resolved, logger)?;
         if store.iter().flat_map(OpenStore::accounts).next().is_some() {
             settings.capacity.domain.record_stream();
@@ -145,26 +136,13 @@ impl<'a> Broker<'a> {
         let stream_accounts = store.iter().flat_map(OpenStore::accounts);
         let operator_mode = OperatorMode::start(&mut settings, stream_accounts, logger)?;
         let settings = Arc::new(settings.with_revocations(tls.revocations()));
+
+        // Start the shards.
         let clock = Clock::start();
-        let Inbox {
-            messages,
-            sender,
-            startup,
-        } = inbox;
+        let sender = inbox.sender;
         let listener_policies = listening::policies(options, &tls);
         let relayed = listening::take_http_sockets(&mut listening_sockets, &listener_policies);
-        let Spawned {
-            doorbells,
-            account_changes,
-            history,
-            shards: shard_threads,
-            ticker,
-            lookup_jobs,
-            link_events,
-            events,
-            store,
-            unpinned_reason,
-        } = threads::spawn(
+        let spawned = threads::spawn(
             &settings,
             store,
             listener_policies.clone(),
@@ -174,11 +152,12 @@ impl<'a> Broker<'a> {
             clock,
             &sender,
         )?;
+
         let mut broker = Broker {
             logger,
-            doorbells,
-            shard_threads,
-            messages,
+            doorbells: spawned.doorbells,
+            shard_threads: spawned.shards,
+            messages: inbox.messages,
             deferred: VecDeque::new(),
             running: Running {
                 request: request.cloned(),
@@ -200,24 +179,33 @@ impl<'a> Broker<'a> {
             unstarted_lookups: None,
             http: None,
             archive: None,
-            peers: Peers::new(ports, tls.peers, server_ports, link_events, sender.clone()),
+            peers: Peers::new(
+                ports,
+                tls.peers,
+                server_ports,
+                spawned.link_events,
+                sender.clone(),
+            ),
             ports_file: None,
             monitor: None,
             services: None,
             listeners,
             service_manager: ServiceManager::new(logger),
-            watchdog: Watchdog::new(ticker),
+            watchdog: Watchdog::new(spawned.ticker),
             clock,
             pinning: None,
             lame_duck: LameDuckState::default(),
             hub_domain_since: None,
         };
-        broker.prepare_lookups(keys, lookup_jobs, sender.clone())?;
+
+        broker.prepare_lookups(keys, spawned.lookup_jobs, sender.clone())?;
         let threads = broker.wait_until_ready()?;
-        startup.finish();
+        inbox.startup.finish();
+        let unpinned_reason = spawned.unpinned_reason;
         if unpinned_reason.is_none() && options.pin == Pin::Auto && !cores::are_reserved() {
             broker.pinning = Some(Pinning::new(threads.clone(), clock.now()));
         }
+
         for line in broker.listeners.announcements(options) {
             broker.info(line);
         }
@@ -226,13 +214,18 @@ impl<'a> Broker<'a> {
             broker
                 .info("Monitoring is off: `-m 8222` turns it on, and `--console 8280` the console");
         }
+
         let resolved = &broker.running.settings.options;
         let doorbells = broker.doorbells.clone();
         broker.archive = bucket
             .map(|bucket| RunningArchive::start(bucket, resolved, doorbells, clock, logger))
             .transpose()?;
+
         let server_state = monitor::ServerState {
-            archive: broker.archive.as_ref().map(|it| it.status.clone()),
+            archive: broker
+                .archive
+                .as_ref()
+                .map(|archive| archive.status.clone()),
             options: Arc::clone(&broker.running.settings.options),
             info: broker.running.settings.info.clone(),
             accounts: Arc::clone(&broker.running.settings.accounts),
@@ -246,7 +239,7 @@ impl<'a> Broker<'a> {
             doorbells: broker.doorbells.clone(),
             clock,
             logger: logger.clone(),
-            store,
+            store: spawned.store,
             capacity: Arc::clone(&broker.running.settings.capacity),
             tls: tls.clients.clone(),
             certificate_expiries: broker.running.certificate_expiries.clone(),
@@ -258,13 +251,16 @@ impl<'a> Broker<'a> {
             monitor,
             server_state,
             sender,
-            account_changes,
-            history,
-            events,
+            spawned.account_changes,
+            spawned.history,
+            spawned.events,
         )?;
+
+        // Start the links to other servers before accepting clients.
         broker.join_cluster()?;
         broker.send_to_all(|| Directive::Accept);
         broker.start_http(relayed, console_pages)?;
+
         broker.write_ports_file();
         drop(progress_reports);
         broker.info("Server is ready");
@@ -280,30 +276,33 @@ impl<'a> Broker<'a> {
         sender: Sender<Message>,
     ) -> Result<(), String> {
         let dependencies = lookup::Dependencies {
-            bells: self.doorbells.clone(),
+            doorbells: self.doorbells.clone(),
             keys,
             secrets: [process::secrets()?, process::secrets()?],
             logger: self.logger.clone(),
             lookup_jobs,
             system_account: self.running.settings.options.system_account,
         };
-        self.unstarted_lookups = Some((dependencies, sender));
+        self.unstarted_lookups = Some(UnstartedLookups {
+            dependencies,
+            sender,
+        });
         self.update_lookups()
     }
 
     /// Starts the lookup thread once the options need it, and passes it the configured issuers.
     pub(super) fn update_lookups(&mut self) -> Result<(), String> {
         let options = &self.running.settings.options;
-        if let Some((dependencies, sender)) =
-            self.unstarted_lookups.take_if(|_| options.needs_lookups())
+        if options.needs_lookups()
+            && let Some(unstarted) = self.unstarted_lookups.take()
         {
-            // The send fails once the server is stopping, which is harmless.
-            let lookups = Lookups::start(dependencies, move |fetched| {
-                drop(sender.send(Message::Fetched(fetched)))
+            let lookups = Lookups::start(unstarted.dependencies, move |fetched| {
+                // The send fails once the server is stopping, which is harmless.
+                let _ = unstarted.sender.send(Message::Fetched(fetched));
             });
-            self.lookups =
-                Some(lookups.map_err(|error| format!("Could not start a thread: {error}"))?);
+            self.lookups = Some(lookups.map_err(thread_error)?);
         }
+
         if let Some(lookups) = &self.lookups {
             lookups.set_issuers(&options.oidc);
         }
@@ -319,6 +318,7 @@ impl<'a> Broker<'a> {
         if http_sockets.is_empty() {
             return Ok(());
         }
+
         let dependencies = http::Dependencies {
             doorbells: self.doorbells.clone(),
             clock: self.clock,
@@ -327,12 +327,9 @@ impl<'a> Broker<'a> {
             has_operators: self.operator_mode.is_some(),
             console_pages,
         };
-        let http = HttpServer::start(
-            http_sockets,
-            self.running.listener_policies.clone(),
-            dependencies,
-        );
-        self.http = Some(http.map_err(|error| format!("Could not start a thread: {error}"))?);
+        let policies = self.running.listener_policies.clone();
+        let http = HttpServer::start(http_sockets, policies, dependencies).map_err(thread_error)?;
+        self.http = Some(http);
         Ok(())
     }
 
@@ -366,10 +363,13 @@ impl<'a> Broker<'a> {
             })
         });
         let (services, companion) = services.unzip();
+
         let console = settings.options.console.as_ref();
         let relay = console
             .map(|_| monitor::relay::channel(console::own_port_routes(), console::audience_of));
         let (console_pages, relayed) = relay.unzip();
+
+        // Without a monitoring port, the monitor's thread runs only if something else needs it.
         let monitor = match monitor {
             Some(monitor) => monitor,
             None if companion.is_some() || relayed.is_some() || history.is_some() => {
@@ -378,6 +378,7 @@ impl<'a> Broker<'a> {
             None => return Ok(None),
         };
         self.monitor = Some(monitor.run(server_state, companion, relayed, history));
+
         self.services = services;
         match &self.services {
             Some(services) if !services.wait_until_ready() => {
@@ -401,6 +402,7 @@ impl<'a> Broker<'a> {
         if options.proxy_protocol {
             self.info("PROXY protocol enabled for client connections");
         }
+
         let wants_certificates = options.tls.as_ref().is_some_and(|tls| tls.verify);
         if !self.running.settings.info.auth_required && !wants_certificates {
             self.info("No users are configured: every client may connect");
@@ -438,6 +440,7 @@ impl<'a> Broker<'a> {
                 Err(_) => return Err("All shards have exited".to_owned()),
             }
         }
+
         ready.sort_cold_by_key(|(shard, _)| shard.0);
         Ok(ready.into_iter().map(|(_, thread)| thread).collect())
     }
@@ -463,6 +466,29 @@ fn log_banner(
     }
 }
 
+/// Logs the configuration file, the trusted operators, and the warnings about the options.
+fn log_configuration(logger: &Logger, options: &Options) {
+    if let Some(file) = &options.config_file {
+        let text = format!("Using configuration file: {} ({})", file.path, file.digest);
+        logger.log(Record::new(Level::Info, text));
+    }
+
+    if let Auth::Operators(trust) = &options.auth {
+        logger.log(Record::new(Level::Info, "Trusted Operators"));
+        for line in trust
+            .operators
+            .iter()
+            .flat_map(|operator| operator.startup_lines())
+        {
+            logger.log(Record::new(Level::Info, line));
+        }
+    }
+
+    for warning in options.warnings() {
+        logger.log(Record::new(Level::Warn, warning));
+    }
+}
+
 /// The scheme and the address of the monitoring port.
 type MonitorAddress = (&'static str, SocketAddr);
 
@@ -475,30 +501,31 @@ fn open_monitor(
     let Some(port) = monitor::Port::open(options, tls)? else {
         return Ok(None);
     };
+
     let scheme = port.scheme();
     let address = port.address;
     let display_address = host_port(options.monitor_host(), address.port());
     let text = format!("Starting {scheme} monitor on {display_address}");
     logger.log(Record::new(Level::Info, text));
+
     let monitor = monitor::start(Some(port), options, console::routes(), logger)?;
     Ok(Some((monitor, (scheme, address))))
 }
 
+/// Builds the `INFO` for clients. `address` is that of the client port, if there is one.
 pub(super) fn server_info(
     options: &Options,
     server_id: &str,
     address: Option<SocketAddr>,
 ) -> ServerInfo {
     let advertised = options.client_advertise.as_ref();
-    let local_host = || match &options.unix_socket {
-        Some(path) if address.is_none() => DisplaySocket(path).to_string(),
-        _ => listening_host(&options.host).to_owned(),
+    let host = match (advertised, &options.unix_socket) {
+        (Some(advertised), _) => advertised.host.clone(),
+        (None, Some(path)) if address.is_none() => DisplaySocket(path).to_string(),
+        (None, _) => listening_host(&options.host).to_owned(),
     };
-    let host = advertised.map_or_else(local_host, |advertised_address| {
-        advertised_address.host.clone()
-    });
     let port = advertised
-        .and_then(|advertised_address| advertised_address.port)
+        .and_then(|advertised| advertised.port)
         .or_else(|| address.map(|address| address.port()))
         .unwrap_or_default();
     ServerInfo {

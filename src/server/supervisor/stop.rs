@@ -32,18 +32,19 @@ const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(2);
 impl Broker<'_> {
     pub(super) fn stop(mut self, hands_over_leadership: bool) {
         self.info("Initiating Shutdown...");
+
         // Disable the watchdog: from here on, only the timeouts below apply.
         self.watchdog = Watchdog::default();
         // Report progress to the service manager. If the reporting thread cannot start, the service
         // manager's own timeout applies.
         let _reports = ServiceManager::report_progress();
         self.service_manager.stopping();
+
         if self.archive.take().is_some_and(|archive| !archive.stop()) {
-            self.log(
-                Level::Warn,
-                "The archive lacks the last changes until their streams run again",
-            );
+            let text = "The archive lacks the last changes until their streams run again";
+            self.log(Level::Warn, text);
         }
+
         if hands_over_leadership {
             if self.running.settings.options.cluster.is_some() {
                 self.announce_departure(StopKind::Planned);
@@ -52,6 +53,8 @@ impl Broker<'_> {
         }
         self.stop_streams();
         self.announce_departure(StopKind::Shutdown);
+
+        // Stop the other threads, and then the shards.
         self.services = None;
         self.monitor = None;
         self.peers.peering = None;
@@ -65,11 +68,8 @@ impl Broker<'_> {
             let text = "Not all files of streams are synced: a power failure may lose their data";
             self.log(Level::Warn, text);
         }
-        if let Some(file) = self.ports_file.take()
-            && let Err(error) = file.remove()
-        {
-            self.log(Level::Error, error.to_string());
-        }
+
+        self.remove_ports_file();
         self.info("Server Exiting..");
     }
 
@@ -80,11 +80,13 @@ impl Broker<'_> {
         if self.running.store.is_none() || self.running.settings.options.cluster.is_none() {
             return;
         }
+
         let started_at = self.clock.now();
         while self.clock.now().since(started_at) < HANDOVER_TIMEOUT {
             let (sender, unfinished_rx) = std::sync::mpsc::channel();
             self.send_to_all(|| Directive::HandOver(sender.clone()));
             drop(sender);
+
             let remaining = HANDOVER_TIMEOUT.saturating_sub(self.clock.now().since(started_at));
             // A shard sends only while its handover is unfinished, so an error means that all are
             // done, or that the time is up.
@@ -129,6 +131,7 @@ impl Broker<'_> {
         if self.running.store.is_none() {
             return true;
         }
+
         let mut observer = progress::Observer::from_now();
         let mut progress_at = self.clock.now();
         while !self.shard_threads.iter().all(JoinHandle::is_finished) {

@@ -25,6 +25,7 @@ const STORE_SUBDIRECTORY: &str = "jetstream";
 pub(super) fn detect_limits(options: &mut Options) -> Result<(), String> {
     let budget = memory::budget(options.memory_limit);
     options.memory = budget;
+
     // The memory budget for assets (streams and consumers) must fit a whole message, because a
     // restore buffers one there. It needs a margin, since one account gets at most seven eighths of
     // it.
@@ -32,12 +33,13 @@ pub(super) fn detect_limits(options: &mut Options) -> Result<(), String> {
     let Some(jetstream) = &mut options.jetstream else {
         return Ok(());
     };
-    let three_quarters = |bytes: Option<u64>| bytes.map(|bytes| bytes / 4 * 3);
+
     if let Some(parent) = parent_of_store(jetstream.directory()) {
         jetstream.store_dir = Some(parent);
     }
+
     let directory = &jetstream.store_root();
-    let free = three_quarters(capacity::free_disk_bytes(directory)).unwrap_or(DEFAULT_DISK_BYTES);
+    let free = capacity::free_disk_bytes(directory).map_or(DEFAULT_DISK_BYTES, |free| free / 4 * 3);
     let disk = free.saturating_add(capacity::used_disk_bytes(directory));
     jetstream.detected = DetectedStoreLimits {
         memory: budget.share_of(MemoryUse::MemoryStreams),
@@ -47,6 +49,7 @@ pub(super) fn detect_limits(options: &mut Options) -> Result<(), String> {
         index: budget.share_of(MemoryUse::Index),
         assets: budget.share_of(MemoryUse::Assets).max(min_asset_bytes),
     };
+
     if options.cluster.is_some() {
         // In a cluster, the accounts share the space of all servers.
         return Ok(());
@@ -59,14 +62,18 @@ pub(super) fn detect_limits(options: &mut Options) -> Result<(), String> {
 pub(super) fn memory_records(options: &Options) -> Vec<Record> {
     let budget = options.memory;
     let available = memory::available();
-    let too_high = (options.memory_limit.is_some() && budget.bytes > available.bytes).then(|| {
+    let text = format!("Memory limit: {}", budget.describe());
+    let mut records = vec![Record::new(Level::Info, text)];
+
+    if options.memory_limit.is_some() && budget.bytes > available.bytes {
         let available = available.describe();
-        format!("memory_limit exceeds the memory available to the process: {available}")
-    });
-    let limit = Record::new(Level::Info, format!("Memory limit: {}", budget.describe()));
-    let warnings = too_high.into_iter().chain(options.memory_warning());
-    let warnings = warnings.map(|text| Record::new(Level::Warn, text));
-    std::iter::once(limit).chain(warnings).collect()
+        let text = format!("memory_limit exceeds the memory available to the process: {available}");
+        records.push(Record::new(Level::Warn, text));
+    }
+    if let Some(text) = options.memory_warning() {
+        records.push(Record::new(Level::Warn, text));
+    }
+    records
 }
 
 /// Returns the intended `store_dir` if `directory` is itself a store and contains none. The log and
@@ -76,10 +83,10 @@ fn parent_of_store(directory: &Path) -> Option<PathBuf> {
         return None;
     }
     let directory = std::path::absolute(directory).ok()?;
-    let parent = directory
-        .parent()
-        .filter(|_| directory.ends_with(STORE_SUBDIRECTORY));
-    parent.map(Path::to_owned)
+    if !directory.ends_with(STORE_SUBDIRECTORY) {
+        return None;
+    }
+    directory.parent().map(Path::to_owned)
 }
 
 /// A warning for the operator if the configured `store_dir` is itself a store.
@@ -107,40 +114,52 @@ pub(super) fn store_dir_warning(options: &Options) -> Option<String> {
 /// # Errors
 /// nats-server's message, extended with the first account that does not fit, and the numbers.
 fn fit_accounts(jetstream: &mut Jetstream, accounts: &[Account]) -> Result<(), String> {
-    let check = |limit: fn(&JetstreamLimits) -> i64,
-                 max: u64,
-                 [error, key, server_key]: [&str; 3]| {
+    let memory = AccountLimit {
+        of_account: |limits| limits.max_memory,
+        key: "max_memory",
+        server_key: "max_memory_store",
+        error: "insufficient memory resources available (10028)",
+    };
+    let reserved = memory.sum(accounts, jetstream.reservable_memory())?;
+    jetstream.detected.memory = jetstream.detected.memory.max(reserved);
+
+    let files = AccountLimit {
+        of_account: |limits| limits.max_storage,
+        key: "max_file",
+        server_key: "max_file_store",
+        error: "insufficient storage resources available (10047)",
+    };
+    files.sum(accounts, jetstream.file_store_limit()).map(drop)
+}
+
+/// A limit of each account, whose sum must fit a limit of the server.
+struct AccountLimit {
+    of_account: fn(&JetstreamLimits) -> i64,
+    /// The names of both limits in the configuration file.
+    key: &'static str,
+    server_key: &'static str,
+    /// nats-server's error for a sum that does not fit.
+    error: &'static str,
+}
+
+impl AccountLimit {
+    /// Adds up the limits of `accounts`, and fails at the first that takes the sum above `max`.
+    fn sum(&self, accounts: &[Account], max: u64) -> Result<u64, String> {
         let mut sum = 0_u64;
         for account in accounts {
-            let account_limit = account.jetstream.as_ref().map_or(0, limit).max(0);
-            sum = sum.saturating_add(account_limit.unsigned_abs());
+            let limit = account.jetstream.as_ref().map_or(0, self.of_account).max(0);
+            sum = sum.saturating_add(limit.unsigned_abs());
             if sum > max {
                 return Err(format!(
-                    "Error enabling jetstream on configured accounts: {error}: account {:?} has a \
-                     {key} of {account_limit} bytes. With it the accounts have {sum} bytes, and the \
-                     server's {server_key} is {max}",
-                    account.name
+                    "Error enabling jetstream on configured accounts: {}: account {:?} has a {} of \
+                     {limit} bytes. With it the accounts have {sum} bytes, and the server's {} is \
+                     {max}",
+                    self.error, account.name, self.key, self.server_key
                 ));
             }
         }
         Ok(sum)
-    };
-    let error = "insufficient memory resources available (10028)";
-    let texts = [error, "max_memory", "max_memory_store"];
-    let reserved = check(
-        |limits| limits.max_memory,
-        jetstream.reservable_memory(),
-        texts,
-    )?;
-    jetstream.detected.memory = jetstream.detected.memory.max(reserved);
-    let error = "insufficient storage resources available (10047)";
-    let texts = [error, "max_file", "max_file_store"];
-    check(
-        |limits| limits.max_storage,
-        jetstream.file_store_limit(),
-        texts,
-    )
-    .map(|_| ())
+    }
 }
 
 /// Carries the `old` memory limit and the store opened at startup over to new options. `opened` is
@@ -156,6 +175,7 @@ pub(super) fn carry_over(
 ) -> Result<(), String> {
     options.memory = old.memory;
     options.was_replicated = old.has_replicas() && !options.is_replicated();
+
     match (&mut options.jetstream, opened) {
         (None, _) => Ok(()),
         // The comparison of the options rejects this later, with an error that names streaming.
@@ -175,6 +195,7 @@ pub(super) fn carry_over(
             if let Some(parent) = parent_of_store(jetstream.directory()) {
                 jetstream.store_dir = Some(parent);
             }
+
             match (&jetstream.store_dir, &opened.store_dir) {
                 (new, old) if new == old && options.cluster.is_some() => Ok(()),
                 (new, old) if new == old => fit_accounts(jetstream, &options.accounts),

@@ -3,7 +3,7 @@
 
 use super::service_manager::ServiceManager;
 use super::watchdog::Ticker;
-use super::{Message, process, wals};
+use super::{Message, process, thread_error, wals};
 use crate::lookup::MAX_QUEUED_JOBS;
 use crate::supervisor::unlisted::spawn_retry_thread;
 use std::sync::Arc;
@@ -82,36 +82,34 @@ pub(super) fn spawn(
     for record in super::store_limits::memory_records(options) {
         logger.log(record);
     }
+
     let shard_count = driver_choice.shards();
-    let with_context = |context: &str| {
-        let context = context.to_owned();
-        move |error: std::io::Error| format!("{context}: {error}")
-    };
     let (doorbells, mailboxes) = Doorbells::new(shard_count)
-        .map_err(with_context("Could not create the shards' eventfds"))?;
-    let ticker =
-        start_watchdog_ticker(sender.clone()).map_err(with_context("Could not start a thread"))?;
+        .map_err(|error| format!("Could not create the shards' eventfds: {error}"))?;
+    let ticker = start_watchdog_ticker(sender.clone()).map_err(thread_error)?;
     let report_sender = sender.clone();
     let reports = Reports::new(move |report| {
         // The send fails once the process is about to exit, which is harmless.
         let _ = report_sender.send(Message::Report(report));
     });
+
     // Do this before the shards are pinned, because a new thread inherits its creator's CPU
     // affinity.
     let usable_cores = cores::usable_count();
-    let password_worker_count = usable_cores / 2;
-    let passwords = PasswordWorkers::start(password_worker_count, &doorbells)
-        .map_err(with_context("Could not start a thread"))?;
-    let memory = settings.options.memory.bytes;
-    let wal_settings = |it: &OpenStore| {
-        wals::settings_for_shards(shard_count, memory, &it.directory, &it.options, &it.replay)
+    let passwords = PasswordWorkers::start(usable_cores / 2, &doorbells).map_err(thread_error)?;
+
+    // Start the store's workers, and divide the recovered state among the shards.
+    let wals = match &store {
+        Some(store) => wals::settings_for_shards(
+            shard_count,
+            options.memory.bytes,
+            &store.directory,
+            &store.options,
+            &store.replay,
+        )?,
+        None => Vec::new(),
     };
-    let mut wals = store
-        .as_ref()
-        .map(wal_settings)
-        .transpose()?
-        .into_iter()
-        .flatten();
+    let mut wals = wals.into_iter();
     let history_queue = HistoryQueue::default();
     let history = store.as_ref().map(|store| HistorySource {
         queue: history_queue.clone(),
@@ -132,6 +130,7 @@ pub(super) fn spawn(
         (None, streams.collect())
     };
     let mut streams = distribute_streams(streams, stream_shards(options, shard_count.into()));
+
     let (lookup_tx, lookup_jobs) = tokio::sync::mpsc::channel(MAX_QUEUED_JOBS);
     let (link_events_tx, link_events) = unbounded_channel();
     let store_stats = store.as_ref().map(StoreWorkers::stats).cloned();
@@ -156,6 +155,7 @@ pub(super) fn spawn(
         loads: (options.placement == Placement::Pack)
             .then(|| Loads::new(shard_count, usable_cores)),
     };
+
     let (cores, unpinned_reason) = match cores::for_shards(shard_count, options.pin) {
         Ok(cores) => (cores, None),
         Err(Unpinned { level, reason }) => {
@@ -164,15 +164,14 @@ pub(super) fn spawn(
             (Vec::new(), Some(reason))
         }
     };
+
+    // Spawn the shards. The first one takes the listening sockets and the coordinator's state.
     let events = Sequence::default();
     let shared_interest = SharedInterest::new(FIRST_STANDBY_SHARD);
     let mut listening_sockets = Some(listening_sockets);
     let mut shards = Vec::new();
-    for (index, (lanes, mailbox)) in lanes::build_for_server(shard_count)
-        .into_iter()
-        .zip(mailboxes)
-        .enumerate()
-    {
+    let all_lanes = lanes::build_for_server(shard_count);
+    for (index, (lanes, mailbox)) in all_lanes.into_iter().zip(mailboxes).enumerate() {
         let settings = Arc::clone(settings);
         let secrets = process::secrets()?;
         let id = lanes.shard();
@@ -181,6 +180,7 @@ pub(super) fn spawn(
         let recovered = for_coordinator.take();
         let wal = wals.next();
         let shared_interest = shared_interest.clone();
+
         let build_shard = move || {
             let mut shard = Shard::new(settings, lanes, secrets).in_standby(shared_interest);
             shard.set_wall_clock(clock.wall());
@@ -198,6 +198,7 @@ pub(super) fn spawn(
             }
             shard
         };
+
         let core = cores.get(index).copied();
         let spawned = thread::spawn(
             id,
@@ -211,6 +212,7 @@ pub(super) fn spawn(
         shards
             .push(spawned.map_err(|error| format!("Could not start a shard: {error}; {advice}"))?);
     }
+
     Ok(Spawned {
         doorbells,
         account_changes,
@@ -236,14 +238,17 @@ pub(super) struct OpenStore {
 impl OpenStore {
     /// Opens and recovers the store. Returns `None` without JetStream.
     pub(super) fn open(options: &Options, logger: &Logger) -> Result<Option<OpenStore>, String> {
-        let cluster_member_name = options
-            .server_name
-            .as_deref()
-            .filter(|_| options.is_replicated());
+        let cluster_member_name = if options.is_replicated() {
+            options.server_name.as_deref()
+        } else {
+            None
+        };
         old_channels::check(options)?;
+
         let Some(options) = options.jetstream.clone() else {
             return Ok(None);
         };
+
         let directory =
             StoreDirectory::open_for(options.directory(), cluster_member_name, &options.keys)?;
         let (streams, replay) = recover(&directory, process::secrets()?.next_u64(), logger)?;
@@ -269,14 +274,15 @@ impl OpenStore {
         logger: &Logger,
     ) -> Result<(StoreWorkers, (Vec<Recovered>, Replay)), String> {
         let directory = Arc::new(self.directory);
-        let streams = self.streams.iter();
-        let unlisted = streams.filter(|stream| matches!(stream.restored, Restored::Unlisted));
-        let unlisted = unlisted
+        let unlisted = self
+            .streams
+            .iter()
+            .filter(|stream| matches!(stream.restored, Restored::Unlisted))
             .map(|stream| stream.directory.account.clone())
             .collect();
         let seed = process::secrets()?.next_u64();
-        spawn_retry_thread(unlisted, &directory, seed, doorbells, logger)
-            .map_err(|error| format!("Could not start a thread: {error}"))?;
+        spawn_retry_thread(unlisted, &directory, seed, doorbells, logger).map_err(thread_error)?;
+
         let doorbells = doorbells.clone();
         let done = move |shard, done| doorbells.send_blocking(shard, Directive::StoreDone(done));
         let workers = StoreWorkers::start(
@@ -286,15 +292,13 @@ impl OpenStore {
             logger,
             Arc::new(done),
         );
-        let workers = workers.map_err(|error| format!("Could not start a thread: {error}"))?;
-        Ok((workers, (self.streams, self.replay)))
+        Ok((workers.map_err(thread_error)?, (self.streams, self.replay)))
     }
 }
 
 fn start_watchdog_ticker(sender: Sender<Message>) -> std::io::Result<Option<Ticker>> {
-    let interval = ServiceManager::watchdog_interval();
-    let send_tick = move || sender.send(Message::WatchdogTick).is_ok();
-    interval
-        .map(|period| Ticker::start(period, send_tick))
-        .transpose()
+    let Some(interval) = ServiceManager::watchdog_interval() else {
+        return Ok(None);
+    };
+    Ticker::start(interval, move || sender.send(Message::WatchdogTick).is_ok()).map(Some)
 }

@@ -41,6 +41,7 @@ pub(super) fn spawn_retry_thread(
     if accounts.is_empty() {
         return Ok(());
     }
+
     let store = Arc::clone(store);
     let doorbells = doorbells.clone();
     let logger = logger.clone();
@@ -67,10 +68,11 @@ fn try_adopt_account(
 ) -> Option<()> {
     let listed = store.list_account(account).ok()?;
     let recovered = recover_listed(store, listed, seed, logger).ok()?;
-    let found = recovered.into_iter();
-    let found = found
+    let found = recovered
+        .into_iter()
         .map(|stream| (stream.directory, stream.restored))
         .collect();
+
     let frontend = frontend_shard(account, doorbells.shards());
     // Spreading suits every placement, and this case is rare.
     let shards = StreamShards {
@@ -79,11 +81,13 @@ fn try_adopt_account(
     };
     let by_shard = distribute_streams(found, shards);
     let mut parts: Vec<_> = (0..).map(ShardId).zip(by_shard).collect();
+
     // Start with the shard of the account's JetStream frontend, which takes its API requests, so
     // that the frontend knows a stream before the shard that runs it does. The end of the listing
     // comes last: requests are rejected until all shards know their streams.
     parts.swap(0, frontend.index());
     parts.push((frontend, vec![RecoveredPart::end_of_listing(account)]));
+
     for (shard, mut streams) in parts {
         while !streams.is_empty() {
             let batch = streams
@@ -95,6 +99,7 @@ fn try_adopt_account(
             let _ = done_rx.recv();
         }
     }
+
     let text = format!("Store: the directory of account {account:?} can be read again");
     logger.log(Record::new(Level::Info, text));
     Some(())

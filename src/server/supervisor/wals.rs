@@ -20,25 +20,25 @@ pub(super) fn settings_for_shards(
     let disk_bytes = options.file_store_limit().min(store.volume_bytes());
     let mut recovered_state = store.is_replicated().then(|| replay.recovered_state());
     let page_cache = page_cache_id(store.path());
-    let for_shard = |shard| {
-        let defaults = WalSettings::new(ShardId(shard), replay.run, process::secrets()?.next_u64());
-        let syncs_always = options.sync_interval == SyncInterval::Always;
-        let max_bytes = WalSettings::default_bytes_max(disk_bytes, memory, shard_count.into());
-        let early_log_kib = if store.is_replicated() {
-            WalSettings::early_log_kib_for_replicas(max_bytes)
-        } else {
-            defaults.early_log_kib
-        };
-        let settings = WalSettings {
-            bytes_max: max_bytes,
-            early_log_kib,
+    let syncs_always = options.sync_interval == SyncInterval::Always;
+    let bytes_max = WalSettings::default_bytes_max(disk_bytes, memory, shard_count.into());
+
+    let mut wals = Vec::new();
+    for shard in (0..shard_count).map(ShardId) {
+        let mut settings = WalSettings {
+            bytes_max,
             wal_count: shard_count,
-            busy_commit_batches: defaults.busy_commit_batches.filter(|_| syncs_always),
             cipher: store.wal_cipher(),
             page_cache,
-            ..defaults
+            ..WalSettings::new(shard, replay.run, process::secrets()?.next_u64())
         };
-        Ok((settings, recovered_state.take().unwrap_or_default()))
-    };
-    (0..shard_count).map(for_shard).collect()
+        if store.is_replicated() {
+            settings.early_log_kib = WalSettings::early_log_kib_for_replicas(bytes_max);
+        }
+        if !syncs_always {
+            settings.busy_commit_batches = None;
+        }
+        wals.push((settings, recovered_state.take().unwrap_or_default()));
+    }
+    Ok(wals)
 }

@@ -67,6 +67,7 @@ impl Drop for Ticker {
 
 impl Ticker {
     /// Calls `callback` once per `interval`, until it returns `false`.
+    ///
     /// # Errors
     /// If the thread cannot be spawned.
     pub(super) fn start(
@@ -74,16 +75,14 @@ impl Ticker {
         mut callback: impl FnMut() -> bool + Send + 'static,
     ) -> io::Result<Ticker> {
         let (stop_tx, stop_rx) = channel();
-        let tick = move || {
+        let builder = std::thread::Builder::new().name("watchdog".to_owned());
+        let thread = builder.spawn(move || {
             while stop_rx.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
                 if !callback() {
                     break;
                 }
             }
-        };
-        let thread = std::thread::Builder::new()
-            .name("watchdog".to_owned())
-            .spawn(tick)?;
+        })?;
         Ok(Ticker {
             stop_tx,
             thread: Some(thread),

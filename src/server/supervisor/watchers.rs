@@ -90,6 +90,7 @@ impl Watchers {
         options: &Arc<Options>,
     ) -> Vec<(String, FileEvent)> {
         self.next_round_at = now.after(POLL_INTERVAL);
+
         let mut events = Vec::new();
         for watcher in &mut self.watchers {
             for event in watcher.run_round(options) {
@@ -107,7 +108,10 @@ impl Watcher {
         let mut events = Vec::new();
         let Some(thread) = &self.thread else {
             match WatcherThread::start(self.block.clone(), Arc::clone(options)) {
-                Ok(thread) => (self.thread, self.silent_rounds) = (Some(thread), 0),
+                Ok(thread) => {
+                    self.thread = Some(thread);
+                    self.silent_rounds = 0;
+                }
                 // Each round retries the spawn. `silent_rounds` doubles as a flag here, so that
                 // only the first failure is reported.
                 Err(error) if self.silent_rounds == 0 => {
@@ -118,6 +122,7 @@ impl Watcher {
             }
             return events;
         };
+
         if let Ok(result) = thread.results.try_recv() {
             if std::mem::take(&mut self.silent_rounds) >= MAX_SILENT_ROUNDS {
                 events.push(FileEvent::Recovered);
@@ -156,11 +161,13 @@ fn read_changed(block: &mut WatchedBlock, options: &Options) -> Option<ReadResul
     if !block.poll() {
         return None;
     }
+
     let mut reloaded = Box::<TlsBlocks>::default();
     let warnings = RefCell::new(Vec::new());
     let should_load = |tls: &Tls| *tls == block.tls;
     let warn = |text: String| warnings.borrow_mut().push(text);
     let outcome = reloaded.load_selected(options, &should_load, &warn);
+
     (!block.has_changed_again()).then(|| ReadResult {
         outcome: outcome.map(|()| reloaded),
         warnings: warnings.into_inner(),

@@ -69,6 +69,7 @@ pub(super) fn announce_planned_stop(context: &MonitorContext, client: &mut Local
     if state.options.cluster.is_none() {
         return;
     }
+
     let info = &state.info;
     let mut restarts = context.alert_state.restarts.borrow_mut();
     restarts.record_stop(&info.server_name, &info.server_id, context.clock());
@@ -82,11 +83,9 @@ pub(super) fn announce_planned_stop(context: &MonitorContext, client: &mut Local
 /// Sends a newly joined server the state that it has missed.
 pub(super) fn send_initial_state(context: &MonitorContext, client: &mut LocalClient) {
     history::offer(context, client);
-    let returned = context
-        .alert_state
-        .restarts
-        .borrow()
-        .returned(context.clock());
+
+    let restarts = &context.alert_state.restarts;
+    let returned = restarts.borrow().returned(context.clock());
     if !returned.is_empty() {
         let notes = AlertNotes {
             returned,
@@ -94,6 +93,7 @@ pub(super) fn send_initial_state(context: &MonitorContext, client: &mut LocalCli
         };
         notes.send(context, client);
     }
+
     let silences = context.alert_state.silences.borrow().all();
     for batch in history::batches(silences, history::event_bytes_max(context)) {
         AlertNotes::from_silences(batch).send(context, client);

@@ -36,8 +36,10 @@ impl StatsSchedule {
         if now < self.next_at {
             return false;
         }
+
         self.interval = (self.interval * 2).min(MAX_INTERVAL);
         self.next_at = now.after(self.interval);
+
         let spacing = self.interval.min(MIN_SPACING);
         if let Some(published_at) = self.published_at
             && now.since(published_at) < spacing

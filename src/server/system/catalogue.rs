@@ -128,8 +128,9 @@ pub(super) fn all(server_id: &str, with_jetstream_api: bool) -> Vec<(String, Ser
         let subject = format!("$SYS.REQ.ACCOUNT.*.{name}");
         services.push((subject, Service::Account(*service)));
     }
-    let others = OTHER_SERVICES.iter();
-    services.extend(others.map(|(subject, service)| ((*subject).to_owned(), *service)));
+    for (subject, service) in OTHER_SERVICES {
+        services.push(((*subject).to_owned(), *service));
+    }
     if with_jetstream_api {
         services.push(("$JS.API.>".to_owned(), Service::NoJetstream));
     }

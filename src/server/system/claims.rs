@@ -145,26 +145,23 @@ impl ClaimsResponse {
             code: u16,
             description: &'a str,
         }
+
         let account = &*self.account;
         let message = &*self.message;
-        match &self.error {
-            None => (
-                "data",
-                json(&SuccessBody {
-                    account,
-                    code: 200,
-                    message,
-                }),
-            ),
-            Some(error) => (
-                "error",
-                json(&ErrorBody {
-                    account,
-                    code: 500,
-                    description: &format!("{message} - {error}"),
-                }),
-            ),
-        }
+        let Some(error) = &self.error else {
+            let body = SuccessBody {
+                account,
+                code: 200,
+                message,
+            };
+            return ("data", json(&body));
+        };
+        let body = ErrorBody {
+            account,
+            code: 500,
+            description: &format!("{message} - {error}"),
+        };
+        ("error", json(&body))
     }
 }
 
@@ -198,10 +195,9 @@ pub(super) async fn respond(
             });
         }
         TokenService::Update => {
-            let token = message.body.clone();
             let change = ClaimsChange::Update {
                 account: None,
-                token,
+                token: message.body.clone(),
             };
             change_claims(handler, change).await?
         }
@@ -238,17 +234,17 @@ async fn change_claims(handler: &RequestHandler, change: ClaimsChange) -> Option
             .envelope
             .count_rejection(SystemRejection::AccountUpdate, &response.log_line());
     }
+
     // Enforce a lowered connection limit before responding. If very many clients must be closed,
     // only the first batch is closed now.
     let context = handler.context.current();
     if let Some((account, _)) = context.account_named(&response.account) {
         handler.ok_or_log(context.close_surplus(account, CLOSE_BATCH_SIZE).await);
     }
+
     let server = handler.envelope.server_json(&handler.context);
-    Some(json_object(&[
-        ("server", server),
-        response.response_field(),
-    ]))
+    let fields = [("server", server), response.response_field()];
+    Some(json_object(&fields))
 }
 
 /// Runs `read` on the resolver's directory, on a blocking thread. Errors are logged.
@@ -258,11 +254,8 @@ pub(super) async fn read_directory<T: Send + 'static>(
 ) -> Option<T> {
     let trust = handler.context.server_state().options.trust()?;
     let directory = trust.resolver.directory()?.clone();
-    handler.ok_or_log(
-        tokio::task::spawn_blocking(move || read(&directory))
-            .await
-            .ok()?,
-    )
+    let result = tokio::task::spawn_blocking(move || read(&directory)).await;
+    handler.ok_or_log(result.ok()?)
 }
 
 /// Builds one message per account, or none if the requester's hash shows that it has the same
@@ -279,8 +272,9 @@ fn pack(directory: &TokenDirectory, requester_hash: &[u8]) -> Result<Vec<Vec<u8>
 pub(super) fn directory_hash(directory: &TokenDirectory) -> Result<[u8; 32], String> {
     let mut hash = [0; 32];
     for (_, token) in tokens(directory)? {
-        let pairs = hash.iter_mut().zip(Sha256::digest(&token));
-        pairs.for_each(|(hash_byte, token_byte)| *hash_byte ^= token_byte);
+        for (hash_byte, token_byte) in hash.iter_mut().zip(Sha256::digest(&token)) {
+            *hash_byte ^= token_byte;
+        }
     }
     Ok(hash)
 }

@@ -6,7 +6,7 @@
 
 use super::catalogue::PeerEvent;
 use super::envelope::{EnvelopeWriter, json};
-use super::handler::{Publication, RequestHandler, SubscriberQuery, account_from_subject};
+use super::handler::{Publication, RequestHandler, account_from_subject};
 use super::peers::{Counts, Peers};
 use super::sums::{Sum, Sums};
 use super::{UNAVAILABLE, alert_notes, publish};
@@ -92,12 +92,8 @@ impl Cluster {
             PeerEvent::SubscriptionCount => {
                 let count = String::from_utf8_lossy(&message.body).parse().unwrap_or(0);
                 let request_id = subject_token(3).parse().unwrap_or(0);
-                publish(
-                    self.subscriber_sums
-                        .add(request_id, count)
-                        .map(sum_response),
-                    client,
-                );
+                let sum = self.subscriber_sums.add(request_id, count);
+                publish(sum.map(sum_response), client);
             }
             PeerEvent::AlertNotes => alert_notes::handle_notes(&message.body, context, client),
             PeerEvent::Measurement => {}
@@ -114,11 +110,15 @@ impl Cluster {
         context: &MonitorContext,
     ) -> bool {
         let state = context.server_state();
-        let is_intercepted = state.options.has_peers() && message.reply.starts_with(COUNTS_INBOX);
-        let name = account_from_subject(&message.subject).filter(|_| is_intercepted);
-        let account = name.and_then(|name| state.accounts.find_by_name(name.as_bytes()));
-        self.counts_to_send.extend(account);
-        is_intercepted
+        if !state.options.has_peers() || !message.reply.starts_with(COUNTS_INBOX) {
+            return false;
+        }
+        if let Some(name) = account_from_subject(&message.subject)
+            && let Some(account) = state.accounts.find_by_name(name.as_bytes())
+        {
+            self.counts_to_send.insert(account);
+        }
+        true
     }
 
     /// Handles a new server state, which may have different links or accounts.
@@ -128,9 +128,11 @@ impl Cluster {
         if state.options.trust().is_some() && !std::sync::Arc::ptr_eq(old, &state.accounts) {
             self.find_over_limit(old, &state.accounts);
         }
+
         if !state.options.has_peers() {
             return;
         }
+
         self.peers
             .set_linked(&state.mesh.server_ids, context.clock());
         if !std::sync::Arc::ptr_eq(old, &state.accounts) {
@@ -170,28 +172,22 @@ impl Cluster {
         if let Some(notes) = response.for_peers.take() {
             notes.send(context, client);
         }
-        let Some(SubscriberQuery {
-            account,
-            count,
-            body,
-        }) = response.subscriber_query.take()
-        else {
+
+        let Some(query) = response.subscriber_query.take() else {
             return Some(response);
         };
-        let servers = self.peers.server_count_in(account);
+        let servers = self.peers.server_count_in(query.account);
         if servers == 0 {
             return Some(response);
         }
-        match self
-            .subscriber_sums
-            .start_sum(&response.subject, count, servers, context.clock())
-        {
+
+        let sums = &mut self.subscriber_sums;
+        match sums.start_sum(&response.subject, query.count, servers, context.clock()) {
             Some(request_id) => {
-                let hash = trunkline_protocols::events::server_hash(
-                    &context.server_state().info.server_name,
-                );
+                let name = &context.server_state().info.server_name;
+                let hash = trunkline_protocols::events::server_hash(name);
                 let reply = format!("{SERVER_INBOX}{hash}.{request_id}");
-                client.queue_request("$SYS.REQ.ACCOUNT.NSUBS", &reply, b"", &body);
+                client.queue_request("$SYS.REQ.ACCOUNT.NSUBS", &reply, b"", &query.body);
             }
             None => client.queue_publish(&response.subject, UNAVAILABLE, b""),
         }
@@ -208,10 +204,13 @@ impl Cluster {
         if lists.iter().any(|list| !list.is_empty()) {
             return MonoTime::ZERO;
         }
-        let greeting_at = self.has_new_peer.then_some(self.next_greeting_at);
-        self.subscriber_sums
-            .next_deadline()
-            .min(greeting_at.unwrap_or(MonoTime::NEVER))
+
+        let deadline = self.subscriber_sums.next_deadline();
+        if self.has_new_peer {
+            deadline.min(self.next_greeting_at)
+        } else {
+            deadline
+        }
     }
 
     /// Does the work that is due, and returns the events that the caller must publish.
@@ -223,9 +222,11 @@ impl Cluster {
         let context = &*handler.context;
         let now = context.clock();
         let state = context.server_state();
+
         while let Some(sum) = self.subscriber_sums.pop_expired(now) {
             publish(Some(sum_response(sum)), client);
         }
+
         // No separate timer is needed: this function runs whenever the statistics are published, at
         // least every ten seconds.
         if now >= self.next_sweep_at {
@@ -233,6 +234,8 @@ impl Cluster {
             self.peers.sweep(now);
             self.apply_counts(context);
         }
+
+        // Greet new servers: exchange the client counts, and repeat the leaf node events.
         let greeting_due = self.has_new_peer && now >= self.next_greeting_at;
         if greeting_due {
             self.has_new_peer = false;
@@ -248,6 +251,7 @@ impl Cluster {
                 }
             }
         }
+
         for account in std::mem::take(&mut self.counts_to_request) {
             request_counts(state.accounts.name(account), context, client);
         }
@@ -259,14 +263,14 @@ impl Cluster {
                 self.over_limit.insert(account);
             }
         }
-        let has_clients = |id: &AccountId| {
-            let account = state.accounts.get(*id).filter(|_| *id != AccountId::GLOBAL);
-            account.is_some_and(Account::is_in_use)
-        };
-        let counts_to_send = std::mem::take(&mut self.counts_to_send).into_iter();
+
+        let mut accounts = Vec::from_iter(std::mem::take(&mut self.counts_to_send));
+        accounts.retain(|&id| {
+            id != AccountId::GLOBAL && state.accounts.get(id).is_some_and(Account::is_in_use)
+        });
         DueEvents {
             has_new_peer: greeting_due,
-            accounts: counts_to_send.filter(has_clients).collect(),
+            accounts,
         }
     }
 
@@ -276,13 +280,14 @@ impl Cluster {
         let Some(update) = update.filter(|update| update.server.id != state.info.server_id) else {
             return;
         };
+
         let Identity { id, name } = &update.server;
-        context
-            .alert_state
-            .restarts
+        let restarts = &context.alert_state.restarts;
+        restarts
             .borrow_mut()
             .record_running(name, id, context.clock());
         self.has_new_peer |= self.peers.record_event(id, context.clock());
+
         if let Some(account) = state.accounts.find_by_name(update.acc.as_bytes()) {
             let counts = Counts {
                 clients: update.conns,

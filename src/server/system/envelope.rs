@@ -81,11 +81,8 @@ impl EnvelopeWriter {
         context: &'a MonitorContext,
         time: &'a str,
     ) -> EventServer<'a> {
-        EventServer::new(
-            &context.server_state().info,
-            self.sequence.next_number(),
-            time,
-        )
+        let info = &context.server_state().info;
+        EventServer::new(info, self.sequence.next_number(), time)
     }
 
     /// The state of the server as JSON.
@@ -105,6 +102,7 @@ impl EnvelopeWriter {
                 "an account JWT cannot be updated or deleted",
             ),
         };
+
         // `NoData` is expected, because tools ask all servers for something that only some have.
         let is_expected = rejection == SystemRejection::NoData;
         let reason = Reason::new(Outcome::RejectedRequest, name).expected_if(is_expected);
@@ -119,6 +117,7 @@ impl EnvelopeWriter {
             self.count_rejection(rejection, description);
             json(&ErrorBody { code, description })
         };
+
         match content {
             Content::Data(data) => fields.push(("data", data.clone())),
             Content::Done => {}

@@ -134,6 +134,7 @@ impl RequestHandler {
         if has_peers(previous) || !has_peers(&self.context) {
             return Vec::new();
         }
+
         let (subjects, services): (Vec<_>, Vec<_>) = services(&self.context).into_iter().unzip();
         let old_len = std::mem::replace(&mut self.services, services.into()).len();
         subjects.into_iter().skip(old_len).collect()
@@ -170,6 +171,7 @@ impl RequestHandler {
                     let body = super::purge::respond(self, account).await;
                     return Some(Publication::plain(&message.reply, body));
                 }
+
                 let mut call = Call::parse(message.subject.as_bytes())?;
                 if call.kind != Kind::AccountInfo {
                     call.response_type = "io.nats.jetstream.api.v1.system_response";
@@ -196,20 +198,23 @@ impl RequestHandler {
             self.reject_silently(&format!("Error unmarshalling kick client request: {error}"));
             return None;
         }
+
         let content = match self.parse_request(&request_schema(service), &message.body) {
             ParsedRequest::ForOtherServer => return None,
             ParsedRequest::Invalid(text) => Content::BadRequest(text),
             ParsedRequest::Valid(options) => self.content(service, message, options).await?,
         };
         let is_success = matches!(content, Content::Data(_) | Content::Done);
+
         // Use the current context, because a reload may have changed the server's description.
         let body = self
             .envelope
             .build_response(&self.context.current(), &content);
-        let encoding = is_success
-            .then(|| accepted_encoding(&message.headers))
-            .flatten();
-        let Some(encoding) = encoding else {
+
+        if !is_success {
+            return Some(Publication::plain(&message.reply, body));
+        }
+        let Some(encoding) = accepted_encoding(&message.headers) else {
             return Some(Publication::plain(&message.reply, body));
         };
         let (body, applied_encoding) = encoding.apply(body, usize::MAX);
@@ -223,14 +228,8 @@ impl RequestHandler {
         let info = &self.context.server_state().info;
         match schema.parse(body) {
             Err(text) => ParsedRequest::Invalid(text),
-            Ok(options) => {
-                let filter = &options.filter;
-                if filter.matches(info) {
-                    ParsedRequest::Valid(options)
-                } else {
-                    ParsedRequest::ForOtherServer
-                }
-            }
+            Ok(options) if options.filter.matches(info) => ParsedRequest::Valid(options),
+            Ok(_) => ParsedRequest::ForOtherServer,
         }
     }
 
@@ -239,7 +238,7 @@ impl RequestHandler {
         &self,
         service: Service,
         message: &ReceivedMessage,
-        mut options: Options,
+        options: Options,
     ) -> Option<Content> {
         Some(match service {
             Service::Page(page) => self.page(page, &options).await?,
@@ -256,37 +255,7 @@ impl RequestHandler {
             Service::Explain => self.explain(&options).await,
             Service::Move => self.move_connection(&options).await,
             Service::AllAccounts => return self.account_statistics(&options, None).await,
-            Service::Account(account_service) => {
-                let account = account_from_subject(&message.subject)?;
-                match account_service {
-                    AccountService::Page(page) => {
-                        let account_argument = vec![account.to_owned()];
-                        options.arguments.insert("acc", account_argument);
-                        if page == Page::Subsz {
-                            options.arguments.insert("subs", vec!["true".to_owned()]);
-                        }
-                        self.page(page, &options).await?
-                    }
-                    AccountService::Jetstream => {
-                        let arguments = &options.arguments;
-                        match self.context.account_streams(account, arguments).await {
-                            Ok(data) => Content::Data(data),
-                            Err(text) => Content::NoData(text),
-                        }
-                    }
-                    AccountService::Info => match self.context.account_details(account).await {
-                        Ok(data) => Content::Data(data),
-                        Err(text) => Content::NoData(text),
-                    },
-                    // This subject also matches the service for all accounts, which responds
-                    // instead.
-                    AccountService::Statistics if account == "PING" => return None,
-                    AccountService::Statistics => {
-                        return self.account_statistics(&options, Some(account)).await;
-                    }
-                    AccountService::Connections => return None,
-                }
-            }
+            Service::Account(service) => self.account_content(service, message, options).await?,
             Service::Id
             | Service::Statistics
             | Service::SubscriptionCount
@@ -301,6 +270,37 @@ impl RequestHandler {
             | Service::OfferedToken
             | Service::Tokens(_) => return None,
         })
+    }
+
+    /// Like `content`, for a service about the account that the subject names.
+    async fn account_content(
+        &self,
+        service: AccountService,
+        message: &ReceivedMessage,
+        mut options: Options,
+    ) -> Option<Content> {
+        let account = account_from_subject(&message.subject)?;
+        let data = match service {
+            AccountService::Page(page) => {
+                options.arguments.insert("acc", vec![account.to_owned()]);
+                if page == Page::Subsz {
+                    options.arguments.insert("subs", vec!["true".to_owned()]);
+                }
+                return self.page(page, &options).await;
+            }
+            AccountService::Jetstream => {
+                let arguments = &options.arguments;
+                self.context.account_streams(account, arguments).await
+            }
+            AccountService::Info => self.context.account_details(account).await,
+            // This subject also matches the service for all accounts, which responds instead.
+            AccountService::Statistics if account == "PING" => return None,
+            AccountService::Statistics => {
+                return self.account_statistics(&options, Some(account)).await;
+            }
+            AccountService::Connections => return None,
+        };
+        Some(data.map_or_else(Content::NoData, Content::Data))
     }
 
     async fn page(&self, page: Page, options: &Options) -> Option<Content> {
@@ -399,6 +399,7 @@ impl RequestHandler {
             let key = if number("rid").is_ok() { "rid" } else { "cid" };
             return Content::BadRequest(format!("{key} and shard are required"));
         };
+
         // Map an out-of-range number to a shard that does not exist.
         let shard = ShardId(u8::try_from(shard).unwrap_or(u8::MAX));
         match self.context.move_connection(target, shard).await {
@@ -427,6 +428,7 @@ impl RequestHandler {
             self.reject_silently("Error unmarshalled account does not match subject");
             return None;
         }
+
         let account = self.account_named(name)?;
         let stats = self.ok_or_log(self.context.account_stats(&[account]).await)?;
         let (_, stat) = stats.first()?;
@@ -456,27 +458,24 @@ impl RequestHandler {
                 ("queue", OptionType::Text, "queue"),
             ],
         };
+
         if body.is_empty() {
             self.reject_silently("request requires a body");
             return None;
         }
-        let options = REQUEST.parse(body);
-        let queue = |options: &Options| BASE64.decode(options.text("queue").as_bytes());
-        let (options, queue) = match options.map(|options| (queue(&options), options)) {
-            Ok((Ok(queue), options)) => (options, queue),
-            Ok((Err(error), _)) => {
-                self.reject_silently(&format!(
-                    "Error unmarshalling account nsubs request message: {error}"
-                ));
-                return None;
-            }
+        let parsed = REQUEST.parse(body).and_then(|options| {
+            let queue = BASE64.decode(options.text("queue").as_bytes());
+            Ok((options, queue.map_err(|error| error.to_string())?))
+        });
+        let (options, queue) = match parsed {
+            Ok(parsed) => parsed,
             Err(error) => {
-                self.reject_silently(&format!(
-                    "Error unmarshalling account nsubs request message: {error}"
-                ));
+                let text = format!("Error unmarshalling account nsubs request message: {error}");
+                self.reject_silently(&text);
                 return None;
             }
         };
+
         let account = self.account_named(options.text("acc"))?;
         let server_state = self.context.server_state();
         let has_clients = server_state.accounts.get(account)?.is_in_use();
@@ -501,18 +500,20 @@ impl RequestHandler {
             Some(name) => self.account_named(name)?,
             None => self.context.server_state().options.system_account,
         };
+
         let text = String::from_utf8_lossy(&message.body);
         let mut words = text.trim().split(' ');
         let subject = words.next().unwrap_or_default();
         let queue = words.next().map(|queue| queue.as_bytes().to_vec());
+
+        // Build the request that asks the other servers for their counts.
         let name = self.context.server_state().accounts.name(account);
         let mut fields = vec![("acc", json(&name)), ("subject", json(&subject))];
-        fields.extend(
-            queue
-                .iter()
-                .map(|queue| ("queue", json(&BASE64.encode(queue)))),
-        );
+        if let Some(queue) = &queue {
+            fields.push(("queue", json(&BASE64.encode(queue))));
+        }
         let body = json_object(&fields);
+
         let count = match queue {
             // No queue group has an empty name, but nats-server searches for one anyway, and so
             // counts 0.
@@ -544,6 +545,7 @@ impl RequestHandler {
         } else {
             (None, Some(subject))
         };
+
         let filter = SubscriptionFilter {
             account: Some(account),
             subject: literal,
@@ -581,6 +583,7 @@ impl RequestHandler {
         let Ok(requester) = requester(&message.headers) else {
             return Content::BadRequest(String::new());
         };
+
         let permissions = match requester.id {
             0 => Ok(CommandResponse::NoSuchClient),
             id => {
@@ -597,6 +600,7 @@ impl RequestHandler {
             Ok(_) => (None, None),
             Err(text) => return Content::Failed(text),
         };
+
         let account = self.context.account_named(&requester.account);
         let account_name = account.map_or("", |(_, account)| account.display_name());
         Content::Data(json(&UserInfo {
@@ -637,25 +641,22 @@ fn services(context: &MonitorContext) -> Vec<(String, Service)> {
     let has_standalone_jetstream =
         state.options.jetstream.is_some() && !state.options.is_replicated();
     let mut all = catalogue::all(&state.info.server_id, has_standalone_jetstream);
+
     let token_services = claims::services(&state.options.auth);
-    all.extend(token_services.map(|(subject, service)| {
-        let service = Service::Tokens(*service);
-        ((*subject).to_owned(), service)
-    }));
+    for (subject, service) in token_services {
+        all.push(((*subject).to_owned(), Service::Tokens(*service)));
+    }
+
     // These come last, because `add_services` appends them when a reload introduces the first leaf
     // node remote.
     if state.options.has_peers() {
         let info = &state.info;
-        all.extend(catalogue::cluster_subscriptions(
-            &info.server_id,
-            &info.server_name,
-        ));
+        let subscriptions = catalogue::cluster_subscriptions(&info.server_id, &info.server_name);
+        all.extend(subscriptions);
         all.push(("$SYS.REQ.FLUSH.*".to_owned(), Service::Flush));
         if state.options.trust().is_some() {
-            all.push((
-                format!("{TOKENS_INBOX}{}", info.server_id),
-                Service::OfferedToken,
-            ));
+            let inbox = format!("{TOKENS_INBOX}{}", info.server_id);
+            all.push((inbox, Service::OfferedToken));
         }
     }
     all

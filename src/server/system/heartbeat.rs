@@ -26,10 +26,8 @@ impl Heartbeat {
 
     /// When to call [`Heartbeat::take_due`] again.
     pub(super) fn next_deadline(&self) -> MonoTime {
-        let oldest = self.published_at.values().min().copied();
-        let earliest = oldest.map_or(self.default_published_at, |oldest| {
-            oldest.min(self.default_published_at)
-        });
+        let times = self.published_at.values().copied();
+        let earliest = times.fold(self.default_published_at, MonoTime::min);
         earliest.after(INTERVAL)
     }
 
@@ -47,15 +45,13 @@ impl Heartbeat {
         if has_elapsed(all_published_at) {
             self.default_published_at = now;
         }
-        let account_times = &self.published_at;
-        let is_due = |account: &AccountId| {
-            let published_at = account_times
-                .get(account)
-                .copied()
-                .unwrap_or(all_published_at);
+
+        let mut due = in_use;
+        due.retain(|account| {
+            let published_at = *self.published_at.get(account).unwrap_or(&all_published_at);
             *account != AccountId::GLOBAL && has_elapsed(published_at)
-        };
-        let due: Vec<AccountId> = in_use.into_iter().filter(is_due).collect();
+        });
+
         // Drop the due entries: accounts without clients are forgotten, and the caller is about to
         // publish the others.
         self.published_at

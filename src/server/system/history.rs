@@ -63,10 +63,8 @@ pub(super) async fn respond(handler: &RequestHandler, message: &ReceivedMessage)
         Ok(page) => Content::Data(page.to_string().into_bytes()),
         Err(error) => Content::BadRequest(error),
     };
-    Publication::plain(
-        &message.reply,
-        handler.envelope.build_response(context, &content),
-    )
+    let response = handler.envelope.build_response(context, &content);
+    Publication::plain(&message.reply, response)
 }
 
 async fn page(context: &MonitorContext, message: &ReceivedMessage) -> Result<Value, String> {
@@ -74,11 +72,13 @@ async fn page(context: &MonitorContext, message: &ReceivedMessage) -> Result<Val
     if options.jetstream.is_none() && options.cluster.is_none() {
         return Err("this server has no JetStream, so it keeps no history".to_owned());
     }
+
     let mut request = if message.body.trim_ascii().is_empty() {
         Request::default()
     } else {
         serde_json::from_slice(&message.body).map_err(|error| format!("invalid JSON: {error}"))?
     };
+
     // The server has put the requester's account into the subject.
     let account = message.subject.rsplit('.').next().unwrap_or_default();
     if request.account.is_empty() {
@@ -124,6 +124,7 @@ pub(super) async fn check_permission(
     if !context.server_state().info.auth_required {
         return Ok(());
     }
+
     let subject = match stream {
         "" => "$JS.API.STREAM.LIST".to_owned(),
         stream => format!("$JS.API.STREAM.INFO.{stream}"),
@@ -182,6 +183,7 @@ pub(super) fn handle_repair(repair: Repair, context: &MonitorContext, client: &m
     if repair.from == *own_id || repair.to.is_some_and(|to| to != *own_id) {
         return;
     }
+
     let (step, ranges) = match repair.step {
         RepairStep::Offer => (
             RepairStep::Request,
@@ -225,6 +227,7 @@ pub(super) fn batches<T: Serialize>(
         if bytes > bytes_max {
             continue;
         }
+
         match batches.last_mut() {
             Some(batch) if bytes <= free_bytes => batch.push(item),
             _ => {

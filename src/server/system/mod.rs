@@ -79,7 +79,7 @@ use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::sequence::Sequence;
-use trunkline_jetstream::admission::{self, Origin, Queue};
+use trunkline_jetstream::admission::{Origin, Queue};
 use trunkline_monitor::{AccountStat, CompanionTask, MonitorContext};
 use trunkline_net::conversation::{ClientEvent, LocalClient, ReceivedMessage};
 use trunkline_runtime::account_changes::{AccountChanges, ClientCount};
@@ -156,13 +156,11 @@ pub fn services(dependencies: Dependencies) -> (SystemServices, CompanionTask) {
         let system_service = SystemService::new(context, dependencies);
         Box::pin(system_service.run(receiver, started))
     });
-    (
-        SystemServices {
-            announcements,
-            ready,
-        },
-        task,
-    )
+    let handle = SystemServices {
+        announcements,
+        ready,
+    };
+    (handle, task)
 }
 
 impl SystemServices {
@@ -224,7 +222,11 @@ enum RequesterClass {
 }
 
 /// A finished response, and the class of its requester.
-type FinishedResponse = (RequesterClass, Option<Publication>);
+#[derive(Debug)]
+struct FinishedResponse {
+    class: RequesterClass,
+    publication: Option<Publication>,
+}
 
 enum Event {
     Stopping(Option<Announcement>),
@@ -245,16 +247,11 @@ impl SystemService {
         let now = context.clock();
         silences::load(&context);
         let (responses_tx, responses_rx) = mpsc::unbounded_channel();
-        let handler = RequestHandler::new(
-            context,
-            EnvelopeWriter::new(
-                dependencies.events,
-                dependencies.secrets,
-                dependencies.doorbells.clone(),
-            ),
-            dependencies.reload,
-            dependencies.claims,
-        );
+        let doorbells = dependencies.doorbells.clone();
+        let envelope = EnvelopeWriter::new(dependencies.events, dependencies.secrets, doorbells);
+        let handler =
+            RequestHandler::new(context, envelope, dependencies.reload, dependencies.claims);
+
         SystemService {
             handler: Rc::new(handler),
             doorbells: dependencies.doorbells,
@@ -312,6 +309,7 @@ impl SystemService {
         let mut client = self.connect().await?;
         // The supervisor waits for this only at startup.
         let _ = started.try_send(());
+
         let mut event_count = 0_u32;
         loop {
             let event = self.next_event(announcements, &mut client).await;
@@ -320,6 +318,7 @@ impl SystemService {
             if !self.is_busy[RequesterClass::Operator as usize] {
                 self.refresh(&mut client).await?;
             }
+
             match event {
                 Event::Stopping(None) => return Ok(()),
                 Event::Stopping(Some(announcement)) => {
@@ -338,12 +337,13 @@ impl SystemService {
                 }
                 Event::HistoryChanged => self.send_history(&mut client),
                 Event::DiskFull(advisory) => publish(Some(advisory), &mut client),
-                Event::ResponseReady((class, publication)) => {
+                Event::ResponseReady(FinishedResponse { class, publication }) => {
                     self.is_busy[class as usize] = false;
                     let context = &self.handler.context;
-                    let complete =
-                        |response| self.cluster.finish_response(response, context, &mut client);
-                    publish(publication.and_then(complete), &mut client);
+                    if let Some(response) = publication {
+                        let response = self.cluster.finish_response(response, context, &mut client);
+                        publish(response, &mut client);
+                    }
                 }
                 Event::Received(Ok(ClientEvent::Message(message))) => {
                     self.admit(message, &mut client)
@@ -357,11 +357,13 @@ impl SystemService {
                 }
                 Event::Received(Err(error)) => return Err(error),
             }
+
             if !self.is_busy[RequesterClass::Operator as usize] {
                 self.refresh(&mut client).await?;
             }
             self.sync_tokens();
             self.start_responses(&client);
+
             event_count = event_count.wrapping_add(1);
             if event_count.is_multiple_of(EVENTS_PER_YIELD) {
                 yield_now().await;
@@ -377,6 +379,7 @@ impl SystemService {
         let time_until_due = self.time_until_due();
         let defer_changes = self.events_before_changes > 0;
         self.events_before_changes = self.events_before_changes.saturating_sub(1);
+
         let stopping = async { Event::Stopping(announcements.recv().await) };
         let due = async {
             sleep(time_until_due).await;
@@ -410,6 +413,8 @@ impl SystemService {
             self.handler.context.history.wait_for_unsent().await;
             Event::HistoryChanged
         };
+
+        // `or` prefers its first argument, so the nesting gives the priorities.
         let urgent = or(
             or(stopping, due),
             or(state_changed, or(disk_full, history_changed)),
@@ -438,6 +443,7 @@ impl SystemService {
         if Rc::ptr_eq(&latest_context, &self.handler.context) {
             return Ok(());
         }
+
         let mut new_handler = self.handler.with_context(latest_context);
         let new_subjects = new_handler.add_services(&self.handler.context);
         let old_handler = std::mem::replace(&mut self.handler, Rc::new(new_handler));
@@ -445,6 +451,7 @@ impl SystemService {
             client.subscribe(&new_subjects).await?;
             self.token_sync.request_soon();
         }
+
         self.cluster
             .refresh(&old_handler.context, &self.handler.context);
         if old_handler.context.server_state().info.labels
@@ -452,6 +459,7 @@ impl SystemService {
         {
             return Ok(());
         }
+
         self.stats_schedule
             .record_published(self.handler.context.clock());
         self.publish_statistics(client).await
@@ -491,13 +499,12 @@ impl SystemService {
                 .cluster
                 .handle_peer_event(event, &message, &context, client);
         }
-        let Some(rule) = service
-            .admission_request(&message.subject)
-            .map(admission::Request::rule)
-        else {
+
+        let Some(request) = service.admission_request(&message.subject) else {
             debug_assert_eq!(service, Service::OfferedToken);
             return self.token_sync.handle_offer(&message.body);
         };
+
         if catalogue::is_peer_event(&message.reply) {
             return;
         }
@@ -512,6 +519,8 @@ impl SystemService {
         if is_about_client && self.handler.is_remote_requester(&message) {
             return;
         }
+
+        let rule = request.rule();
         let is_count_request = service == Service::Account(AccountService::Connections);
         let origin = Origin::in_system_account(&message.headers, context.system_account(), false);
         if is_count_request && self.cluster.intercept_count_request(&message, &context)
@@ -519,15 +528,16 @@ impl SystemService {
         {
             return;
         }
+
         let queues = match rule.queue {
             Queue::Flushes => &mut self.flush_requests,
             Queue::Lists => &mut self.list_requests,
             _ => &mut self.request_queues,
         };
-        if let Err((_, message)) = queues.add((service, message), context.system_account()) {
-            self.handler
-                .envelope
-                .count_rejection(envelope::SystemRejection::Busy, "");
+        let request = Request { service, message };
+        if let Err(Request { message, .. }) = queues.add(request, context.system_account()) {
+            let envelope = &self.handler.envelope;
+            envelope.count_rejection(envelope::SystemRejection::Busy, "");
             self.rejections += 1;
             self.log_rejections();
             if client.unwritten_len() < MAX_UNWRITTEN_REJECTION_BYTES && !message.reply.is_empty() {
@@ -543,6 +553,7 @@ impl SystemService {
         {
             return;
         }
+
         self.rejections_logged_at = now;
         let count = std::mem::take(&mut self.rejections);
         let text = format!("{count} requests rejected: too many are waiting for a response");
@@ -565,11 +576,10 @@ impl SystemService {
         {
             self.start_response(RequesterClass::Account, request);
         }
-        if !self.is_busy[RequesterClass::List as usize] {
-            let of_operator = self.list_requests.pop_operator();
-            if let Some(request) = of_operator.or_else(|| self.list_requests.pop_account()) {
-                self.start_response(RequesterClass::List, request);
-            }
+        if !self.is_busy[RequesterClass::List as usize]
+            && let Some(request) = self.list_requests.pop()
+        {
+            self.start_response(RequesterClass::List, request);
         }
         if !self.is_busy[RequesterClass::Flush as usize] {
             self.flush();
@@ -583,43 +593,46 @@ impl SystemService {
             *is_busy = true;
             let handler = Rc::clone(&self.handler);
             let responses_tx = self.responses_tx.clone();
-            // The send fails if the services have stopped, which is harmless.
             spawn_local(async move {
-                responses_tx.send((RequesterClass::TokenSync, step.run(&handler).await))
+                let class = RequesterClass::TokenSync;
+                let publication = step.run(&handler).await;
+                // The send fails if the services have stopped, which is harmless.
+                let _ = responses_tx.send(FinishedResponse { class, publication });
             });
         }
     }
 
     /// Spawns a task that flushes the links on behalf of all pending flush requests.
     fn flush(&mut self) {
-        let next = || {
-            self.flush_requests
-                .pop_operator()
-                .or_else(|| self.flush_requests.pop_account())
-        };
-        let requests: Vec<Request> = std::iter::from_fn(next).collect();
+        let requests: Vec<Request> = std::iter::from_fn(|| self.flush_requests.pop()).collect();
         if requests.is_empty() {
             return;
         }
+
         self.is_busy[RequesterClass::Flush as usize] = true;
         let context = Rc::clone(&self.handler.context);
         let responses_tx = self.responses_tx.clone();
         spawn_local(async move {
             let is_flushed = timeout(FLUSH_TIMEOUT, context.flush_links()).await == Ok(Ok(()));
-            for (_, message) in requests {
+            for Request { message, .. } in requests {
                 let mut response = Publication::plain(&message.reply, Vec::new());
                 if !is_flushed {
                     response.headers = UNAVAILABLE.to_vec();
                 }
                 // The send fails if the services have stopped, which is harmless.
-                let _ = responses_tx.send((RequesterClass::Flush, Some(response)));
+                let _ = responses_tx.send(FinishedResponse {
+                    class: RequesterClass::Flush,
+                    publication: Some(response),
+                });
             }
         });
     }
 
     /// Spawns a task that builds a response.
-    fn start_response(&mut self, class: RequesterClass, (service, message): Request) {
+    fn start_response(&mut self, class: RequesterClass, request: Request) {
+        let Request { service, message } = request;
         self.is_busy[class as usize] = true;
+
         // A statistics request without a reply subject makes the server publish its statistics to
         // all subscribers.
         let is_broadcast = service == Service::Statistics && message.reply.is_empty();
@@ -628,6 +641,7 @@ impl SystemService {
             self.stats_schedule
                 .record_published(self.handler.context.clock());
         }
+
         let handler = Rc::clone(&self.handler);
         let responses_tx = self.responses_tx.clone();
         spawn_local(async move {
@@ -638,7 +652,7 @@ impl SystemService {
             // A command without a reply subject is executed, but gets no response.
             let publication = publication.filter(|response| !response.subject.is_empty());
             // The send fails if the services have stopped, which is harmless.
-            let _ = responses_tx.send((class, publication));
+            let _ = responses_tx.send(FinishedResponse { class, publication });
         });
     }
 
@@ -651,10 +665,12 @@ impl SystemService {
         if announcement.stop_kind != StopKind::Shutdown {
             alert_notes::announce_planned_stop(&self.handler.context, client);
         }
+
         let context = Rc::clone(&self.handler.context);
         context.log_lost_work();
         self.send_history(client);
         let save_task = spawn_local(async move { context.save_history().await });
+
         let event = match announcement.stop_kind {
             StopKind::LameDuck => Some("LAMEDUCK"),
             StopKind::Planned => None,
@@ -664,6 +680,7 @@ impl SystemService {
             let server = self.handler.envelope.server_json(&self.handler.context);
             client.publish(&subject, b"", &server).await?;
         }
+
         self.wait_for_pong(client).await?;
         // Use a timeout, because the disk may be the reason for the stop.
         let _ = timeout(HISTORY_SAVE_TIMEOUT, save_task).await;
@@ -672,20 +689,15 @@ impl SystemService {
     }
 
     fn time_until_due(&self) -> Duration {
-        let now = self.handler.context.clock();
-        let deadline = self
+        let mut deadline = self
             .stats_schedule
             .next_at()
-            .min(self.heartbeat.next_deadline());
-        let next_sync_at = if self.is_busy[RequesterClass::TokenSync as usize] {
-            MonoTime::NEVER
-        } else {
-            self.token_sync.next_deadline()
-        };
-        deadline
-            .min(self.cluster.next_deadline())
-            .min(next_sync_at)
-            .since(now)
+            .min(self.heartbeat.next_deadline())
+            .min(self.cluster.next_deadline());
+        if !self.is_busy[RequesterClass::TokenSync as usize] {
+            deadline = deadline.min(self.token_sync.next_deadline());
+        }
+        deadline.since(self.handler.context.clock())
     }
 
     async fn publish_due_events(&mut self, client: &mut LocalClient) -> io::Result<()> {
@@ -695,37 +707,30 @@ impl SystemService {
             alert_notes::send_initial_state(&self.handler.context, client);
             self.token_sync.request_soon();
         }
+
         // No separate timer is needed: this function runs for the statistics at least every ten
         // seconds.
-        if now >= self.next_offer_at
-            && self
-                .handler
-                .context
-                .server_state()
-                .options
-                .cluster
-                .is_some()
-        {
+        let options = &self.handler.context.server_state().options;
+        if now >= self.next_offer_at && options.cluster.is_some() {
             self.next_offer_at = now.after(history::OFFER_INTERVAL);
             history::offer(&self.handler.context, client);
         }
+
         if self.stats_schedule.take_due(now) || due.has_new_peer {
             self.publish_statistics(client).await?;
         }
         for accounts in due.accounts.chunks(ACCOUNT_BATCH_SIZE) {
             self.publish_accounts(accounts, client).await?;
         }
+
         if now < self.heartbeat.next_deadline() {
             return Ok(());
         }
         let accounts = self.handler.context.server_state().accounts.iter();
         let in_use = accounts.filter(|(_, account)| account.is_in_use());
         let in_use: Vec<AccountId> = in_use.map(|(id, _)| id).collect();
-        for accounts in self
-            .heartbeat
-            .take_due(now, in_use)
-            .chunks(ACCOUNT_BATCH_SIZE)
-        {
+        let heartbeats = self.heartbeat.take_due(now, in_use);
+        for accounts in heartbeats.chunks(ACCOUNT_BATCH_SIZE) {
             self.publish_accounts(accounts, client).await?;
         }
         Ok(())
@@ -734,11 +739,8 @@ impl SystemService {
     /// Publishes the server's statistics, if they have subscribers.
     async fn publish_statistics(&self, client: &mut LocalClient) -> io::Result<()> {
         let subject = self.statistics_subject();
-        let subscribed = self
-            .handler
-            .context
-            .has_subscribers(vec![subject.as_bytes().into()])
-            .await;
+        let subjects = vec![subject.as_bytes().into()];
+        let subscribed = self.handler.context.has_subscribers(subjects).await;
         if self.handler.ok_or_log(subscribed) != Some(vec![true]) {
             return Ok(());
         }
@@ -788,23 +790,26 @@ impl SystemService {
         self.heartbeat.record_published(context.clock(), accounts);
         let subjects = accounts
             .iter()
-            .flat_map(|account| self.account_subjects(*account));
-        let subjects = subjects
+            .flat_map(|account| self.account_subjects(*account))
             .map(|subject| subject.into_bytes().into())
             .collect();
-        let subscribed = self
-            .handler
-            .ok_or_log(context.has_subscribers(subjects).await);
-        let subscribed = subscribed.unwrap_or_default();
-        let pairs = accounts.iter().zip(subscribed.chunks(2));
-        let subscribed = pairs.filter(|(_, subscribed)| subscribed.contains(&true));
-        let subscribed: Vec<AccountId> = subscribed.map(|(account, _)| *account).collect();
+
+        let has_subscribers = context.has_subscribers(subjects).await;
+        let has_subscribers = self.handler.ok_or_log(has_subscribers).unwrap_or_default();
+
+        // Each account has two subjects.
+        let mut subscribed = Vec::new();
+        for (account, flags) in accounts.iter().zip(has_subscribers.chunks(2)) {
+            if flags.contains(&true) {
+                subscribed.push(*account);
+            }
+        }
         if subscribed.is_empty() {
             return BTreeMap::new();
         }
-        let stats = self
-            .handler
-            .ok_or_log(context.account_stats(&subscribed).await);
+
+        let stats = context.account_stats(&subscribed).await;
+        let stats = self.handler.ok_or_log(stats);
         stats.into_iter().flatten().collect()
     }
 

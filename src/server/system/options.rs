@@ -79,6 +79,7 @@ impl RequestSchema {
         if body.is_empty() {
             return Ok(options);
         }
+
         let fields = match json_errors::parse_as(body)? {
             OrderedJson::Object(fields) => fields,
             OrderedJson::Scalar(Value::Null) => return Ok(options),
@@ -90,6 +91,7 @@ impl RequestSchema {
                 ));
             }
         };
+
         let object = self.extract_known(fields)?;
         options.filter = Filter::from_object(&object);
         for (name, kind, argument) in self.fields.iter().chain(TRUNKLINE_FIELDS) {
@@ -122,6 +124,7 @@ impl RequestSchema {
             let Some((name, kind, _)) = schema_fields.find(|(name, ..)| *name == key) else {
                 continue;
             };
+
             let value = Value::from(raw_value);
             kind.check(&value).map_err(|(found, kind)| {
                 format!("json: cannot unmarshal {found} into Go struct field {struct_name}.{name} of type {kind}")
@@ -133,6 +136,7 @@ impl RequestSchema {
                     )
                 })?;
             }
+
             if !value.is_null() || *kind == OptionType::TextList {
                 object.insert(key, value);
             }
@@ -157,12 +161,15 @@ impl OptionType {
             OptionType::Duration => (value.is_i64(), "time.Duration"),
             OptionType::Unsigned => (value.is_u64(), "uint64"),
         };
+
         let wants_number = matches!(
             self,
             OptionType::Integer | OptionType::State | OptionType::Duration | OptionType::Unsigned
         );
+        if type_matches || value.is_null() {
+            return Ok(());
+        }
         match value {
-            _ if type_matches || value.is_null() => Ok(()),
             Value::Number(number) if wants_number => Err((format!("number {number}"), expected)),
             other => Err((go_kind(other).to_owned(), expected)),
         }

@@ -69,6 +69,7 @@ impl Peers {
             }
             return false;
         }
+
         let has_capacity = self.servers.len() < SERVERS_MAX && server.len() <= SERVER_ID_BYTES_MAX;
         let is_accepted = has_capacity || self.linked.contains(server);
         if is_accepted {
@@ -84,6 +85,7 @@ impl Peers {
         let Some((server, _)) = entry.filter(|(_, peer)| !peer.has_left) else {
             return;
         };
+
         let counts = self.counts.entry(account).or_default();
         self.tracked_pair_count -= usize::from(counts.remove(server).is_some());
         if count != Counts::default() && self.tracked_pair_count < COUNTS_MAX {
@@ -139,6 +141,7 @@ impl Peers {
                 self.add(server, now, true);
             }
         }
+
         for server in linked.iter().map(String::as_str) {
             self.indirect.remove(server);
             if self.servers.get(server).is_some_and(|peer| peer.has_left) {
@@ -149,9 +152,13 @@ impl Peers {
 
     /// Forgets the servers that have been silent for too long.
     pub(super) fn sweep(&mut self, now: MonoTime) {
-        let all = self.servers.iter();
-        let silent = all.filter(|(_, peer)| now.since(peer.last_seen_at) >= PEER_TIMEOUT);
-        for server in silent.map(|(id, _)| Rc::clone(id)).collect::<Vec<_>>() {
+        let silent: Vec<_> = self
+            .servers
+            .iter()
+            .filter(|(_, peer)| now.since(peer.last_seen_at) >= PEER_TIMEOUT)
+            .map(|(id, _)| Rc::clone(id))
+            .collect();
+        for server in silent {
             self.forget_clients(&server);
             self.servers.remove(&server);
             self.indirect.remove(&server);
@@ -165,16 +172,16 @@ impl Peers {
 
     /// The accounts whose counts have changed, each with its sum over all other servers.
     pub(super) fn take_changed(&mut self) -> Vec<(AccountId, Counts)> {
-        let changed = std::mem::take(&mut self.changed);
-        let sum = |account| {
-            let counts = self.counts.get(&account).into_iter().flatten();
-            let sum = counts.fold(Counts::default(), |sum, (_, count)| Counts {
-                clients: sum.clients.saturating_add(count.clients),
-                leafs: sum.leafs.saturating_add(count.leafs),
-            });
-            (account, sum)
-        };
-        changed.into_iter().map(sum).collect()
+        let mut sums = Vec::new();
+        for account in std::mem::take(&mut self.changed) {
+            let mut sum = Counts::default();
+            for (_, count) in self.counts.get(&account).into_iter().flatten() {
+                sum.clients = sum.clients.saturating_add(count.clients);
+                sum.leafs = sum.leafs.saturating_add(count.leafs);
+            }
+            sums.push((account, sum));
+        }
+        sums
     }
 
     fn add(&mut self, server: &str, last_seen_at: MonoTime, has_left: bool) {

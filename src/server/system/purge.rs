@@ -37,6 +37,7 @@ pub(super) async fn respond(handler: &RequestHandler, account: &str) -> Vec<u8> 
     let server_state = handler.context.server_state();
     let text = format!("Purge request for account {account:?}");
     server_state.logger.log(Record::new(Level::Info, text));
+
     let timeout_error = |_| Err(STREAM_DELETE.with("not all streams are deleted yet: ask again"));
     let result = timeout(PURGE_TIMEOUT, purge(handler, account)).await;
     api::serialize_response(RESPONSE_TYPE, result.unwrap_or_else(timeout_error))
@@ -46,6 +47,7 @@ async fn purge(handler: &RequestHandler, account: &str) -> Result<PurgeResponse,
     if account.contains(['/', '\\']) {
         return Err(STREAM_GENERAL.with("account name can not contain path separators"));
     }
+
     let account: Arc<str> = account.into();
     loop {
         let progress = handler.context.purge_step(Arc::clone(&account)).await;

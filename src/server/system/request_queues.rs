@@ -18,7 +18,11 @@ use trunkline_net::conversation::ReceivedMessage;
 const REQUEST_OVERHEAD_BYTES: usize = 256;
 
 /// A request, and the service that it is for.
-pub(super) type Request = (Service, ReceivedMessage);
+#[derive(Debug)]
+pub(super) struct Request {
+    pub(super) service: Service,
+    pub(super) message: ReceivedMessage,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct RequestQueues {
@@ -37,7 +41,7 @@ impl Queued for QueuedRequest {
         if self.is_operator {
             return "";
         }
-        account_from_subject(&self.request.1.subject)
+        account_from_subject(&self.request.message.subject)
     }
 
     fn bytes(&self) -> usize {
@@ -52,17 +56,24 @@ impl RequestQueues {
     /// Returns the request when its queue is full.
     pub(super) fn add(&mut self, request: Request, system_account: &str) -> Result<(), Request> {
         // A request with an imported reply subject comes from another account.
-        let is_imported = is_imported_reply(request.1.reply.as_bytes());
+        let message = &request.message;
+        let is_imported = is_imported_reply(message.reply.as_bytes());
         let queued = QueuedRequest {
-            is_operator: !is_imported || account_from_subject(&request.1.subject) == system_account,
+            is_operator: !is_imported || account_from_subject(&message.subject) == system_account,
             request,
         };
+
         let pushed = if queued.is_operator {
             self.operators.push(queued, OPERATOR_QUEUE)
         } else {
             self.accounts.push(queued, TENANT_QUEUE)
         };
         pushed.map_err(|rejected| rejected.request)
+    }
+
+    /// Pops the next request, giving the system account priority.
+    pub(super) fn pop(&mut self) -> Option<Request> {
+        self.pop_operator().or_else(|| self.pop_account())
     }
 
     /// Pops the system account's oldest request.
@@ -76,14 +87,10 @@ impl RequestQueues {
     }
 }
 
-fn accounted_bytes((_, message): &Request) -> usize {
-    let bytes = [
-        message.subject.len(),
-        message.reply.len(),
-        message.headers.len(),
-        message.body.len(),
-    ];
-    REQUEST_OVERHEAD_BYTES + bytes.iter().sum::<usize>()
+fn accounted_bytes(request: &Request) -> usize {
+    let message = &request.message;
+    let subject_bytes = message.subject.len() + message.reply.len();
+    REQUEST_OVERHEAD_BYTES + subject_bytes + message.headers.len() + message.body.len()
 }
 
 /// Extracts the account name from `$SYS.REQ.ACCOUNT.<name>.…` or `$SYS.REQ.USER.<name>.…`. The
@@ -104,7 +111,8 @@ mod tests {
             body: vec![b'x'; body],
             ..ReceivedMessage::default()
         };
-        (Service::UserInfo, message)
+        let service = Service::UserInfo;
+        Request { service, message }
     }
 
     fn imported(account: &str) -> Request {
@@ -112,7 +120,7 @@ mod tests {
     }
 
     fn subject(request: Option<Request>) -> String {
-        request.expect("a request").1.subject
+        request.expect("a request").message.subject
     }
 
     #[test]

@@ -41,12 +41,11 @@ pub(super) async fn respond(handler: &RequestHandler, message: &ReceivedMessage)
         }
         Err(error) => (Content::BadRequest(error), None),
     };
+
+    let response = handler.envelope.build_response(context, &content);
     Publication {
         for_peers,
-        ..Publication::plain(
-            &message.reply,
-            handler.envelope.build_response(context, &content),
-        )
+        ..Publication::plain(&message.reply, response)
     }
 }
 
@@ -73,15 +72,14 @@ async fn apply_silence(
         author,
         context.unix_seconds(),
     )?;
+
     let text = format!(
         "Connection {} of account {account:?} changed the silence of the alert {:?}",
         requester.id,
         trunkline_base::failures::truncate_text(request.name.key()),
     );
-    context
-        .server_state()
-        .logger
-        .log(Record::new(Level::Info, text));
+    let logger = &context.server_state().logger;
+    logger.log(Record::new(Level::Info, text));
     Ok(silence)
 }
 
@@ -160,19 +158,14 @@ pub(super) async fn save(context: Rc<MonitorContext>) -> bool {
     let write = move || silences_file::write(&store_directory, &serde_json::to_string(&entries)?);
     let result = spawn_blocking(write).await;
     if let Ok(Err(error)) = &result {
-        warn(
-            &context,
-            "cannot be stored, so a restart may show them again",
-            error,
-        );
+        let problem = "cannot be stored, so a restart may show them again";
+        warn(&context, problem, error);
     }
     matches!(result, Ok(Ok(())))
 }
 
 fn warn(context: &MonitorContext, problem: &str, error: &std::io::Error) {
     let text = format!("The silenced alerts {problem}: {error}");
-    context
-        .server_state()
-        .logger
-        .log(Record::new(Level::Warn, text));
+    let logger = &context.server_state().logger;
+    logger.log(Record::new(Level::Warn, text));
 }

@@ -45,6 +45,7 @@ impl Sums {
         if bytes > BYTES_MAX {
             return None;
         }
+
         let sum = Sum {
             reply: reply.to_owned(),
             count,
@@ -62,7 +63,10 @@ impl Sums {
         let sum = self.pending.get_mut(&id)?;
         sum.count += u64::from(count);
         sum.servers_left = sum.servers_left.saturating_sub(1);
-        (sum.servers_left == 0).then(|| self.remove(id))?
+        if sum.servers_left > 0 {
+            return None;
+        }
+        self.remove(id)
     }
 
     /// When [`Sums::pop_expired`] will next return a sum.
@@ -73,8 +77,11 @@ impl Sums {
 
     /// Removes and returns a sum that has timed out.
     pub(super) fn pop_expired(&mut self, now: MonoTime) -> Option<Sum> {
-        let id = *self.pending.keys().next()?;
-        (self.next_deadline() <= now).then(|| self.remove(id))?
+        let (&id, _) = self
+            .pending
+            .first_key_value()
+            .filter(|(_, sum)| sum.deadline <= now)?;
+        self.remove(id)
     }
 
     fn remove(&mut self, id: u64) -> Option<Sum> {

@@ -77,13 +77,15 @@ impl TokenSync {
         if now < self.next_deadline() {
             return None;
         }
+
         let offered = std::mem::take(&mut self.offered);
         self.offered_bytes = 0;
-        let trust = options.trust().filter(|_| options.has_peers());
-        let Some(Resolver::Full { interval, .. }) = trust.map(|trust| &trust.resolver) else {
+        let resolver = options.trust().map(|trust| &trust.resolver);
+        let (Some(Resolver::Full { interval, .. }), true) = (resolver, options.has_peers()) else {
             self.next_request_at = MonoTime::NEVER;
             return None;
         };
+
         if !offered.is_empty() {
             return Some(Step::Merge(offered));
         }
@@ -103,6 +105,7 @@ impl Step {
                 ..Publication::plain(PACK, hash.to_vec())
             });
         };
+
         // Skip unchanged tokens, so that the supervisor need not check their signatures.
         let retain_changed = move |directory: &TokenDirectory| {
             offered.retain(|(key, token)| token_files::read(directory, key).as_ref() != Ok(token));
