@@ -27,6 +27,7 @@ pub(crate) fn events(context: &Rc<MonitorContext>) -> Result<Reply, Rejection> {
         );
         return Err(Rejection::Unavailable(text));
     };
+
     // The channel holds one event, so a slow browser gets fewer events.
     let (sender, receiver) = channel(1);
     let context = Rc::clone(context);
@@ -35,17 +36,15 @@ pub(crate) fn events(context: &Rc<MonitorContext>) -> Result<Reply, Rejection> {
         let _watcher = watcher;
         while let Ok(shards) = context.collector.counts().await {
             let context = context.current();
-            if sender
-                .send(encode_event(&Event::new(&context, &shards)))
-                .await
-                .is_err()
-            {
+            let event = encode_event(&Event::new(&context, &shards));
+            if sender.send(event).await.is_err() {
                 break;
             }
             // Sleep until the next event, but wake early if the browser disconnects.
             let _ = timeout(EVENT_INTERVAL, sender.closed()).await;
         }
     });
+
     let mut reply = Reply::page(EVENT_STREAM, "retry: 2000\n\n");
     reply.body_stream = Some(receiver);
     Ok(reply)

@@ -86,9 +86,10 @@ pub fn own_port_routes() -> Vec<Route> {
 /// Who may see an endpoint on the console's own port. A new endpoint is for operators until it is
 /// listed here.
 pub fn audience_of(path: &str, query: &Query) -> Audience {
-    let is_file = page::FILES.iter().any(|(file, _)| *file == path);
+    if page::FILES.iter().any(|(file, _)| *file == path) {
+        return Audience::Everyone;
+    }
     match path {
-        _ if is_file => Audience::Everyone,
         "/dashboard" | "/dashboard/definitions" => Audience::Everyone,
         "/dashboard/connections" | "/dashboard/subjects" => Audience::Account,
         "/dashboard/list" => lists::audience_of(query),

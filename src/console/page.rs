@@ -58,12 +58,8 @@ pub(super) fn page(context: &MonitorContext) -> Reply {
 pub(super) fn page_with_login(context: &MonitorContext) -> Reply {
     let state = &context.server_state;
     let allows_guests = !state.info.auth_required || state.options.no_auth_user.is_some();
-    render(
-        context,
-        &context.page_path("/dashboard/nats"),
-        "",
-        allows_guests,
-    )
+    let websocket_url = context.page_path("/dashboard/nats");
+    render(context, &websocket_url, "", allows_guests)
 }
 
 /// Fills in the page template. `home` is the path of the monitoring pages, if this port has them.

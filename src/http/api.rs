@@ -48,17 +48,15 @@ pub(super) async fn handle_request(
 ) -> Response {
     let (head, ()) = request.into_parts();
     let origin = header_text(&head, header::ORIGIN);
-    let allowed_origins = client
-        .policy
-        .http_gateway
-        .as_ref()
-        .map_or(&[][..], |gateway| &gateway.allowed_origins);
-    if origin.is_some_and(|origin| {
-        !Origin::parse(origin).is_ok_and(|origin| allowed_origins.contains(&origin))
-    }) {
+    let gateway = client.policy.http_gateway.as_ref();
+    let allowed_origins = gateway.map_or(&[][..], |gateway| &gateway.allowed_origins);
+    if let Some(origin) = origin
+        && !Origin::parse(origin).is_ok_and(|origin| allowed_origins.contains(&origin))
+    {
         let failure = Failure::new(StatusCode::FORBIDDEN, "origin not allowed");
         return client.failures.reject(failure);
     }
+
     let mut response = if origin.is_some() && head.method == Method::OPTIONS {
         preflight(&head)
     } else {
@@ -66,16 +64,14 @@ pub(super) async fn handle_request(
             .await
             .unwrap_or_else(|failure| client.failures.reject(failure))
     };
+
     if let Some(origin) = origin {
         let names: Vec<&str> = response.headers().keys().map(HeaderName::as_str).collect();
         let names = names.join(", ");
         set_header(&mut response, header::ACCESS_CONTROL_EXPOSE_HEADERS, &names);
         set_header(&mut response, header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-        set_header(
-            &mut response,
-            header::ACCESS_CONTROL_ALLOW_CREDENTIALS,
-            "true",
-        );
+        let name = header::ACCESS_CONTROL_ALLOW_CREDENTIALS;
+        set_header(&mut response, name, "true");
     }
     set_header(&mut response, header::CACHE_CONTROL, "no-store");
     set_header(&mut response, header::X_CONTENT_TYPE_OPTIONS, "nosniff");
@@ -84,19 +80,17 @@ pub(super) async fn handle_request(
 
 fn preflight(head: &Parts) -> Response {
     let mut response = empty(StatusCode::NO_CONTENT);
-    let requested_headers =
-        header_text(head, header::ACCESS_CONTROL_REQUEST_HEADERS).unwrap_or_default();
-    set_header(
-        &mut response,
-        header::ACCESS_CONTROL_ALLOW_HEADERS,
-        requested_headers,
-    );
-    set_header(
-        &mut response,
-        header::ACCESS_CONTROL_ALLOW_METHODS,
-        "GET, POST, PUT, DELETE",
-    );
-    set_header(&mut response, header::ACCESS_CONTROL_MAX_AGE, "600");
+    let requested = header_text(head, header::ACCESS_CONTROL_REQUEST_HEADERS).unwrap_or_default();
+    for (name, value) in [
+        (header::ACCESS_CONTROL_ALLOW_HEADERS, requested),
+        (
+            header::ACCESS_CONTROL_ALLOW_METHODS,
+            "GET, POST, PUT, DELETE",
+        ),
+        (header::ACCESS_CONTROL_MAX_AGE, "600"),
+    ] {
+        set_header(&mut response, name, value);
+    }
     response
 }
 
@@ -111,20 +105,15 @@ async fn perform(
     if matches!(fetch_site, Some("cross-site" | "same-site"))
         && !head.headers.contains_key(header::ORIGIN)
     {
-        return Err(Failure::new(
-            StatusCode::FORBIDDEN,
-            "a cross-site request needs an Origin header",
-        ));
+        let text = "a cross-site request needs an Origin header";
+        return Err(Failure::new(StatusCode::FORBIDDEN, text));
     }
+
     match route(head)? {
         Route::OpenApi => Ok(with_bytes(StatusCode::OK, JSON, OPENAPI_SPEC)),
         Route::Subscribe(pattern, queue) => {
-            events::subscribe(
-                client.session(&head.headers).await?,
-                &pattern,
-                queue.as_ref(),
-            )
-            .await
+            let session = client.session(&head.headers).await?;
+            events::subscribe(session, &pattern, queue.as_ref()).await
         }
         Route::Replay(spec) => {
             replay::replay(head, client.session(&head.headers).await?, spec).await
@@ -147,6 +136,7 @@ impl Call {
         session: &mut Session,
     ) -> Result<Response, Failure> {
         let content = Content::read(&head.headers, body, session.info.max_payload).await?;
+
         match self {
             Call::Publish(subject) => {
                 session.publish(&subject, &content).await?;
@@ -174,14 +164,12 @@ fn route(head: &Parts) -> Result<Route, Failure> {
     let (kind, rest) = path.split_once('/').unwrap_or((path, ""));
     let require_method = |methods: &str| {
         if methods.split(", ").any(|method| head.method == method) {
-            Ok(())
-        } else {
-            Err(
-                Failure::new(StatusCode::METHOD_NOT_ALLOWED, format!("use {methods}"))
-                    .with_header(header::ALLOW, methods),
-            )
+            return Ok(());
         }
+        let failure = Failure::new(StatusCode::METHOD_NOT_ALLOWED, format!("use {methods}"));
+        Err(failure.with_header(header::ALLOW, methods))
     };
+
     Ok(match kind {
         "openapi.json" => {
             require_method("GET")?;
@@ -191,24 +179,20 @@ fn route(head: &Parts) -> Result<Route, Failure> {
             require_method("POST")?;
             // Rejects any query parameter.
             let [] = query_params(head, [])?;
-            Route::Call(Call::Publish(ProtocolWord::literal(&percent_decode(
-                rest,
-            )?)?))
+            let subject = ProtocolWord::literal(&percent_decode(rest)?)?;
+            Route::Call(Call::Publish(subject))
         }
         "request" => {
             require_method("POST")?;
-            Route::Call(Call::Request(
-                ProtocolWord::literal(&percent_decode(rest)?)?,
-                reply_options(head)?,
-            ))
+            let subject = ProtocolWord::literal(&percent_decode(rest)?)?;
+            Route::Call(Call::Request(subject, reply_options(head)?))
         }
         "subscribe" => {
             require_method("GET")?;
             let [queue] = query_params(head, ["queue"])?;
-            Route::Subscribe(
-                ProtocolWord::pattern(&percent_decode(rest)?)?,
-                queue.as_deref().map(ProtocolWord::literal).transpose()?,
-            )
+            let pattern = ProtocolWord::pattern(&percent_decode(rest)?)?;
+            let queue = queue.as_deref().map(ProtocolWord::literal).transpose()?;
+            Route::Subscribe(pattern, queue)
         }
         "replay" => {
             require_method("GET")?;
@@ -216,39 +200,28 @@ fn route(head: &Parts) -> Result<Route, Failure> {
                 query_params(head, ["from", "filter", "timeout", "inbox_prefix"])?;
             let stream = percent_decode(rest)?;
             let options = parse_options(timeout, prefix)?;
-            Route::Replay(replay::read_spec(
-                head,
-                &stream,
-                from.as_deref(),
-                filter.as_deref(),
-                options,
-            )?)
+            let spec =
+                replay::read_spec(head, &stream, from.as_deref(), filter.as_deref(), options);
+            Route::Replay(spec?)
         }
         "kv" if !rest.contains('/') => {
             require_method("GET")?;
             let [filter, timeout, prefix] =
                 query_params(head, ["filter", "timeout", "inbox_prefix"])?;
             let options = parse_options(timeout, prefix)?;
-            Route::Keys(keys::read_spec(
-                &percent_decode(rest)?,
-                filter.as_deref(),
-                options,
-            )?)
+            let bucket = percent_decode(rest)?;
+            Route::Keys(keys::read_spec(&bucket, filter.as_deref(), options)?)
         }
         "kv" => {
             require_method("GET, PUT, DELETE")?;
             let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
-            Route::Call(Call::Key(Key::new(
-                &percent_decode(bucket)?,
-                &percent_decode(key)?,
-                reply_options(head)?,
-            )?))
+            let bucket = percent_decode(bucket)?;
+            let key = Key::new(&bucket, &percent_decode(key)?, reply_options(head)?)?;
+            Route::Call(Call::Key(key))
         }
         _ => {
-            return Err(Failure::new(
-                StatusCode::NOT_FOUND,
-                "no such path: see /v1/openapi.json",
-            ));
+            let text = "no such path: see /v1/openapi.json";
+            return Err(Failure::new(StatusCode::NOT_FOUND, text));
         }
     })
 }
@@ -262,9 +235,7 @@ fn parse_options(
     timeout: Option<Cow<'_, str>>,
     prefix: Option<Cow<'_, str>>,
 ) -> Result<ReplyOptions, Failure> {
-    let timeout = timeout.map_or(Some(DEFAULT_TIMEOUT), |header_text| {
-        parse_duration(&header_text)
-    });
+    let timeout = timeout.map_or(Some(DEFAULT_TIMEOUT), |text| parse_duration(&text));
     let timeout = timeout.filter(|timeout| !timeout.is_zero() && *timeout <= TIMEOUT_MAX);
     Ok(ReplyOptions {
         timeout: timeout.ok_or_else(|| {
@@ -283,17 +254,17 @@ fn query_params<'a, const N: usize>(
     let mut values = [const { None }; N];
     for (name, value) in form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes()) {
         let index = names.iter().position(|expected| *expected == name);
-        if index.is_none_or(|index| values[index].replace(value).is_some()) {
-            return Err(Failure::bad_request(format!(
-                "unknown or repeated argument {name:?}"
-            )));
-        }
+        let Some(index) = index.filter(|&index| values[index].is_none()) else {
+            let text = format!("unknown or repeated argument {name:?}");
+            return Err(Failure::bad_request(text));
+        };
+        values[index] = Some(value);
     }
     Ok(values)
 }
 
-fn percent_decode(header_text: &str) -> Result<Cow<'_, str>, Failure> {
-    percent_decode_str(header_text)
+fn percent_decode(text: &str) -> Result<Cow<'_, str>, Failure> {
+    percent_decode_str(text)
         .decode_utf8()
         .map_err(|_| Failure::bad_request("the path is not UTF-8"))
 }

@@ -51,15 +51,14 @@ impl Key {
     ) -> Result<Response, Failure> {
         if head.method == Method::GET {
             let entry = self.last_entry(session).await?;
-            return if entry.has_value() {
-                Ok(with_etag(
-                    message::to_response(StatusCode::OK, entry.message),
-                    entry.revision,
-                ))
-            } else {
-                Err(Failure::new(StatusCode::NOT_FOUND, "no such key"))
-            };
+            if !entry.has_value() {
+                return Err(Failure::new(StatusCode::NOT_FOUND, "no such key"));
+            }
+            let response = message::to_response(StatusCode::OK, entry.message);
+            return Ok(with_etag(response, entry.revision));
         }
+
+        // A deletion is a write of a marker.
         if head.method == Method::DELETE {
             content.payload.clear();
             content.set("KV-Operation", "DEL");
@@ -67,21 +66,12 @@ impl Key {
         if let Some(revision) = self.expected_revision(head, session).await? {
             content.set("Nats-Expected-Last-Subject-Sequence", &revision.to_string());
         }
-        let ack = parse_response(
-            session
-                .request(&self.subject, &content, &self.options)
-                .await?,
-            "bucket",
-        )?;
+
+        let reply = session.request(&self.subject, &content, &self.options);
+        let ack = parse_response(reply.await?, "bucket")?;
         let revision = ack["seq"].as_u64().ok_or_else(invalid_jetstream_reply)?;
-        Ok(with_etag(
-            with_bytes(
-                StatusCode::OK,
-                JSON,
-                format!("{}\n", json!({"revision": revision})),
-            ),
-            revision,
-        ))
+        let body = format!("{}\n", json!({"revision": revision}));
+        Ok(with_etag(with_bytes(StatusCode::OK, JSON, body), revision))
     }
 
     /// Translates `If-Match` or `If-None-Match` into the revision that the key must have when the
@@ -96,71 +86,63 @@ impl Key {
                 "expected either If-Match with a revision or *, or If-None-Match: *",
             )
         };
-        let must_exist = match (
-            header_text(head, IF_MATCH),
-            header_text(head, IF_NONE_MATCH),
-        ) {
+        let if_match = header_text(head, IF_MATCH);
+        let must_exist = match (if_match, header_text(head, IF_NONE_MATCH)) {
             (None, None) => return Ok(None),
             (Some("*"), None) => true,
             (None, Some("*")) => false,
             (Some(tag), None) => {
-                return tag
-                    .trim_matches('"')
-                    .parse()
-                    .map(Some)
-                    .map_err(|_| invalid());
+                let revision = tag.trim_matches('"').parse().map_err(|_| invalid())?;
+                return Ok(Some(revision));
             }
             _ => return Err(invalid()),
         };
+
         let entry = self.last_entry(session).await?;
-        match (entry.has_value(), must_exist) {
-            (true, false) => Err(Failure::new(
-                StatusCode::PRECONDITION_FAILED,
-                "the key exists",
-            )),
-            (false, true) => Err(Failure::new(StatusCode::PRECONDITION_FAILED, "no such key")),
-            // Expect this revision, so that the change fails if the key changes in between.
-            _ => Ok(Some(entry.revision)),
+        if entry.has_value() != must_exist {
+            let text = if must_exist {
+                "no such key"
+            } else {
+                "the key exists"
+            };
+            return Err(Failure::new(StatusCode::PRECONDITION_FAILED, text));
         }
+
+        // Expect this revision, so that the change fails if the key changes in between.
+        Ok(Some(entry.revision))
     }
 
     async fn last_entry(&self, session: &mut Session) -> Result<Entry, Failure> {
-        let direct_get_subject = ProtocolWord::literal(&format!(
-            "$JS.API.DIRECT.GET.{}.{}",
-            self.stream,
-            self.subject.as_str()
-        ))?;
-        match session
-            .request(&direct_get_subject, &Content::default(), &self.options)
-            .await?
-        {
-            Some(message) if has_status(&message, "404") => Ok(Entry::default()),
-            Some(message) if has_status(&message, "429") || has_status(&message, "500") => {
-                Err(Failure::new(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    statuses::status_description(&message),
-                ))
-            }
-            Some(message) => {
-                statuses::check_status(&message)?;
-                // A publisher may have stored its own `Nats-Sequence` header. The stream's comes
-                // last, and `header` returns the last value.
-                let revision =
-                    message::header(&message, "Nats-Sequence").and_then(|text| text.parse().ok());
-                Ok(Entry {
-                    revision: revision.ok_or_else(invalid_jetstream_reply)?,
-                    message,
-                })
-            }
+        let key = self.subject.as_str();
+        let subject = ProtocolWord::literal(&format!("$JS.API.DIRECT.GET.{}.{key}", self.stream))?;
+        let content = Content::default();
+        let Some(message) = session.request(&subject, &content, &self.options).await? else {
             // No responders: the stream may not allow direct gets.
-            None => self.last_entry_via_api(session).await,
+            return self.last_entry_via_api(session).await;
+        };
+
+        if has_status(&message, "404") {
+            return Ok(Entry::default());
         }
+        if has_status(&message, "429") || has_status(&message, "500") {
+            let text = statuses::status_description(&message);
+            return Err(Failure::new(StatusCode::SERVICE_UNAVAILABLE, text));
+        }
+        statuses::check_status(&message)?;
+
+        // A publisher may have stored its own `Nats-Sequence` header. The stream's comes last, and
+        // `header` returns the last value.
+        let revision = message::header(&message, "Nats-Sequence")
+            .and_then(|text| text.parse().ok())
+            .ok_or_else(invalid_jetstream_reply)?;
+        Ok(Entry { revision, message })
     }
 
     async fn last_entry_via_api(&self, session: &mut Session) -> Result<Entry, Failure> {
         let subject = ProtocolWord::literal(&format!("$JS.API.STREAM.MSG.GET.{}", self.stream))?;
         let request = Content::from_json(&json!({"last_by_subj": self.subject.as_str()}));
         let reply = session.request(&subject, &request, &self.options).await?;
+
         let stored = &parse_response(reply, "bucket")?["message"];
         let bytes = |name| {
             BASE64
@@ -215,24 +197,19 @@ pub(super) fn parse_response(
     let missing = || Failure::new(StatusCode::NOT_FOUND, format!("no such {resource}"));
     let response: Value = serde_json::from_slice(&reply.ok_or_else(missing)?.body)
         .map_err(|_| invalid_jetstream_reply())?;
+
     let status = match response["error"]["err_code"].as_u64() {
         None | Some(NO_MESSAGE) => return Ok(response),
         Some(NO_STREAM) => return Err(missing()),
         Some(_) => statuses::error_status(&response["error"]),
     };
-    Err(Failure::new(
-        status,
-        response["error"]["description"]
-            .as_str()
-            .unwrap_or_default(),
-    ))
+    let description = response["error"]["description"].as_str();
+    Err(Failure::new(status, description.unwrap_or_default()))
 }
 
 pub(super) fn invalid_jetstream_reply() -> Failure {
-    Failure::new(
-        StatusCode::BAD_GATEWAY,
-        "the reply is not a JetStream response",
-    )
+    let text = "the reply is not a JetStream response";
+    Failure::new(StatusCode::BAD_GATEWAY, text)
 }
 
 fn with_etag(mut response: Response, revision: u64) -> Response {

@@ -40,17 +40,12 @@ const STREAM_BUFFER_BYTES: u16 = u16::MAX;
 
 /// Serves the connection until the client closes it or a limit is hit.
 pub(super) async fn serve(stream: TcpStream, client: HttpClient, permit: &Rc<ConnectionPermit>) {
-    let limit = client
-        .policy
-        .websocket
-        .as_ref()
-        .map(|config| config.timeout());
+    let websocket = client.policy.websocket.as_ref();
+    let limit = websocket.map(|config| config.timeout());
     let failures = client.failures.clone();
-    let result = or(
-        try_serve(stream, client, permit),
-        first_request_timeout(limit, permit),
-    )
-    .await;
+
+    let serving = try_serve(stream, client, permit);
+    let result = or(serving, first_request_timeout(limit, permit)).await;
     if result.is_err() {
         // Count this as expected: browsers leave connections idle, and probes use other protocols.
         let text = "an HTTP connection is broken, idle, or has sent no valid request";
@@ -85,12 +80,15 @@ async fn try_serve(
         client.send_to_shard(stream.into_std()?.into(), None).await;
         return Ok(());
     }
+
     let mut stream = TimeoutStream::new(stream);
     stream.set_write_timeout(Some(WRITE_STALL_TIMEOUT));
     let stream = Box::pin(stream);
     let Some(tls) = client.policy.tls.clone() else {
         return serve_http(stream, false, client, permit).await;
     };
+
+    // Perform the TLS handshake.
     if !tls.admit_handshake(client.server.clock.now()) {
         client.failures.count(Rejection::Throttled.failure());
         return Ok(());
@@ -102,12 +100,14 @@ async fn try_serve(
         return Ok(());
     };
     let accepted = match accepted {
-        Ok(stream) => handshake::validate_accepted(&tls, stream.get_ref().1).map(|it| (it, stream)),
+        Ok(stream) => {
+            handshake::validate_accepted(&tls, stream.get_ref().1).map(|info| (info, stream))
+        }
         // A load balancer's probe just connects and disconnects.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(error),
         Err(error) => {
             let cause = error.get_ref();
-            let Some(cause) = cause.and_then(|it| it.downcast_ref::<rustls::Error>()) else {
+            let Some(cause) = cause.and_then(|cause| cause.downcast_ref::<rustls::Error>()) else {
                 client.log_error(&format!("TLS handshake error: {error}"));
                 return Err(error);
             };
@@ -122,6 +122,7 @@ async fn try_serve(
             return Ok(());
         }
     };
+
     client.tls_info = Some(Box::new(tls_info));
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(HTTP2);
     let revoked = client.until_revoked();
@@ -140,10 +141,8 @@ async fn wants_http2(stream: &TcpStream) -> io::Result<bool> {
         while !unread.is_empty() && acceptor.read_tls(&mut unread)? > 0 {}
         match acceptor.accept() {
             Ok(Some(hello)) => {
-                return Ok(hello
-                    .client_hello()
-                    .alpn()
-                    .is_some_and(|mut names| names.any(|name| name == HTTP2)));
+                let protocols = hello.client_hello().alpn();
+                return Ok(protocols.is_some_and(|mut names| names.any(|name| name == HTTP2)));
             }
             // The ClientHello is incomplete, and the buffer has space for more.
             Ok(None) if (1..bytes.len()).contains(&len) => {}
@@ -172,6 +171,7 @@ async fn serve_http(
             let has_expect = request.headers().contains_key(EXPECT);
             let (head, mut body) = request.into_parts();
             let request = Request::from_parts(head, ());
+
             let mut response = match (client.console(), &client.policy.websocket) {
                 (Some(config), Some(login_policy)) => {
                     console::handle_request(request, &client, &config, login_policy, request_guard)
@@ -192,6 +192,7 @@ async fn serve_http(
                     response.map(|body| body.map_guard(|()| None))
                 }
             };
+
             if wants_no_body {
                 response.body_mut().clear();
             }
@@ -201,6 +202,7 @@ async fn serve_http(
             Ok::<_, Infallible>(response)
         }
     });
+
     if !is_http2 {
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
@@ -211,6 +213,7 @@ async fn serve_http(
             .with_upgrades();
         return connection.await.map_err(io::Error::other);
     }
+
     let connection = http2::Builder::new(LocalExecutor)
         .timer(TokioTimer::new())
         .enable_connect_protocol()
@@ -221,6 +224,8 @@ async fn serve_http(
         .keep_alive_interval(IDLE_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
+
+    // Serve HTTP/2, and close the connection if it stays idle.
     loop {
         let idle_period = permit.idle_period();
         if let Ok(result) = timeout(IDLE_TIMEOUT, &mut connection).await {

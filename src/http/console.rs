@@ -37,6 +37,7 @@ pub(super) async fn handle_request(
         *response.status_mut() = status;
         response
     };
+
     let is_login = websocket::is_upgrade_request(&request);
     let mut response = if let Err(reason) = check_origin(&request, is_login, console) {
         client.log_error(&format!("console request rejected: {reason}"));
@@ -68,6 +69,7 @@ pub(super) async fn handle_request(
             }
         }
     };
+
     response.body_mut().set_request_guard(request_guard);
     let headers = response.headers_mut();
     headers.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
@@ -107,13 +109,18 @@ fn check_origin(request: &Request<()>, is_login: bool, console: &Console) -> Res
     let header = |name: HeaderName| {
         let mut values = request.headers().get_all(name).iter();
         let first = values.next()?.to_str().ok();
-        Some(first.filter(|_| values.next().is_none()).unwrap_or(""))
+        match (first, values.next()) {
+            (Some(value), None) => Some(value),
+            _ => Some(""),
+        }
     };
+
     let authority = request.uri().authority().map(|host| host.as_str());
     let host = authority.or_else(|| header(HOST)).unwrap_or("");
     // Scripts are exempt from the origin check, since they are the same on every server. They
     // therefore load even behind a proxy whose origin is not allowed yet, so that the login page
     // can explain the problem.
     let is_script = !is_login && request.uri().path().ends_with(".js");
-    console.check_request(host, header(ORIGIN).filter(|_| !is_script))
+    let origin = if is_script { None } else { header(ORIGIN) };
+    console.check_request(host, origin)
 }

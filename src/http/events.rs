@@ -39,15 +39,16 @@ pub(super) async fn subscribe(
     pattern: &ProtocolWord,
     queue: Option<&ProtocolWord>,
 ) -> Result<Response, Failure> {
-    let early_messages = session.subscribe(pattern, queue).await?;
+    let early_message = session.subscribe(pattern, queue).await?;
     let mut stream = EventStream {
         session,
         last_id: 0,
         batch: String::new(),
     };
-    early_messages
-        .iter()
-        .for_each(|message| stream.add(message));
+    if let Some(message) = &early_message {
+        stream.add(message);
+    }
+
     let (sender, receiver) = channel(1);
     tokio::task::spawn_local(async move { or(sender.closed(), stream.run(&sender)).await });
     Ok(response::event_stream(receiver))
@@ -62,9 +63,9 @@ impl EventStream {
                 Ok(Err(failure)) => self.batch += &closed_event(failure),
                 Err(_) => self.batch += ": heartbeat\n\n",
             }
-            if !send_batch(&mut self.batch, sender, &self.session).await
-                || matches!(outcome, Ok(Err(_)))
-            {
+
+            let is_sent = send_batch(&mut self.batch, sender, &self.session).await;
+            if !is_sent || matches!(outcome, Ok(Err(_))) {
                 return;
             }
         }
@@ -129,6 +130,7 @@ pub(super) fn to_event(message: &ReceivedMessage) -> serde_json::Value {
         Ok(text) => event["data"] = json!(text),
         Err(_) => event["data_base64"] = json!(BASE64.encode(&message.body)),
     }
+
     let mut header_map: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (name, value) in headers::iter(&message.headers) {
         header_map

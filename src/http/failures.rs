@@ -40,6 +40,7 @@ impl FailureCounter {
             _ if status.is_client_error() => ("http_bad_request", false),
             _ => ("http_unavailable", false),
         };
+
         let reason = Reason::new(Outcome::RejectedRequest, name).expected_if(is_expected);
         let mut failure = Failure::new(reason, format!("HTTP {status}"));
         // The message of any other status may quote the request.
@@ -54,6 +55,7 @@ impl FailureCounter {
         if !error.is_counted {
             self.count_status(error.status, &error.text);
         }
+
         let mut response = with_bytes(error.status, JSON, error.json() + "\n");
         if let Some((name, value)) = error.header {
             set_header(&mut response, name, &value);

@@ -22,12 +22,10 @@ pub(super) fn read_spec(
     options: ReplyOptions,
 ) -> Result<ReadSpec, Failure> {
     check_names(bucket, "")?;
+    let pattern = format!("$KV.{bucket}.{}", filter.unwrap_or(">"));
     Ok(ReadSpec {
         stream: format!("KV_{bucket}"),
-        filter: Some(ProtocolWord::pattern(&format!(
-            "$KV.{bucket}.{}",
-            filter.unwrap_or(">")
-        ))?),
+        filter: Some(ProtocolWord::pattern(&pattern)?),
         config: json!({"deliver_policy": "last_per_subject", "headers_only": true}),
         options,
     })
@@ -37,11 +35,9 @@ pub(super) async fn list(session: Session, spec: ReadSpec) -> Result<Response, F
     let mut reader = StreamReader::open(session, spec).await?;
     let keys = read_all(&mut reader).await;
     tokio::task::spawn_local(reader.close());
-    Ok(with_bytes(
-        StatusCode::OK,
-        JSON,
-        format!("{}\n", json!({"keys": keys?})),
-    ))
+
+    let body = format!("{}\n", json!({"keys": keys?}));
+    Ok(with_bytes(StatusCode::OK, JSON, body))
 }
 
 async fn read_all(reader: &mut StreamReader) -> Result<BTreeSet<String>, Failure> {
@@ -53,6 +49,7 @@ async fn read_all(reader: &mut StreamReader) -> Result<BTreeSet<String>, Failure
             reader.refresh_pending().await?;
             continue;
         };
+
         // The subject is `$KV.<bucket>.<key>`.
         let key = message.subject.splitn(3, '.').nth(2).unwrap_or_default();
         if is_deletion(&message) {
@@ -60,11 +57,11 @@ async fn read_all(reader: &mut StreamReader) -> Result<BTreeSet<String>, Failure
         } else {
             keys.insert(key.to_owned())
         };
+
         bytes += KEY_OVERHEAD_BYTES + key.len();
         if bytes > LIST_BYTES_MAX {
-            return Err(Failure::bad_request(
-                "the bucket has too many keys for one list: use filter",
-            ));
+            let text = "the bucket has too many keys for one list: use filter";
+            return Err(Failure::bad_request(text));
         }
     }
     Ok(keys)

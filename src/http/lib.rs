@@ -185,23 +185,24 @@ impl HttpClient {
         let address = self.address;
         let index = usize::from(self.listener.0);
         let failures = self.failures.clone();
+
         async move {
             let Some(certificate) = certificate else {
                 return std::future::pending().await;
             };
             let is_revoked = |current: &ListenerPolicies| {
-                let lists = current[index]
-                    .tls
-                    .as_ref()
-                    .and_then(|tls| tls.revocations());
+                let tls = current[index].tls.as_ref();
+                let lists = tls.and_then(|tls| tls.revocations());
                 lists.is_some_and(|lists| lists.is_revoked(&certificate))
             };
+
             // An error means that the listeners have closed, so no new revocation lists will
             // arrive.
             let was_revoked = policies.wait_for(is_revoked).await.is_ok();
             if !was_revoked {
                 return std::future::pending().await;
             }
+
             let text = format!("{address} - {}", revocation::DISCONNECTED);
             server.logger.log(Record::new(Level::Info, text));
             failures.count_close("certificate_withdrawn", "the certificate is revoked", false);
@@ -210,9 +211,7 @@ impl HttpClient {
     }
 
     fn log_error(&self, text: &str) {
-        self.server.logger.log(Record::new(
-            Level::Error,
-            format!("{} - {text}", self.address),
-        ));
+        let text = format!("{} - {text}", self.address);
+        self.server.logger.log(Record::new(Level::Error, text));
     }
 }

@@ -39,7 +39,12 @@ const RECENT_LOGINS_MAX: usize = 1024;
 /// Idle sessions, newest last, each with the hash of its `Authorization` header. Hashes prevent a
 /// timing attack behind a proxy, where many users share a connection.
 #[derive(Default)]
-pub(super) struct SessionPool(RefCell<Vec<([u8; 32], Session)>>);
+pub(super) struct SessionPool(RefCell<Vec<IdleSession>>);
+
+struct IdleSession {
+    fingerprint: [u8; 32],
+    session: Session,
+}
 
 /// Sessions that are waiting for a signature, keyed by client and nonce. The signature may come on
 /// another connection, and so on another thread.
@@ -47,17 +52,30 @@ pub(super) struct SessionPool(RefCell<Vec<([u8; 32], Session)>>);
 pub(super) struct Challenges(Mutex<BTreeMap<(Signer, String), Session>>);
 
 /// Identifies a client by its address and certificate, as the session knows them.
-type Signer = (IpAddr, Option<[u8; 32]>);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Signer {
+    ip: IpAddr,
+    certificate_sha256: Option<[u8; 32]>,
+}
 
 /// The console logins that have recently succeeded on a listener. A reload forgets them, because it
 /// may have removed their users.
 pub(super) struct RecentLogins {
-    accounts: BTreeMap<LoginKey, (String, MonoTime)>,
+    accounts: BTreeMap<LoginKey, VerifiedLogin>,
     reloads: watch::Receiver<ListenerPolicies>,
 }
 
 /// A client, and the hash of its credentials.
-type LoginKey = (Signer, [u8; 32]);
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LoginKey {
+    signer: Signer,
+    fingerprint: [u8; 32],
+}
+
+struct VerifiedLogin {
+    account: String,
+    at: MonoTime,
+}
 
 impl HttpClient {
     /// Returns a session authenticated with these headers, reusing a pooled one if possible.
@@ -67,6 +85,7 @@ impl HttpClient {
                 return Ok(session);
             }
         }
+
         let text = str::from_utf8(authorization(headers)).map_err(|_| malformed())?;
         let (scheme, rest) = text.split_once(' ').unwrap_or((text, ""));
         let credentials = match (&*scheme.to_ascii_lowercase(), rest.trim()) {
@@ -91,7 +110,10 @@ impl HttpClient {
     /// verified the same ones. Returns the user's account.
     pub(super) async fn check_login(&self, credentials: &HeaderValue) -> Result<String, Failure> {
         let headers = HeaderMap::from_iter([(AUTHORIZATION, credentials.clone())]);
-        let key = (self.signer(), fingerprint(&headers));
+        let key = LoginKey {
+            signer: self.signer(),
+            fingerprint: fingerprint(&headers),
+        };
         let now = self.server.clock.now();
         if let Some(account) = self.recent_logins.borrow_mut().account_of(&key, now) {
             return Ok(account);
@@ -104,30 +126,33 @@ impl HttpClient {
 
     fn signer(&self) -> Signer {
         let certificate = self.tls_info.as_ref().and_then(|tls| tls.peer.first());
-        let digest = certificate.map(|certificate| certificate.sha256);
-        (self.address.ip(), digest)
+        Signer {
+            ip: self.address.ip(),
+            certificate_sha256: certificate.map(|certificate| certificate.sha256),
+        }
     }
 
     /// Completes an nkey login. If `parameters` has no outstanding nonce, fails with a new
     /// challenge.
     async fn signed_session(&self, parameters: &str) -> Result<Session, Failure> {
         let parameter = |name: &str| {
-            let mut pairs = parameters
+            parameters
                 .split(',')
-                .filter_map(|pair| pair.trim().split_once('='));
-            pairs
+                .filter_map(|pair| pair.trim().split_once('='))
                 .find(|(candidate, _)| candidate.eq_ignore_ascii_case(name))
                 .map_or("", |(_, value)| value.trim_matches('"'))
         };
+
         let signer = self.signer();
-        let pending = self
-            .challenges
-            .lock()
-            .remove(&(signer, parameter("nonce").to_owned()));
+        let key = (signer, parameter("nonce").to_owned());
+        let pending = self.challenges.lock().remove(&key);
         let Some(session) = pending else {
             return Err(self.challenges.add(signer, Session::open(self).await?));
         };
-        session.log_in(json!({"nkey": parameter("nkey"), "jwt": parameter("jwt"), "sig": parameter("sig")})).await
+
+        let credentials =
+            json!({"nkey": parameter("nkey"), "jwt": parameter("jwt"), "sig": parameter("sig")});
+        session.log_in(credentials).await
     }
 }
 
@@ -138,14 +163,17 @@ impl SessionPool {
         if idle.len() == IDLE_SESSIONS_MAX {
             idle.remove(0);
         }
-        idle.push((fingerprint(headers), session));
+        idle.push(IdleSession {
+            fingerprint: fingerprint(headers),
+            session,
+        });
     }
 
     fn take(&self, headers: &HeaderMap) -> Option<Session> {
         let mut idle = self.0.borrow_mut();
         let expected = fingerprint(headers);
-        let index = idle.iter().rposition(|(hash, _)| *hash == expected)?;
-        Some(idle.remove(index).1)
+        let index = idle.iter().rposition(|idle| idle.fingerprint == expected)?;
+        Some(idle.remove(index).session)
     }
 }
 
@@ -161,15 +189,17 @@ impl RecentLogins {
         if self.reloads.borrow_and_update().has_changed() {
             self.accounts.clear();
         }
-        let (account, verified_at) = self.accounts.get(key)?;
-        (now.since(*verified_at) <= LOGIN_CACHE_TTL).then(|| account.clone())
+        let login = self.accounts.get(key)?;
+        (now.since(login.at) <= LOGIN_CACHE_TTL).then(|| login.account.clone())
     }
 
     fn add(&mut self, key: LoginKey, account: &str, now: MonoTime) {
         self.accounts
-            .retain(|_, (_, verified_at)| now.since(*verified_at) <= LOGIN_CACHE_TTL);
+            .retain(|_, login| now.since(login.at) <= LOGIN_CACHE_TTL);
         if self.accounts.len() < RECENT_LOGINS_MAX {
-            self.accounts.insert(key, (account.to_owned(), now));
+            let account = account.to_owned();
+            self.accounts
+                .insert(key, VerifiedLogin { account, at: now });
         }
     }
 }
@@ -184,21 +214,19 @@ impl Challenges {
     fn add(self: &Arc<Self>, signer: Signer, session: Session) -> Failure {
         let nonce = session.info.nonce.clone();
         if nonce.is_empty() {
-            return Failure::new(
-                StatusCode::UNAUTHORIZED,
-                "this server has no users with nkeys",
-            );
+            let text = "this server has no users with nkeys";
+            return Failure::new(StatusCode::UNAUTHORIZED, text);
         }
+
         let mut sessions = self.lock();
         let outstanding = sessions
             .range((signer, String::new())..)
             .take_while(|((owner, _), _)| *owner == signer);
         if outstanding.count() >= CHALLENGES_MAX {
-            return Failure::new(
-                StatusCode::TOO_MANY_REQUESTS,
-                "too many nonces are waiting for a signature",
-            );
+            let text = "too many nonces are waiting for a signature";
+            return Failure::new(StatusCode::TOO_MANY_REQUESTS, text);
         }
+
         let challenge = format!("Nkey nonce=\"{nonce}\"");
         let challenges = Arc::clone(self);
         let key = (signer, nonce);
@@ -207,11 +235,9 @@ impl Challenges {
             tokio::time::sleep(CHALLENGE_TTL).await;
             challenges.lock().remove(&key);
         });
-        Failure::new(
-            StatusCode::UNAUTHORIZED,
-            "sign the nonce in WWW-Authenticate",
-        )
-        .with_header(WWW_AUTHENTICATE, challenge)
+
+        let text = "sign the nonce in WWW-Authenticate";
+        Failure::new(StatusCode::UNAUTHORIZED, text).with_header(WWW_AUTHENTICATE, challenge)
     }
 }
 
@@ -226,8 +252,6 @@ fn fingerprint(headers: &HeaderMap) -> [u8; 32] {
 }
 
 fn malformed() -> Failure {
-    Failure::new(
-        StatusCode::UNAUTHORIZED,
-        "Authorization must be Basic, Bearer or Nkey",
-    )
+    let text = "Authorization must be Basic, Bearer or Nkey";
+    Failure::new(StatusCode::UNAUTHORIZED, text)
 }

@@ -39,9 +39,8 @@ impl ProtocolWord {
         if is_one_word && Pattern::new(text.as_bytes()).is_some_and(predicate) {
             Ok(ProtocolWord(text.to_owned()))
         } else {
-            Err(Failure::bad_request(format!(
-                "{text:?} is not a valid subject here"
-            )))
+            let reason = format!("{text:?} is not a valid subject here");
+            Err(Failure::bad_request(reason))
         }
     }
 
@@ -68,6 +67,7 @@ impl Content {
             headers: header_block(http_headers),
             payload: Vec::new(),
         };
+
         let read = async {
             loop {
                 let len = (content.headers.len() + content.payload.len()) as u64;
@@ -75,6 +75,7 @@ impl Content {
                     let text = format!("a message may have at most {bytes_max} bytes");
                     return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, text));
                 }
+
                 match poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await {
                     None => return Ok(content),
                     Some(Err(error)) => return Err(Failure::bad_request(error.to_string())),
@@ -84,12 +85,9 @@ impl Content {
                 }
             }
         };
-        let timed_out = |_| {
-            Failure::new(
-                StatusCode::REQUEST_TIMEOUT,
-                "timed out waiting for the request body",
-            )
-        };
+
+        let text = "timed out waiting for the request body";
+        let timed_out = |_| Failure::new(StatusCode::REQUEST_TIMEOUT, text);
         tokio::time::timeout(BODY_TIMEOUT, read)
             .await
             .map_err(timed_out)?
@@ -111,24 +109,15 @@ impl Content {
 fn header_block(http_headers: &HeaderMap) -> Vec<u8> {
     let mut lines = Vec::new();
     for (name, value) in http_headers {
-        let nats_name = Some(name.as_str()).filter(|name| name.starts_with(NATS_PREFIX));
-        if let Some(name) = name
-            .as_str()
-            .strip_prefix(CUSTOM_PREFIX)
-            .or(nats_name)
-            .filter(|name| !name.is_empty())
-        {
-            lines.extend(
-                [
-                    canonical_header_name(name).as_bytes(),
-                    b": ",
-                    value.as_bytes(),
-                    b"\r\n",
-                ]
-                .concat(),
-            );
-        }
+        let name = match name.as_str().strip_prefix(CUSTOM_PREFIX) {
+            Some(custom) if !custom.is_empty() => custom,
+            None if name.as_str().starts_with(NATS_PREFIX) => name.as_str(),
+            _ => continue,
+        };
+        let name = canonical_header_name(name);
+        lines.extend([name.as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
     }
+
     if lines.is_empty() {
         lines
     } else {
@@ -139,14 +128,13 @@ fn header_block(http_headers: &HeaderMap) -> Vec<u8> {
 /// Restores a header name's capitalization, which HTTP loses but NATS depends on: `nats-msg-id`
 /// becomes `Nats-Msg-Id`.
 fn canonical_header_name(name: &str) -> String {
-    let capitalize = |capitalize: &str| match (capitalize, capitalize.split_at_checked(1)) {
-        ("ttl" | "kv", _) | (_, None) => capitalize.to_ascii_uppercase(),
-        (_, Some((first, rest))) => first.to_ascii_uppercase() + rest,
-    };
-    name.split('-')
-        .map(capitalize)
-        .collect::<Vec<_>>()
-        .join("-")
+    let words = name
+        .split('-')
+        .map(|word| match (word, word.split_at_checked(1)) {
+            ("ttl" | "kv", _) | (_, None) => word.to_ascii_uppercase(),
+            (_, Some((first, rest))) => first.to_ascii_uppercase() + rest,
+        });
+    words.collect::<Vec<_>>().join("-")
 }
 
 /// The last value of a header of a message.
@@ -173,10 +161,9 @@ pub(super) fn to_response(status: StatusCode, message: ReceivedMessage) -> Respo
         } else {
             CUSTOM_PREFIX
         };
-        if let (Ok(name), Ok(value)) = (
-            HeaderName::try_from(format!("{prefix}{name}")),
-            value.try_into(),
-        ) {
+        if let Ok(name) = HeaderName::try_from(format!("{prefix}{name}"))
+            && let Ok(value) = value.try_into()
+        {
             response.headers_mut().append(name, value);
         }
     }

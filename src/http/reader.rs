@@ -41,11 +41,16 @@ pub(super) struct StreamReader {
     consumer: Option<String>,
     /// The last consumer sequence received from the current consumer.
     delivered: u64,
-    /// The reply subject of the outstanding pull, and the number of messages that it can still
-    /// deliver.
-    pull: Option<(String, u64)>,
+    pull: Option<Pull>,
     /// The number of messages pending after the last one read.
     pub(super) pending: u64,
+}
+
+/// An outstanding pull request.
+struct Pull {
+    reply: String,
+    /// The number of messages that it can still deliver.
+    remaining: u64,
 }
 
 impl StreamReader {
@@ -80,6 +85,7 @@ impl StreamReader {
             if self.pull.is_none() {
                 self.start_pull()?;
             }
+
             // If not even the pull's expiry status arrives, assume that the consumer is lost.
             let Ok(event) = timeout(2 * PULL_EXPIRES, self.session.recv()).await else {
                 self.consumer = None;
@@ -90,23 +96,29 @@ impl StreamReader {
                 ClientEvent::Message(message) if message.subscription == EVENTS_SID => message,
                 _ => continue,
             };
+
             if let Some(metadata) = self.accept(&message) {
                 return Ok(Some((metadata, message)));
             }
-            let is_pull_reply = |(subject, _): &mut (String, u64)| *subject == message.subject;
-            if self.pull.take_if(is_pull_reply).is_some() {
-                if has_status(&message, "408") {
-                    return Ok(None);
-                }
-                // Like 408, these statuses only end the pull. After any other, the consumer is
-                // recreated.
-                let pull_full_statuses = ["409 Message Size", "409 Batch Completed"];
-                if !pull_full_statuses
-                    .iter()
-                    .any(|status| has_status(&message, status))
-                {
-                    self.consumer = None;
-                }
+
+            // A message on the pull's reply subject is the status that ends the pull.
+            if self
+                .pull
+                .take_if(|pull| pull.reply == message.subject)
+                .is_none()
+            {
+                continue;
+            }
+            if has_status(&message, "408") {
+                return Ok(None);
+            }
+
+            // Like 408, these statuses only end the pull. After any other, the consumer is
+            // recreated.
+            let is_pull_full = has_status(&message, "409 Message Size")
+                || has_status(&message, "409 Batch Completed");
+            if !is_pull_full {
+                self.consumer = None;
             }
         }
     }
@@ -124,15 +136,14 @@ impl StreamReader {
 
     /// Deletes the consumer, if the user has permission. Otherwise it expires on its own.
     pub(super) async fn close(mut self) {
-        let stream = &self.spec.stream;
-        let subject = self
-            .consumer
-            .map(|name| format!("$JS.API.CONSUMER.DELETE.{stream}.{name}"));
-        if let Some(Ok(subject)) = subject.as_deref().map(ProtocolWord::literal) {
-            let _ = self
-                .session
-                .request(&subject, &Content::default(), &self.spec.options)
-                .await;
+        let Some(name) = &self.consumer else {
+            return;
+        };
+        let subject = format!("$JS.API.CONSUMER.DELETE.{}.{name}", self.spec.stream);
+        if let Ok(subject) = ProtocolWord::literal(&subject) {
+            let options = &self.spec.options;
+            let content = Content::default();
+            let _ = self.session.request(&subject, &content, options).await;
         }
     }
 
@@ -149,14 +160,14 @@ impl StreamReader {
             self.pull = None;
             return None;
         }
+
         self.delivered = metadata.consumer_sequence;
         self.pending = metadata.pending;
         self.set_start_sequence(metadata.stream_sequence + 1);
-        self.pull = self
-            .pull
-            .take()
-            .filter(|(_, remaining)| *remaining > 1)
-            .map(|(subject, remaining)| (subject, remaining - 1));
+        match &mut self.pull {
+            Some(pull) if pull.remaining > 1 => pull.remaining -= 1,
+            _ => self.pull = None,
+        }
         Some(metadata)
     }
 
@@ -179,11 +190,15 @@ impl StreamReader {
         let bytes = PULL_BYTES + self.session.info.max_payload;
         let body =
             json!({"batch": PULL_MESSAGES_MAX, "max_bytes": bytes, "expires": nanos(PULL_EXPIRES)});
+
         self.serial += 1;
         let reply = format!("{}.{}", self.inbox.as_str(), self.serial);
         self.session
             .queue_publish(&subject, &reply, &Content::from_json(&body))?;
-        self.pull = Some((reply, PULL_MESSAGES_MAX));
+        self.pull = Some(Pull {
+            reply,
+            remaining: PULL_MESSAGES_MAX,
+        });
         Ok(())
     }
 
@@ -196,6 +211,7 @@ impl StreamReader {
             config,
             options,
         } = &self.spec;
+
         let mut subject = format!("$JS.API.CONSUMER.CREATE.{stream}.{name}");
         let mut config = config.clone();
         config["name"] = json!(name);
@@ -209,28 +225,26 @@ impl StreamReader {
             subject = format!("{subject}.{}", filter.as_str());
             config["filter_subject"] = json!(filter.as_str());
         }
+
         let request = Content::from_json(&json!({"stream_name": stream, "config": config}));
-        let reply = self
-            .session
-            .request(&ProtocolWord::pattern(&subject)?, &request, options)
-            .await?;
+        let subject = ProtocolWord::pattern(&subject)?;
+        let reply = self.session.request(&subject, &request, options).await?;
         let resource = if stream.starts_with("KV_") {
             "bucket"
         } else {
             "stream"
         };
+
         let info = parse_response(reply, resource)?;
         self.pending = info["num_pending"]
             .as_u64()
             .ok_or_else(invalid_jetstream_reply)?;
         if self.spec.config["deliver_policy"] == "new" {
-            self.set_start_sequence(
-                info["delivered"]["stream_seq"]
-                    .as_u64()
-                    .ok_or_else(invalid_jetstream_reply)?
-                    + 1,
-            );
+            // Fix the start, so that a recreated consumer misses nothing.
+            let last = info["delivered"]["stream_seq"].as_u64();
+            self.set_start_sequence(last.ok_or_else(invalid_jetstream_reply)? + 1);
         }
+
         self.consumer = Some(name);
         self.delivered = 0;
         Ok(())

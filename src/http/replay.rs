@@ -29,26 +29,25 @@ pub(super) fn read_spec(
     options: ReplyOptions,
 ) -> Result<ReadSpec, Failure> {
     if stream.contains(['.', '/']) || ProtocolWord::literal(stream).is_err() {
-        return Err(Failure::bad_request(format!(
-            "{stream:?} is not the name of a stream"
-        )));
+        let text = format!("{stream:?} is not the name of a stream");
+        return Err(Failure::bad_request(text));
     }
+
     let last_id =
         header_text(head, HeaderName::from_static("last-event-id")).filter(|id| !id.is_empty());
     let start = match (last_id, from) {
-        (Some(id), _) => id
-            .parse()
-            .ok()
-            .and_then(|last_id: u64| last_id.checked_add(1)),
+        (Some(id), _) => id.parse::<u64>().ok().and_then(|id| id.checked_add(1)),
         (None, Some(from)) if from != "new" => from.parse().ok().filter(|from| *from > 0),
         (None, _) => Some(1),
     };
+
     let invalid =
         || Failure::bad_request("from must be a sequence or new, and Last-Event-ID a sequence");
     let config = match (last_id, from, start.ok_or_else(invalid)?) {
         (None, Some("new"), _) => json!({"deliver_policy": "new"}),
         (.., start) => json!({"deliver_policy": "by_start_sequence", "opt_start_seq": start}),
     };
+
     Ok(ReadSpec {
         stream: stream.to_owned(),
         filter: filter.map(ProtocolWord::pattern).transpose()?,
@@ -74,11 +73,13 @@ pub(super) async fn replay(
         }
         result => result?,
     };
+
     // Send an ID up front, so that a browser can resume even if it disconnects before the first
     // message.
     if let Some(start) = reader.start_sequence() {
         let _ = sender.try_send(format!("id: {}\n\n", start - 1).into());
     }
+
     tokio::task::spawn_local(async move {
         or(sender.closed(), send_all(&mut reader, &sender)).await;
         drop(sender);
@@ -104,6 +105,7 @@ async fn send_all(reader: &mut StreamReader, sender: &Sender<Bytes>) {
             Ok(None) => batch += ": heartbeat\n\n",
             Err(failure) => batch += &closed_event(failure),
         }
+
         if !send_batch(&mut batch, sender, &reader.session).await || next.is_err() {
             return;
         }

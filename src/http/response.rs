@@ -62,16 +62,15 @@ pub(super) fn set_header(response: &mut Response, name: HeaderName, value: &str)
 
 impl Failure {
     pub(super) fn new(status: StatusCode, text: impl Into<String>) -> Failure {
-        let schemes = || {
-            (
-                WWW_AUTHENTICATE,
-                "Basic realm=\"NATS\", Bearer, Nkey".to_owned(),
-            )
-        };
+        let mut header = None;
+        if status == StatusCode::UNAUTHORIZED {
+            let schemes = "Basic realm=\"NATS\", Bearer, Nkey";
+            header = Some((WWW_AUTHENTICATE, schemes.to_owned()));
+        }
         Failure {
             status,
             text: text.into(),
-            header: (status == StatusCode::UNAUTHORIZED).then(schemes),
+            header,
             is_counted: false,
         }
     }
@@ -105,12 +104,10 @@ impl Failure {
             ("maximum control line", StatusCode::BAD_REQUEST),
             ("Invalid", StatusCode::BAD_REQUEST),
         ];
+
         let matched = STATUSES.iter().find(|(prefix, _)| text.starts_with(prefix));
-        Failure::new(
-            matched.map_or(StatusCode::SERVICE_UNAVAILABLE, |(_, status)| *status),
-            text,
-        )
-        .already_counted()
+        let status = matched.map_or(StatusCode::SERVICE_UNAVAILABLE, |(_, status)| *status);
+        Failure::new(status, text).already_counted()
     }
 
     pub(super) fn json(&self) -> String {

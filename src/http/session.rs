@@ -62,15 +62,12 @@ impl Session {
             tls: client.tls_info.clone(),
             websocket: None,
         };
-        client
-            .send_to_shard(
-                shard_end,
-                Some(RelayedHandshake {
-                    info,
-                    framing: None,
-                }),
-            )
-            .await;
+        let handshake = RelayedHandshake {
+            info,
+            framing: None,
+        };
+        client.send_to_shard(shard_end, Some(handshake)).await;
+
         let inbox_token = (client.server.secrets.lock().expect("a panic aborts")).next_name();
         let connection = LocalClient::new(local_end)?;
         let mut session = Session {
@@ -136,6 +133,7 @@ impl Session {
         let lines = format!("SUB {} {queue} {EVENTS_SID}\r\nPING\r\n", pattern.as_str());
         let sent = self.connection.send(lines.as_bytes()).await;
         sent.map_err(|error| self.disconnect_failure(error))?;
+
         loop {
             match self.recv().await? {
                 ClientEvent::Pong => return Ok(None),
@@ -172,19 +170,20 @@ impl Session {
         options: &ReplyOptions,
     ) -> Result<Option<ReceivedMessage>, Failure> {
         let inbox = format!("{}.{}", options.inbox_prefix.as_str(), self.inbox_token);
+
         // Confirm the subscription first, so that no request is sent whose reply the user may not
         // read.
         if self.subscribed_prefix.take().as_ref() != Some(&options.inbox_prefix) {
-            self.round_trip(&format!(
-                "UNSUB {INBOX_SID}\r\nSUB {inbox}.* {INBOX_SID}\r\n"
-            ))
-            .await?;
+            let lines = format!("UNSUB {INBOX_SID}\r\nSUB {inbox}.* {INBOX_SID}\r\n");
+            self.round_trip(&lines).await?;
         }
         self.subscribed_prefix = Some(options.inbox_prefix.clone());
+
         self.request_count += 1;
         let reply = format!("{inbox}.{}", self.request_count);
         self.queue_publish(subject, &reply, content)?;
         self.needs_flush = true;
+
         let response = async {
             loop {
                 if let ClientEvent::Message(message) = self.recv().await?
@@ -242,27 +241,22 @@ impl Session {
 
     /// Converts the loss of the connection to the shard into a failure.
     fn disconnect_failure(&self, error: io::Error) -> Failure {
-        match self.policies.has_changed() {
-            Ok(_) => error.into(),
-            Err(_) => Failure::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "the server is shutting down",
-            ),
+        if self.policies.has_changed().is_ok() {
+            return error.into();
         }
+        let text = "the server is shutting down";
+        Failure::new(StatusCode::SERVICE_UNAVAILABLE, text)
     }
 
     /// Sends `lines` followed by a `PING`, and waits for the `PONG`. Returns the first error
     /// received.
     async fn round_trip(&mut self, lines: &str) -> Result<(), Failure> {
         // If the server has closed the session, keep reading: its last `-ERR` gives the reason.
-        if self
-            .connection
-            .send(format!("{lines}PING\r\n").as_bytes())
-            .await
-            .is_err()
-        {
+        let lines = format!("{lines}PING\r\n");
+        if self.connection.send(lines.as_bytes()).await.is_err() {
             self.connection.discard_unwritten();
         }
+
         let mut outcome = Ok(());
         loop {
             match self.connection.next_event().await {

@@ -24,9 +24,11 @@ pub(super) fn error_status(error: &Value) -> StatusCode {
             StatusCode::PRECONDITION_FAILED
         }
         Some(TOO_LARGE | HEADERS_TOO_LARGE) => StatusCode::PAYLOAD_TOO_LARGE,
-        _ if error["code"] == 403 => StatusCode::FORBIDDEN,
-        _ if error["code"] == 400 => StatusCode::BAD_REQUEST,
-        _ => StatusCode::SERVICE_UNAVAILABLE,
+        _ => match error["code"].as_u64() {
+            Some(403) => StatusCode::FORBIDDEN,
+            Some(400) => StatusCode::BAD_REQUEST,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        },
     }
 }
 

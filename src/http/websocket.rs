@@ -46,9 +46,8 @@ pub(super) async fn handle_upgrade(
         .await
         .unwrap_or_else(|failure| {
             client.log_error(&format!("websocket handshake error: {}", failure.text));
-            client
-                .failures
-                .count(Rejection::Upgrade(failure.text.clone()).failure());
+            let rejection = Rejection::Upgrade(failure.text.clone());
+            client.failures.count(rejection.failure());
             client.failures.reject(failure.already_counted())
         })
 }
@@ -62,30 +61,29 @@ async fn open(
     let protocol = request.extensions().get::<Protocol>().map(Protocol::as_str);
     let is_http2 = request.version() == Version::HTTP_2;
     if is_http2 && (request.method() != Method::CONNECT || protocol != Some("websocket")) {
-        return Err(Failure::bad_request(
-            "expected CONNECT with the protocol websocket",
-        ));
+        let text = "expected CONNECT with the protocol websocket";
+        return Err(Failure::bad_request(text));
     }
+
     let accepted = upgrade::respond(&as_http1(&request), true, policy).map_err(|rejected| {
-        Failure::new(
-            StatusCode::from_u16(rejected.status).unwrap_or(StatusCode::BAD_REQUEST),
-            rejected.reason,
-        )
+        let status = StatusCode::from_u16(rejected.status).unwrap_or(StatusCode::BAD_REQUEST);
+        Failure::new(status, rejected.reason)
     })?;
     let accepted = accepted.ok_or_else(|| Failure::bad_request("malformed request"))?;
+
+    // Start a session on a shard, which decodes the frames.
     let (local_end, shard_end) = socket_pair()?;
     let local_end = UnixStream::from_std(local_end.into())?;
+    let framing = Framing::new(Arc::clone(policy), accepted.negotiated);
     let relayed = RelayedHandshake {
         info: HandshakeInfo {
             tls: client.tls_info.clone(),
             websocket: Some(Box::new(accepted.info)),
         },
-        framing: Some(Box::new(Framing::new(
-            Arc::clone(policy),
-            accepted.negotiated,
-        ))),
+        framing: Some(Box::new(framing)),
     };
     client.send_to_shard(shard_end, Some(relayed)).await;
+
     let mut response = if is_http2 {
         empty(StatusCode::OK)
     } else {
@@ -121,6 +119,7 @@ fn as_http1(request: &Request<()>) -> Vec<u8> {
         Version::HTTP_2 => format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{UPGRADE_HEADERS}"),
         _ => format!("{} {path} HTTP/1.1\r\n", request.method()),
     };
+
     let mut head = head.into_bytes();
     for (name, value) in request.headers() {
         head.extend([name.as_ref(), &b": "[..], value.as_bytes(), b"\r\n"].concat());
@@ -141,6 +140,7 @@ async fn relay(
     to_client.set_timeout(Some(WRITE_STALL_TIMEOUT));
     let mut to_client = std::pin::pin!(to_client);
     let (mut from_session, mut to_session) = session.split();
+
     let inbound = async {
         // However this direction ends, keep relaying the session's output until it closes.
         let _ = copy(&mut from_client, &mut to_session).await;

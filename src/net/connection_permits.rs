@@ -63,6 +63,7 @@ impl ConnectionPermits {
                 permit.mark_idle();
                 return permit;
             }
+
             if !self.0.is_evicting.get() {
                 self.evict_oldest();
             }

@@ -218,9 +218,11 @@ impl LocalClient {
                     return Ok(ClientEvent::Written);
                 }
             }
+
             if let Some(event) = self.parse_buffered()? {
                 return Ok(event);
             }
+
             if self.unwritten_len() > 0 {
                 self.watch_writable()?;
             }
@@ -244,6 +246,7 @@ impl LocalClient {
             self.parsed += len;
             found = event;
         }
+
         // Compact the buffer now, because the connection may stay idle for a long time after an
         // event.
         if found.is_none() || self.parsed >= self.incoming.len() / 2 {
@@ -277,12 +280,8 @@ impl LocalClient {
 /// If the process is out of file descriptors.
 pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    Ok(socketpair(
-        AddressFamily::UNIX,
-        SocketType::STREAM,
-        flags,
-        None,
-    )?)
+    let pair = socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    Ok(pair)
 }
 
 /// Maximum number of bytes per read from the socket.
@@ -303,17 +302,20 @@ fn parse_op(bytes: &[u8]) -> io::Result<ParsedOp> {
         Some(space) => (&line[..space], &line[space + 1..]),
         None => (line, &line[line.len()..]),
     };
-    match verb {
+
+    let event = match verb {
         b"MSG" | b"HMSG" => {
             let msg_line = read_line(line).ok_or_else(|| protocol_error(line))?;
             let sid = std::str::from_utf8(msg_line.sid).ok();
             let subscription = sid.and_then(|sid| sid.parse().ok());
             let subscription = subscription.ok_or_else(|| protocol_error(line))?;
+
             // The payload is followed by CRLF.
             let end = line_len + msg_line.size + 2;
             let Some(tail) = bytes.get(line_len..end) else {
                 return Ok(None);
             };
+
             let (headers, body) = tail[..msg_line.size].split_at(msg_line.header_len);
             let message = ReceivedMessage {
                 subscription,
@@ -323,21 +325,17 @@ fn parse_op(bytes: &[u8]) -> io::Result<ParsedOp> {
                 headers: headers.to_vec(),
                 body: body.to_vec(),
             };
-            Ok(Some((Some(ClientEvent::Message(message)), end)))
+            return Ok(Some((Some(ClientEvent::Message(message)), end)));
         }
-        b"PONG" => Ok(Some((Some(ClientEvent::Pong), line_len))),
-        b"INFO" => Ok(Some((
-            Some(ClientEvent::Info(arguments.to_vec())),
-            line_len,
-        ))),
+        b"PONG" => Some(ClientEvent::Pong),
+        b"INFO" => Some(ClientEvent::Info(arguments.to_vec())),
         b"-ERR" => {
-            let text = String::from_utf8_lossy(arguments)
-                .trim_matches('\'')
-                .to_owned();
-            Ok(Some((Some(ClientEvent::Error(text)), line_len)))
+            let text = String::from_utf8_lossy(arguments);
+            Some(ClientEvent::Error(text.trim_matches('\'').to_owned()))
         }
-        _ => Ok(Some((None, line_len))),
-    }
+        _ => None,
+    };
+    Ok(Some((event, line_len)))
 }
 
 fn protocol_error(line: &[u8]) -> io::Error {

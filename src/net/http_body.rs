@@ -76,6 +76,7 @@ impl<Guard: Unpin> Body for HttpBody<Guard> {
                 .poll_recv(context)
                 .map(|next| Some(Ok(Frame::data(next?))));
         }
+
         let len = self.initial.len().min(CHUNK_BYTES);
         Poll::Ready(Some(Ok(Frame::data(self.initial.split_to(len)))))
     }

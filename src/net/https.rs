@@ -33,11 +33,8 @@ type ReadFile = fn(&Path) -> Result<Vec<u8>, String>;
 pub fn agent(config: Config, tls: &ResolverTls, read: ReadFile) -> Result<Agent, String> {
     let tls = TlsConnector(Arc::new(client_config(tls, read)?));
     let connector = ().chain(TcpConnector::default()).chain(tls);
-    Ok(Agent::with_parts(
-        config,
-        connector,
-        DefaultResolver::default(),
-    ))
+    let resolver = DefaultResolver::default();
+    Ok(Agent::with_parts(config, connector, resolver))
 }
 
 /// Builds the rustls client configuration.
@@ -47,7 +44,7 @@ pub fn agent(config: Config, tls: &ResolverTls, read: ReadFile) -> Result<Agent,
 pub fn client_config(tls: &ResolverTls, read: ReadFile) -> Result<ClientConfig, String> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let authorities = Authorities::from_readable(match &tls.ca_file {
-        Some(key_path) => read_certificates(key_path, read)?,
+        Some(ca_path) => read_certificates(ca_path, read)?,
         None if tls.insecure => Vec::new(),
         None => ThisMachine.system_authorities()?,
     });
@@ -56,6 +53,7 @@ pub fn client_config(tls: &ResolverTls, read: ReadFile) -> Result<ClientConfig, 
     } else {
         ServerVerifier::new(authorities, &provider).map_err(|error| error.to_string())?
     };
+
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
@@ -64,6 +62,7 @@ pub fn client_config(tls: &ResolverTls, read: ReadFile) -> Result<ClientConfig, 
     let Some((chain_path, key_path)) = &tls.identity else {
         return Ok(builder.with_no_client_auth());
     };
+
     let key = PrivateKeyDer::from_pem_slice(&read(key_path)?);
     let key = key.map_err(|_| format!("{} has no unencrypted private key", key_path.display()))?;
     let config = builder.with_client_auth_cert(read_certificates(chain_path, read)?, key);
@@ -101,6 +100,7 @@ impl<Socket: Transport> Connector<Socket> for TlsConnector {
         // An IPv6 address in a URI is enclosed in brackets.
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
         let name = name.map_err(|_| Error::Tls("the host name is invalid"))?;
+
         let connection = ClientConnection::new(Arc::clone(&self.0), name)?;
         let socket = TransportAdapter::new(socket, Arc::clone(&details.current_time));
         let config = details.config;

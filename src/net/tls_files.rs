@@ -30,11 +30,14 @@ const READABLE_BY_OTHERS: u32 = 0o004;
 pub fn load(tls: &Tls) -> Result<(Arc<Acceptor>, Vec<String>), String> {
     let acceptor = Acceptor::new(tls, &ThisMachine).map_err(|error| format!("tls: {error}"))?;
     let mut warnings = acceptor.warnings().to_vec();
-    let keys = tls.certificates.iter().map(|files| &files.key);
-    warnings.extend(keys.filter(|key| is_world_readable(key)).map(|key| {
-        let key = key.display();
-        format!("The private key in {key} can be read by every user of this machine")
-    }));
+    for files in &tls.certificates {
+        if is_world_readable(&files.key) {
+            let key = files.key.display();
+            warnings.push(format!(
+                "The private key in {key} can be read by every user of this machine"
+            ));
+        }
+    }
     Ok((Arc::new(acceptor), warnings))
 }
 
@@ -47,10 +50,9 @@ pub fn connector<'h>(
     tls: &Tls,
     hosts: impl Iterator<Item = &'h str>,
 ) -> Result<Arc<Connector>, String> {
-    let connector = Connector::new(tls, hosts, &ThisMachine);
-    Ok(Arc::new(
-        connector.map_err(|error| format!("tls: {error}"))?,
-    ))
+    Connector::new(tls, hosts, &ThisMachine)
+        .map(Arc::new)
+        .map_err(|error| format!("tls: {error}"))
 }
 
 fn is_world_readable(path: &Path) -> bool {
@@ -76,11 +78,10 @@ impl TlsEnv for ThisMachine {
         file.take(FILE_BYTES_MAX + 1)
             .read_to_end(&mut bytes)
             .map_err(|error| io_error("read", &error))?;
+
         if bytes.len() as u64 > FILE_BYTES_MAX {
-            return Err(format!(
-                "{} is larger than {FILE_BYTES_MAX} bytes",
-                path.display()
-            ));
+            let path = path.display();
+            return Err(format!("{path} is larger than {FILE_BYTES_MAX} bytes"));
         }
         Ok(bytes)
     }

@@ -44,10 +44,12 @@ pub(super) fn read<T: ReadConfig + Serialize>(
             messages.join(" ")
         }
     })?;
+
     // The server ignores unknown keys. Parse again strictly, to warn about them.
     if unknown == UnknownFields::Ignore {
         find_rejected::<T>(&input, &[], UnknownFields::Reject, &mut messages);
     }
+
     let parsed = serde_json::to_value(&config).unwrap_or_default();
     find_duplicate_keys(&input, &parsed, &[], &mut messages);
     messages.truncate(MESSAGES_MAX);
@@ -64,38 +66,35 @@ fn find_rejected<T: ReadConfig>(
     if messages.len() >= MESSAGES_MAX || parse_error::<T>(value, path, unknown).is_none() {
         return;
     }
+
     let accepts_empty = |empty: Value| parse_error::<T>(&empty, path, unknown).is_none();
     match value {
         Value::Object(object) if accepts_empty(json!({})) => {
             for (key, part) in object {
-                find_rejected::<T>(
-                    part,
-                    &extend_path(path, PathSegment::Key(key)),
-                    unknown,
-                    messages,
-                );
+                let path = extend_path(path, PathSegment::Key(key));
+                find_rejected::<T>(part, &path, unknown, messages);
             }
         }
         Value::Array(items) if accepts_empty(json!([])) => {
             for (index, part) in items.iter().enumerate() {
-                find_rejected::<T>(
-                    part,
-                    &extend_path(path, PathSegment::Item(index)),
-                    unknown,
-                    messages,
-                );
+                let path = extend_path(path, PathSegment::Item(index));
+                find_rejected::<T>(part, &path, unknown, messages);
             }
         }
-        _ if parse_error::<T>(value, path, UnknownFields::Ignore).is_none() => {
-            messages.push(format!("The server has no setting {}.", format_path(path)));
-        }
-        _ => {
-            let name = format_path(path);
-            let input = value.to_string();
-            let expected = expected_at::<T>(path);
-            messages.push(format!("{name} must be {expected}, not {input:.100}."));
-        }
+        _ => messages.push(describe_rejected::<T>(value, path)),
     }
+}
+
+/// Explains why the parser rejects `value` at `path`.
+fn describe_rejected<T: ReadConfig>(value: &Value, path: &[PathSegment<'_>]) -> String {
+    let name = format_path(path);
+    if parse_error::<T>(value, path, UnknownFields::Ignore).is_none() {
+        return format!("The server has no setting {name}.");
+    }
+
+    let input = value.to_string();
+    let expected = expected_at::<T>(path);
+    format!("{name} must be {expected}, not {input:.100}.")
 }
 
 /// Describes the values that the parser accepts at `path`.
@@ -105,6 +104,7 @@ fn expected_at<T: ReadConfig>(path: &[PathSegment<'_>]) -> String {
     if error_for(json!(true)).is_some_and(|text| text.ends_with("time.Duration")) {
         return "a whole number of nanoseconds, such as 30000000000 for 30 s".to_owned();
     }
+
     let samples = [
         (json!(true), "true or false"),
         (json!(i64::MIN), "a whole number"),
@@ -118,12 +118,12 @@ fn expected_at<T: ReadConfig>(path: &[PathSegment<'_>]) -> String {
             "a time such as \"2030-01-31T12:00:00Z\"",
         ),
     ];
-    let mut samples = samples.into_iter();
-    let accepted = samples
-        .find_map(|(sample, description)| error_for(sample).is_none().then_some(description));
-    (accepted.map(str::to_owned))
-        .or_else(|| choices_at::<T>(path))
-        .unwrap_or_else(|| "another value".to_owned())
+    for (sample, description) in samples {
+        if error_for(sample).is_none() {
+            return description.to_owned();
+        }
+    }
+    choices_at::<T>(path).unwrap_or_else(|| "another value".to_owned())
 }
 
 /// The variants of the enum at `path`, extracted from serde's error: ``unknown variant `?`,
@@ -152,11 +152,13 @@ fn find_duplicate_keys(
         let path = extend_path(path, PathSegment::Item(index));
         find_duplicate_keys(item, &parsed[index], &path, messages);
     }
+
     let mut spellings: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (key, _) in input.as_object().into_iter().flatten() {
         let variants = spellings.entry(key.to_ascii_lowercase()).or_default();
         variants.push(key);
     }
+
     for (name, keys) in &spellings {
         let path = extend_path(path, PathSegment::Key(name));
         let value = &parsed[name];
@@ -189,11 +191,14 @@ fn parse_error<T: ReadConfig>(
 
 /// The JSON of a configuration that contains only `value`, at `path`.
 fn isolate(value: &Value, path: &[PathSegment<'_>]) -> String {
-    let wrap = |inner: String, segment: &PathSegment<'_>| match segment {
-        PathSegment::Key(key) => format!("{{{}:{inner}}}", Value::from(*key)),
-        PathSegment::Item(_) => format!("[{inner}]"),
-    };
-    path.iter().rev().fold(value.to_string(), wrap)
+    let mut text = value.to_string();
+    for segment in path.iter().rev() {
+        text = match segment {
+            PathSegment::Key(key) => format!("{{{}:{text}}}", Value::from(*key)),
+            PathSegment::Item(_) => format!("[{text}]"),
+        };
+    }
+    text
 }
 
 fn extend_path<'a>(path: &[PathSegment<'a>], segment: PathSegment<'a>) -> Vec<PathSegment<'a>> {

@@ -97,6 +97,7 @@ pub(crate) async fn definitions(
         Some(options) if !options.strict => UnknownFields::Ignore,
         _ => UnknownFields::Reject,
     };
+
     let mut results = Vec::new();
     for request in decode_requests(query.text("packed")).map_err(Rejection::BadRequest)? {
         let result = match request.kind {
@@ -116,6 +117,7 @@ pub(crate) async fn definitions(
 fn decode_requests(packed: &str) -> Result<Vec<DefinitionRequest>, String> {
     let compressed = (BASE64URL_NOPAD.decode(packed.as_bytes()))
         .map_err(|error| format!("packed is not base64 for URLs: {error}"))?;
+
     let mut text = Vec::new();
     (ZlibDecoder::new(&compressed[..]).take(BYTES_MAX as u64 + 1))
         .read_to_end(&mut text)
@@ -123,6 +125,7 @@ fn decode_requests(packed: &str) -> Result<Vec<DefinitionRequest>, String> {
     if text.len() > BYTES_MAX {
         return Err(format!("packed has more than {BYTES_MAX} bytes"));
     }
+
     let requests: Vec<DefinitionRequest> = serde_json::from_slice(&text)
         .map_err(|error| format!("packed is not a list of definitions: {error}"))?;
     if requests.len() > DEFINITIONS_MAX {
@@ -145,6 +148,7 @@ fn check_definition<T: Definition>(
     let existing = (request.existing.as_ref())
         .map(|text| T::read(text.as_bytes(), UnknownFields::Ignore))
         .transpose()?;
+
     hints.extend(parsed.warning());
     let (config, error) = match parsed.effective_config(existing.as_ref(), request.consumer_limits)
     {
@@ -165,11 +169,12 @@ fn check_definition<T: Definition>(
 fn differences(current: &Value, proposed: &Value) -> Vec<Difference> {
     let objects = [current, proposed].into_iter().filter_map(Value::as_object);
     let keys: BTreeSet<&String> = objects.flat_map(serde_json::Map::keys).collect();
-    let changed = keys.into_iter().filter(|key| current[key] != proposed[key]);
-    let difference = |key: &String| Difference {
-        key: key.clone(),
-        now: current[key].clone(),
-        wanted: proposed[key].clone(),
-    };
-    changed.map(difference).collect()
+    keys.into_iter()
+        .filter(|key| current[key] != proposed[key])
+        .map(|key| Difference {
+            key: key.clone(),
+            now: current[key].clone(),
+            wanted: proposed[key].clone(),
+        })
+        .collect()
 }

@@ -55,6 +55,7 @@ impl Definition for StreamConfig {
                 age => existing_window.min(age),
             };
         }
+
         let Some(existing) = existing else {
             return streams::check_extension_values(None, &config).map(|()| config);
         };
@@ -90,6 +91,7 @@ impl Definition for ConsumerConfig {
         if config.name.is_empty() {
             config.name.clone_from(&config.durable);
         }
+
         let mut stream = StreamConfig {
             consumer_limits: limits,
             num_replicas: config.num_replicas,
@@ -103,6 +105,7 @@ impl Definition for ConsumerConfig {
         if self.max_batch == 0 {
             config.max_batch = existing.map_or(0, |old| old.max_batch);
         }
+
         // Validate without the stream's current consumer limits. The user may be importing several
         // definitions, one of which changes those limits first.
         stream.consumer_limits = ConsumerLimits::default();

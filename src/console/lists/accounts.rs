@@ -21,27 +21,31 @@ pub(super) async fn part(
 ) -> Result<Part, Rejection> {
     let stats = context.collector.scan().await?.accounts().await?;
     let stream_usage = account_limits::stream_usage(snapshot);
+
     let accounts = context.accounts().filter(|(_, account)| {
+        let text = format!("{} {}", account.name, account.display_name());
         matches_filter(query, "acc", &account.name)
-            && list_query.matches_search(
-                &format!("{} {}", account.name, account.display_name()).to_lowercase(),
-            )
+            && list_query.matches_search(&text.to_lowercase())
     });
+
     let rows = accounts.map(|(id, account)| {
         let account_stats = stats.get(id);
         let stream_usage = stream_usage
             .get(&*account.name)
             .copied()
             .unwrap_or_default();
-        let limits = Limit::ALL.into_iter();
-        let limits: BTreeMap<_, _> = limits
-            .filter_map(|it| Some((it.key(), it.value_for(account)?)))
+        let limits: BTreeMap<_, _> = Limit::ALL
+            .into_iter()
+            .filter_map(|limit| Some((limit.key(), limit.value_for(account)?)))
             .collect();
+        let live_account = context.server_state.accounts.get(id);
+        let leafnodes = live_account.map_or(0, |account| account.leafnodes());
+
         let row = json!({
             "account": account.name,
             "name": account.display_name(),
             "connections": account_stats.open.connections,
-            "leafnodes": context.server_state.accounts.get(id).map_or(0, |it| it.leafnodes()),
+            "leafnodes": leafnodes,
             "subscriptions": account_stats.subscriptions,
             "in_msgs": account_stats.received().messages,
             "out_msgs": account_stats.sent().messages,
@@ -52,11 +56,10 @@ pub(super) async fn part(
             "memory_bytes": stream_usage.memory_bytes,
             "limits": limits,
         });
-        (
-            (0, format!("{} {}", account.display_name(), account.name)),
-            row,
-        )
+        let name = format!("{} {}", account.display_name(), account.name);
+        ((0, name), row)
     });
+
     let rows: Vec<_> = rows.collect();
     Ok(Part {
         total: rows.len(),

@@ -26,8 +26,8 @@ pub(super) async fn part(
     let Some((account_id, _)) = context.account_named(account) else {
         return Ok(Part::default());
     };
-    let rows = snapshot.streams.iter();
-    let rows = rows.filter(|row| {
+
+    let rows = snapshot.streams.iter().filter(|row| {
         row.data.account == account && row.data.origins.iter().any(|name| name == origin)
     });
     let rows = rows.map(|row| {
@@ -35,6 +35,7 @@ pub(super) async fn part(
         (largest_first(sort_value), &*row.key, &row.data)
     });
     let mut part = list_query.build_part(rows, |item| json!(item));
+
     let scan = context.collector.scan().await?;
     for (_, row) in &mut part.rows {
         let name = row["name"].as_str().unwrap_or_default();

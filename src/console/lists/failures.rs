@@ -20,6 +20,7 @@ pub(super) async fn part(
 ) -> Result<Part, Rejection> {
     let recent = failures::recent(context).await?;
     let with_expected = query.boolean("expected")?;
+
     let rows = recent.iter().map(|row| FailureRow::new(context, row));
     let rows = rows.filter(|row| {
         let names = [
@@ -33,16 +34,16 @@ pub(super) async fn part(
                 .iter()
                 .all(|(parameter, name)| matches_filter(query, parameter, name))
     });
+
     let keyed: Vec<_> = rows.map(|row| (row.search_text(), row)).collect();
     let matching = keyed
         .iter()
         .filter(|(key, _)| list_query.matches_search(&key.to_lowercase()));
+
     let sort_value = |row: &FailureRow<'_>| match list_query.sort {
         "last" => row.quiet_millis,
         _ => largest_first(row.count),
     };
-    Ok(list_query.build_part(
-        matching.map(|(key, row)| (sort_value(row), &**key, row)),
-        |row| json!(row),
-    ))
+    let rows = matching.map(|(key, row)| (sort_value(row), &**key, row));
+    Ok(list_query.build_part(rows, |row| json!(row)))
 }

@@ -5,7 +5,7 @@
 
 use super::listing::{ListQuery, Part};
 use super::parts::severity_key;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
@@ -23,31 +23,45 @@ pub(super) fn part(snapshot: &Snapshot, list_query: &ListQuery, query: &Query) -
     let names = (query.text("acc"), query.text("stream"));
     let streams = snapshot.streams.iter();
     let matching = streams.filter(|row| (&*row.data.account, &*row.data.name) == names);
-    list_query.build_part(matching.map(|row| (0, &*row.key, ())), |()| {
-        let all_consumers = snapshot.consumers.iter().map(|row| &row.data);
-        let mut all_consumers: Vec<&Consumer> = all_consumers
-            .filter(|consumer| (&*consumer.account, &*consumer.stream) == names)
-            .collect();
-        all_consumers.sort_cold_by_key(|consumer| Reverse(severity_key(consumer.trouble.as_ref(), consumer.lag())));
-        let (listed, rest) = all_consumers.split_at(all_consumers.len().min(CONSUMERS_LISTED_MAX));
-        let all_subjects = dead_letter_subjects(&all_consumers);
-        let rest_subjects = dead_letter_subjects(rest);
-        let mut listed_subjects = Vec::from_iter(&all_subjects);
-        listed_subjects.sort_cold_by_key(|(_, consumers)| Reverse(**consumers));
-        let listed_subjects = listed_subjects.into_iter().take(DEAD_LETTER_SUBJECTS_MAX);
-        let listed_subjects = listed_subjects.map(|(subject, consumers)| {
-            json!({"subject": subject, "consumers": consumers, "of_rest": rest_subjects.contains_key(subject)})
-        });
-        json!({
-            "consumers": listed,
-            "rest": {
-                "consumers": rest.len(),
-                "in_trouble": rest.iter().filter(|consumer| consumer.trouble.is_some()).count(),
-                "backlog": rest.iter().map(|consumer| consumer.lag()).fold(0, u64::saturating_add),
-            },
-            "letter_subjects": Vec::from_iter(listed_subjects),
-            "letter_subjects_total": all_subjects.len(),
-        })
+    let rows = matching.map(|row| (0, &*row.key, &row.data));
+    list_query.build_part(rows, |stream| {
+        summarize(snapshot, &stream.account, &stream.name)
+    })
+}
+
+/// Builds the row of one stream.
+fn summarize(snapshot: &Snapshot, account: &str, stream: &str) -> Value {
+    let mut consumers: Vec<&Consumer> = snapshot
+        .consumers
+        .iter()
+        .map(|row| &row.data)
+        .filter(|consumer| consumer.account == account && consumer.stream == stream)
+        .collect();
+    consumers.sort_cold_by_key(|consumer| {
+        Reverse(severity_key(consumer.trouble.as_ref(), consumer.lag()))
+    });
+    let (listed, rest) = consumers.split_at(consumers.len().min(CONSUMERS_LISTED_MAX));
+
+    // List the dead letter subjects that the most consumers use.
+    let all_subjects = dead_letter_subjects(&consumers);
+    let rest_subjects = dead_letter_subjects(rest);
+    let mut top_subjects = Vec::from_iter(&all_subjects);
+    top_subjects.sort_cold_by_key(|(_, consumers)| Reverse(**consumers));
+    top_subjects.truncate(DEAD_LETTER_SUBJECTS_MAX);
+    let subject_rows = top_subjects.into_iter().map(|(subject, consumers)| {
+        let of_rest = rest_subjects.contains_key(subject);
+        json!({"subject": subject, "consumers": consumers, "of_rest": of_rest})
+    });
+
+    json!({
+        "consumers": listed,
+        "rest": {
+            "consumers": rest.len(),
+            "in_trouble": rest.iter().filter(|consumer| consumer.trouble.is_some()).count(),
+            "backlog": rest.iter().map(|consumer| consumer.lag()).fold(0, u64::saturating_add),
+        },
+        "letter_subjects": Vec::from_iter(subject_rows),
+        "letter_subjects_total": all_subjects.len(),
     })
 }
 

@@ -19,6 +19,7 @@ pub(super) fn part(
     let only_major = query.boolean("major")?;
     let with_clients = query.boolean("clients")?;
     let is_search = !query.text("search").is_empty();
+
     let table = context.events();
     let events = table.all().filter(|event| {
         matches_filter(query, "acc", &event.account)
@@ -27,20 +28,14 @@ pub(super) fn part(
             && (!only_major || is_major(event))
             && (!is_search || list_query.matches_search(&searched_text(event, with_clients)))
     });
+
     // Events from one iteration of a shard's event loop share a timestamp, so their IDs break the
     // tie. The ID's bytes are inverted, so that the newest sorts first.
-    let keyed: Vec<_> = events
-        .map(|event| {
-            (
-                event
-                    .id
-                    .bytes()
-                    .map(|it| char::from(!it))
-                    .collect::<String>(),
-                event,
-            )
-        })
-        .collect();
+    let mut keyed = Vec::new();
+    for event in events {
+        let key: String = event.id.bytes().map(|byte| char::from(!byte)).collect();
+        keyed.push((key, event));
+    }
     let rows = keyed.iter().map(|(key, event)| {
         let time = event.time.nanos().try_into().unwrap_or(0);
         (largest_first(time), &**key, *event)
@@ -53,7 +48,7 @@ fn searched_text(event: &Event, with_clients: bool) -> String {
     let mut terms = vec![summary(event), nouns.to_owned(), event.server.clone()];
     terms.extend([&event.account, &event.stream, &event.consumer].map(String::clone));
     let changes = event.changes.to_vec().into_iter();
-    terms.extend(changes.map(|it| format!("{} {} {}", it.field, it.old, it.new)));
+    terms.extend(changes.map(|change| format!("{} {} {}", change.field, change.old, change.new)));
     if with_clients && let Some(by) = &event.by {
         terms.push(format!("{} {} {} {}", by.user, by.name, by.lang, by.host));
     }

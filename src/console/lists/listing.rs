@@ -125,11 +125,17 @@ pub(super) struct ListQuery {
     pub(super) is_reversed: bool,
     /// The search term, in lowercase.
     search: String,
-    /// If the search term is a valid subject pattern: the term in its original case, and whether it
-    /// has no wildcards.
-    subject: Option<(String, bool)>,
+    /// The search term, if it is a valid subject pattern.
+    subject: Option<SearchedSubject>,
     offset: usize,
     limit: usize,
+}
+
+#[derive(Debug)]
+struct SearchedSubject {
+    /// In its original case.
+    text: String,
+    is_literal: bool,
 }
 
 /// The sort key of a row: a number, then a unique name. Rows sort in ascending order.
@@ -173,6 +179,7 @@ impl ListQuery {
         let sort = sorts
             .iter()
             .find(|sort| [**sort, ""].contains(&query.text("sort")));
+
         let number =
             |name| Ok::<_, Rejection>(usize::try_from(query.unsigned(name)?).unwrap_or(usize::MAX));
         let limit = Some(number("limit")?).filter(|limit| *limit > 0);
@@ -183,14 +190,17 @@ impl ListQuery {
                 "a list ends after {ROWS_MAX} rows: search, or sort the other way"
             )));
         }
+
         let search = query.text("search").trim();
         Ok(ListQuery {
             list: *list,
             sort: sort.ok_or_else(|| invalid("sort", sorts))?,
             is_reversed: query.boolean("reverse")?,
             search: search.to_lowercase(),
-            subject: Pattern::new(search.as_bytes())
-                .map(|pattern| (search.to_owned(), pattern.is_literal())),
+            subject: Pattern::new(search.as_bytes()).map(|pattern| SearchedSubject {
+                text: search.to_owned(),
+                is_literal: pattern.is_literal(),
+            }),
             offset,
             limit,
         })
@@ -227,15 +237,15 @@ impl ListQuery {
         &self,
         mut subjects: impl Iterator<Item = &'a String>,
     ) -> bool {
-        self.subject.as_ref().is_some_and(|(search, is_literal)| {
-            subjects.any(|stream_subject| {
-                if *is_literal {
-                    matches(stream_subject.as_bytes(), search.as_bytes())
-                } else {
-                    intersection(stream_subject.as_bytes(), search.as_bytes()).is_some()
-                }
-            })
-        })
+        let Some(search) = &self.subject else {
+            return false;
+        };
+        let text = search.text.as_bytes();
+        if search.is_literal {
+            subjects.any(|subject| matches(subject.as_bytes(), text))
+        } else {
+            subjects.any(|subject| intersection(subject.as_bytes(), text).is_some())
+        }
     }
 
     /// Builds a part from the first rows in the requested order. Each item holds the sort key's
@@ -250,6 +260,7 @@ impl ListQuery {
         let compare = |left: &(u64, &str, T), right: &(u64, &str, T)| {
             self.apply_direction((left.0, left.1).cmp(&(right.0, right.1)))
         };
+
         if total > self.rows_needed() {
             rows.select_nth_unstable_by(self.rows_needed(), compare);
             rows.truncate(self.rows_needed());
@@ -275,10 +286,12 @@ impl ListQuery {
             age = age.max(part.age);
             rows.extend(part.rows);
         }
+
         let received_count = rows.len();
         if self.list == ListKind::Accounts {
             rows = self.sum_rows_by_name(rows);
         }
+
         rows.sort_cold_by(|(left, _), (right, _)| self.apply_direction(left.cmp(right)));
         // Several servers may report the same alert.
         rows.dedup_by(|(key, row), (previous_key, previous)| {
@@ -295,6 +308,7 @@ impl ListQuery {
             let mut names = BTreeSet::new();
             rows.retain(|((_, name), _)| names.insert(name.clone()));
         }
+
         // Do not count the rows that were merged or removed as duplicates.
         let total = total.saturating_sub(received_count - rows.len());
         let page = rows.into_iter().skip(self.offset).take(self.limit);
@@ -316,6 +330,7 @@ impl ListQuery {
                 }
             }
         }
+
         let sort_value = |row: &Value| row[self.sort].as_u64().map_or(0, largest_first);
         sums.into_iter()
             .map(|(name, row)| ((sort_value(&row), name), row))

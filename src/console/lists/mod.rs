@@ -80,18 +80,15 @@ pub async fn list_page(context: &MonitorContext, query: &Query) -> Result<Value,
     }
 
     let offline = parts::offline_streams(context, &list_query, query).await?;
-    let mut page = list_query.merge(
-        [local?, offline].into_iter().chain(remote),
-        unresponsive.len(),
-    );
+    let all_parts = [local?, offline].into_iter().chain(remote);
+    let mut page = list_query.merge(all_parts, unresponsive.len());
+
     page["silent_servers"] = json!(peers::names(context, &unresponsive).await?);
     parts::add_account_names(context, page["rows"].as_array_mut().into_iter().flatten());
     if list_query.list == ListKind::Alerts {
         for row in page["rows"].as_array_mut().into_iter().flatten() {
-            row["id"] = AlertName::deserialize(&*row)
-                .unwrap_or_default()
-                .id()
-                .into();
+            let name = AlertName::deserialize(&*row).unwrap_or_default();
+            row["id"] = name.id().into();
         }
     }
     Ok(page)
@@ -110,6 +107,7 @@ pub async fn handle_peer_request(
     if arguments.text("query").is_empty() {
         return Err(Rejection::BadRequest(NOT_A_CONSOLE_ERROR.to_owned()));
     }
+
     let query = Query::parse(arguments.text("query"));
     let mut part = parts::local_part(context, &ListQuery::parse(&query)?, &query).await?;
     // The requesting server may not have loaded these accounts.

@@ -87,20 +87,21 @@ pub(super) async fn part(
 ) -> Result<Part, Rejection> {
     let links = all_links(context).await?;
     let at_ms = context.clock().nanos() / 1_000_000;
+
     let mut pairs: BTreeMap<[&str; 3], Pair<'_>> = BTreeMap::new();
     for link in &links {
         let kind = kind_of(link);
         let name = &*link.info.server_name;
         let cluster = remote_cluster(link);
-        let new_pair = || Pair {
+        let pair = pairs.entry([name, cluster, kind]).or_insert_with(|| Pair {
             kind,
             name,
             cluster,
             ..Pair::default()
-        };
-        let pair = pairs.entry([name, cluster, kind]).or_insert_with(new_pair);
+        });
         pair.add(link);
     }
+
     let up = pairs
         .iter()
         .map(|(names, pair)| (pair.rank(), names.join(" "), json!(pair)));
@@ -111,6 +112,7 @@ pub(super) async fn part(
         .chain(down)
         .map(|(rank, key, row)| (rank, format!("{key} {}", info.server_id), row))
         .collect();
+
     let rows = entries
         .iter()
         .map(|(rank, key, row)| (*rank as u64, &**key, row));
@@ -130,6 +132,7 @@ fn down(context: &MonitorContext) -> Vec<Value> {
         let dial = json!({"name": failure.departed, "urls": [failure.address], "error": failure.reason});
         json!({"kind": "route", "down": dial})
     });
+
     let edges = [
         ("gateway", dials::gateways(context)),
         ("hub", dials::remotes(context)),

@@ -36,6 +36,8 @@ pub(super) async fn local_part(
     if !matches_filter(query, "server", &context.server_state.info.server_name) {
         return Ok(Part::default());
     }
+
+    // These lists need no JetStream snapshot.
     match list_query.list {
         ListKind::Servers => return server(context, query).await,
         ListKind::Links => return links(context, list_query, query).await,
@@ -48,6 +50,7 @@ pub(super) async fn local_part(
         }
         _ => {}
     }
+
     let freshness = if query.boolean("fresh")? {
         Freshness::Fresh
     } else {
@@ -55,11 +58,10 @@ pub(super) async fn local_part(
     };
     let snapshot = snapshot::get_or_refresh(context, freshness).await?;
     let mut part = match list_query.list {
-        ListKind::Alerts => alerts(
-            rules::evaluate(context, &snapshot).await?,
-            list_query,
-            query,
-        )?,
+        ListKind::Alerts => {
+            let items = rules::evaluate(context, &snapshot).await?;
+            alerts(items, list_query, query)?
+        }
         ListKind::Consumers => consumers(&snapshot, list_query, query, |_| true),
         ListKind::ConsumersOfClient => {
             consumers_of_client(context, &snapshot, list_query, query).await?
@@ -70,6 +72,7 @@ pub(super) async fn local_part(
         ListKind::Accounts => accounts::part(context, &snapshot, list_query, query).await?,
         _ => streams(context, &snapshot, list_query, query).await?,
     };
+
     if let ([(_, row)], true) = (&mut part.rows[..], query.boolean("detail")?) {
         row["detail"] = detail(context, query).await?;
     }
@@ -91,15 +94,13 @@ pub(super) async fn offline_streams(
     {
         return Ok(Part::default());
     }
-    let items = context
-        .meta_report()
-        .await?
-        .unwrap_or_default()
-        .stranded_streams;
-    let keyed = items
+
+    let report = context.meta_report().await?.unwrap_or_default();
+    let keyed: Vec<(String, &StrandedReport)> = report
+        .stranded_streams
         .iter()
-        .map(|item| (format!("{} {}", item.stream, item.account), item));
-    let keyed: Vec<(String, &StrandedReport)> = keyed.collect();
+        .map(|item| (format!("{} {}", item.stream, item.account), item))
+        .collect();
     let rows = keyed.iter().filter(|(key, item)| {
         let text = format!("{key} {}", item.subjects.join(" ")).to_lowercase();
         matches_filter(query, "acc", &item.account)
@@ -108,6 +109,7 @@ pub(super) async fn offline_streams(
             && (list_query.matches_with_alert(&text, Some(&stranded_alert(item)))
                 || list_query.matches_subject(item.subjects.iter()))
     });
+
     let sort_value = |item| match list_query.sort {
         "trouble" => severity_key(Some(&stranded_alert(item)), 0),
         _ => 0,
@@ -196,11 +198,13 @@ fn alerts(mut items: Vec<Alert>, list_query: &ListQuery, query: &Query) -> Resul
     if !query.text("cause").is_empty() || is_grouped {
         items.retain(|item| item.cause == query.text("cause"));
     }
+
     let keys: Vec<String> = items.iter().map(Alert::key).collect();
     let matching = items.iter().zip(&keys).filter(|(item, key)| {
         let text = format!("{} {key}", resource_nouns(&item.stream, &item.consumer));
         list_query.matches_with_alert(&text.to_lowercase(), Some(item))
     });
+
     let is_varied = query.boolean("varied")?;
     let mut counts_by_group: HashMap<_, usize> = HashMap::new();
     let rows = matching.map(|(item, key)| {
@@ -208,11 +212,8 @@ fn alerts(mut items: Vec<Alert>, list_query: &ListQuery, query: &Query) -> Resul
         *count += 1;
         let is_overflow = is_varied && *count > FOLD_THRESHOLD;
         // Sort by level, but put the surplus alerts of each kind after all others.
-        (
-            u64::from(is_overflow) << 8 | item.level as u64,
-            &**key,
-            item,
-        )
+        let sort_value = u64::from(is_overflow) << 8 | item.level as u64;
+        (sort_value, &**key, item)
     });
     Ok(list_query.build_part(rows, |item| json!(item)))
 }
@@ -229,9 +230,8 @@ fn silences(context: &MonitorContext, list_query: &ListQuery, query: &Query) -> 
         .iter()
         .zip(&rows)
         .filter(|(key, _)| list_query.matches_search(&key.to_lowercase()));
-    list_query.build_part(matching.map(|(key, row)| (0, &**key, row)), |row| {
-        json!(row)
-    })
+    let rows = matching.map(|(key, row)| (0, &**key, row));
+    list_query.build_part(rows, |row| json!(row))
 }
 
 /// Lists streams. A stalled disk is a single server alert, but it also appears in the row of each
@@ -249,6 +249,7 @@ async fn streams(
         .and_then(|report| report.disk_stuck_for);
     let disk_alert_for =
         |item: &snapshot::Stream| stalled_disk_alert(item, server_name, stuck_for?);
+
     let rows = snapshot.streams.iter().filter(|row| {
         let item = &row.data;
         let matches_filters = matches_filter(query, "acc", &item.account)
@@ -258,6 +259,7 @@ async fn streams(
             && (list_query.matches_with_alert(&row.search_text, item.trouble.as_ref())
                 || list_query.matches_subject(item.subjects()))
     });
+
     let sort_value = |item: &snapshot::Stream| match list_query.sort {
         "trouble" => severity_key(
             disk_alert_for(item).as_ref().or(item.trouble.as_ref()),
@@ -271,6 +273,7 @@ async fn streams(
         "lag" => item.lag,
         _ => 0,
     };
+
     let rows = rows.map(|row| (largest_first(sort_value(&row.data)), &*row.key, &row.data));
     Ok(list_query.build_part(rows, |item| {
         let mut row = json!(item);
@@ -309,6 +312,7 @@ async fn consumers_of_client(
     let matching = scan
         .consumers_of_client(account, Inboxes::for_client(inboxes(query)))
         .await?;
+
     let matching: HashSet<[&str; 2]> = matching
         .iter()
         .map(|[stream, name]| [&**stream, &**name])
@@ -327,19 +331,14 @@ fn consumers<'a>(
     let wants_dead_letters = !query.text("dead_letters").is_empty();
     let rows = snapshot.consumers.iter().filter(|row| {
         let item = &row.data;
-        let names = [
-            ("acc", &*item.account),
-            ("stream", &item.stream),
-            ("consumer", &item.name),
-        ];
-        let matches_filters = names
-            .iter()
-            .all(|(parameter, name)| matches_filter(query, parameter, name));
-        matches_filters
+        matches_filter(query, "acc", &item.account)
+            && matches_filter(query, "stream", &item.stream)
+            && matches_filter(query, "consumer", &item.name)
             && is_selected(item)
             && (!wants_dead_letters || item.dead_letter_subject.is_some())
             && list_query.matches_with_alert(&row.search_text, item.trouble.as_ref())
     });
+
     let sort_value = |item: &snapshot::Consumer| match list_query.sort {
         "trouble" => severity_key(item.trouble.as_ref(), item.lag()),
         "pending" => item.pending,
@@ -348,10 +347,8 @@ fn consumers<'a>(
         "waiting" => item.waiting,
         _ => 0,
     };
-    list_query.build_part(
-        rows.map(|row| (largest_first(sort_value(&row.data)), &*row.key, &row.data)),
-        |item| json!(item),
-    )
+    let rows = rows.map(|row| (largest_first(sort_value(&row.data)), &*row.key, &row.data));
+    list_query.build_part(rows, |item| json!(item))
 }
 
 /// The details of the requested stream or consumer, or null if it no longer exists.
@@ -361,28 +358,27 @@ async fn detail(context: &MonitorContext, query: &Query) -> Result<Value, Reject
     let Some((account, _)) = context.account_named(query.text("acc")) else {
         return Ok(Value::Null);
     };
+
     let scan = context.collector.scan().await?;
-    Ok(match (scan.stream(account, stream).await?, consumer) {
-        (None, _) => Value::Null,
-        (Some((_, info)), "") => {
-            let mut detail = json!(info);
-            detail["ledger"] = json!(info.ledger);
-            detail["durability"] = json!(info.durability);
-            detail["archived"] = json!(info.archived);
-            detail
-        }
-        (Some((shard, _)), _) => {
-            let items = scan.consumers(shard, account, stream).await?;
-            let info = items.iter().find(|info| info.name == consumer);
-            let mut detail = json!(info);
-            if let Some(info) = info {
-                detail["ledger"] = json!(info.ledger);
-                detail["in_flight"] =
-                    json!(scan.in_flight(shard, account, stream, consumer).await?);
-            }
-            detail
-        }
-    })
+    let Some((shard, info)) = scan.stream(account, stream).await? else {
+        return Ok(Value::Null);
+    };
+    if consumer.is_empty() {
+        let mut detail = json!(info);
+        detail["ledger"] = json!(info.ledger);
+        detail["durability"] = json!(info.durability);
+        detail["archived"] = json!(info.archived);
+        return Ok(detail);
+    }
+
+    let consumers = scan.consumers(shard, account, stream).await?;
+    let Some(info) = consumers.iter().find(|info| info.name == consumer) else {
+        return Ok(Value::Null);
+    };
+    let mut detail = json!(info);
+    detail["ledger"] = json!(info.ledger);
+    detail["in_flight"] = json!(scan.in_flight(shard, account, stream, consumer).await?);
+    Ok(detail)
 }
 
 async fn connections(
@@ -401,6 +397,7 @@ async fn connections(
             .then(|| Inboxes::for_consumer(inboxes(query))),
     )
     .await?;
+
     let rows = first_rows
         .into_iter()
         .map(|((sort_value, number), mut row)| {
@@ -434,16 +431,12 @@ async fn links(
                 && matches_filter(query, "cluster", remote_cluster(link))
         })
         .map(|link| {
-            let info = &link.info;
-            (
-                format!(
-                    "{server_name} {} {:020}",
-                    info.server_name, info.link.number.0
-                ),
-                link,
-            )
+            let peer = &link.info.server_name;
+            let number = link.info.link.number.0;
+            (format!("{server_name} {peer} {number:020}"), link)
         })
         .collect();
+
     let rows = keyed
         .iter()
         .filter(|(key, _)| list_query.matches_search(&key.to_lowercase()))
@@ -473,6 +466,7 @@ async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Rejecti
     history::record_servers(context).await?;
     let now = Sample::new(context, &context.collector.counts().await?);
     let totals = context.collector.scan().await?.stream_totals().await?;
+
     let samples: Vec<Sample> = context
         .alert_state
         .history
@@ -484,6 +478,7 @@ async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Rejecti
         json!({"file": [totals.storage, options.file_store_limit()], "memory": [totals.memory, options.memory_store_limit()]})
     });
     let meta_group = context.meta_report().await?;
+
     let row = json!({
         "name": state.info.server_name,
         "system_account": context.system_account(),
@@ -498,13 +493,11 @@ async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Rejecti
         "flushes": context.alert_state.history.borrow().write_latency.times(),
         "samples": samples,
     });
-    let key = (
-        0,
-        format!("{} {}", state.info.server_name, state.info.server_id),
-    );
+
+    let name = format!("{} {}", state.info.server_name, state.info.server_id);
     Ok(Part {
         total: 1,
-        rows: vec![(key, row)],
+        rows: vec![((0, name), row)],
         age: 0,
     })
 }

@@ -51,6 +51,7 @@ pub(super) async fn fetch_parts(
         let _ = tokio::time::timeout(PEER_TIMEOUT, gather(context, query, peer_count, &mut parts))
             .await;
     }
+
     let mut unresponsive = state.mesh.server_ids.clone();
     unresponsive.retain(|id| !parts.contains_key(id));
     (parts.into_values().collect(), unresponsive)
@@ -79,12 +80,10 @@ async fn gather(
     let state = &context.server_state;
     let _permit = QUERY_PERMITS.acquire().await;
     let mut client = LocalClient::internal(&state.doorbells, state.options.system_account).await?;
-    let inbox = format!(
-        "$SYS._CONSOLE.{}.{}",
-        state.info.server_id,
-        context.clock().nanos()
-    );
+    let now = context.clock().nanos();
+    let inbox = format!("$SYS._CONSOLE.{}.{now}", state.info.server_id);
     client.subscribe(std::slice::from_ref(&inbox)).await?;
+
     let request = json!({
         "cluster": state.info.topology.cluster,
         "exact_match": true,
@@ -92,11 +91,15 @@ async fn gather(
         "query": query.encoded(),
     });
     client.queue_request(SUBJECT, &inbox, b"", request.to_string().as_bytes());
+
     let mut response_count = 0;
     while response_count < peer_count {
         if let ClientEvent::Message(message) = client.next_event().await? {
-            let response = serde_json::from_slice::<PeerResponse>(&message.body).ok();
-            parts.extend(response.and_then(|response| Some((response.server.id, response.data?))));
+            if let Ok(response) = serde_json::from_slice::<PeerResponse>(&message.body)
+                && let Some(part) = response.data
+            {
+                parts.insert(response.server.id, part);
+            }
             response_count += 1;
         }
     }

@@ -14,6 +14,7 @@ pub(crate) async fn cluster(context: &MonitorContext) -> Result<Reply, Rejection
     let mut links = context.links().await?;
     links.sort_cold_by(|left, right| server_of(left).cmp(&server_of(right)));
     let by_server = links.chunk_by(|left, right| server_of(left) == server_of(right));
+
     let state = &context.server_state;
     let options = state.options.cluster.as_ref();
     let page = Cluster {

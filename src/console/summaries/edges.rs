@@ -22,9 +22,11 @@ pub(crate) async fn edges(context: &MonitorContext) -> Result<Reply, Rejection> 
     leafs.sort_cold_by_key(|link| {
         Reverse((link.pending, link.received.messages + link.sent.messages))
     });
+
     let mut down = dials::gateways(context);
     down.extend(dials::remotes(context));
     down.retain(|item| !item.is_up);
+
     let listed = gateways.iter().take(LISTED_MAX);
     let listed = listed.chain(leafs.iter().take(LISTED_MAX));
     let page = Edges {

@@ -22,29 +22,22 @@ const SLOW_CONSUMERS_MAX: usize = 50;
 /// parameter `below`. Covers the account `acc`, or all accounts.
 pub(crate) async fn subjects(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     let name = query.text("acc");
-    let account = match name {
-        "" => None,
-        name => match context.account_named(name) {
-            Some((id, _)) => Some(id),
-            None => {
-                return Err(Rejection::BadRequest(format!(
-                    "Account {name} does not exist"
-                )));
-            }
-        },
-    };
+    let mut account = None;
+    if !name.is_empty() {
+        let missing = || Rejection::BadRequest(format!("Account {name} does not exist"));
+        let (id, _) = context.account_named(name).ok_or_else(missing)?;
+        account = Some(id);
+    }
+
     let prefix = query.text("below");
     let prefix_filter = SubjectLevel {
         prefix: prefix.as_bytes().into(),
         account,
     };
-    let mut level = context
-        .collector
-        .scan()
-        .await?
-        .subjects(prefix_filter)
-        .await?;
+    let scan = context.collector.scan().await?;
+    let mut level = scan.subjects(prefix_filter).await?;
     let branches = level.drain_by_count();
+
     let page = SubjectsPage {
         below: prefix,
         here: level
@@ -71,6 +64,7 @@ pub(crate) async fn accounts(context: &MonitorContext) -> Result<Reply, Rejectio
     stats.sort_cold_by_key(|item| Reverse(item.total_messages()));
     let total = stats.len();
     stats.truncate(ACCOUNTS_MAX);
+
     let page = AccountsPage {
         now: Time(context.now()),
         total,
@@ -173,8 +167,7 @@ impl<'a> SlowConsumerRow<'a> {
             sid: report.sid,
             queue: report.queue,
             percent: report.percent.unwrap_or_default(),
-            subscription_percent: backlog_sample
-                .map_or(0, |backlog_sample| backlog_sample.subscription_percent),
+            subscription_percent: backlog_sample.map_or(0, |sample| sample.subscription_percent),
         }
     }
 }

@@ -16,6 +16,7 @@ pub(crate) async fn replicas(context: &MonitorContext) -> Result<Reply, Rejectio
     let Some(meta_group) = context.meta_report().await? else {
         return Err(Rejection::NotFound("JetStream is not in a cluster"));
     };
+
     let replicas = context.collector.scan().await?.replicas().await?;
     let streams = replicas
         .iter()
@@ -23,6 +24,7 @@ pub(crate) async fn replicas(context: &MonitorContext) -> Result<Reply, Rejectio
     let mut streams: Vec<Stream<'_>> = streams.collect();
     streams.sort_cold_by_key(|item| Reverse(item.urgency()));
     streams.truncate(STREAMS_MAX);
+
     let offline = meta_group.servers.iter().filter(|server| !server.is_up);
     let page = Replicas {
         leader: &meta_group.cluster.leader,
@@ -68,16 +70,13 @@ impl<'a> Stream<'a> {
     fn new(account: &'a str, replica: &'a ReplicaReport) -> Stream<'a> {
         let peers = &replica.cluster.replicas;
         let offline = peers.iter().filter(|peer| peer.offline);
+        let lag = peers.iter().map(|peer| peer.lag).max();
         Stream {
             account,
             name: &replica.stream,
             replicas: replica.replicas,
             leader: &replica.cluster.leader,
-            lag: peers
-                .iter()
-                .map(|peer| peer.lag)
-                .max()
-                .filter(|_| replica.is_leader),
+            lag: if replica.is_leader { lag } else { None },
             missing: offline.map(|peer| &*peer.name).collect(),
             trouble: replica.alert.as_deref(),
         }

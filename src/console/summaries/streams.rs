@@ -24,6 +24,7 @@ pub(crate) async fn streams(context: &MonitorContext) -> Result<Reply, Rejection
     let total = streams.len();
     streams.sort_cold_by_key(|(_, _, stream)| Reverse(stream.state.bytes));
     streams.truncate(STREAMS_MAX);
+
     let mut consumers = Vec::new();
     for (account, shard, stream) in &streams {
         if stream.state.consumer_count > 0 {
@@ -36,6 +37,7 @@ pub(crate) async fn streams(context: &MonitorContext) -> Result<Reply, Rejection
     let consumers_total = consumers.len();
     consumers.sort_cold_by_key(|consumer| Reverse(consumer.backlog()));
     consumers.truncate(CONSUMERS_MAX);
+
     let streams = streams.iter().map(|(account, _, stream)| Stream {
         account: context.account_name(*account),
         name: &stream.config.name,
@@ -44,6 +46,7 @@ pub(crate) async fn streams(context: &MonitorContext) -> Result<Reply, Rejection
         last_seq: stream.state.last_seq,
         consumers: stream.state.consumer_count,
     });
+
     let cache_bytes = scan.stream_totals().await?.cache_bytes;
     let state = &context.server_state;
     let store = state.store.as_ref().map(|store| store.snapshot());
@@ -59,6 +62,7 @@ pub(crate) async fn streams(context: &MonitorContext) -> Result<Reply, Rejection
             .as_ref()
             .map_or(0, Jetstream::cache_limit),
     });
+
     let page = Streams {
         now: Time(context.now()),
         total,
