@@ -1,6 +1,7 @@
 //! The context that a stream passes to its session store (the service that keeps an account's MQTT
 //! sessions in that stream) for one call.
 
+use trunkline_base::budget::cost;
 use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::stream::service::{Publish, ServiceLog};
 
@@ -18,6 +19,15 @@ pub struct Io<'a> {
     /// Publishes a message, given as `[subject, reply, headers, payload]`, once the log is durable
     /// up to its current end.
     pub publish: Publish<'a>,
+}
+
+impl Io<'_> {
+    /// Charges the call's budget for `steps`, and for copying `bytes`.
+    #[inline]
+    pub(crate) fn count_with_copy(&self, steps: usize, bytes: usize) {
+        let copy_steps = bytes / cost::COPIED_BYTES_PER_STEP;
+        self.log.meter.count(steps + copy_steps);
+    }
 }
 
 impl std::fmt::Debug for Io<'_> {

@@ -15,7 +15,7 @@ use crate::retained::Retained;
 use crate::sessions::SessionKey;
 use crate::sessions::table::SessionTable;
 use crate::store_protocol::channel::siblings_subject;
-use crate::store_protocol::records::{ConnectionEvent, Sibling, to_bytes};
+use crate::store_protocol::records::{ConnectionEvent, Content, Sibling, to_bytes};
 use trunkline_base::budget::cost;
 use trunkline_base::failures::truncate_text;
 use trunkline_base::keyed::KeyedHasher;
@@ -65,33 +65,34 @@ impl Core {
         key: SessionKey,
         make_event: impl FnOnce(u64) -> ConnectionEvent<'a>,
     ) {
-        if let Some((agent, handle)) = self.sessions[key].address {
-            self.agents.send(agent, &make_event(handle));
+        if let Some(address) = self.sessions[key].address {
+            self.agents.send(address.agent, &make_event(address.handle));
         }
     }
 
     #[inline]
-    pub(crate) fn respond(&mut self, key: SessionKey, Reason(reason): Reason) {
-        let Some((id, handle)) = self.sessions[key].address else {
-            return;
-        };
-        if !self.leases.hold_back(key, Reason(reason)) {
-            self.agents.respond(id, handle, reason);
+    pub(crate) fn respond(&mut self, key: SessionKey, reason: Reason) {
+        if let Some(address) = self.sessions[key].address
+            && !self.leases.hold_back(key, reason)
+        {
+            self.agents.respond(address, reason.0);
         }
     }
 
     /// Whether a delivery can be sent to a session now. If its channel lacks credit, the session is
     /// woken when credit returns.
     pub(crate) fn has_credit(&mut self, key: SessionKey) -> bool {
-        let agent = self.sessions[key]
-            .address
-            .filter(|_| !self.sessions[key].is_paused && !self.leases.is_waiting(key))
-            .and_then(|(id, _)| self.agents.by_id.get_mut(&id));
-        agent.is_some_and(|agent| {
-            let is_congested = agent.channel.is_congested();
-            agent.awaiting_credit.extend(is_congested.then_some(key));
-            !is_congested
-        })
+        if let Some(address) = self.sessions[key].address
+            && !self.sessions[key].is_paused
+            && !self.leases.is_waiting(key)
+            && let Some(agent) = self.agents.by_id.get_mut(&address.agent)
+        {
+            if !agent.channel.is_congested() {
+                return true;
+            }
+            agent.awaiting_credit.insert(key);
+        }
+        false
     }
 
     /// Sends the held-back responses that can now be released.
@@ -99,7 +100,9 @@ impl Core {
     pub(crate) fn release_responses(&mut self, io: &Io<'_>) {
         for (key, reasons) in self.leases.take_confirmed(&mut self.agents, io) {
             io.log.meter.count(cost::LOOKUP + reasons.len());
-            (reasons.into_iter()).for_each(|reason| self.respond(key, reason));
+            for reason in reasons {
+                self.respond(key, reason);
+            }
             self.sessions.wake_with_groups(key);
         }
     }
@@ -108,25 +111,26 @@ impl Core {
     pub(crate) fn add_patterns(&mut self, key: SessionKey, filter: &[u8], io: &Io<'_>) {
         for pattern in topic::patterns(filter) {
             self.patterns.insert(pattern, key);
-            self.leases.cover(
-                &mut self.agents,
-                pattern,
-                self.sessions.is_persistent(key),
-                io,
-            );
+            let is_persistent = self.sessions.is_persistent(key);
+            self.leases
+                .cover(&mut self.agents, pattern, is_persistent, io);
         }
     }
 
     pub(crate) fn remove_patterns(&mut self, key: SessionKey, filter: &[u8], io: &Io<'_>) {
         for pattern in topic::patterns(filter) {
             self.patterns.remove(pattern, key);
-            self.leases.uncover(
-                &mut self.agents,
-                pattern,
-                self.sessions.is_persistent(key),
-                io,
-            );
+            let is_persistent = self.sessions.is_persistent(key);
+            self.leases
+                .uncover(&mut self.agents, pattern, is_persistent, io);
         }
+    }
+
+    /// Replaces the retained message of a topic. An empty payload deletes it.
+    #[inline]
+    pub(crate) fn retain(&mut self, content: Content<'_>, expiry: Option<u32>, io: &mut Io<'_>) {
+        self.retained
+            .retain(&mut self.messages, content, expiry, io);
     }
 
     /// Drops the oldest messages of a queue that exceeds its limit. The client of a clean session
@@ -134,10 +138,9 @@ impl Core {
     #[inline]
     pub(crate) fn trim_queue(&mut self, key: SessionKey) {
         let max_bytes = self.sessions[key].settings.queue_bytes_max;
-        while self.sessions[key]
-            .durable
-            .as_ref()
-            .is_some_and(|it| it.queue_bytes > max_bytes && it.queue.len() > 1)
+        while let Some(durable) = &self.sessions[key].durable
+            && durable.queue_bytes > max_bytes
+            && durable.queue.len() > 1
             && let Some(sequence) = self.messages.dequeue(&mut self.sessions, key)
         {
             self.messages.release(sequence);
@@ -145,6 +148,7 @@ impl Core {
                 let Reason(reason) = Reason::QUOTA_EXCEEDED;
                 self.notify(key, |handle| ConnectionEvent::Dismissed { handle, reason });
             }
+
             let id = String::from_utf8_lossy(&self.sessions[key].id);
             // The id of a shared subscription starts with a null byte.
             let id = id.trim_start_matches('\0');
@@ -160,9 +164,10 @@ impl Core {
     /// Removes a session that has no connection and no subscriptions, and releases its messages.
     pub(crate) fn remove_session(&mut self, key: SessionKey, io: &mut Io<'_>) {
         let session = self.sessions.remove(key, &mut io.log);
-        session
-            .in_flight()
-            .for_each(|sent| self.messages.release_delivered(sent));
+        for sent in session.in_flight() {
+            self.messages.release_delivered(sent);
+        }
+
         if let Some(durable) = session.durable {
             let unsent = (durable.queue.len() + durable.returned.len()) as u64;
             if unsent > 0 {
@@ -171,6 +176,7 @@ impl Core {
                     .with_count(unsent);
                 self.output.failures.add(failure);
             }
+
             self.messages.queued -= durable.queue.len() as u64;
             self.messages.release_later(durable.queue);
             self.messages.release_later(durable.returned);
@@ -181,13 +187,9 @@ impl Core {
     pub(crate) fn send_to_sibling(&mut self, index: u8, message: &Sibling<'_>, io: &Io<'_>) {
         let from = self.partition.index.into();
         let part_bytes = io.payload_max.min(SIBLING_PART_BYTES_MAX);
-        self.output.send_parts(
-            from,
-            &siblings_subject(index),
-            &to_bytes(message),
-            part_bytes,
-            io,
-        );
+        let subject = siblings_subject(index);
+        self.output
+            .send_parts(from, &subject, &to_bytes(message), part_bytes, io);
     }
 
     pub(crate) fn check_invariants(&self) {
@@ -203,12 +205,15 @@ impl Core {
             matched_groups: _,
             output: _,
         } = self;
+
         sessions.check_invariants();
         agents.check_invariants(sessions);
         messages.check_invariants(sessions);
         assert!(partition.state.count <= partition.state.target);
         assert!(retained.late.is_none(), "it is set for one request");
-        let has_connections = sessions.iter().any(|(_, it)| it.address.is_some());
+        let has_connections = sessions
+            .iter()
+            .any(|(_, session)| session.address.is_some());
         assert!(partition.is_serving() || !has_connections);
     }
 }

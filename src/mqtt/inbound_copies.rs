@@ -20,6 +20,7 @@ use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::properties::Properties;
 
 const BUFFERED_BYTES_MAX: usize = 32 << 20;
+const NO_SPACE: &str = "has no space for a message from another server, and dropped it";
 
 /// Copies buffered until the store's next run, or until a spreading (a redistribution of topics
 /// over more stores) ends.
@@ -35,6 +36,7 @@ impl BufferedCopies {
         if envelope.store_id == core.partition.id {
             return;
         }
+
         if core.partition.is_serving() && self.queue.is_empty() {
             store_copy(core, copy, envelope, io)
         } else {
@@ -46,10 +48,9 @@ impl BufferedCopies {
         if self.bytes > BUFFERED_BYTES_MAX {
             core.output
                 .count_failure(StoreFailure::NoCapacityForCopy, copy.subject);
-            return core
-                .output
-                .warn("has no space for a message from another server, and dropped it".to_owned());
+            return core.output.warn(NO_SPACE);
         }
+
         let bytes = to_bytes(&copy);
         self.bytes += bytes.len();
         self.queue.push_back(bytes);
@@ -61,9 +62,7 @@ impl BufferedCopies {
         let slice_end = io.log.slice_end();
         while let Some(bytes) = self.queue.pop_front() {
             self.bytes -= bytes.len();
-            io.log
-                .meter
-                .count(cost::STORE_MESSAGE + bytes.len() / cost::COPIED_BYTES_PER_STEP);
+            io.count_with_copy(cost::STORE_MESSAGE, bytes.len());
             let copy =
                 Content::read(&mut &bytes[..]).expect("the copy was serialized by `buffer_copy`");
             store_copy(core, copy, Envelope::read(copy.headers), io);
@@ -75,32 +74,46 @@ impl BufferedCopies {
     }
 }
 
-fn store_copy(core: &mut Core, copy: Content<'_>, mut envelope: Envelope<'_>, io: &mut Io<'_>) {
-    let mut prefixes = [QUEUED, RETAINED].into_iter();
-    let subject = prefixes.find_map(|prefix| copy.subject.strip_prefix(prefix));
-    let owner = core
-        .partition
-        .layout()
-        .store_of(subject.unwrap_or_default());
+/// Stores a copy, or forwards it to the store that owns its topic.
+fn store_copy(core: &mut Core, copy: Content<'_>, envelope: Envelope<'_>, io: &mut Io<'_>) {
+    let queued = copy.subject.strip_prefix(QUEUED);
+    let retained = copy.subject.strip_prefix(RETAINED);
+    let topic = queued.or(retained).unwrap_or_default();
+    let owner = core.partition.layout().store_of(topic);
+
     if owner != core.partition.index {
-        return core.send_to_sibling(owner, &Sibling::Copy { content: copy }, io);
-    } else if let Some(subject) = copy.subject.strip_prefix(QUEUED) {
+        core.send_to_sibling(owner, &Sibling::Copy { content: copy }, io);
+    } else if let Some(subject) = queued {
         if store_message(core, Content { subject, ..copy }, io) == Reason::QUOTA_EXCEEDED {
-            core.output
-                .warn("has no space for a message from another server, and dropped it".to_owned());
+            core.output.warn(NO_SPACE);
         }
-        return reannounce_queues(core, io);
+        reannounce_queues(core, io);
+    } else if let Some(subject) = retained {
+        retain_copy(core, subject, copy, envelope, io);
     }
+}
+
+/// Stores a copy that arrived under the `RETAINED` prefix as the retained message of `subject`.
+fn retain_copy(
+    core: &mut Core,
+    subject: &[u8],
+    copy: Content<'_>,
+    mut envelope: Envelope<'_>,
+    io: &mut Io<'_>,
+) {
     let flags = headers::iter(copy.headers).find(|(name, _)| *name == FLAGS.as_bytes());
-    let (Some(subject), Some((_, flags))) = (copy.subject.strip_prefix(RETAINED), flags) else {
+    let Some((_, flags)) = flags else {
         return;
     };
-    let mut new_headers = Vec::new();
+
     if envelope.is_retained && envelope.qos > 0 {
         // A message with QoS 1 or 2 is also copied under the `QUEUED` prefix. That copy has already
         // arrived, and was retained.
         return;
-    } else if !envelope.is_retained {
+    }
+
+    let mut new_headers = Vec::new();
+    if !envelope.is_retained {
         // The copy is from nats-server.
         let digit = flags
             .last()
@@ -110,6 +123,7 @@ fn store_copy(core: &mut Core, copy: Content<'_>, mut envelope: Envelope<'_>, io
         envelope.is_retained = true;
         envelope.write(Properties::default(), &mut new_headers);
     }
+
     let content = Content {
         subject,
         headers: if new_headers.is_empty() {
@@ -124,14 +138,14 @@ fn store_copy(core: &mut Core, copy: Content<'_>, mut envelope: Envelope<'_>, io
             copy.payload
         },
     };
+
     let bytes = (copy.subject.len() + content.headers.len() + content.payload.len()) as u64;
     if content.payload.is_empty() || bytes <= io.free_bytes.min(MESSAGE_BYTES_MAX as u64 / 2) {
-        core.retained
-            .retain(&mut core.messages, content, envelope.expiry, io);
+        core.retain(content, envelope.expiry, io);
     } else {
         core.output
             .count_failure(StoreFailure::NoCapacityForCopy, subject);
         core.output
-            .warn("has no space for a retained message from another server".to_owned());
+            .warn("has no space for a retained message from another server");
     }
 }

@@ -38,10 +38,8 @@ impl Output {
         while let Some(reply) = <&[u8] as Record<'_>>::read(&mut published) {
             let content = Content::read(&mut published)
                 .expect("`publish_with_reply` writes a content after each reply");
-            (io.publish)(
-                &io.log,
-                [content.subject, reply, content.headers, content.payload],
-            );
+            let message = [content.subject, reply, content.headers, content.payload];
+            (io.publish)(&io.log, message);
         }
     }
 
@@ -103,12 +101,11 @@ impl Output {
             offset += bytes.len();
             self.publish(subject.as_bytes(), b"", &to_bytes(&part));
         }
-        io.log
-            .meter
-            .count(cost::STORE_MESSAGE + offset / cost::COPIED_BYTES_PER_STEP);
+        io.count_with_copy(cost::STORE_MESSAGE, offset);
     }
 
-    pub(crate) fn warn(&mut self, text: String) {
+    pub(crate) fn warn(&mut self, text: impl Into<String>) {
+        let text = text.into();
         if self.warnings.last() != Some(&text) {
             self.warnings.push(text);
         }

@@ -58,8 +58,11 @@ impl Partition {
             target: 1,
             ..PartitionState::default()
         };
-        let state = PartitionState::from_log(log).or_else(|| (index == 0).then_some(single_store));
-        let state = state.unwrap_or_default();
+        let state = match PartitionState::from_log(log) {
+            Some(state) => state,
+            None if index == 0 => single_store,
+            None => PartitionState::default(),
+        };
         Partition {
             index,
             state,

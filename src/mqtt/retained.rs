@@ -42,9 +42,17 @@ pub(crate) struct Retained {
     /// Messages before this sequence were transferred from another store, so the log lacks their
     /// original times.
     pub(crate) transferred_until: Sequence,
-    /// Keyed by topic hash: the time of the last change, and the log's next sequence after it. Two
-    /// generations, the newer first.
-    change_times: [BTreeMap<u64, (u64, Sequence)>; 2],
+    /// Keyed by topic hash. Two generations, the newer first.
+    change_times: [BTreeMap<u64, LastChange>; 2],
+}
+
+/// The last change of a topic's retained message.
+#[derive(Debug)]
+struct LastChange {
+    /// Nanoseconds since the Unix epoch.
+    at: u64,
+    /// The log's next sequence after the change.
+    end: Sequence,
 }
 
 impl LateRequest {
@@ -84,6 +92,7 @@ impl LateRequest {
             } => (partitioned_since.0, false),
             _ => return None,
         };
+
         (requested_at != 0).then_some(LateRequest {
             requested_at,
             yields,
@@ -111,20 +120,22 @@ impl Retained {
         if self.is_outdated(content.subject, io) {
             return;
         }
+
         let name = [RETAINED, content.subject].concat();
         let previous = io.log.subject(&name).map(|(_, state)| state);
         let is_deletion = content.payload.is_empty();
         if previous.is_none() && is_deletion {
             return self.record_change(content.subject, is_deletion, io);
         }
+
         // The messages before `end` are removed. For a deletion, that includes the empty message
         // itself.
         let end = messages.append(&name, content, expiry, io) + u64::from(is_deletion);
         self.record_change(content.subject, is_deletion, io);
         if let Some(SubjectState { count, last, .. }) = previous {
-            messages
-                .removals
-                .extend((count > 1).then_some(Removal::Replaced(last)));
+            if count > 1 {
+                messages.removals.push_back(Removal::Replaced(last));
+            }
             messages.removals.push_back(Removal::Retained(name, end));
         }
     }
@@ -133,22 +144,24 @@ impl Retained {
     /// must not be replaced.
     #[inline]
     pub(crate) fn is_outdated(&self, subject: &[u8], io: &Io<'_>) -> bool {
-        let Some(LateRequest { requested_at, .. }) = self.late.filter(|it| it.yields) else {
+        let Some(LateRequest { requested_at, .. }) = self.late.filter(|late| late.yields) else {
             return false;
         };
+
         // If the clock has stepped backwards, the stored times cannot be trusted.
         if io.log.last_time() > io.time.wall.saturating_add(SECOND) {
             return false;
         }
+
         io.log.meter.count(cost::LOOKUP);
         let retained = io.log.subject(&[RETAINED, subject].concat());
         let last = retained.map(|(_, state)| state.last);
         let hash = self.hasher.hash_bytes(subject);
-        match self.change_times.iter().find_map(|it| it.get(&hash)) {
-            Some(&(at, end)) if last.is_none_or(|last| last < end) => at > requested_at,
+        match self.change_times.iter().find_map(|times| times.get(&hash)) {
+            Some(change) if last.is_none_or(|last| last < change.end) => change.at > requested_at,
             _ => last.is_some_and(|last| {
                 let first_later = io.log.find_time(requested_at.saturating_add(1));
-                last >= self.transferred_until && first_later.is_some_and(|it| it <= last)
+                last >= self.transferred_until && first_later.is_some_and(|first| first <= last)
             }),
         }
     }
@@ -161,12 +174,14 @@ impl Retained {
             None if is_deletion => io.time.wall,
             None => return,
         };
+
         let [newer, older] = &mut self.change_times;
         if newer.len() >= GENERATION_TOPICS_MAX {
             *older = std::mem::take(newer);
         }
         io.log.meter.count(cost::LOOKUP);
         let hash = self.hasher.hash_bytes(subject);
-        newer.insert(hash, (at, io.log.next_sequence()));
+        let end = io.log.next_sequence();
+        newer.insert(hash, LastChange { at, end });
     }
 }

@@ -60,8 +60,7 @@ impl StoredSession {
 
     /// Whether the session expires some time after its connection ends.
     pub fn expires(&self) -> bool {
-        // The second deadline is the session's expiry.
-        self.0.deadlines()[1].is_some()
+        self.0.expires_at().is_some()
     }
 
     /// Whether the session has ended by `now`, in nanoseconds since the Unix epoch. A connection
@@ -70,14 +69,14 @@ impl StoredSession {
         if self.0.is_owned() {
             self.0.settings.expiry_seconds == 0
         } else {
-            self.0.deadlines()[1].is_some_and(|at| at <= now)
+            self.0.expires_at().is_some_and(|at| at <= now)
         }
     }
 
     /// Whether messages may still be queued for a subscription that was replaced by a QoS 0 one.
     pub fn has_replaced_queue(&self) -> bool {
         let durable = self.durable();
-        durable.replaced.iter().any(|(.., end)| *end > durable.next)
+        durable.replaced.iter().any(|old| old.end > durable.next)
     }
 
     /// Whether the client has published a QoS 2 message that it has not released.
@@ -87,16 +86,17 @@ impl StoredSession {
 
     /// Returns the subscriptions, each with the first sequence of its queue.
     pub fn subscriptions(&self) -> impl Iterator<Item = (Subscription<'_>, Sequence)> {
-        let durable = self.durable();
-        (durable.subscriptions())
-            .map(|(subscription, since)| (subscription, durable.next.max(since)))
+        let next = self.durable().next;
+        self.0
+            .subscriptions()
+            .iter()
+            .map(move |entry| (entry.to_subscription(), next.max(entry.subscribed.since)))
     }
 
     /// Returns the first sequence of the queue of the session's unshared subscription to `pattern`.
     pub fn queue_start(&self, pattern: &[u8]) -> Option<Sequence> {
-        let durable = self.durable();
-        let (.., subscribed) = &durable.subscriptions[durable.find(b"", pattern).ok()?];
-        Some(durable.next.max(subscribed.since))
+        let since = self.0.subscribed(b"", pattern)?.since;
+        Some(self.durable().next.max(since))
     }
 
     /// Returns the unacknowledged deliveries, oldest first.

@@ -56,8 +56,15 @@ pub(crate) struct Wills {
 #[derive(Debug, Default)]
 pub(crate) struct SettledWills {
     tokens: BTreeSet<u64>,
-    /// The tokens with their wall-clock insertion times, oldest first.
-    by_age: VecDeque<(u64, u64)>,
+    /// The same tokens, oldest first.
+    by_age: VecDeque<SettledWill>,
+}
+
+#[derive(Debug)]
+struct SettledWill {
+    token: u64,
+    /// Nanoseconds since the Unix epoch.
+    at: u64,
 }
 
 impl SettledWills {
@@ -67,8 +74,11 @@ impl SettledWills {
     /// Returns whether the token is new.
     pub(crate) fn insert(&mut self, token: u64, wall: u64) -> bool {
         let is_new = self.tokens.insert(token);
-        self.by_age.extend(is_new.then_some((token, wall)));
-        while let Some(&(oldest, at)) = self.by_age.front()
+        if is_new {
+            self.by_age.push_back(SettledWill { token, at: wall });
+        }
+
+        while let Some(&SettledWill { token: oldest, at }) = self.by_age.front()
             && (wall.saturating_sub(at) > Self::TTL || self.by_age.len() > Self::COUNT_MAX)
         {
             self.by_age.pop_front();
@@ -82,9 +92,17 @@ impl SettledWills {
 /// request reveals whether such a will was cancelled, was published, or is still due.
 #[derive(Debug, Default)]
 struct UndecidedWills {
-    /// Each will and the log's next sequence at the takeover, keyed by token.
-    by_token: BTreeMap<u64, (Box<[u8]>, Sequence)>,
+    by_token: BTreeMap<u64, UndecidedWill>,
+    /// The tokens, each with the time at which its will is published without a leave request.
     deadlines: VecDeque<(MonoTime, u64)>,
+}
+
+#[derive(Debug)]
+struct UndecidedWill {
+    /// A serialized [`Will`].
+    bytes: Box<[u8]>,
+    /// The log's next sequence at the takeover.
+    since: Sequence,
 }
 
 /// The headers of a will that a server publishes without its session store.
@@ -140,6 +158,7 @@ impl Wills {
         let next_seq = io.log.next_sequence();
         // No reply subject, and no "no responders" status.
         inject(core, b"", will, false, io);
+
         // Nothing was appended, so the store may have rejected the will.
         if io.log.next_sequence() == next_seq {
             self.retain_rejected_will(core, will, io);
@@ -155,25 +174,19 @@ impl Wills {
         if !envelope.is_retained || io.log.subject(&[RETAINED, will.subject].concat()).is_none() {
             return;
         }
+
         let headers = &*envelope::mark_stored(will.headers, core.partition.id, will.subject);
         // With QoS 0, other JetStreams get no copy for their queues. They receive the will live.
         let mut peer_headers = headers::with(headers, envelope::QOS, b"0");
         let bytes = peer_headers.len() + will.payload.len();
         let fits_overdraft = bytes <= SMALL_WILL_BYTES_MAX.min(io.payload_max)
             && self.overdraft_bytes + bytes <= WILL_OVERDRAFT_BYTES_MAX;
-        self.overdraft_bytes += if fits_overdraft { bytes } else { 0 };
+
         let content = if fits_overdraft {
+            self.overdraft_bytes += bytes;
             Content { headers, ..will }
         } else {
-            Content {
-                headers: b"",
-                payload: b"",
-                ..will
-            }
-        };
-        core.retained
-            .retain(&mut core.messages, content, envelope.expiry, io);
-        if !fits_overdraft {
+            // An empty retained message is a deletion.
             let deletion = Envelope {
                 is_retained: true,
                 store_id: core.partition.id,
@@ -181,7 +194,13 @@ impl Wills {
             };
             peer_headers.clear();
             deletion.write(Properties::default(), &mut peer_headers);
-        }
+            Content {
+                subject: will.subject,
+                ..Content::default()
+            }
+        };
+
+        core.retain(content, envelope.expiry, io);
         let headers = &peer_headers[..];
         copy_to_peers(core, Content { headers, ..content }, io);
     }
@@ -204,11 +223,9 @@ impl Wills {
         will: Content<'_>,
         io: &mut Io<'_>,
     ) {
-        let owner_token = core
-            .sessions
-            .find_by_id(id)
-            .map(|key| core.sessions[key].token);
-        if owner_token.is_none_or(|it| it == token) && self.mark_published(core, token, io) {
+        let key = core.sessions.find_by_id(id);
+        let owner_token = key.map(|key| core.sessions[key].token);
+        if owner_token.is_none_or(|owner| owner == token) && self.mark_published(core, token, io) {
             self.store_local_will(core, will, io);
         } else if owner_token.is_none() && core.retained.late.is_some() {
             // The session store has already published the will, but possibly before the device's
@@ -216,12 +233,7 @@ impl Wills {
             let envelope = Envelope::read(will.headers);
             if envelope.is_retained {
                 let headers = &*local_will_headers(will, io.time.wall);
-                core.retained.retain(
-                    &mut core.messages,
-                    Content { headers, ..will },
-                    envelope.expiry,
-                    io,
-                );
+                core.retain(Content { headers, ..will }, envelope.expiry, io);
             }
         }
     }
@@ -231,18 +243,21 @@ impl Wills {
     /// with its leave request still pending on another channel.
     pub(crate) fn expect_local_will(&mut self, core: &mut Core, key: SessionKey, io: &mut Io<'_>) {
         let session = &mut core.sessions[key];
-        let agent = session.address.map(|(id, _)| &core.agents.by_id[&id]);
+        let agent = session
+            .address
+            .map(|address| &core.agents.by_id[&address.agent]);
         let may_have_local_will = session.settings.expiry_seconds == 0
             && agent.is_none_or(|agent| agent.may_be_partitioned(io.time.now));
-        let token = session.token;
-        let will = session.will.take_if(|_| may_have_local_will);
-        if let Some(will) = will {
+
+        if may_have_local_will && let Some(bytes) = session.will.take() {
+            let token = session.token;
             self.settled.insert(token, io.time.wall);
-            let undecided = &mut self.undecided;
-            undecided
+            let since = io.log.next_sequence();
+            let deadline = io.time.now.after(LEAVE_TIMEOUT);
+            self.undecided
                 .by_token
-                .insert(token, (will, io.log.next_sequence()));
-            (undecided.deadlines).push_back((io.time.now.after(LEAVE_TIMEOUT), token));
+                .insert(token, UndecidedWill { bytes, since });
+            self.undecided.deadlines.push_back((deadline, token));
         }
     }
 
@@ -256,9 +271,11 @@ impl Wills {
         io: &mut Io<'_>,
     ) {
         let undecided = self.undecided.by_token.remove(&token);
-        let Some(((bytes, since), is_published)) = undecided.zip(is_published) else {
+        let Some((UndecidedWill { bytes, since }, is_published)) = undecided.zip(is_published)
+        else {
             return;
         };
+
         let will = Will::read(&mut &bytes[..])
             .expect("this store serialized the will")
             .content;
@@ -269,6 +286,7 @@ impl Wills {
         } else {
             will.headers.to_vec()
         };
+
         if is_published {
             self.store_local_will(core, Content { headers, ..will }, io)
         } else {
@@ -301,10 +319,12 @@ impl Wills {
         let unretained = is_outdated.then(|| headers::with(will.headers, "Nmqtt-Retain", b"0"));
         let headers = unretained.as_deref().unwrap_or(will.headers);
         let will = Content { headers, ..will };
+
         let headers = &*local_will_headers(will, io.time.wall);
         if store_message(core, Content { headers, ..will }, io) != Reason::SUCCESS {
             return self.retain_rejected_will(core, will, io);
         }
+
         // Mark the copy with this store's id, so that it is recognized when it comes back.
         let headers = &*envelope::mark_stored(headers, core.partition.id, will.subject);
         copy_to_peers(core, Content { headers, ..will }, io);
@@ -318,10 +338,11 @@ impl Wills {
             // No invariants to check.
             tombstones: _,
         } = self;
+
         assert_eq!(settled.tokens.len(), settled.by_age.len());
         assert!(*overdraft_bytes <= WILL_OVERDRAFT_BYTES_MAX);
         for token in undecided.by_token.keys() {
-            let has_deadline = undecided.deadlines.iter().any(|(_, it)| it == token);
+            let has_deadline = undecided.deadlines.iter().any(|(_, other)| other == token);
             assert!(has_deadline, "an undecided will is published in the end");
         }
     }

@@ -51,11 +51,14 @@ impl FilterCover {
         if let Some(count) = self.exact.get_mut(pattern) {
             *count += 1;
             return None;
-        } else if self.exact_weight + weight_of(pattern) <= EXACT_WEIGHT_MAX {
+        }
+
+        if self.exact_weight + weight_of(pattern) <= EXACT_WEIGHT_MAX {
             self.exact_weight += weight_of(pattern);
             self.exact.insert(pattern.into(), 1);
             return Some(pattern.into());
         }
+
         self.coarse_refs += 1;
         let coarse = self.coarsen(pattern);
         self.coarse.insert(coarse.clone()).then_some(coarse)
@@ -72,11 +75,13 @@ impl FilterCover {
             self.exact_weight -= weight_of(pattern);
             return vec![pattern.into()];
         }
+
         debug_assert!(self.coarse_refs > 0, "the pattern was added");
         self.coarse_refs = self.coarse_refs.saturating_sub(1);
         if self.coarse_refs > 0 {
             return Vec::new();
         }
+
         self.branches = BTreeMap::new();
         self.coarse_weight = 0;
         std::mem::take(&mut self.coarse).into_iter().collect()
@@ -90,6 +95,7 @@ impl FilterCover {
             let parent = Text::from(&coarse[..]);
             let dot: &[u8] = if parent.is_empty() { b"" } else { b"." };
             let child = |token: &[u8]| [&parent[..], dot, token].concat();
+
             coarse = child(token);
             let is_parent_full = self.branches.get(&parent) >= Some(&BRANCHES_MAX);
             if is_parent_full && token != b">" && !self.branches.contains_key(&coarse[..]) {
@@ -98,6 +104,7 @@ impl FilterCover {
             if self.branches.contains_key(&coarse[..]) {
                 continue;
             }
+
             let weight = self.coarse_weight + 1 + coarse.len() / BYTES_PER_WEIGHT;
             if weight > COARSE_WEIGHT_MAX {
                 return child(b">").into();

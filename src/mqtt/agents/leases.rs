@@ -95,8 +95,11 @@ impl Leases {
     /// did.
     #[inline]
     pub(crate) fn hold_back(&mut self, key: SessionKey, reason: Reason) -> bool {
-        let waiting = self.held.get_mut(&key);
-        waiting.map(|it| it.reasons.push(reason)).is_some()
+        let Some(held) = self.held.get_mut(&key) else {
+            return false;
+        };
+        held.reasons.push(reason);
+        true
     }
 
     #[inline]
@@ -118,7 +121,7 @@ impl Leases {
 
     pub(crate) fn remove_expired(&mut self, now: MonoTime) {
         self.holders
-            .retain(|_, it| it.has_filters || it.expires_at > now);
+            .retain(|_, holder| holder.has_filters || holder.expires_at > now);
     }
 
     /// Takes the responses that can now be sent, grouped by connection.
@@ -134,16 +137,20 @@ impl Leases {
         if self.held.is_empty() {
             return due;
         }
+
         io.log.meter.count(self.holders.len() + self.held.len());
         let confirmed = self.confirmed_version(now);
         let passed = self.barriers.advance(agents);
         self.held.retain(|key, waiting| {
             let is_due = waiting.version <= confirmed && waiting.barrier <= passed;
-            due.extend(is_due.then(|| (*key, std::mem::take(&mut waiting.reasons))));
+            if is_due {
+                due.push((*key, std::mem::take(&mut waiting.reasons)));
+            }
             !is_due
         });
+
         if !self.held.is_empty() {
-            let expiries = self.holders.values().map(|it| it.expires_at);
+            let expiries = self.holders.values().map(|holder| holder.expires_at);
             self.check_at = expiries
                 .chain([self.inherited_until])
                 .filter(|at| *at > now)
@@ -159,8 +166,11 @@ impl Leases {
     /// The version that all lease holders have confirmed. `None` while unknown agents may hold a
     /// lease.
     fn confirmed_version(&self, now: MonoTime) -> Option<u64> {
-        let active = self.holders.values().filter(|it| it.expires_at > now);
-        let lowest = active.map(|it| it.confirmed_version).min();
+        let active = self
+            .holders
+            .values()
+            .filter(|holder| holder.expires_at > now);
+        let lowest = active.map(|holder| holder.confirmed_version).min();
         (self.inherited_until <= now).then(|| lowest.unwrap_or(self.version))
     }
 
@@ -187,6 +197,7 @@ impl Leases {
         } else {
             previous.filter(|until| *until > now)
         };
+
         match (previous, self.peers_until) {
             // `false` adds the pattern to the cover for clean sessions.
             (None, Some(_)) => self.cover(agents, b">", false, io),
@@ -205,11 +216,7 @@ impl Leases {
         if let Some(added) = self.covers[usize::from(is_persistent)].add(pattern) {
             self.version += 1;
             let version = self.version;
-            let pattern = &added[..];
-            let filter = QueuedFilter {
-                pattern,
-                is_persistent,
-            };
+            let filter = QueuedFilter::new(&added, is_persistent);
             self.broadcast_update(agents, &AgentUpdate::Added { version, filter }, io);
         }
     }
@@ -222,24 +229,20 @@ impl Leases {
         io: &Io<'_>,
     ) {
         for pattern in &self.covers[usize::from(is_persistent)].remove(pattern) {
-            let filter = QueuedFilter {
-                pattern,
-                is_persistent,
-            };
+            let filter = QueuedFilter::new(pattern, is_persistent);
             self.broadcast_update(agents, &AgentUpdate::Removed { filter }, io);
         }
     }
 
     fn broadcast_update(&mut self, agents: &mut Agents, update: &AgentUpdate<'_>, io: &Io<'_>) {
-        let mut holders = std::mem::take(&mut self.holders);
-        for (agent, holder) in holders.iter_mut().filter(|(_, it)| it.has_filters) {
+        let holders = self.holders.iter_mut();
+        for (agent, holder) in holders.filter(|(_, holder)| holder.has_filters) {
             io.log.meter.count(cost::OPERATION);
             holder.has_filters = agents.by_id[agent].unconfirmed_bytes() <= BACKLOG_BYTES_MAX;
             if holder.has_filters {
                 agents.send(*agent, update);
             }
         }
-        self.holders = holders;
     }
 
     /// Handles [`crate::records::Request::Renew`].
@@ -255,24 +258,25 @@ impl Leases {
         let is_too_early = partition.has_peers() && self.is_young(io.time.wall);
         let holder = self.holders.entry(agent).or_default();
         holder.confirmed_version = holder.confirmed_version.max(version);
+
         if agents.by_id[&agent].unconfirmed_bytes() > BACKLOG_BYTES_MAX {
             return;
         }
-        let requested_at =
-            requested_at.filter(|_| !is_too_early && version >= holder.required_version);
-        if requested_at.is_some() {
+
+        let is_granted =
+            requested_at.is_some() && !is_too_early && version >= holder.required_version;
+        if is_granted {
             holder.expires_at = io.time.now.after(LEASE_DURATION);
             holder.required_version = self.version;
         }
-        if !std::mem::replace(&mut holder.has_filters, true) {
+
+        // The agent must receive the filters before its lease.
+        if !holder.has_filters {
+            holder.has_filters = true;
             let mut all = Vec::new();
             for (cover, is_persistent) in self.covers.iter().zip([false, true]) {
                 for pattern in cover.patterns() {
-                    QueuedFilter {
-                        pattern,
-                        is_persistent,
-                    }
-                    .write(&mut all);
+                    QueuedFilter::new(pattern, is_persistent).write(&mut all);
                 }
             }
             io.log.meter.count(all.len() / 4);
@@ -280,7 +284,8 @@ impl Leases {
             let all = &all[..];
             agents.send(agent, &AgentUpdate::Filters { version, all });
         }
-        if let Some(requested_at) = requested_at {
+
+        if is_granted && let Some(requested_at) = requested_at {
             agents.send(agent, &AgentUpdate::Granted { requested_at });
         }
     }

@@ -10,8 +10,8 @@ mod filter_cover;
 pub(crate) mod leases;
 
 use crate::call_context::Io;
-use crate::sessions::SessionKey;
 use crate::sessions::table::SessionTable;
+use crate::sessions::{Address, SessionKey};
 use crate::store_protocol::channel::{Channel, Frame, FrameKind, agent_subject};
 use crate::store_protocol::lease::PARTITION_TIMEOUT;
 use crate::store_protocol::records::{AgentUpdate, ConnectionEvent, Record};
@@ -36,20 +36,27 @@ pub(crate) struct Agents {
     pub(crate) check_at: MonoTime,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Agent {
     pub(crate) channel: Channel,
     last_seen: MonoTime,
     pub(crate) has_input: bool,
     reply_due: bool,
     welcome_sent: bool,
-    /// The last response as handle, reason and count, buffered so that identical ones can be
-    /// coalesced.
-    pending_response: Option<(u64, u8, u32)>,
+    /// The last response, buffered so that identical ones can be coalesced.
+    pending_response: Option<PendingResponse>,
     /// The sessions of this agent's connections.
     pub(crate) sessions: BTreeSet<SessionKey>,
     /// The sessions that wait for credit on this channel.
     pub(crate) awaiting_credit: BTreeSet<SessionKey>,
+}
+
+/// A run of `count` identical responses to one connection.
+#[derive(Debug)]
+struct PendingResponse {
+    handle: u64,
+    reason: u8,
+    count: u32,
 }
 
 impl Agent {
@@ -62,11 +69,11 @@ impl Agent {
     }
 
     fn flush_response(&mut self) {
-        if let Some((handle, reason, count)) = self.pending_response.take() {
+        if let Some(response) = self.pending_response.take() {
             self.channel.push(&ConnectionEvent::Answer {
-                handle,
-                reason,
-                count,
+                handle: response.handle,
+                reason: response.reason,
+                count: response.count,
             });
         }
     }
@@ -86,16 +93,17 @@ impl Agents {
         Some(self.by_id.get(&id)?.channel.generation)
     }
 
+    /// Returns an agent whose channel is open, such as the one in a session's address.
+    #[inline]
+    pub(crate) fn agent_mut(&mut self, id: u64) -> &mut Agent {
+        self.by_id.get_mut(&id).expect("the channel is open")
+    }
+
     pub(crate) fn open(&mut self, id: u64, generation: u64, now: MonoTime) {
         let agent = Agent {
             channel: Channel::new(id, generation),
             last_seen: now,
-            has_input: false,
-            reply_due: false,
-            welcome_sent: false,
-            pending_response: None,
-            sessions: BTreeSet::new(),
-            awaiting_credit: BTreeSet::new(),
+            ..Agent::default()
         };
         self.by_id.insert(id, agent);
         self.check_at = self.check_at.min(now.after(IDLE_TIMEOUT));
@@ -109,59 +117,62 @@ impl Agents {
         welcome: &AgentUpdate<'_>,
         now: MonoTime,
     ) -> Option<BTreeSet<SessionKey>> {
-        let agent = self
-            .by_id
-            .get_mut(&frame.agent)
-            .expect("the frame's agent has an open channel");
+        let agent = self.agent_mut(frame.agent);
         if !agent.channel.receive(frame) || agent.channel.unread_bytes() > UNREAD_BYTES_MAX {
             return None;
         }
+
         agent.last_seen = now;
         agent.has_input = true;
         // Also reply to large data frames. On a slow link, the agent's heartbeats queue up behind
         // the frames of a long record.
         agent.reply_due |= frame.kind != FrameKind::Data || frame.is_large();
+
         // The reply to `Open` carries no data, so that losing it costs the agent nothing.
-        if frame.kind != FrameKind::Open && !std::mem::replace(&mut agent.welcome_sent, true) {
+        if frame.kind != FrameKind::Open && !agent.welcome_sent {
+            agent.welcome_sent = true;
             agent.channel.push(welcome);
         }
+
+        let mut with_credit = BTreeSet::new();
+        if !agent.channel.is_congested() {
+            with_credit = std::mem::take(&mut agent.awaiting_credit);
+        }
         self.with_output.insert(frame.agent);
-        Some(if agent.channel.is_congested() {
-            BTreeSet::new()
-        } else {
-            std::mem::take(&mut agent.awaiting_credit)
-        })
+        Some(with_credit)
     }
 
     /// Responds to a connection's request. Consecutive identical responses are coalesced into one
     /// record.
     #[inline]
-    pub(crate) fn respond(&mut self, id: u64, handle: u64, reason: u8) {
-        let agent = self
-            .by_id
-            .get_mut(&id)
-            .expect("no session keeps the address of a removed agent");
+    pub(crate) fn respond(&mut self, address: Address, reason: u8) {
+        let Address { agent: id, handle } = address;
+        let agent = self.agent_mut(id);
         match &mut agent.pending_response {
-            Some(last) if (last.0, last.1) == (handle, reason) => last.2 += 1,
+            Some(last) if last.handle == handle && last.reason == reason => last.count += 1,
             _ => {
                 agent.flush_response();
-                agent.pending_response = Some((handle, reason, 1));
+                agent.pending_response = Some(PendingResponse {
+                    handle,
+                    reason,
+                    count: 1,
+                });
                 self.with_output.insert(id);
             }
         }
     }
 
     pub(crate) fn timed_out(&self, now: MonoTime) -> Vec<u64> {
-        let idle = (self.by_id.iter()).filter(|(_, it)| now.since(it.last_seen) >= IDLE_TIMEOUT);
-        idle.map(|(id, _)| *id).collect()
+        self.by_id
+            .iter()
+            .filter(|(_, agent)| now.since(agent.last_seen) >= IDLE_TIMEOUT)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     #[inline]
     pub(crate) fn send<'a>(&mut self, id: u64, record: &impl Record<'a>) {
-        let agent = self
-            .by_id
-            .get_mut(&id)
-            .expect("no session keeps the address of a removed agent");
+        let agent = self.agent_mut(id);
         agent.flush_response();
         agent.channel.push(record);
         self.with_output.insert(id);
@@ -174,6 +185,7 @@ impl Agents {
             let Some(agent) = agents.get_mut(id) else {
                 return false;
             };
+
             agent.flush_response();
             if std::mem::take(&mut agent.reply_due) || agent.channel.needs_flush() {
                 let subject = agent_subject(*id);
@@ -193,11 +205,15 @@ impl Agents {
             // No invariants to check.
             check_at: _,
         } = self;
+
         let addressed = sessions
             .iter()
-            .filter_map(|(key, it)| Some((it.address?.0, key)));
-        let listed = (agents.iter()).flat_map(|(id, it)| it.sessions.iter().map(|key| (*id, *key)));
+            .filter_map(|(key, session)| Some((session.address?.agent, key)));
+        let listed = agents
+            .iter()
+            .flat_map(|(id, agent)| agent.sessions.iter().map(|key| (*id, *key)));
         assert_eq!(BTreeSet::from_iter(listed), BTreeSet::from_iter(addressed));
+
         for (id, agent) in agents {
             let has_work = agent.has_input || agent.pending_response.is_some();
             assert!(

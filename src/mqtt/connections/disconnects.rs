@@ -14,6 +14,7 @@ use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::stream::SliceStatus;
 
 impl Connections {
+    /// Handles the end of the connection `token`. `will` is `None` if there is none to publish.
     pub(crate) fn handle_leave(
         &mut self,
         core: &mut Core,
@@ -26,6 +27,7 @@ impl Connections {
         if self.takeovers.withdraw_claim(id, token) {
             return;
         }
+
         let Some(key) = core.sessions.find_by_id(id) else {
             // The connection may predate this session store. Publish its will anyway, but only
             // once.
@@ -36,6 +38,7 @@ impl Connections {
             }
             return;
         };
+
         let session = &core.sessions[key];
         if session.token == token && session.is_owned() {
             let settings = SessionSettings {
@@ -58,23 +61,24 @@ impl Connections {
     ) {
         io.log.meter.count(cost::SESSION);
         self.detach(core, key);
+
         let id = core.sessions[key].id.clone();
         let token = core.sessions[key].token;
         // 0 would mean that a connection still owns the session.
         let left_at = io.time.wall.max(1);
-        core.sessions.record(
-            key,
-            Note::Held {
-                id: &id,
-                token,
-                settings,
-                left_at,
-                will,
-            },
-        );
+        let note = Note::Held {
+            id: &id,
+            token,
+            settings,
+            left_at,
+            will,
+        };
+        core.sessions.record(key, note);
+
         if core.sessions[key].durable.is_none() || settings.expiry_seconds == 0 {
             return self.end_session(core, key, io);
         }
+
         // `false`: the client may return, so requeue only where another member is connected.
         core.sessions.requeue_shared(key, false);
         // The messages queued for its shared subscriptions may now go to another session store.
@@ -90,11 +94,12 @@ impl Connections {
         if let Some(durable) = &mut core.sessions[key].durable {
             durable.left_at = durable.left_at.min(io.time.wall.max(1));
         }
+
         let is_due = |at: Option<u64>| at.is_some_and(|at| at <= io.time.wall);
-        let [will_at, expires_at] = core.sessions[key].deadlines();
-        if is_due(expires_at) {
+        if is_due(core.sessions[key].expires_at()) {
             return self.end_session(core, key, io);
-        } else if is_due(will_at) {
+        }
+        if is_due(core.sessions[key].will_due_at()) {
             self.wills.publish_session_will(core, key, io);
             core.sessions.save(key, &mut io.log);
         }
@@ -117,16 +122,20 @@ impl Connections {
         self.subscriptions.unqueued.remove_session(key);
         core.leases.forget_connection(key);
         self.lag.keys.remove(&key);
-        let address = core.sessions.disconnect(key);
-        let session = &mut core.sessions[key];
-        if let Some(agent) = address.and_then(|(id, _)| core.agents.by_id.get_mut(&id)) {
+
+        if let Some(address) = core.sessions.disconnect(key)
+            && let Some(agent) = core.agents.by_id.get_mut(&address.agent)
+        {
             agent.sessions.remove(&key);
         }
-        if let Some(outgoing) = &mut session.outgoing {
+
+        if let Some(outgoing) = &mut core.sessions[key].outgoing {
             // Keep the persisted scans for retained messages, because a client that resumes its
             // session need not subscribe again.
             outgoing.scans.retain(|scan| scan.next.is_some());
-            (outgoing.scans.iter_mut()).for_each(|scan| scan.is_inherited = true);
+            for scan in &mut outgoing.scans {
+                scan.is_inherited = true;
+            }
             outgoing.unmarked_bytes = 0;
             outgoing.awaits_drain = false;
         }
@@ -142,10 +151,13 @@ impl Connections {
 
     /// Schedules a session's next timer when the store starts serving.
     pub(crate) fn schedule_detached(&mut self, core: &mut Core, key: SessionKey, time: Moment) {
-        match &core.sessions[key] {
-            session if session.as_group().is_some() => core.sessions.wake(key),
-            session if session.is_owned() => self.await_renewal(core, key, time),
-            _ => core.sessions.schedule_expiry(key, time),
+        let session = &core.sessions[key];
+        if session.as_group().is_some() {
+            core.sessions.wake(key);
+        } else if session.is_owned() {
+            self.await_renewal(core, key, time);
+        } else {
+            core.sessions.schedule_expiry(key, time);
         }
     }
 
@@ -158,23 +170,14 @@ impl Connections {
             }
             io.log.meter.count(cost::LOOKUP);
             core.sessions.set_timer(key, None);
+
             let session = &core.sessions[key];
             if session.as_group().is_some() {
                 self.subscriptions.handle_handover_timeout(core, key, io);
             } else if session.address.is_some() {
                 core.sessions.start_resend(key);
             } else if session.is_owned() {
-                let settings = session.settings;
-                let will = session.will.clone();
-                let will = will.as_deref().and_then(|mut bytes| Will::read(&mut bytes));
-                // The device may have reconnected to a partitioned server. Backdate the will so
-                // that the device's later messages win, including those sent while the silence went
-                // undetected.
-                let backdate_nanos = RENEWAL_TIMEOUT + 2 * IDLE_TIMEOUT.as_secs() * SECOND;
-                core.retained.late =
-                    Some(LateRequest::at(io.time.wall.saturating_sub(backdate_nanos)));
-                self.release_session(core, key, settings, will, io);
-                core.retained.late = None;
+                self.presume_lost(core, key, io);
             } else {
                 self.check_offline(core, key, io);
             }
@@ -182,14 +185,30 @@ impl Connections {
         SliceStatus::Idle
     }
 
+    /// Releases a session whose connection has not renewed its claim in time.
+    fn presume_lost(&mut self, core: &mut Core, key: SessionKey, io: &mut Io<'_>) {
+        let settings = core.sessions[key].settings;
+        let will = core.sessions[key].will.clone();
+        let will = will.as_deref().and_then(|mut bytes| Will::read(&mut bytes));
+
+        // The device may have reconnected to a partitioned server. Backdate the will so that the
+        // device's later messages win, including those sent while the silence went undetected.
+        let backdate_nanos = RENEWAL_TIMEOUT + 2 * IDLE_TIMEOUT.as_secs() * SECOND;
+        core.retained.late = Some(LateRequest::at(io.time.wall.saturating_sub(backdate_nanos)));
+        self.release_session(core, key, settings, will, io);
+        core.retained.late = None;
+    }
+
     pub(crate) fn expire_agents(&mut self, core: &mut Core, io: &mut Io<'_>) {
         let now = io.time.now;
         if core.agents.check_at > now {
             return;
         }
+
         for id in core.agents.timed_out(now) {
             self.drop_agent(core, id, io);
         }
+
         core.leases.remove_expired(now);
         io.log.meter.count(core.agents.by_id.len() * cost::NODE);
         core.agents.check_at = if core.agents.by_id.is_empty() {
@@ -211,13 +230,11 @@ impl Connections {
     pub(crate) fn drop_agent(&mut self, core: &mut Core, id: u64, io: &mut Io<'_>) {
         self.takeovers.forget_agent(id);
         core.leases.forget_channel(id);
-        for key in core
-            .agents
-            .by_id
-            .remove(&id)
-            .into_iter()
-            .flat_map(|agent| agent.sessions)
-        {
+        let Some(agent) = core.agents.by_id.remove(&id) else {
+            return;
+        };
+
+        for key in agent.sessions {
             io.log.meter.count(cost::LOOKUP);
             core.sessions[key].address = None;
             self.await_renewal(core, key, io.time);

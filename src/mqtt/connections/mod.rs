@@ -30,8 +30,8 @@ pub(crate) mod spreading_backlog;
 use crate::call_context::Io;
 use crate::core::Core;
 use crate::federation::shared_subscriptions::announce_first_member;
-use crate::sessions::SessionKey;
-use crate::store_protocol::records::{Added, Claim, ConnectionEvent, Join, Note, Record};
+use crate::sessions::{Address, SessionKey};
+use crate::store_protocol::records::{Added, Addition, Claim, ConnectionEvent, Join, Note, Stamp};
 use crate::subscriptions::Subscriptions;
 use crate::wills::Wills;
 use pending_takeovers::Takeovers;
@@ -74,147 +74,79 @@ impl Connections {
         arrival: Arrival,
         io: &mut Io<'_>,
     ) {
+        // Only the store that owns the will's topic keeps the will.
         claim
             .will
             .take_if(|will| !core.partition.owns(will.content.subject));
         io.log.meter.count(cost::SESSION);
         let handle = claim.handle;
-        let is_persistent = claim.settings.expiry_seconds > 0;
         let mut existing = core.sessions.find_by_id(claim.id);
         let is_same_connection =
             existing.is_some_and(|key| core.sessions[key].token == claim.token);
-        let has_durable = existing.is_some_and(|key| core.sessions[key].durable.is_some());
-        let (claimed_at, is_late) = match arrival {
-            Arrival::Late(accepted_at) => (accepted_at, true),
-            _ if claim.is_renewal => (0, false),
-            _ => (io.time.wall, false),
-        };
-        // The connection may have been taken over without learning of it, because the dismissal was
-        // lost with a channel.
-        let is_displaced = claim.is_renewal && (existing.is_some() || is_persistent)
-            || is_late
-                && existing.is_some_and(|key| core.sessions[key].stamp.claimed_at > claimed_at)
-            || self.wills.is_settled(claim.token);
-        // The connection was presumed lost, and its will was published. The device must reconnect,
-        // so that it announces to other clients that it is back.
-        let has_outlived_its_will = is_same_connection
-            && claim.will.is_some()
-            && existing.is_some_and(|key| {
-                let session = &core.sessions[key];
-                !session.is_owned() && session.will.is_none()
-            });
-        let rejection = if claim.id.is_empty() || claim.id.contains(&0) {
-            Some(Reason::INVALID_CLIENT_ID)
-        } else if !is_same_connection && is_displaced {
-            // Without a session, this is not a takeover: the stream may have been deleted.
-            Some(existing.map_or(Reason::UNAVAILABLE, |_| Reason::TAKEN_OVER))
-        } else if has_outlived_its_will {
-            Some(Reason::UNAVAILABLE)
-        } else if is_persistent && !has_durable && !io.may_grow {
-            core.output
-                .warn("has no space for a new MQTT session".to_owned());
-            Some(Reason::QUOTA_EXCEEDED)
-        } else {
-            None
-        };
-        if let Some(Reason(reason)) = rejection {
-            return core
-                .agents
-                .send(agent, &ConnectionEvent::Dismissed { handle, reason });
-        } else if let Some(event) = join.and_then(|join| reject_join(core, existing, &claim, join))
-        {
+
+        if let Some(Reason(reason)) = self.reject_claim(core, existing, &claim, arrival, io) {
+            let event = ConnectionEvent::Dismissed { handle, reason };
             return core.agents.send(agent, &event);
         }
-        if let Some(key) = existing.filter(|_| !is_same_connection) {
-            if arrival == Arrival::New
-                && self
-                    .takeovers
-                    .defer(core, key, agent, &claim, join, io.time.now)
+        if let Some(event) = join.and_then(|join| reject_join(core, existing, &claim, join)) {
+            return core.agents.send(agent, &event);
+        }
+
+        // Take the session over from another connection.
+        if !is_same_connection && let Some(key) = existing {
+            let now = io.time.now;
+            if arrival == Arrival::New && self.takeovers.defer(core, key, agent, &claim, join, now)
             {
                 return;
-            } else if is_late {
+            }
+            if matches!(arrival, Arrival::Late(_)) {
                 self.wills.expect_local_will(core, key, io);
             }
-            let reason = Reason::TAKEN_OVER.0;
-            core.notify(key, |handle| ConnectionEvent::Dismissed { handle, reason });
-            let session = &core.sessions[key];
-            let resumes =
-                has_durable && !claim.is_clean_start && session.settings.expiry_seconds > 0;
-            if !resumes {
-                self.end_session(core, key, io);
-                existing = None;
-            } else if session.will().is_some_and(|will| will.delay_seconds == 0) {
-                self.wills.publish_session_will(core, key, io);
-            } else if session.will.is_some() {
-                self.wills.settled.insert(session.token, io.time.wall);
-            }
+            existing = self.displace_owner(core, key, claim.is_clean_start, io);
         }
-        let stamp = match join {
-            _ if is_same_connection => None,
-            Some(join) => Some(join.stamp),
-            None => Some(self.stamps.new_stamp(core, existing, claimed_at, io)),
+
+        let claimed_at = match arrival {
+            Arrival::Late(accepted_at) => accepted_at,
+            Arrival::New | Arrival::Deferred if claim.is_renewal => 0,
+            Arrival::New | Arrival::Deferred => io.time.wall,
         };
-        let key = existing.unwrap_or_else(|| core.sessions.create(claim.id, is_persistent, io));
-        self.detach(core, key);
-        let held_note = Note::Held {
-            id: claim.id,
-            token: claim.token,
-            settings: claim.settings,
-            left_at: 0,
-            will: claim.will,
+        let stamp = if is_same_connection {
+            None
+        } else if let Some(join) = join {
+            Some(join.stamp)
+        } else {
+            Some(self.stamps.new_stamp(core, existing, claimed_at, io))
         };
-        let is_unchanged = is_same_connection && core.sessions[key].is_owned();
-        match existing {
-            Some(_) if is_unchanged => {}
-            Some(_) => {
-                core.sessions.record(key, held_note);
-                stamp
-                    .into_iter()
-                    .for_each(|it| core.sessions.record_stamp(key, it));
-            }
-            None => {
-                core.sessions[key].stamp =
-                    stamp.expect("a new session has a new connection, and so a stamp");
-                core.sessions[key].apply(&held_note);
-                // A full store still accepts a clean session, but keeps its will only in memory.
-                if is_persistent || io.may_grow {
-                    core.sessions.save(key, &mut io.log);
-                }
-            }
-        }
+        let key = self.record_owner(core, existing, &claim, stamp, io);
         if let Some(join) = join {
             self.subscriptions
                 .set_subscriptions(core, key, join.subscriptions, io);
         }
+
         // A connection repeats its claim if its channel ended before the response.
         let session = &mut core.sessions[key];
         session.is_new =
             existing.is_none() || is_same_connection && session.is_new && !claim.is_renewal;
         session.outbox_bytes_max = claim.outbox_bytes_max;
-        let has_session = !session.is_new;
-        let scan_count = session
-            .outgoing
-            .as_ref()
-            .map_or(0, |outgoing| outgoing.scans.len());
-        attach(core, key, (agent, handle));
-        for shared in core.sessions.partners(key).collect::<Vec<_>>() {
-            announce_first_member(core, shared, io);
+
+        attach(core, key, Address { agent, handle });
+        for group_key in core.sessions.partners(key).collect::<Vec<_>>() {
+            announce_first_member(core, group_key, io);
         }
+
+        // A connection that renews or joins already knows its subscriptions.
         let mut subscriptions = Vec::new();
+        if !claim.is_renewal && join.is_none() {
+            core.sessions[key].write_subscriptions(&mut subscriptions);
+        }
         let mut accepted = Vec::new();
         let grant = Added(self.lag.pause(core, key, &mut accepted, io.time.now));
-        let durable = core.sessions[key]
-            .durable
-            .iter()
-            .filter(|_| !claim.is_renewal && join.is_none());
-        for (subscription, _) in durable.flat_map(|durable| durable.subscriptions()) {
-            subscription.write(&mut subscriptions);
-        }
+        let session = &core.sessions[key];
         let granted = ConnectionEvent::Granted {
             handle,
             store_id: core.partition.id,
-            has_session,
-            scans: u32::try_from(scan_count).expect("the number of scans is limited"),
+            has_session: !session.is_new,
+            scans: u32::try_from(session.scan_count()).expect("the number of scans is limited"),
             subscriptions: &subscriptions,
             can_queue: Added(true),
             grant,
@@ -222,17 +154,125 @@ impl Connections {
         core.agents.send(agent, &granted);
     }
 
+    /// Returns the reason why a claim cannot be granted, if there is one. `existing` is the session
+    /// with the claim's client id.
+    fn reject_claim(
+        &self,
+        core: &mut Core,
+        existing: Option<SessionKey>,
+        claim: &Claim<'_>,
+        arrival: Arrival,
+        io: &Io<'_>,
+    ) -> Option<Reason> {
+        if claim.id.is_empty() || claim.id.contains(&0) {
+            return Some(Reason::INVALID_CLIENT_ID);
+        }
+
+        let session = existing.map(|key| &core.sessions[key]);
+        let is_persistent = claim.settings.expiry_seconds > 0;
+        if let Some(session) = session
+            && session.token == claim.token
+        {
+            // The connection was presumed lost, and its will was published. The device must
+            // reconnect, so that it announces to other clients that it is back.
+            if claim.will.is_some() && !session.is_owned() && session.will.is_none() {
+                return Some(Reason::UNAVAILABLE);
+            }
+        } else {
+            // The connection may have been taken over without learning of it, because the dismissal
+            // was lost with a channel.
+            let has_lost_session = claim.is_renewal && (session.is_some() || is_persistent);
+            let has_later_owner = matches!(arrival, Arrival::Late(accepted_at)
+                if session.is_some_and(|session| session.stamp.claimed_at > accepted_at));
+            if has_lost_session || has_later_owner || self.wills.is_settled(claim.token) {
+                // Without a session, this is not a takeover: the stream may have been deleted.
+                return Some(session.map_or(Reason::UNAVAILABLE, |_| Reason::TAKEN_OVER));
+            }
+        }
+
+        if is_persistent && session.is_none_or(|session| session.durable.is_none()) && !io.may_grow
+        {
+            core.output.warn("has no space for a new MQTT session");
+            return Some(Reason::QUOTA_EXCEEDED);
+        }
+        None
+    }
+
+    /// Dismisses the connection that owns a session, and settles its will. Returns the session if
+    /// the next connection resumes it, and otherwise ends it.
+    fn displace_owner(
+        &mut self,
+        core: &mut Core,
+        key: SessionKey,
+        is_clean_start: bool,
+        io: &mut Io<'_>,
+    ) -> Option<SessionKey> {
+        let reason = Reason::TAKEN_OVER.0;
+        core.notify(key, |handle| ConnectionEvent::Dismissed { handle, reason });
+
+        let session = &core.sessions[key];
+        if is_clean_start || session.durable.is_none() || session.settings.expiry_seconds == 0 {
+            self.end_session(core, key, io);
+            return None;
+        }
+
+        // Resuming the session cancels a will that has a delay.
+        if session.will().is_some_and(|will| will.delay_seconds == 0) {
+            self.wills.publish_session_will(core, key, io);
+        } else if session.will.is_some() {
+            self.wills.settled.insert(session.token, io.time.wall);
+        }
+        Some(key)
+    }
+
+    /// Makes the claim's connection the owner of `existing`, or of a new session. `stamp` is `None`
+    /// if the session already has that connection's token.
+    fn record_owner(
+        &mut self,
+        core: &mut Core,
+        existing: Option<SessionKey>,
+        claim: &Claim<'_>,
+        stamp: Option<Stamp>,
+        io: &mut Io<'_>,
+    ) -> SessionKey {
+        let is_persistent = claim.settings.expiry_seconds > 0;
+        let key = existing.unwrap_or_else(|| core.sessions.create(claim.id, is_persistent, io));
+        self.detach(core, key);
+
+        let held_note = Note::Held {
+            id: claim.id,
+            token: claim.token,
+            settings: claim.settings,
+            left_at: 0,
+            will: claim.will,
+        };
+        if existing.is_none() {
+            core.sessions[key].stamp =
+                stamp.expect("a new session has a new connection, and so a stamp");
+            core.sessions[key].apply(&held_note);
+            // A full store still accepts a clean session, but keeps its will only in memory.
+            if is_persistent || io.may_grow {
+                core.sessions.save(key, &mut io.log);
+            }
+        } else if let Some(stamp) = stamp {
+            core.sessions.record(key, held_note);
+            let stamped = Addition::Stamped { stamp };
+            core.sessions.record_addition(key, &stamped);
+        } else if !core.sessions[key].is_owned() {
+            core.sessions.record(key, held_note);
+        }
+        key
+    }
+
     /// Processes the deferred claim for this client id, if any.
     fn finish_takeover(&mut self, core: &mut Core, id: &[u8], io: &mut Io<'_>) {
         if let Some(takeover) = self.takeovers.remove(id) {
-            let join = takeover
-                .join
-                .as_deref()
-                .and_then(|mut it| Join::read(&mut it));
+            let claim = takeover.claim();
+            let join = takeover.join();
             self.handle_claim(
                 core,
                 takeover.agent,
-                takeover.claim(),
+                claim,
                 join.as_ref(),
                 Arrival::Deferred,
                 io,
@@ -264,6 +304,7 @@ impl Connections {
             // No invariants to check.
             stamps: _,
         } = self;
+
         takeovers.check_invariants(&core.agents);
         wills.check_invariants();
         subscriptions.check_invariants(&core.sessions);
@@ -276,15 +317,12 @@ impl Connections {
     }
 }
 
-fn attach(core: &mut Core, key: SessionKey, address: (u64, u64)) {
+/// Connects a session to `address`, and schedules the resend of its unacknowledged messages.
+fn attach(core: &mut Core, key: SessionKey, address: Address) {
     core.sessions.connect(key, address);
-    let session = &mut core.sessions[key];
-    let agent = core.agents.by_id.get_mut(&address.0);
-    agent
-        .expect("the agent that sent the claim has an open channel")
-        .sessions
-        .insert(key);
-    if let Some(outgoing) = &mut session.outgoing {
+    core.agents.agent_mut(address.agent).sessions.insert(key);
+
+    if let Some(outgoing) = &mut core.sessions[key].outgoing {
         outgoing.resend_count = outgoing.in_flight.len();
         outgoing.is_timed_resend = false;
     }

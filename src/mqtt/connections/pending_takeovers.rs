@@ -36,13 +36,17 @@ pub(crate) struct Takeovers {
 pub(super) struct Takeover {
     pub(super) agent: u64,
     claim: Box<[u8]>,
-    pub(super) join: Option<Box<[u8]>>,
+    join: Option<Box<[u8]>>,
     deadline: MonoTime,
 }
 
 impl Takeover {
     pub(super) fn claim(&self) -> Claim<'_> {
         Claim::read(&mut &self.claim[..]).expect("the claim was serialized by `defer`")
+    }
+
+    pub(super) fn join(&self) -> Option<Join<'_>> {
+        Join::read(&mut self.join.as_deref()?)
     }
 }
 
@@ -80,10 +84,8 @@ impl Takeovers {
         let reason = Reason::TAKEN_OVER.0;
         let deadline = if let Some(previous) = self.remove(claim.id) {
             let handle = previous.claim().handle;
-            core.agents.send(
-                previous.agent,
-                &ConnectionEvent::Dismissed { handle, reason },
-            );
+            let event = ConnectionEvent::Dismissed { handle, reason };
+            core.agents.send(previous.agent, &event);
             previous.deadline
         } else if session.address.is_some() && session.will.is_some() {
             core.notify(key, |handle| ConnectionEvent::Dismissed { handle, reason });
@@ -91,6 +93,7 @@ impl Takeovers {
         } else {
             return false;
         };
+
         let takeover = Takeover {
             agent,
             claim: to_bytes(claim),
@@ -105,7 +108,7 @@ impl Takeovers {
     /// Drops the deferred claim of a connection that has ended. Returns whether there was one.
     pub(super) fn withdraw_claim(&mut self, id: &[u8], token: u64) -> bool {
         let pending = self.by_id.get(id);
-        pending.is_some_and(|it| it.claim().token == token) && self.remove(id).is_some()
+        pending.is_some_and(|takeover| takeover.claim().token == token) && self.remove(id).is_some()
     }
 
     pub(super) fn check_invariants(&self, agents: &Agents) {

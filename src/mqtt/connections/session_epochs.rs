@@ -9,7 +9,7 @@
 
 use crate::call_context::Io;
 use crate::core::Core;
-use crate::sessions::{Session, SessionKey};
+use crate::sessions::SessionKey;
 use crate::store_protocol::records::{Claim, ConnectionEvent, Join, Stamp};
 use trunkline_protocols::protocol::mqtt::Reason;
 
@@ -42,6 +42,7 @@ impl Stamps {
             self.last_epoch += 1;
             epoch = self.last_epoch;
         }
+
         Stamp {
             birth_epoch: existing.map_or(epoch, |key| core.sessions[key].stamp.birth_epoch),
             epoch,
@@ -60,15 +61,18 @@ pub(super) fn reject_join(
 ) -> Option<ConnectionEvent<'static>> {
     let handle = claim.handle;
     let session = existing.map(|key| &core.sessions[key]);
-    let can_resume = |it: &Session| {
-        let is_persistent = it.durable.is_some() && it.settings.expiry_seconds > 0;
-        it.stamp.birth_epoch == join.stamp.birth_epoch && (is_persistent || it.token == claim.token)
-    };
-    if session.is_some_and(|it| it.token != claim.token && it.stamp.epoch > join.stamp.epoch) {
+    if let Some(session) = session
+        && session.token != claim.token
+        && session.stamp.epoch > join.stamp.epoch
+    {
         let Reason(reason) = Reason::TAKEN_OVER;
-        Some(ConnectionEvent::Dismissed { handle, reason })
-    } else {
-        let is_missing = !claim.is_clean_start && !session.is_some_and(can_resume);
-        is_missing.then_some(ConnectionEvent::Missing { handle })
+        return Some(ConnectionEvent::Dismissed { handle, reason });
     }
+
+    let can_resume = session.is_some_and(|session| {
+        let is_persistent = session.durable.is_some() && session.settings.expiry_seconds > 0;
+        session.stamp.birth_epoch == join.stamp.birth_epoch
+            && (is_persistent || session.token == claim.token)
+    });
+    (!claim.is_clean_start && !can_resume).then_some(ConnectionEvent::Missing { handle })
 }

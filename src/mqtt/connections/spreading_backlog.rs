@@ -12,7 +12,7 @@ use crate::call_context::Io;
 use crate::core::Core;
 use crate::sessions::SessionKey;
 use crate::store_protocol::layout::packet_id_range;
-use crate::store_protocol::records::{ConnectionEvent, Grant, Lag, Record};
+use crate::store_protocol::records::{ConnectionEvent, Grant, Lag, Record, Sent};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_base::budget::cost;
@@ -47,19 +47,19 @@ impl LaggingSessions {
         accepted: &'a mut Vec<u8>,
         now: MonoTime,
     ) -> Option<Grant<'a>> {
-        let store = core
-            .partition
-            .layout()
-            .is_spread()
-            .then_some(core.partition.index);
+        let is_spread = core.partition.layout().is_spread();
         let session = &mut core.sessions[key];
-        session.store = store;
-        session.is_paused = store.is_some();
-        // With a single store, there are no grant details.
-        store?;
-        let ids = session.durable.iter().flat_map(|durable| &durable.accepted);
-        ids.for_each(|id| id.write(accepted));
+        session.store = is_spread.then_some(core.partition.index);
+        session.is_paused = is_spread;
+        if !is_spread {
+            return None;
+        }
+
+        for id in session.durable.iter().flat_map(|durable| &durable.accepted) {
+            id.write(accepted);
+        }
         let stamp = session.stamp;
+
         let lag = lag_of(core, key);
         if lag != Lag::None {
             self.keys.insert(key);
@@ -78,6 +78,7 @@ impl LaggingSessions {
         if !self.keys.contains(&key) {
             return;
         }
+
         (io.log.meter).count(cost::LOOKUP + core.sessions[key].in_flight().count());
         if lag_of(core, key) == Lag::None {
             self.keys.remove(&key);
@@ -90,9 +91,10 @@ impl LaggingSessions {
         if self.poll_at > io.time.now {
             return;
         }
+
         io.log.meter.count(self.keys.len() * cost::NODE);
-        for key in self.keys.iter().copied().collect::<Vec<_>>() {
-            core.sessions.wake(key);
+        for key in &self.keys {
+            core.sessions.wake(*key);
         }
         self.poll_at = if self.keys.is_empty() {
             MonoTime::NEVER
@@ -111,15 +113,19 @@ fn lag_of(core: &Core, key: SessionKey) -> Lag {
         let durable = core.sessions[key].durable.iter();
         let mut heads =
             durable.flat_map(|durable| [durable.returned.front(), durable.queue.front()]);
-        heads.any(|first| first.is_some_and(|it| *it < spread_seq))
+        heads.any(|first| first.is_some_and(|sequence| *sequence < spread_seq))
     };
+
+    let ids = packet_id_range(session.store);
+    let is_old = |sent: &Sent| sent.sequence < spread_seq && !sent.is_released;
+
     if spread_seq == 0 {
         Lag::None
-    } else if (session.in_flight()).any(|it| !packet_id_range(session.store).contains(&it.id)) {
+    } else if session.in_flight().any(|sent| !ids.contains(&sent.id)) {
         Lag::Identifiers
     } else if has_old_queue(key)
         || core.sessions.partners(key).any(has_old_queue)
-        || (session.in_flight()).any(|it| it.sequence < spread_seq && !it.is_released)
+        || session.in_flight().any(is_old)
     {
         Lag::Messages
     } else {

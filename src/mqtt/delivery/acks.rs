@@ -24,6 +24,7 @@ pub(crate) fn complete_delivery(core: &mut Core, key: SessionKey, id: u16, io: &
 
 fn release_acked(core: &mut Core, key: SessionKey, sent: &Sent, now: MonoTime) {
     core.messages.release_delivered(sent);
+
     // A responsive client needs no resend yet. The resend timer is pushed back only once half of it
     // has elapsed, which is precise enough.
     let session = &core.sessions[key];
@@ -37,10 +38,11 @@ fn release_acked(core: &mut Core, key: SessionKey, sent: &Sent, now: MonoTime) {
 }
 
 fn find_in_flight(core: &Core, key: SessionKey, id: u16, io: &Io<'_>) -> Option<Sent> {
-    let outgoing = core.sessions[key]
-        .outgoing
-        .as_ref()
-        .filter(|it| it.sizes.contains_key(&id))?;
+    let outgoing = core.sessions[key].outgoing.as_ref()?;
+    if !outgoing.sizes.contains_key(&id) {
+        return None;
+    }
+
     let index = outgoing.in_flight.iter().position(|sent| sent.id == id)?;
     io.log.meter.count(index / 2);
     Some(outgoing.in_flight[index])

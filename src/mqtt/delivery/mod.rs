@@ -40,9 +40,10 @@ impl Dispatcher {
         lag: &mut LaggingSessions,
         io: &mut Io<'_>,
     ) -> SliceStatus {
-        std::mem::take(&mut self.reading)
-            .into_iter()
-            .for_each(|key| core.sessions.wake(key));
+        for key in std::mem::take(&mut self.reading) {
+            core.sessions.wake(key);
+        }
+
         let slice_end = io.log.slice_end();
         while !io.log.meter.has_reached(slice_end)
             && let Some(key) = core.sessions.ready.pop_front()
@@ -52,27 +53,34 @@ impl Dispatcher {
             };
             session.is_ready = false;
             let is_group = session.as_group().is_some();
-            let mut outcomes = (0..SEND_BATCH_MAX).map_while(|_| {
+
+            let mut outcome = SendOutcome::Done;
+            for _ in 0..SEND_BATCH_MAX {
                 io.log.meter.count(cost::STORE_MESSAGE);
-                let has_time = !io.log.meter.has_reached(slice_end);
-                has_time.then(|| {
-                    if is_group {
-                        self.send_next_shared(core, key, io)
-                    } else {
-                        send_next(core, key, io)
-                    }
-                })
-            });
-            match outcomes.find(|outcome| *outcome != SendOutcome::Done) {
-                Some(SendOutcome::Reading) => self.reading.push(key),
-                Some(_) => {
+                if io.log.meter.has_reached(slice_end) {
+                    break;
+                }
+                outcome = if is_group {
+                    self.send_next_shared(core, key, io)
+                } else {
+                    send_next(core, key, io)
+                };
+                if outcome != SendOutcome::Done {
+                    break;
+                }
+            }
+
+            match outcome {
+                SendOutcome::Reading => self.reading.push(key),
+                SendOutcome::Idle => {
                     core.sessions.park(key);
                     lag.check_caught_up(core, key, io);
                 }
                 // The batch or the time is used up, so the session goes to the back of the queue.
-                None => core.sessions.wake(key),
+                SendOutcome::Done => core.sessions.wake(key),
             }
         }
+
         match (core.sessions.ready.is_empty(), self.reading.is_empty()) {
             (false, _) => SliceStatus::More,
             (true, false) => SliceStatus::Reading,
@@ -90,32 +98,22 @@ impl Dispatcher {
         if let Some(outcome) = self.handovers.step_handover(core, group_key, io) {
             return outcome;
         }
-        let durable = core.sessions[group_key]
-            .durable
-            .as_ref()
-            .expect("a shared subscription is persistent");
-        let Some(sequence) = durable
-            .returned
-            .front()
-            .or_else(|| durable.queue.front())
-            .copied()
-        else {
+
+        let durable = core.sessions.durable_mut(group_key);
+        let Some(&sequence) = durable.returned.front().or_else(|| durable.queue.front()) else {
             return SendOutcome::Idle;
         };
+
+        // Rotating the members makes the next message start with the following one.
         for _ in 0..durable.partners.len() {
             io.log.meter.count(cost::NODE);
-            let members = &mut core.sessions[group_key]
-                .durable
-                .as_mut()
-                .expect("a shared subscription is persistent")
-                .partners;
+            let members = &mut core.sessions.durable_mut(group_key).partners;
             let member = members[0];
             members.rotate_left(1);
+
             let session = &core.sessions[member];
-            let is_drained = session
-                .outgoing
-                .as_ref()
-                .is_none_or(|outgoing| !outgoing.awaits_drain);
+            let outgoing = session.outgoing.as_ref();
+            let is_drained = outgoing.is_none_or(|outgoing| !outgoing.awaits_drain);
             if session.has_window() && is_drained && core.has_credit(member) {
                 return send_queued(core, group_key, member, sequence, io);
             }

@@ -33,8 +33,11 @@ const UNMARKED_BYTES_MAX: usize = 512 << 10;
 /// The outcome of one attempt to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SendOutcome {
+    /// The attempt made progress, and another may follow.
     Done,
+    /// The next message must first be read from disk.
     Reading,
+    /// Nothing can be sent until the session is woken.
     Idle,
 }
 
@@ -54,46 +57,50 @@ impl Session {
         store_id: u64,
         sequence: Sequence,
     ) -> Vec<Subscribed> {
+        if let Some((group, pattern)) = from.as_group() {
+            return Vec::from_iter(self.subscribed(group, pattern));
+        }
         let Some(durable) = &self.durable else {
             return Vec::new();
         };
+
         let is_own_message = message.envelope.publisher_hash == client_id_hash(&self.id);
-        match from.as_group() {
-            Some((group, pattern)) => durable
-                .find(group, pattern)
-                .iter()
-                .map(|at| durable.subscriptions[*at].2)
-                .collect(),
-            None => durable
-                .matching(message.content.subject, sequence)
-                .filter(|it| !(is_own_message && it.options.is_no_local()))
-                .filter(|it| !it.options.requests_queue() || message.envelope.store_id == store_id)
-                .collect(),
-        }
+        let is_from_this_store = message.envelope.store_id == store_id;
+        durable
+            .matching(message.content.subject, sequence)
+            .filter(|subscribed| !(is_own_message && subscribed.options.is_no_local()))
+            .filter(|subscribed| !subscribed.options.requests_queue() || is_from_this_store)
+            .collect()
+    }
+
+    /// A copy of the group name if this is a shared subscription, or else an empty name.
+    fn group_name(&self) -> Vec<u8> {
+        self.as_group()
+            .map(|(name, _)| name.to_vec())
+            .unwrap_or_default()
     }
 }
 
+/// Sends a client's next message: a resend, or else a queued or a retained message.
 pub(super) fn send_next(core: &mut Core, key: SessionKey, io: &mut Io<'_>) -> SendOutcome {
     if !core.has_credit(key) {
         return SendOutcome::Idle;
     }
+
     let session = &core.sessions[key];
     let outgoing = session.outgoing.as_deref();
-    if let Some(outgoing) = outgoing.filter(|outgoing| outgoing.resend_count > 0) {
+    if let Some(outgoing) = outgoing
+        && outgoing.resend_count > 0
+    {
         if outgoing.awaits_drain {
             return SendOutcome::Idle;
         }
-        return resend(
-            core,
-            key,
-            outgoing.in_flight[outgoing.in_flight.len() - outgoing.resend_count],
-            io,
-        );
+        let sent = outgoing.in_flight[outgoing.in_flight.len() - outgoing.resend_count];
+        return resend(core, key, sent, io);
     }
-    let queued = session
-        .durable
-        .as_ref()
-        .and_then(|durable| durable.queue.front().copied());
+
+    let durable = session.durable.as_ref();
+    let queued = durable.and_then(|durable| durable.queue.front().copied());
     let scan = outgoing.and_then(|outgoing| outgoing.scans.front());
     match (queued, scan.map(|scan| scan.subscribed.since)) {
         (_, Some(since)) if queued.is_none_or(|first| first >= since) => {
@@ -127,42 +134,39 @@ pub(super) fn send_queued(
         // An operator removed the message, or the log reports corruption.
         Lookup::NotFound | Lookup::Damaged => None,
     };
+
     // Startup rebuilds the queues from subjects alone, so the addressees are checked here.
     let id = &core.sessions[from].id;
-    let message = message.filter(|it| core.partition.addressees(it.content.headers).includes(id));
-    if core.sessions[from]
-        .durable
-        .as_ref()
-        .is_some_and(|durable| durable.returned.is_empty())
-    {
+    let message = message.filter(|message| {
+        core.partition
+            .addressees(message.content.headers)
+            .includes(id)
+    });
+
+    // Returned messages precede the queue.
+    let durable = core.sessions[from].durable.as_ref();
+    if durable.is_some_and(|durable| durable.returned.is_empty()) {
         core.messages.dequeue(&mut core.sessions, from);
     } else {
         core.sessions.record(from, Note::Retaken {})
     }
+
     let queue_owner = &core.sessions[from];
     let session = &core.sessions[to];
+    let subscription_count = session.subscriptions().len();
+    let group = queue_owner.group_name();
+    let group_number = match &queue_owner.durable {
+        Some(durable) if from != to => durable.number,
+        _ => 0,
+    };
     let mut subscription_ids = Vec::new();
-    let subscription_count = session
-        .durable
-        .as_ref()
-        .map_or(0, |durable| durable.subscriptions.len());
-    let group = queue_owner
-        .as_group()
-        .map(|(name, _)| name.to_vec())
-        .unwrap_or_default();
-    let group_number = queue_owner
-        .durable
-        .as_ref()
-        .filter(|_| from != to)
-        .map_or(0, |durable| durable.number);
     let delivery = message.as_ref().and_then(|message| {
-        message.delivery(
-            session
-                .matching_subscriptions(queue_owner, message, core.partition.id, sequence)
-                .into_iter(),
-            &mut subscription_ids,
-        )
+        let subscriptions =
+            session.matching_subscriptions(queue_owner, message, core.partition.id, sequence);
+        message.delivery(subscriptions.into_iter(), &mut subscription_ids)
     });
+
+    // With QoS 1 or 2, the queue's reference to the message passes to the delivery.
     let bytes = match delivery {
         Some(delivery) => {
             let sent = Sent {
@@ -188,9 +192,8 @@ pub(super) fn send_queued(
             0
         }
     };
-    io.log
-        .meter
-        .count(subscription_count * cost::NODE + bytes / cost::COPIED_BYTES_PER_STEP);
+
+    io.count_with_copy(subscription_count * cost::NODE, bytes);
     SendOutcome::Done
 }
 
@@ -204,23 +207,21 @@ fn send(
 ) -> usize {
     let bytes = delivery.content.bytes();
     let qos = delivery.qos;
+
     let mut id = 0;
     if qos > 0 {
         id = core.sessions[key].new_id();
         if sent.pins_message() {
             core.messages.pin(sent.sequence);
         }
-        core.sessions.record(
-            key,
-            Note::Sent {
-                sent: Sent { id, qos, ..sent },
-            },
-        );
+        let sent = Sent { id, qos, ..sent };
+        core.sessions.record(key, Note::Sent { sent });
         let outgoing = core.sessions[key].outgoing.get_or_insert_default();
         outgoing.sizes.insert(id, bytes);
         outgoing.bytes += bytes;
         core.sessions.schedule_resend(key, now);
     }
+
     core.notify(key, |handle| ConnectionEvent::Deliver {
         handle,
         delivery: Delivery { id, ..delivery },
@@ -228,6 +229,7 @@ fn send(
     bytes
 }
 
+/// Sends an unacknowledged message again, or its `PUBREL` if the client has received it.
 fn resend(core: &mut Core, key: SessionKey, sent: Sent, io: &mut Io<'_>) -> SendOutcome {
     let Moment { now, wall } = io.time;
     let id = sent.id;
@@ -240,10 +242,12 @@ fn resend(core: &mut Core, key: SessionKey, sent: Sent, io: &mut Io<'_>) -> Send
             Lookup::NotFound | Lookup::Damaged => None,
         }
     };
+
     let outgoing = core.sessions[key].outgoing.get_or_insert_default();
     outgoing.resend_count -= 1;
     let is_timed_resend = outgoing.is_timed_resend;
     core.sessions.schedule_resend(key, now);
+
     let Some(message) = message else {
         // The message is gone, but the client may have received it and be awaiting `PUBREL`.
         match sent.qos {
@@ -252,27 +256,18 @@ fn resend(core: &mut Core, key: SessionKey, sent: Sent, io: &mut Io<'_>) -> Send
         }
         return SendOutcome::Done;
     };
-    let queue_owner = core
-        .sessions
-        .by_number
-        .get(&sent.group)
-        .copied()
-        .unwrap_or(key);
-    let queue_owner = &core.sessions[queue_owner];
+
+    let group_key = core.sessions.by_number.get(&sent.group).copied();
+    let queue_owner = &core.sessions[group_key.unwrap_or(key)];
+    let group = queue_owner.group_name();
     let mut subscription_ids = Vec::new();
-    let group = queue_owner
-        .as_group()
-        .map(|(name, _)| name.to_vec())
-        .unwrap_or_default();
-    let subscriptions = core.sessions[key].matching_subscriptions(
-        queue_owner,
-        &message,
-        core.partition.id,
-        Sequence::MAX,
-    );
+    let store_id = core.partition.id;
+    let subscriptions =
+        core.sessions[key].matching_subscriptions(queue_owner, &message, store_id, Sequence::MAX);
     let template = message
         .delivery(subscriptions.into_iter(), &mut subscription_ids)
         .unwrap_or_default();
+
     let delivery = Delivery {
         id,
         qos: sent.qos,
@@ -284,6 +279,7 @@ fn resend(core: &mut Core, key: SessionKey, sent: Sent, io: &mut Io<'_>) -> Send
         properties: template.properties,
         content: message.content,
     };
+
     core.notify(key, |handle| ConnectionEvent::Deliver { handle, delivery });
     let bytes = message.content.bytes();
     io.log.meter.count(bytes / cost::COPIED_BYTES_PER_STEP);
@@ -300,6 +296,7 @@ fn send_retained(core: &mut Core, key: SessionKey, io: &mut Io<'_>) -> SendOutco
         .scans
         .front_mut()
         .expect("the caller has checked that a scan exists");
+
     let Some((listed_seq, subject)) = scan.found.last().copied() else {
         match scan.search(&io.log) {
             SliceStatus::More => {}
@@ -308,32 +305,36 @@ fn send_retained(core: &mut Core, key: SessionKey, io: &mut Io<'_>) -> SendOutco
         }
         return SendOutcome::Done;
     };
+
     if outgoing.awaits_drain || !has_window && scan.subscribed.options.qos() > 0 {
         return SendOutcome::Idle;
     }
     // A newer message that replaced the listed one may have been routed before the subscription
     // existed.
     let state = io.log.subject_state(subject);
+
     let sequence = state.map_or(listed_seq, |state| state.last);
     let stored = match io.log.get(sequence) {
         Lookup::Reading => return SendOutcome::Reading,
         // The id of a removed subject may have been reused for another subject.
-        Lookup::Ready(stored) => Some(stored).filter(|it| it.subject.starts_with(RETAINED)),
-        Lookup::NotFound | Lookup::Damaged => None,
+        Lookup::Ready(stored) if stored.subject.starts_with(RETAINED) => Some(stored),
+        Lookup::Ready(_) | Lookup::NotFound | Lookup::Damaged => None,
     };
+
     scan.found.pop();
-    let message = stored.and_then(|stored| LoadedMessage::from_stored(&stored, wall));
-    let message = message.filter(|it| topic::matches(&scan.pattern, it.content.subject));
-    let message = message.filter(|it| core.partition.owns(it.content.subject));
+    let message = stored
+        .and_then(|stored| LoadedMessage::from_stored(&stored, wall))
+        .filter(|message| {
+            let subject = message.content.subject;
+            topic::matches(&scan.pattern, subject) && core.partition.owns(subject)
+        });
     let subscribed = scan.subscribed;
     if scan.next.is_some() {
-        core.sessions.record_addition(
-            key,
-            &Addition::ScanPassed {
-                next: listed_seq + 1,
-            },
-        );
+        let next = listed_seq + 1;
+        core.sessions
+            .record_addition(key, &Addition::ScanPassed { next });
     }
+
     let Some(message) = message else {
         return SendOutcome::Done;
     };
@@ -344,6 +345,7 @@ fn send_retained(core: &mut Core, key: SessionKey, io: &mut Io<'_>) -> SendOutco
             .push_back(Removal::Retained(name, sequence + 1));
         return SendOutcome::Done;
     }
+
     let mut subscription_ids = Vec::new();
     let delivery = message.delivery(std::iter::once(subscribed), &mut subscription_ids);
     let delivery = Delivery {
@@ -355,12 +357,12 @@ fn send_retained(core: &mut Core, key: SessionKey, io: &mut Io<'_>) -> SendOutco
         retain: Retain::ForSubscription,
         ..Sent::default()
     };
+
     let bytes = send(core, key, sent, delivery, now);
-    let qos = delivery.qos;
-    io.log.meter.count(bytes / cost::COPIED_BYTES_PER_STEP);
-    if qos == 0 {
+    if delivery.qos == 0 {
         count_unmarked(core, key, bytes);
     }
+    io.log.meter.count(bytes / cost::COPIED_BYTES_PER_STEP);
     SendOutcome::Done
 }
 

@@ -32,23 +32,24 @@ use crate::call_context::{Io, SECOND};
 use crate::core::Core;
 use crate::federation::shared_subscriptions::{BROADCAST, announce_queue, send_to_peer};
 use crate::messages::stored_message::LoadedMessage;
+use crate::publish::is_valid_topic;
 use crate::sessions::shared::{OFFER_MESSAGES_MAX, QUERIES_MAX};
 use crate::sessions::{SessionKey, group_id};
 use crate::store_protocol::peer_fragments::Reassembly;
 use crate::store_protocol::records::{Content, Note, Offer, Part, PeerMessage, Record, to_bytes};
 use crate::store_protocol::share_header::{GROUPS_HEADER, group_hash};
-use crate::store_protocol::stream_schema::QUEUED;
 use crate::subscriptions::Subscriptions;
 use std::collections::VecDeque;
 use trunkline_base::budget::cost;
 use trunkline_base::fnv::fnv_1a_64;
-use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_log::{Lookup, MESSAGE_BYTES_MAX, Sequence};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
+/// An offer ends before the message that would take it beyond this size, unless that is its first.
 const OFFERED_BYTES_MAX: usize = 256 << 10;
 const RECEIPT_TIMEOUT: u64 = 5 * SECOND;
+/// Maximum number of remote queues whose last receipt is remembered.
 const RECEIPTS_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
@@ -63,26 +64,29 @@ pub(crate) struct Handovers {
 #[derive(Debug, Default)]
 struct Receipts(VecDeque<Receipt>);
 
+/// Identifies the queue of a shared subscription in another session store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct RemoteQueue {
+    store_id: u64,
+    id_hash: u64,
+}
+
 #[derive(Debug)]
 struct Receipt {
-    /// The remote session store's id, and the hash of the shared subscription's id.
-    queue: (u64, u64),
+    queue: RemoteQueue,
     number: u64,
     is_accepted: bool,
 }
 
 impl Receipts {
     /// Whether an offer was accepted, or `None` if it has not been seen before.
-    fn find(&self, queue: (u64, u64), number: u64) -> Option<bool> {
-        let found = self
-            .0
-            .iter()
-            .find(|it| (it.queue, it.number) == (queue, number));
-        found.map(|it| it.is_accepted)
+    fn find(&self, queue: RemoteQueue, number: u64) -> Option<bool> {
+        let receipt = self.0.iter().find(|receipt| receipt.queue == queue)?;
+        (receipt.number == number).then_some(receipt.is_accepted)
     }
 
     fn add(&mut self, receipt: Receipt) {
-        self.0.retain(|it| it.queue != receipt.queue);
+        self.0.retain(|old| old.queue != receipt.queue);
         if self.0.len() == RECEIPTS_MAX {
             self.0.pop_front();
         }
@@ -101,11 +105,11 @@ impl Handovers {
     ) {
         let local_ids =
             core.partition.id..core.partition.id + u64::from(core.partition.state.target);
-        let is_peer = |it: &Part<'_>| it.from != BROADCAST && !local_ids.contains(&it.from);
-        let Some(part) = Part::read(&mut payload).filter(is_peer) else {
-            return;
-        };
-        if let Some(message) = self.reassembly.add(&part) {
+        if let Some(part) = Part::read(&mut payload)
+            && part.from != BROADCAST
+            && !local_ids.contains(&part.from)
+            && let Some(message) = self.reassembly.add(&part)
+        {
             self.handle_peer_message(core, subscriptions, part.from, &message, io);
         }
     }
@@ -118,9 +122,8 @@ impl Handovers {
         mut message: &[u8],
         io: &mut Io<'_>,
     ) {
-        io.log
-            .meter
-            .count(cost::LOOKUP + message.len() / cost::COPIED_BYTES_PER_STEP);
+        io.count_with_copy(cost::LOOKUP, message.len());
+
         match PeerMessage::read(&mut message) {
             Some(PeerMessage::UnqueuedMembers { group, pattern }) => {
                 if let Some(group_key) = core.sessions.find_with_members(&group_id(group, pattern))
@@ -139,9 +142,7 @@ impl Handovers {
                 if let Some(group_key) = core.sessions.find_by_id(&id) {
                     core.sessions.record_peer_queue(group_key, from, is_served);
                 }
-                if let Some(group_key) =
-                    core.sessions.find_with_members(&id).filter(|_| wants_reply)
-                {
+                if wants_reply && let Some(group_key) = core.sessions.find_with_members(&id) {
                     announce_queue(core, from, group_key, false, io);
                 }
             }
@@ -166,12 +167,16 @@ impl Handovers {
     ) -> Option<SendOutcome> {
         if !core.partition.has_peers() {
             return None;
-        } else if core.sessions.handover_mut(group_key).awaits_receipt {
+        }
+        if core.sessions.handover_mut(group_key).awaits_receipt {
             return Some(SendOutcome::Idle);
-        } else if core.sessions.has_connected_member(group_key) {
+        }
+        if core.sessions.has_connected_member(group_key) {
             return None;
         }
-        if core.sessions.undelivered(group_key).next().is_none() {
+
+        if !core.sessions.has_undelivered(group_key) {
+            // The timer ends an empty shared subscription that has no members.
             if core.sessions.is_abandoned(group_key) {
                 core.sessions
                     .set_timer(group_key, Some(io.time.now.nanos().max(1)));
@@ -190,6 +195,7 @@ impl Handovers {
         Some(SendOutcome::Idle)
     }
 
+    /// Offers the front of the queue to `recipient`, or repeats an offer that has no receipt.
     fn send_offer(
         &mut self,
         core: &mut Core,
@@ -200,8 +206,9 @@ impl Handovers {
         let is_same_recipient = core.sessions.handover_mut(group_key).offered_to == recipient;
         let mut sequences = core.sessions.still_offered(group_key);
         let is_repeat = is_same_recipient && !sequences.is_empty();
-        if is_repeat {
+        let number = if is_repeat {
             io.log.meter.count(sequences.len() * cost::NODE);
+            core.sessions.handover_mut(group_key).offer_number
         } else {
             sequences = core
                 .sessions
@@ -210,12 +217,10 @@ impl Handovers {
                 .collect();
             // Based on the clock, so that a restarted session store never reuses a number.
             self.last_offer_number = io.time.wall.max(self.last_offer_number + 1);
-        }
-        let number = if is_repeat {
-            core.sessions.handover_mut(group_key).offer_number
-        } else {
             self.last_offer_number
         };
+
+        // `offered` also lists the messages that are omitted, so that they leave the queue too.
         let id = &core.sessions[group_key].id;
         let wall = io.time.wall;
         let bytes_max = OFFERED_BYTES_MAX.min(io.payload_max / 2);
@@ -228,14 +233,16 @@ impl Handovers {
                 // twice.
                 Lookup::Reading if is_repeat => return SendOutcome::Reading,
                 Lookup::Reading => break,
-                Lookup::Ready(stored) => {
-                    LoadedMessage::from_stored(&stored, wall).filter(|it| !it.has_expired())
-                }
+                Lookup::Ready(stored) => LoadedMessage::from_stored(&stored, wall),
                 Lookup::NotFound | Lookup::Damaged => None,
             };
-            let message =
-                message.filter(|it| core.partition.addressees(it.content.headers).includes(id));
-            if let Some(message) = message {
+            if let Some(message) = message
+                && !message.has_expired()
+                && core
+                    .partition
+                    .addressees(message.content.headers)
+                    .includes(id)
+            {
                 if !messages.is_empty() && messages.len() + message.content.bytes() > bytes_max {
                     break;
                 }
@@ -243,13 +250,16 @@ impl Handovers {
             }
             offered.push(sequence);
         }
+
         if offered.is_empty() {
             return SendOutcome::Reading;
-        } else if messages.is_empty() {
+        }
+        if messages.is_empty() {
             core.sessions.handover_mut(group_key).offered.clear();
             remove_offered(core, group_key, offered);
             return SendOutcome::Done;
         }
+
         let offer = Offer {
             id,
             number,
@@ -258,6 +268,7 @@ impl Handovers {
         };
         let message = to_bytes(&PeerMessage::Offer { offer });
         send_to_peer(core, recipient, &message, io);
+
         let handover = core.sessions.handover_mut(group_key);
         handover.offered = offered;
         handover.awaits_receipt = true;
@@ -270,10 +281,14 @@ impl Handovers {
     }
 
     fn handle_offer(&mut self, core: &mut Core, from: u64, offer: &Offer<'_>, io: &mut Io<'_>) {
-        let queue = (from, fnv_1a_64(offer.id));
+        let queue = RemoteQueue {
+            store_id: from,
+            id_hash: fnv_1a_64(offer.id),
+        };
         let number = offer.number;
         let previous = self.receipts.find(queue, number);
         let is_accepted = previous.unwrap_or_else(|| store_offer(core, offer, io));
+
         self.receipts.add(Receipt {
             queue,
             number,
@@ -291,49 +306,48 @@ impl Handovers {
 /// Stores the messages of an offer. Returns whether the offer was accepted.
 fn store_offer(core: &mut Core, offer: &Offer<'_>, io: &mut Io<'_>) -> bool {
     let mut rest = offer.messages;
-    let contents = std::iter::from_fn(|| Content::read(&mut rest)).take(OFFER_MESSAGES_MAX);
-    let contents: Vec<Content<'_>> = contents.collect();
-    let is_valid = |it: &Content<'_>| {
-        Subject::new(it.subject).is_some()
-            && !has_white_space(it.subject)
-            && it.bytes() <= MESSAGE_BYTES_MAX / 2
-    };
+    let contents: Vec<Content<'_>> = std::iter::from_fn(|| Content::read(&mut rest))
+        .take(OFFER_MESSAGES_MAX)
+        .collect();
+    let are_valid = contents
+        .iter()
+        .all(|content| is_valid_topic(content.subject) && content.bytes() <= MESSAGE_BYTES_MAX / 2);
     // A conservative estimate of how much the log grows.
     let growth = 2 * offer.messages.len() as u64;
-    let is_acceptable = rest.is_empty() && contents.iter().all(is_valid) && growth <= io.free_bytes;
-    let group_key = core.sessions.find_with_members(offer.id).filter(|key| {
-        is_acceptable
-            && (core.sessions.has_connected_member(*key)
-                || offer.is_abandoned && core.sessions.accepts_messages(*key))
-    });
-    if let Some(group_key) = group_key {
-        io.free_bytes -= growth;
-        for content in contents {
-            let name = [QUEUED, content.subject].concat();
-            let bytes_before = io.log.bytes();
-            let expiry = Envelope::read(content.headers).expiry;
-            let sequence = core.messages.append(&name, content, expiry, io);
-            core.messages.enqueue(
-                &mut core.sessions,
-                &[group_key],
-                sequence,
-                io.log.bytes() - bytes_before,
-            );
-        }
-        core.trim_queue(group_key);
+    if !rest.is_empty() || !are_valid || growth > io.free_bytes {
+        return false;
     }
-    group_key.is_some()
+
+    // Offline members suffice only if the sender has no members left.
+    let Some(group_key) = core.sessions.find_with_members(offer.id) else {
+        return false;
+    };
+    let is_wanted = core.sessions.has_connected_member(group_key)
+        || offer.is_abandoned && core.sessions.accepts_messages(group_key);
+    if !is_wanted {
+        return false;
+    }
+
+    io.free_bytes -= growth;
+    for content in contents {
+        let expiry = Envelope::read(content.headers).expiry;
+        core.messages
+            .append_queued(&mut core.sessions, &[group_key], content, expiry, io);
+    }
+    core.trim_queue(group_key);
+    true
 }
 
 fn handle_receipt(core: &mut Core, id: &[u8], number: u64, is_accepted: bool, io: &Io<'_>) {
-    let is_shared = |key: &SessionKey| core.sessions[*key].as_group().is_some();
-    let Some(group_key) = core.sessions.find_by_id(id).filter(is_shared) else {
+    let Some(group_key) = core.sessions.find_group(id) else {
         return;
     };
+
     let handover = core.sessions.handover_mut(group_key);
     if handover.offered.is_empty() || handover.offer_number != number {
         return;
     }
+
     let offered = std::mem::take(&mut handover.offered);
     handover.awaits_receipt = false;
     if is_accepted {
@@ -369,11 +383,8 @@ fn remove_offered(core: &mut Core, group_key: SessionKey, offered: Vec<Sequence>
 /// subscription, and with its remaining expiry time.
 fn write_offered(message: &LoadedMessage<'_>, id: &[u8], out: &mut Vec<u8>) {
     let addressee = format!("+{}", group_hash(id));
-    let block = headers::with(
-        message.content.headers,
-        GROUPS_HEADER,
-        addressee.trim_end().as_bytes(),
-    );
+    let addressee = addressee.trim_end().as_bytes();
+    let block = headers::with(message.content.headers, GROUPS_HEADER, addressee);
     let block = message.with_time_left(block);
     let content = Content {
         headers: &block,

@@ -25,6 +25,7 @@ pub(crate) fn copy_to_peers(core: &mut Core, content: Content<'_>, io: &Io<'_>) 
     if !core.partition.has_peers() {
         return;
     }
+
     let Content {
         subject, payload, ..
     } = content;
@@ -35,6 +36,7 @@ pub(crate) fn copy_to_peers(core: &mut Core, content: Content<'_>, io: &Io<'_>) 
         core.output
             .publish(&[QUEUED, subject].concat(), block, payload);
     }
+
     let mut topic = Vec::new();
     if envelope.is_retained
         && !core.retained.is_outdated(subject, io)
@@ -46,11 +48,9 @@ pub(crate) fn copy_to_peers(core: &mut Core, content: Content<'_>, io: &Io<'_>) 
         let flags = format!("{sign}{}", envelope.qos << 1 | 1);
         let mut block = headers::with(content.headers, TOPIC, &topic);
         block = headers::with(&block, FLAGS, flags.as_bytes());
-        block = headers::with(
-            &block,
-            envelope::STORED,
-            core.partition.id.to_string().as_bytes(),
-        );
+        let store_id = core.partition.id.to_string();
+        block = headers::with(&block, envelope::STORED, store_id.as_bytes());
+
         if fits_max_payload(&block, payload, io) {
             core.output
                 .publish(&[RETAINED, subject].concat(), &block, payload);

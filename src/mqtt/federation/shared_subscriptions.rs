@@ -60,6 +60,7 @@ pub(super) fn headers_with_groups(
     if core.matched_groups.is_empty() {
         return None;
     }
+
     // The leading minus sign tells the other stores to skip the listed subscriptions.
     let mut value = String::from("-");
     let groups = core.matched_groups.iter().take(NAMED_GROUPS_MAX);
@@ -115,6 +116,7 @@ pub(crate) fn send_to_peer(core: &mut Core, to: u64, message: &[u8], io: &Io<'_>
         _ => peer_subject(to),
     };
     let part_bytes = io.payload_max.min(PART_BYTES_MAX);
+    let from = core.partition.peer_id();
     core.output
-        .send_parts(core.partition.peer_id(), &subject, message, part_bytes, io);
+        .send_parts(from, &subject, message, part_bytes, io);
 }

@@ -30,7 +30,7 @@ const RETRY_INTERVAL: u64 = 10 * SECOND;
 /// The estimated memory use of one scheduled expiry.
 const ENTRY_BYTES: u64 = 64;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Expiries {
     /// The scheduled expiries. Times are nanoseconds since the Unix epoch.
     by_time: BTreeSet<(u64, Sequence)>,
@@ -45,16 +45,16 @@ pub(crate) struct Expiries {
 impl Expiries {
     pub(super) fn new(log: &Log) -> Expiries {
         Expiries {
-            by_time: BTreeSet::new(),
-            by_sequence: BTreeMap::new(),
             unscanned: 1..log.next_sequence(),
-            is_reading: false,
+            ..Expiries::default()
         }
     }
 
     pub(crate) fn next_expiry(&self) -> Option<u64> {
-        let first = self.by_time.first().filter(|_| !self.is_reading);
-        first.map(|(at, _)| *at)
+        if self.is_reading {
+            return None;
+        }
+        self.by_time.first().map(|(at, _)| *at)
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -89,6 +89,7 @@ impl Expiries {
             if log.meter.has_reached(slice_end) {
                 return SliceStatus::More;
             }
+
             let sequence = match log.next_with_headers(self.unscanned.start) {
                 SearchResult::Message(sequence) if sequence < self.unscanned.end => sequence,
                 SearchResult::More(from) => {
@@ -97,6 +98,7 @@ impl Expiries {
                 }
                 SearchResult::Message(_) | SearchResult::End => break,
             };
+
             let mut bytes = 0;
             match log.get(sequence) {
                 Lookup::Reading => return SliceStatus::Reading,
@@ -107,10 +109,12 @@ impl Expiries {
                 }
                 Lookup::NotFound | Lookup::Damaged => {}
             }
+
             log.meter
                 .count(cost::STORE_MESSAGE + bytes / cost::COPIED_BYTES_PER_STEP);
             self.unscanned.start = sequence + 1;
         }
+
         self.unscanned = 0..0;
         SliceStatus::Idle
     }
@@ -131,6 +135,7 @@ impl Messages {
             } else {
                 SliceStatus::Idle
             };
+
         self.expiries.is_reading = false;
         let slice_end = io.log.slice_end();
         let mut name = Vec::new();
@@ -141,6 +146,8 @@ impl Messages {
                 return SliceStatus::More;
             }
             io.log.meter.count(cost::STORE_MESSAGE);
+
+            // The subject tells a queued message from a retained one.
             name.clear();
             if io.log.contains(sequence) {
                 let Some((_, subject, _)) = io.log.sizes(sequence).next() else {
@@ -149,6 +156,7 @@ impl Messages {
                 };
                 io.log.subject_name(subject, &mut name);
             }
+
             self.expiries.cancel(sequence);
             if let Some(subject) = name.strip_prefix(QUEUED) {
                 self.remove_from_queues(patterns, sessions, failures, subject, sequence, io);
@@ -175,8 +183,7 @@ impl Messages {
     ) {
         for key in patterns.matching(subject, &io.log.meter) {
             io.log.meter.count(cost::NODE);
-            let durable = sessions[key].durable.as_mut();
-            let durable = durable.expect("only durable sessions have patterns");
+            let durable = sessions.durable_mut(key);
             if let Ok(index) = durable.queue.binary_search(&sequence) {
                 let moved_bytes = index.min(durable.queue.len() - index) * size_of::<Sequence>();
                 io.log

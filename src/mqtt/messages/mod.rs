@@ -36,7 +36,7 @@ pub(crate) struct Messages {
 }
 
 /// The reference count and size of a message that is queued or unacknowledged.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct MessageRefs {
     count: u32,
     bytes: u32,
@@ -71,8 +71,7 @@ impl Messages {
 
     /// Adds a reference to a queued message, for a holder other than a queue.
     pub(crate) fn acquire(&mut self, sequence: Sequence) {
-        let no_refs = MessageRefs { count: 0, bytes: 0 };
-        self.refs.entry(sequence).or_insert(no_refs).count += 1;
+        self.refs.entry(sequence).or_default().count += 1;
     }
 
     /// Keeps a retained message until [`Messages::release_delivered`].
@@ -94,12 +93,30 @@ impl Messages {
             payload: content.payload,
             time: io.time.wall.max(io.log.last_time()),
         };
+
         debug_assert!(name.starts_with(QUEUED) || name.starts_with(RETAINED));
         let sequence = io.log.append(&message);
         self.expiries.add(sequence, message.time, expiry);
         sequence
     }
 
+    /// Appends a message to the log, and adds it to the queues of `recipients`.
+    #[inline]
+    pub(crate) fn append_queued(
+        &mut self,
+        sessions: &mut SessionTable,
+        recipients: &[SessionKey],
+        content: Content<'_>,
+        expiry: Option<u32>,
+        io: &mut Io<'_>,
+    ) {
+        let bytes_before = io.log.bytes();
+        let sequence = self.append(&[QUEUED, content.subject].concat(), content, expiry, io);
+        let bytes = io.log.bytes() - bytes_before;
+        self.enqueue(sessions, recipients, sequence, bytes);
+    }
+
+    /// Adds a message that takes `bytes` in the log to the queues of `recipients`.
     pub(crate) fn enqueue(
         &mut self,
         sessions: &mut SessionTable,
@@ -107,19 +124,14 @@ impl Messages {
         sequence: Sequence,
         bytes: u64,
     ) {
-        let refs = self
-            .refs
-            .entry(sequence)
-            .or_insert(MessageRefs { count: 0, bytes: 0 });
+        let refs = self.refs.entry(sequence).or_default();
         refs.count +=
             u32::try_from(recipients.len()).expect("the number of sessions fits in a u32");
         refs.bytes = u32::try_from(bytes).expect("a message's size fits in a u32");
         self.queued += recipients.len() as u64;
+
         for key in recipients {
-            let durable = sessions[*key]
-                .durable
-                .as_mut()
-                .expect("only durable sessions have patterns");
+            let durable = sessions.durable_mut(*key);
             debug_assert!(durable.queue.back().is_none_or(|last| *last <= sequence));
             durable.queue.push_back(sequence);
             durable.queue_bytes += bytes;
@@ -139,6 +151,7 @@ impl Messages {
         if durable.queue.is_empty() {
             durable.queue = VecDeque::new();
         }
+
         debug_assert!(
             self.queued > durable.queue.len() as u64,
             "each entry is counted"
@@ -180,8 +193,9 @@ impl Messages {
     }
 
     pub(crate) fn release_later(&mut self, queue: VecDeque<Sequence>) {
-        self.removals
-            .extend((!queue.is_empty()).then_some(Removal::Queue(queue)));
+        if !queue.is_empty() {
+            self.removals.push_back(Removal::Queue(queue));
+        }
     }
 
     /// Runs one slice of the pending removals.
@@ -192,8 +206,10 @@ impl Messages {
                 return SliceStatus::More;
             }
             io.log.meter.count(cost::TLS_RECORD);
+
+            // A removal stays at the front until it has no message left to remove.
             let to_remove = match removal {
-                Removal::Message(sequence) => Some(*sequence).filter(|it| io.log.contains(*it)),
+                Removal::Message(sequence) => io.log.contains(*sequence).then_some(*sequence),
                 Removal::Retained(name, end) => {
                     let first = io.log.subject(name).map(|(id, _)| io.log.first_of(id));
                     // The subject exists, but its first sequence requires a disk read.
@@ -228,6 +244,7 @@ impl Messages {
                     None
                 }
             };
+
             match to_remove {
                 Some(sequence) if !io.log.is_indexed(sequence) => return SliceStatus::Reading,
                 Some(sequence) => {
@@ -237,6 +254,8 @@ impl Messages {
                 None => drop(self.removals.pop_front()),
             }
         }
+
+        // Free the memory that a burst has left behind.
         if self.refs.capacity() > 1024 + 8 * self.refs.len() {
             self.refs.shrink_to_fit();
             self.removals = VecDeque::new();
@@ -253,36 +272,38 @@ impl Messages {
             // No invariants to check.
             expiries: _,
         } = self;
+
         let mut ref_counts = BTreeMap::<Sequence, u32>::new();
         let mut pins = BTreeMap::new();
         let mut count = |sequence: &Sequence| *ref_counts.entry(*sequence).or_default() += 1;
-        for sent in sessions.iter().flat_map(|(_, it)| it.in_flight()) {
+        for sent in sessions.iter().flat_map(|(_, session)| session.in_flight()) {
             if sent.needs_message() {
                 count(&sent.sequence);
             } else if sent.pins_message() {
                 *pins.entry(sent.sequence).or_default() += 1;
             }
         }
+
         let mut queued = 0;
-        for durable in sessions.iter().flat_map(|(_, it)| &it.durable) {
-            durable
-                .queue
-                .iter()
-                .chain(&durable.returned)
-                .for_each(&mut count);
-            let sizes = durable.queue.iter().map(|it| u64::from(refs[it].bytes));
+        for durable in sessions.iter().flat_map(|(_, session)| &session.durable) {
+            for sequence in durable.queue.iter().chain(&durable.returned) {
+                count(sequence);
+            }
+            let sizes = durable.queue.iter().map(|seq| u64::from(refs[seq].bytes));
             assert_eq!(durable.queue_bytes, sizes.sum::<u64>());
             queued += durable.queue.len() as u64;
         }
+
         for removal in removals {
             if let Removal::Queue(queue) = removal {
                 queue.iter().for_each(&mut count);
             }
         }
+
         assert_eq!((*queued_total, pinned), (queued, &pins));
         // A session that recovery could not read holds an extra reference to all older messages.
         if !sessions.has_unreadable {
-            let counted = refs.iter().map(|(sequence, it)| (*sequence, it.count));
+            let counted = refs.iter().map(|(sequence, refs)| (*sequence, refs.count));
             assert_eq!(
                 BTreeMap::from_iter(counted),
                 ref_counts,

@@ -64,13 +64,11 @@ impl<'a> LoadedMessage<'a> {
             qos = qos.max(Some(subscription.options.qos()));
             is_retained |= subscription.options.keeps_retain() && self.envelope.is_retained;
             if subscription.identifier > 0 {
-                properties::put(
-                    properties::SUBSCRIPTION_ID,
-                    Value::Number(subscription.identifier),
-                    ids,
-                );
+                let identifier = Value::Number(subscription.identifier);
+                properties::put(properties::SUBSCRIPTION_ID, identifier, ids);
             }
         }
+
         Some(Delivery {
             qos: qos?.min(self.envelope.qos),
             is_retained,

@@ -54,13 +54,20 @@ pub(crate) type SessionKey = u32;
 /// A group name or a pattern.
 pub(crate) type Text = Box<[u8]>;
 
+/// Identifies a connection: its agent (its shard's relay to the store), and its handle there.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Address {
+    pub(crate) agent: u64,
+    pub(crate) handle: u64,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Session {
     pub(crate) id: Box<[u8]>,
     /// The token of the connection that owns the session, or last owned it.
     pub(crate) token: u64,
-    /// The owning connection's agent, and its handle on that agent. `None` while these are unknown.
-    pub(crate) address: Option<(u64, u64)>,
+    /// The address of the owning connection. `None` while it is unknown.
+    pub(crate) address: Option<Address>,
     pub(crate) settings: SessionSettings,
     pub(crate) will: Option<Box<[u8]>>,
     /// The owning connection's [`crate::records::Claim::outbox_bytes_max`].
@@ -110,11 +117,9 @@ pub(crate) struct DurableState {
     pub(crate) left_at: u64,
     /// Whether the session ends with its connection. Fixed before the session gets a queue.
     is_transient: bool,
-    /// The group, pattern and options of each subscription, sorted by group and pattern.
-    pub(crate) subscriptions: Vec<(Text, Text, Subscribed)>,
-    /// Subscriptions that were replaced by a QoS 0 one while the queue may still hold their
-    /// messages. Each has its pattern, and the first sequence that it did not receive.
-    pub(crate) replaced: Vec<(Text, Subscribed, Sequence)>,
+    /// Sorted by group and pattern.
+    pub(crate) subscriptions: Vec<SubscriptionEntry>,
+    pub(crate) replaced: Vec<ReplacedSubscription>,
     /// The session's position: the first sequence that may still be in its queue.
     pub(crate) next: Sequence,
     pub(crate) queue: VecDeque<Sequence>,
@@ -129,10 +134,44 @@ pub(crate) struct DurableState {
     handover: Option<Box<HandoverState>>,
 }
 
+/// One subscription of a session in the log.
+#[derive(Clone, Debug)]
+pub(crate) struct SubscriptionEntry {
+    /// The name of a shared subscription, or empty.
+    pub(crate) group: Text,
+    pub(crate) pattern: Text,
+    pub(crate) subscribed: Subscribed,
+}
+
+impl SubscriptionEntry {
+    /// The group and the pattern, which identify the subscription within its session.
+    pub(crate) fn filter(&self) -> (&[u8], &[u8]) {
+        (&self.group, &self.pattern)
+    }
+
+    pub(crate) fn has_queue(&self) -> bool {
+        self.subscribed.has_queue(&self.group)
+    }
+
+    pub(crate) fn to_subscription(&self) -> Subscription<'_> {
+        self.subscribed.to_subscription(&self.group, &self.pattern)
+    }
+}
+
+/// A subscription that was replaced by a QoS 0 one while the queue may still hold its messages.
+#[derive(Debug)]
+pub(crate) struct ReplacedSubscription {
+    pub(crate) pattern: Text,
+    subscribed: Subscribed,
+    /// The first sequence that the subscription did not receive.
+    pub(crate) end: Sequence,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Subscribed {
     pub(crate) options: SubscriptionOptions,
     pub(crate) identifier: u32,
+    /// The first sequence that the subscription receives.
     pub(crate) since: Sequence,
 }
 
@@ -172,14 +211,13 @@ impl Session {
     pub(crate) fn read(number: u64, saved: &SavedState) -> Option<Session> {
         let mut session = Session::default();
         session.durable.get_or_insert_default().number = number;
-        for mut notes in std::iter::once(&saved.value)
-            .chain(&saved.changes)
-            .map(Vec::as_slice)
-        {
+        for value in std::iter::once(&saved.value).chain(&saved.changes) {
+            let mut notes = value.as_slice();
             while !notes.is_empty() {
                 session.apply(&Note::read(&mut notes)?);
             }
         }
+
         let is_transient = session.settings.expiry_seconds == 0;
         session.durable.get_or_insert_default().is_transient = is_transient;
         (!session.id.is_empty()).then_some(session)
@@ -220,12 +258,52 @@ impl Session {
             .is_none_or(|durable| durable.left_at == 0)
     }
 
-    /// When an offline session's will is due, and when the session expires.
-    pub(crate) fn deadlines(&self) -> [Option<u64>; 2] {
+    /// When an offline session's will is due, in nanoseconds since the Unix epoch.
+    pub(crate) fn will_due_at(&self) -> Option<u64> {
+        Some(self.after_leaving(self.will()?.delay_seconds))
+    }
+
+    /// When an offline session expires, in nanoseconds since the Unix epoch.
+    pub(crate) fn expires_at(&self) -> Option<u64> {
+        let seconds = self.settings.expiry_seconds;
+        (seconds != NEVER).then(|| self.after_leaving(seconds))
+    }
+
+    fn after_leaving(&self, seconds: u32) -> u64 {
         let left_at = self.durable.as_ref().map_or(0, |durable| durable.left_at);
-        let expiry = Some(self.settings.expiry_seconds).filter(|it| *it != NEVER);
-        let delay = self.will().map(|will| will.delay_seconds);
-        [delay, expiry].map(|it| Some(left_at.saturating_add(u64::from(it?) * SECOND)))
+        left_at.saturating_add(u64::from(seconds) * SECOND)
+    }
+
+    /// The subscriptions in the log. A session that is not in the log has none.
+    pub(crate) fn subscriptions(&self) -> &[SubscriptionEntry] {
+        self.durable
+            .as_ref()
+            .map_or(&[], |durable| &durable.subscriptions)
+    }
+
+    /// Looks up a subscription in the log.
+    pub(crate) fn subscribed(&self, group: &[u8], pattern: &[u8]) -> Option<Subscribed> {
+        let durable = self.durable.as_ref()?;
+        let index = durable.find(group, pattern).ok()?;
+        Some(durable.subscriptions[index].subscribed)
+    }
+
+    /// Serializes the subscriptions in the log as a series of [`Subscription`] records.
+    pub(crate) fn write_subscriptions(&self, out: &mut Vec<u8>) {
+        for entry in self.subscriptions() {
+            entry.to_subscription().write(out);
+        }
+    }
+
+    /// The pending scans for retained messages, oldest first.
+    pub(crate) fn scans(&self) -> impl Iterator<Item = &RetainedScan> {
+        self.outgoing.iter().flat_map(|outgoing| &outgoing.scans)
+    }
+
+    pub(crate) fn scan_count(&self) -> usize {
+        self.outgoing
+            .as_ref()
+            .map_or(0, |outgoing| outgoing.scans.len())
     }
 
     pub(crate) fn in_flight(&self) -> impl Iterator<Item = &Sent> {
@@ -247,9 +325,9 @@ impl Session {
                 self.token = token;
                 self.settings = settings;
                 self.will = will.as_ref().map(to_bytes);
-                self.durable
-                    .iter_mut()
-                    .for_each(|durable| durable.left_at = left_at);
+                if let Some(durable) = &mut self.durable {
+                    durable.left_at = left_at;
+                }
             }
             Note::Sent { sent } => {
                 let outgoing = self.outgoing.get_or_insert_default();
@@ -262,6 +340,7 @@ impl Session {
                 let Some(index) = outgoing.in_flight.iter().position(|sent| sent.id == id) else {
                     return;
                 };
+
                 outgoing.bytes -= outgoing.sizes.insert(id, 0).unwrap_or(0);
                 outgoing.in_flight[index].is_released = true;
                 if matches!(note, Note::Done { .. }) {
@@ -281,10 +360,11 @@ impl Session {
                     None => {}
                 }
             }
-            _ => self
-                .durable
-                .iter_mut()
-                .for_each(|durable| durable.apply(note)),
+            _ => {
+                if let Some(durable) = &mut self.durable {
+                    durable.apply(note);
+                }
+            }
         }
     }
 
@@ -299,47 +379,48 @@ impl Session {
             left_at: self.durable.as_ref().map_or(0, |durable| durable.left_at),
             will: self.will(),
         };
+
+        held_note.write(&mut state);
+        let stamped = Addition::Stamped { stamp: self.stamp };
         let Some(durable) = &self.durable else {
-            held_note.write(&mut state);
-            write_addition(&Addition::Stamped { stamp: self.stamp }, &mut state);
+            write_addition(&stamped, &mut state);
             return state;
         };
+        Note::Passed { next: durable.next }.write(&mut state);
 
-        let replaced = durable
-            .replaced
-            .iter()
-            .flat_map(|(pattern, subscribed, end)| {
-                let subscription = subscribed.to_subscription(b"", pattern);
-                let successor = Subscription {
-                    options: 0,
-                    ..subscription
-                };
-                [(subscription, subscribed.since), (successor, *end)]
-            });
-        let subscribed = replaced
-            .chain(durable.subscriptions())
-            .map(|(subscription, since)| Note::Subscribed {
+        // A replaced subscription is written as itself, followed by a QoS 0 successor.
+        let mut write_subscribed = |subscription: Subscription<'_>, since| {
+            Note::Subscribed {
                 subscription,
                 since,
-            });
-        let notes = [held_note, Note::Passed { next: durable.next }]
-            .into_iter()
-            .chain(subscribed);
-        let notes = notes
-            .chain(self.in_flight().map(|&sent| Note::Sent { sent }))
-            .chain(durable.accepted.iter().map(|&id| Note::Accepted { id }))
-            .chain(
-                durable
-                    .returned
-                    .iter()
-                    .map(|&sequence| Note::Returned { sequence }),
-            );
-        notes.for_each(|note| note.write(&mut state));
-        let scans = self.outgoing.iter().flat_map(|outgoing| &outgoing.scans);
-        let stamp = Some(self.stamp).filter(|it| *it != Stamp::default());
-        let stamped = stamp.map(|stamp| Addition::Stamped { stamp });
-        for addition in scans.filter_map(RetainedScan::to_addition).chain(stamped) {
+            }
+            .write(&mut state);
+        };
+        for replaced in &durable.replaced {
+            let mut subscription = replaced.subscribed.to_subscription(b"", &replaced.pattern);
+            write_subscribed(subscription, replaced.subscribed.since);
+            subscription.options = 0;
+            write_subscribed(subscription, replaced.end);
+        }
+        for entry in &durable.subscriptions {
+            write_subscribed(entry.to_subscription(), entry.subscribed.since);
+        }
+
+        for &sent in self.in_flight() {
+            Note::Sent { sent }.write(&mut state);
+        }
+        for &id in &durable.accepted {
+            Note::Accepted { id }.write(&mut state);
+        }
+        for &sequence in &durable.returned {
+            Note::Returned { sequence }.write(&mut state);
+        }
+
+        for addition in self.scans().filter_map(RetainedScan::to_addition) {
             write_addition(&addition, &mut state);
+        }
+        if self.stamp != Stamp::default() {
+            write_addition(&stamped, &mut state);
         }
         state
     }
@@ -380,6 +461,7 @@ impl Session {
             is_new: _,
             last_id: _,
         } = self;
+
         if let Some(outgoing) = outgoing_state {
             assert!(outgoing.resend_count <= outgoing.in_flight.len());
             assert_eq!(outgoing.bytes, outgoing.sizes.values().sum::<usize>());
@@ -389,20 +471,19 @@ impl Session {
                 "packet identifiers in flight differ"
             );
         }
+
         if let Some(durable) = durable_state {
             assert!(
                 durable.queue.iter().is_sorted(),
                 "a queue is in the order of the log"
             );
-            let filters = durable
-                .subscriptions
-                .iter()
-                .map(|(group, pattern, _)| (group, pattern));
+            let filters = durable.subscriptions.iter().map(SubscriptionEntry::filter);
             assert!(
                 filters.is_sorted_by(|a, b| a < b),
                 "subscriptions are sorted, and differ"
             );
         }
+
         assert!(
             will_state.is_none() || durable_state.is_none(),
             "a session has one state"
@@ -412,17 +493,9 @@ impl Session {
 }
 
 impl DurableState {
-    pub(crate) fn find(&self, group: &[u8], pattern: &[u8]) -> Result<usize, usize> {
-        let subscriptions = &self.subscriptions;
-        subscriptions.binary_search_by(|entry| (&*entry.0, &*entry.1).cmp(&(group, pattern)))
-    }
-
-    /// The subscriptions, each with the first sequence that it receives.
-    pub(crate) fn subscriptions(&self) -> impl Iterator<Item = (Subscription<'_>, Sequence)> {
-        let entries = self.subscriptions.iter();
-        entries.map(|(group, pattern, subscribed)| {
-            (subscribed.to_subscription(group, pattern), subscribed.since)
-        })
+    fn find(&self, group: &[u8], pattern: &[u8]) -> Result<usize, usize> {
+        self.subscriptions
+            .binary_search_by(|entry| entry.filter().cmp(&(group, pattern)))
     }
 
     /// The subscriptions on whose behalf this message is in the session's own queue.
@@ -431,23 +504,24 @@ impl DurableState {
         subject: &[u8],
         sequence: Sequence,
     ) -> impl Iterator<Item = Subscribed> {
+        // The unshared subscriptions sort first, because their group is empty.
         let unshared = self
             .subscriptions
             .iter()
-            .take_while(|(group, ..)| group.is_empty());
+            .take_while(|entry| entry.group.is_empty())
+            .map(|entry| (&entry.pattern, entry.subscribed));
         let replaced = self
             .replaced
             .iter()
-            .filter(move |(.., end)| sequence < *end);
-        let candidates = unshared
-            .map(|(_, pattern, subscribed)| (pattern, subscribed))
-            .chain(replaced.map(|(pattern, subscribed, _)| (pattern, subscribed)));
-        let eligible = candidates.filter(move |(_, subscribed)| {
-            subscribed.since <= sequence && subscribed.options.qos() > 0
-        });
-        eligible.filter_map(|(pattern, subscribed)| {
-            topic::matches(pattern, subject).then_some(*subscribed)
-        })
+            .filter(move |old| sequence < old.end)
+            .map(|old| (&old.pattern, old.subscribed));
+
+        unshared
+            .chain(replaced)
+            .filter_map(move |(pattern, subscribed)| {
+                let is_eligible = subscribed.since <= sequence && subscribed.options.qos() > 0;
+                (is_eligible && topic::matches(pattern, subject)).then_some(subscribed)
+            })
     }
 
     /// Keeps the messages queued before `end` for a subscription that was replaced (MQTT-3.8.4-4).
@@ -455,9 +529,38 @@ impl DurableState {
         if end <= subscribed.since.max(self.next) {
             return;
         }
-        match self.replaced.iter_mut().find(|it| *it.0 == *pattern) {
-            Some(existing) => existing.2 = end,
-            None => self.replaced.push((pattern.into(), subscribed, end)),
+
+        let replaced = &mut self.replaced;
+        match replaced.iter_mut().find(|old| *old.pattern == *pattern) {
+            Some(existing) => existing.end = end,
+            None => replaced.push(ReplacedSubscription {
+                pattern: pattern.into(),
+                subscribed,
+                end,
+            }),
+        }
+    }
+
+    /// Adds a subscription, or replaces the one with the same group and pattern.
+    fn subscribe(&mut self, subscription: &Subscription<'_>, since: Sequence) {
+        let Subscription { group, pattern, .. } = *subscription;
+        let subscribed = Subscribed::from_subscription(subscription, since);
+
+        match self.find(group, pattern) {
+            Ok(index) => {
+                let old = std::mem::replace(&mut self.subscriptions[index].subscribed, subscribed);
+                if group.is_empty() && old.has_queue(group) && !subscribed.has_queue(group) {
+                    self.keep_replaced(pattern, old, since);
+                }
+            }
+            Err(index) => {
+                let entry = SubscriptionEntry {
+                    group: group.into(),
+                    pattern: pattern.into(),
+                    subscribed,
+                };
+                self.subscriptions.insert(index, entry);
+            }
         }
     }
 
@@ -466,37 +569,20 @@ impl DurableState {
             Note::Subscribed {
                 subscription,
                 since,
-            } => {
-                let Subscription { group, pattern, .. } = subscription;
-                let subscribed = Subscribed::from_subscription(&subscription, since);
-                match self.find(group, pattern) {
-                    Ok(index) => {
-                        let previous =
-                            std::mem::replace(&mut self.subscriptions[index].2, subscribed);
-                        if group.is_empty()
-                            && previous.has_queue(group)
-                            && !subscribed.has_queue(group)
-                        {
-                            self.keep_replaced(pattern, previous, since);
-                        }
-                    }
-                    Err(index) => self
-                        .subscriptions
-                        .insert(index, (group.into(), pattern.into(), subscribed)),
-                }
-            }
+            } => self.subscribe(&subscription, since),
             Note::Unsubscribed { group, pattern } => {
                 if let Ok(index) = self.find(group, pattern) {
                     self.subscriptions.remove(index);
                 }
-                self.replaced
-                    .retain(|it| !group.is_empty() || *it.0 != *pattern);
+                if group.is_empty() {
+                    self.replaced.retain(|old| *old.pattern != *pattern);
+                }
             }
             Note::Passed { next } => {
                 self.next = next;
                 // Inclusive, because the message before `next` has yet to be matched against its
                 // subscriptions.
-                self.replaced.retain(|(.., end)| *end >= next);
+                self.replaced.retain(|old| old.end >= next);
             }
             Note::Accepted { id } => drop(self.accepted.insert(id)),
             Note::Freed { id } => drop(self.accepted.remove(&id)),

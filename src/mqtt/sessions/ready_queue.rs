@@ -1,7 +1,7 @@
 //! The sessions that may be able to send, and the timer of each session. *Hot path.*
 
+use super::SessionKey;
 use super::table::SessionTable;
-use super::{Outgoing, Session, SessionKey};
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::consumer::Moment;
@@ -21,16 +21,22 @@ impl SessionTable {
     #[inline]
     pub(crate) fn wake(&mut self, key: SessionKey) {
         // A connected session, or a shared subscription, whose id starts with a null byte.
-        let can_send = |it: &&mut Session| it.address.is_some() || it.id.starts_with(b"\0");
-        if let Some(session) = self.get_mut(key).filter(can_send)
-            && !std::mem::replace(&mut session.is_ready, true)
+        if let Some(session) = self.get_mut(key)
+            && (session.address.is_some() || session.id.starts_with(b"\0"))
+            && !session.is_ready
         {
+            session.is_ready = true;
             self.ready.push_back(key);
         }
     }
 
     pub(crate) fn wake_with_groups(&mut self, key: SessionKey) {
         self.wake(key);
+        self.wake_groups(key);
+    }
+
+    /// Wakes the shared subscriptions of which a session is a member.
+    fn wake_groups(&mut self, key: SessionKey) {
         for group_key in self.partners(key).collect::<Vec<_>>() {
             self.wake(group_key);
         }
@@ -45,22 +51,18 @@ impl SessionTable {
     /// shared subscriptions.
     pub(crate) fn park(&mut self, key: SessionKey) {
         let session = &mut self[key];
-        let is_empty = |outgoing: &mut Box<Outgoing>| {
-            outgoing.in_flight.is_empty() && outgoing.scans.is_empty()
-        };
         if session.durable.is_none() {
-            session.outgoing.take_if(is_empty);
-        } else if let Some(outgoing) = session
-            .outgoing
-            .as_mut()
-            .filter(|outgoing| outgoing.in_flight.is_empty())
+            session
+                .outgoing
+                .take_if(|outgoing| outgoing.in_flight.is_empty() && outgoing.scans.is_empty());
+        } else if let Some(outgoing) = &mut session.outgoing
+            && outgoing.in_flight.is_empty()
         {
             outgoing.in_flight.shrink_to(4);
         }
+
         if session.has_window() {
-            for group_key in self.partners(key).collect::<Vec<_>>() {
-                self.wake(group_key);
-            }
+            self.wake_groups(key);
         }
     }
 
@@ -69,16 +71,17 @@ impl SessionTable {
         if previous != 0 {
             self.timers.remove(&(previous, key));
         }
-        self.timers.extend(at.map(|at| (at, key)));
+        if let Some(at) = at {
+            self.timers.insert((at, key));
+        }
     }
 
     pub(crate) fn schedule_expiry(&mut self, key: SessionKey, time: Moment) {
-        let wall_time = self[key].deadlines().into_iter().flatten().min();
+        let deadlines = [self[key].will_due_at(), self[key].expires_at()];
+        let first = deadlines.into_iter().flatten().min();
         // A deadline is at least 1, because 0 means that there is no timer.
-        self.set_timer(
-            key,
-            wall_time.map(|wall_time| time.to_monotonic(wall_time).nanos().max(1)),
-        );
+        let at = first.map(|wall_time| time.to_monotonic(wall_time).nanos().max(1));
+        self.set_timer(key, at);
     }
 
     pub(crate) fn schedule_resend(&mut self, key: SessionKey, now: MonoTime) {
@@ -90,10 +93,8 @@ impl SessionTable {
     }
 
     pub(crate) fn start_resend(&mut self, key: SessionKey) {
-        if let Some(outgoing) = self[key]
-            .outgoing
-            .as_mut()
-            .filter(|outgoing| outgoing.resend_count == 0)
+        if let Some(outgoing) = &mut self[key].outgoing
+            && outgoing.resend_count == 0
         {
             outgoing.resend_count = outgoing.in_flight.len();
             outgoing.is_timed_resend = true;
@@ -102,10 +103,9 @@ impl SessionTable {
     }
 
     pub(crate) fn handle_drained(&mut self, key: SessionKey) {
-        self[key]
-            .outgoing
-            .iter_mut()
-            .for_each(|outgoing| outgoing.awaits_drain = false);
+        if let Some(outgoing) = &mut self[key].outgoing {
+            outgoing.awaits_drain = false;
+        }
         self.wake(key);
     }
 }

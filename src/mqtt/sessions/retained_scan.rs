@@ -56,12 +56,14 @@ impl RetainedScan {
         next: Option<Sequence>,
     ) -> RetainedScan {
         let log_patterns: Vec<Vec<u8>> = topic::patterns(subscription.pattern)
-            .map(|it| [RETAINED, it].concat())
+            .map(|pattern| [RETAINED, pattern].concat())
             .collect();
+        let patterns = log_patterns.iter().filter_map(|bytes| Pattern::new(bytes));
+
         RetainedScan {
             pattern: subscription.pattern.into(),
             subscribed: Subscribed::from_subscription(subscription, since),
-            filter: Filter::new(log_patterns.iter().filter_map(|it| Pattern::new(it))),
+            filter: Filter::new(patterns),
             search: SearchState::Subjects(ListingCursor::default(), Vec::new()),
             found: Vec::new(),
             next,
@@ -100,19 +102,23 @@ impl RetainedScan {
         log: &Log,
     ) {
         let is_complete = log.subjects(&self.filter, &mut cursor, &mut subjects);
+
         // A scan that is not persisted sends as it finds. A persisted one first collects all
         // subjects, or switches to walking the messages if there are too many.
-        self.search = match self.next {
-            _ if is_complete => SearchState::Done,
-            None => SearchState::Subjects(cursor, Vec::new()),
-            Some(_) if subjects.len() <= SORTED_SUBJECTS_MAX => {
+        self.search = if is_complete {
+            SearchState::Done
+        } else if let Some(from) = self.next {
+            if subjects.len() <= SORTED_SUBJECTS_MAX {
                 SearchState::Subjects(cursor, std::mem::take(&mut subjects))
-            }
-            Some(from) => {
+            } else {
                 subjects.clear();
                 SearchState::Messages { from, end: None }
             }
+        } else {
+            SearchState::Subjects(cursor, Vec::new())
         };
+
+        // The subjects that remain are ready to send. Only the last message of each counts.
         log.meter.count(subjects.len() * cost::NODE);
         let first = self.next.unwrap_or(0);
         let last_messages = subjects
@@ -128,6 +134,7 @@ impl RetainedScan {
     fn search_messages(&mut self, from: Sequence, end: Option<Sequence>, log: &Log) -> SliceStatus {
         let is_past_start = from >= self.subscribed.since;
         let end = end.or_else(|| is_past_start.then(|| log.next_sequence()));
+
         let sequence = match log.next(from, &self.filter) {
             SearchResult::Message(sequence) if end.is_none_or(|end| sequence < end) => sequence,
             SearchResult::More(from) if end.is_none_or(|end| from < end) => {
@@ -138,6 +145,8 @@ impl RetainedScan {
                 return SliceStatus::Idle;
             }
         };
+
+        // Skip a message that a later one has replaced.
         let Some((_, subject, _)) = log.sizes(sequence).next() else {
             return SliceStatus::Reading;
         };
@@ -145,6 +154,7 @@ impl RetainedScan {
         if state.is_some_and(|state| state.last == sequence) {
             self.found.push((sequence, subject));
         }
+
         let from = sequence + 1;
         self.search = SearchState::Messages { from, end };
         SliceStatus::More

@@ -50,11 +50,16 @@ impl SessionTable {
             .flat_map(|durable| durable.partners.iter().copied())
     }
 
+    /// The shared subscription with this id.
+    pub(crate) fn find_group(&self, id: &[u8]) -> Option<SessionKey> {
+        self.find_by_id(id)
+            .filter(|key| self[*key].as_group().is_some())
+    }
+
     /// The shared subscription with this id, if it still has members.
     pub(crate) fn find_with_members(&self, id: &[u8]) -> Option<SessionKey> {
-        let is_shared = |key: &SessionKey| self[*key].as_group().is_some();
-        let group_key = self.find_by_id(id).filter(is_shared);
-        group_key.filter(|key| self.partners(*key).next().is_some())
+        self.find_group(id)
+            .filter(|key| self.partners(*key).next().is_some())
     }
 
     pub(crate) fn connected_members(
@@ -82,20 +87,21 @@ impl SessionTable {
         let Some((group, pattern)) = self[key].as_group() else {
             return true;
         };
-        let is_absent_with_qos_0 = |member: SessionKey| {
+
+        self.partners(key).any(|member| {
             let session = &self[member];
-            let has_qos_0 = |durable: &DurableState| {
-                let position = durable.find(group, pattern);
-                position.is_ok_and(|at| durable.subscriptions[at].2.options.qos() == 0)
-            };
-            !session.is_owned() && session.durable.as_deref().is_some_and(has_qos_0)
-        };
-        !self.partners(key).all(is_absent_with_qos_0)
+            session.is_owned()
+                || session
+                    .subscribed(group, pattern)
+                    .is_none_or(|subscribed| subscribed.options.qos() > 0)
+        })
     }
 
-    pub(crate) fn durable_mut(&mut self, group_key: SessionKey) -> &mut DurableState {
-        let durable = self[group_key].durable.as_mut();
-        durable.expect("a shared subscription is persistent")
+    /// The state of a session that is in the log, as every session with a queue is.
+    #[inline]
+    pub(crate) fn durable_mut(&mut self, key: SessionKey) -> &mut DurableState {
+        let durable = self[key].durable.as_mut();
+        durable.expect("a session with a queue is in the log")
     }
 
     pub(crate) fn handover_mut(&mut self, group_key: SessionKey) -> &mut HandoverState {
@@ -108,27 +114,30 @@ impl SessionTable {
         durable.flat_map(|durable| durable.returned.iter().chain(&durable.queue).copied())
     }
 
-    /// The messages of an unconfirmed offer that are still at the front of the queue.
-    pub(crate) fn still_offered(&self, group_key: SessionKey) -> Vec<Sequence> {
-        let Some(durable) = &self[group_key].durable else {
-            return Vec::new();
-        };
-        let Some(handover) = durable
-            .handover
-            .as_ref()
-            .filter(|it| !it.offered.is_empty())
-        else {
-            return Vec::new();
-        };
-        let returned = durable.returned.iter().take(OFFER_MESSAGES_MAX);
-        let head = returned
-            .chain(durable.queue.iter().take(OFFER_MESSAGES_MAX))
-            .copied();
-        head.filter(|it| handover.offered.contains(it))
-            .take(OFFER_MESSAGES_MAX)
-            .collect()
+    pub(crate) fn has_undelivered(&self, group_key: SessionKey) -> bool {
+        self.undelivered(group_key).next().is_some()
     }
 
+    /// The messages of an unconfirmed offer that are still at the front of the queue.
+    pub(crate) fn still_offered(&self, group_key: SessionKey) -> Vec<Sequence> {
+        if let Some(durable) = &self[group_key].durable
+            && let Some(handover) = &durable.handover
+            && !handover.offered.is_empty()
+        {
+            let returned = durable.returned.iter().take(OFFER_MESSAGES_MAX);
+            returned
+                .chain(durable.queue.iter().take(OFFER_MESSAGES_MAX))
+                .copied()
+                .filter(|sequence| handover.offered.contains(sequence))
+                .take(OFFER_MESSAGES_MAX)
+                .collect()
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Records that the store `store_id` has announced a queue for this shared subscription, and
+    /// makes it the recipient if it is eligible. `is_served` means that it has a connected member.
     pub(crate) fn record_peer_queue(
         &mut self,
         group_key: SessionKey,
@@ -138,6 +147,7 @@ impl SessionTable {
         let is_abandoned = self.is_abandoned(group_key);
         let has_open_offer = !self.still_offered(group_key).is_empty();
         let handover = self.handover_mut(group_key);
+
         let is_last_chance = is_abandoned && handover.query_count == QUERIES_MAX;
         let is_eligible_recipient = if has_open_offer && store_id == handover.offered_to {
             // Only a receipt from that store can reveal whether it has the messages.
@@ -150,6 +160,7 @@ impl SessionTable {
         } else {
             is_served || is_abandoned
         };
+
         handover.has_peer_queue = true;
         if is_eligible_recipient && !handover.awaits_receipt {
             handover.recipient = Some(store_id);
@@ -160,33 +171,30 @@ impl SessionTable {
     /// Returns a departed client's unacknowledged QoS 1 messages to their shared subscriptions.
     /// Unless `is_permanent`, only to those that have another connected member.
     pub(crate) fn requeue_shared(&mut self, key: SessionKey, is_permanent: bool) {
-        let deliveries = self[key]
+        let deliveries: Vec<Sent> = self[key]
             .in_flight()
-            .filter(|it| it.group > 0 && it.qos == 1);
-        let deliveries: Vec<Sent> = deliveries
-            .filter(|it| it.needs_message())
+            .filter(|sent| sent.group > 0 && sent.qos == 1 && sent.needs_message())
             .copied()
             .collect();
-        for group in self
-            .partners(key)
-            .filter(|_| !deliveries.is_empty())
-            .collect::<Vec<_>>()
-        {
-            let number = self[group].durable.as_ref().map(|durable| durable.number);
-            if is_permanent || self.partners(group).any(|it| self[it].address.is_some()) {
-                for Sent { id, sequence, .. } in
-                    deliveries.iter().filter(|it| Some(it.group) == number)
-                {
-                    self.record(key, Note::Done { id: *id });
-                    self.record(
-                        group,
-                        Note::Returned {
-                            sequence: *sequence,
-                        },
-                    );
-                }
-                self.wake(group);
+        if deliveries.is_empty() {
+            return;
+        }
+
+        for group_key in self.partners(key).collect::<Vec<_>>() {
+            if !is_permanent && !self.has_connected_member(group_key) {
+                continue;
             }
+
+            let number = self[group_key]
+                .durable
+                .as_ref()
+                .map(|durable| durable.number);
+            for sent in deliveries.iter().filter(|sent| Some(sent.group) == number) {
+                let Sent { id, sequence, .. } = *sent;
+                self.record(key, Note::Done { id });
+                self.record(group_key, Note::Returned { sequence });
+            }
+            self.wake(group_key);
         }
     }
 }

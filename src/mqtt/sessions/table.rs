@@ -6,9 +6,9 @@
 //! - A persistent session changes only through [`Note`]s, its change records in the log, both
 //!   during recovery and at run time.
 
-use super::{DurableState, Session, SessionKey};
+use super::{Address, DurableState, Session, SessionKey};
 use crate::call_context::Io;
-use crate::store_protocol::records::{ADDITION, Addition, Note, Record, Stamp, to_bytes};
+use crate::store_protocol::records::{ADDITION, Addition, Note, Record, to_bytes};
 use crate::store_protocol::stream_schema::{state_name, state_number};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::BuildHasher;
@@ -24,7 +24,7 @@ use trunkline_protocols::protocol::mqtt::Reason;
 /// The estimated memory of a will's state, without its client id and will.
 const WILL_STATE_BYTES: u64 = 192;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct SessionTable {
     hasher: KeyedHasher,
     slab: Slab<Session>,
@@ -53,17 +53,7 @@ impl SessionTable {
     pub(crate) fn new(seed: u64) -> SessionTable {
         SessionTable {
             hasher: KeyedHasher::with_seed(seed),
-            slab: Slab::new(),
-            by_id: KeyTable::new(),
-            by_token: KeyTable::new(),
-            by_number: BTreeMap::new(),
-            will_sizes: BTreeMap::new(),
-            will_bytes: 0,
-            last_number: 0,
-            has_unreadable: false,
-            pending_notes: BTreeMap::new(),
-            timers: BTreeSet::new(),
-            ready: VecDeque::new(),
+            ..SessionTable::default()
         }
     }
 
@@ -80,9 +70,8 @@ impl SessionTable {
         self.slab.get_mut(key)
     }
 
-    /// Sets a session's address: the agent (a shard's relay to the store) of the connection that
-    /// has its token, and the connection's handle on that agent.
-    pub(crate) fn connect(&mut self, key: SessionKey, address: (u64, u64)) {
+    /// Sets a session's address to that of the connection that has its token.
+    pub(crate) fn connect(&mut self, key: SessionKey, address: Address) {
         let session = &mut self.slab[key];
         session.address = Some(address);
         self.by_token
@@ -90,7 +79,7 @@ impl SessionTable {
     }
 
     /// Clears a session's address, and returns the old one.
-    pub(crate) fn disconnect(&mut self, key: SessionKey) -> Option<(u64, u64)> {
+    pub(crate) fn disconnect(&mut self, key: SessionKey) -> Option<Address> {
         let session = &mut self.slab[key];
         self.by_token
             .remove(self.hasher.hash_one(session.token), key);
@@ -103,6 +92,7 @@ impl SessionTable {
             .slab
             .remove(key)
             .expect("a session is removed only once");
+
         self.by_id.remove(self.hasher.hash_bytes(&session.id), key);
         if let Some(durable) = &session.durable {
             self.by_number.remove(&durable.number);
@@ -134,10 +124,12 @@ impl SessionTable {
 
     pub(crate) fn insert(&mut self, session: Session) -> SessionKey {
         let hash = self.hasher.hash_bytes(&session.id);
-        let number = session.durable.as_ref().map(|it| it.number);
+        let number = session.durable.as_ref().map(|durable| durable.number);
         let key = self.slab.insert(session);
         self.by_id.insert(hash, key);
-        self.by_number.extend(number.map(|number| (number, key)));
+        if let Some(number) = number {
+            self.by_number.insert(number, key);
+        }
         self.count_will_state(key);
         key
     }
@@ -172,6 +164,7 @@ impl SessionTable {
             next: io.log.next_sequence(),
             ..DurableState::default()
         };
+
         let previous = self[key].durable.replace(Box::new(durable));
         assert!(previous.is_none(), "a session has one state");
         self.by_number.insert(number, key);
@@ -197,10 +190,6 @@ impl SessionTable {
         let group = ADDITION;
         let pattern = &*to_bytes(addition);
         self.record(key, Note::Unsubscribed { group, pattern });
-    }
-
-    pub(crate) fn record_stamp(&mut self, key: SessionKey, stamp: Stamp) {
-        self.record_addition(key, &Addition::Stamped { stamp });
     }
 
     /// Writes a session's full state, which replaces its earlier notes. A clean session without a
@@ -272,11 +261,8 @@ impl SessionTable {
 
     /// Handles a `PUBREL`, which frees the packet identifier of a QoS 2 publish.
     pub(crate) fn free_id(&mut self, key: SessionKey, id: u16) -> Reason {
-        if !self[key]
-            .durable
-            .as_ref()
-            .is_some_and(|durable| durable.accepted.contains(&id))
-        {
+        let durable = self[key].durable.as_ref();
+        if !durable.is_some_and(|durable| durable.accepted.contains(&id)) {
             return Reason::ID_NOT_FOUND;
         }
         self.record(key, Note::Freed { id });
@@ -299,6 +285,7 @@ impl SessionTable {
             has_unreadable: _,
             pending_notes: _,
         } = self;
+
         let mut connected = 0;
         let mut in_log = 0;
         let mut timer_count = 0;
@@ -309,27 +296,31 @@ impl SessionTable {
                 Some(key),
                 "a client id has one session"
             );
+
             connected += usize::from(session.address.is_some());
             if let Some(durable) = &session.durable {
                 assert_eq!(by_number.get(&durable.number), Some(&key));
                 assert!(durable.number <= *last_number, "no number is used twice");
                 in_log += 1;
             }
+
             if session.timer_at != 0 {
                 assert!(timers.contains(&(session.timer_at, key)), "a timer is set");
                 timer_count += 1;
             }
+
             assert!(
                 !session.is_ready || ready.contains(&key),
                 "a ready session gets its turn"
             );
             for partner in self.partners(key) {
                 assert!(
-                    self.partners(partner).any(|it| it == key),
+                    self.partners(partner).any(|other| other == key),
                     "partners list each other"
                 );
             }
         }
+
         let with_will_state = self
             .iter()
             .filter(|(_, session)| session.will_state.is_some());

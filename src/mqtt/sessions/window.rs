@@ -27,6 +27,7 @@ impl Session {
             .settings
             .in_flight_max
             .clamp(1, ids.end() - ids.start());
+
         let is_open = |outgoing: &Outgoing| {
             outgoing.resend_count == 0
                 && outgoing.in_flight.len() < in_flight_max.into()

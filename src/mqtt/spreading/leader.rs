@@ -48,14 +48,20 @@ const NOT_AVAILABLE: u16 = 10_008;
 #[derive(Debug, Default)]
 pub(crate) struct SpreadLeader {
     request: Option<SpreadRequest>,
-    /// Each store's last report, and when it arrived.
-    reports: BTreeMap<u8, (Report, MonoTime)>,
+    /// Each store's last report.
+    reports: BTreeMap<u8, ReceivedReport>,
     sender: Option<u8>,
     may_create_at: MonoTime,
     /// The streams that the service should create.
     to_create: StoreSet,
     /// Whether the service should request the account's limits.
     pub(crate) wants_limits: bool,
+}
+
+#[derive(Debug)]
+struct ReceivedReport {
+    report: Report,
+    at: MonoTime,
 }
 
 #[derive(Debug)]
@@ -79,24 +85,26 @@ impl SpreadLeader {
     pub(super) fn blocks_agents(&self, now: MonoTime) -> bool {
         self.request
             .as_ref()
-            .is_some_and(|it| now < it.blocks_agents_until)
+            .is_some_and(|request| now < request.blocks_agents_until)
     }
 
     /// The additional stores below `count` that have not reported recently.
     fn silent_stores(&self, count: u8, now: MonoTime) -> StoreSet {
-        let reports = self.reports.iter();
-        let recent = reports.filter(|(_, (_, at))| now.since(*at) < REPORT_TTL);
         // A `StoreSet` is a bitmask. `& !1` excludes the first store.
-        recent.fold(stores_below(count) & !1, |rest, (index, _)| {
-            rest & !(1 << index)
-        })
+        let mut silent = stores_below(count) & !1;
+        for (index, received) in &self.reports {
+            if now.since(received.at) < REPORT_TTL {
+                silent &= !(1 << index);
+            }
+        }
+        silent
     }
 
     /// The senders that some new store has yet to receive from. `None` until all have reported for
     /// this target.
     fn pending_senders(&self, state: &PartitionState) -> Option<StoreSet> {
         (state.count..state.target).try_fold(0, |senders, index| {
-            let (report, _) = self.reports.get(&index)?;
+            let report = &self.reports.get(&index)?.report;
             let is_current = report.family == state.family && report.target == state.target;
             is_current.then(|| senders | stores_below(state.count) & !report.received)
         })
@@ -117,6 +125,7 @@ impl Spreading {
         if partition.index > 0 || !partition.is_serving() || !is_increase {
             return;
         }
+
         let request = self.leader.request.get_or_insert_with(|| SpreadRequest {
             count,
             renewed_at: now,
@@ -129,6 +138,7 @@ impl Spreading {
             create_at: None,
             is_allowed: false,
         });
+
         if count > request.count {
             request.create_at = None;
         }
@@ -155,23 +165,21 @@ impl Spreading {
     ) {
         let response: Value = serde_json::from_slice(response).unwrap_or_default();
         let error = &response["error"];
-        let code = &response["error"]["err_code"];
+        let code = &error["err_code"];
+
         if response["type"] == ACCOUNT_INFO {
             let tier = response["tiers"].get(format!("R{replicas}"));
             self.check_limits(core, tier.unwrap_or(&response), now);
         } else if response["config"].is_object() || *code == errors::STREAM_NAME_IN_USE.err_code {
-            let request = self.leader.request.iter_mut();
-            request.for_each(|request| request.is_allowed = true);
+            if let Some(request) = &mut self.leader.request {
+                request.is_allowed = true;
+            }
             self.has_input = true;
         } else if *code == errors::REQUIRED_API_LEVEL.err_code {
-            self.postpone_spread(
-                core,
-                "a server of the cluster is down, or runs an earlier release",
-                now,
-            );
-        } else if let Some(reason) = error["description"]
-            .as_str()
-            .filter(|_| *code != NOT_AVAILABLE)
+            let reason = "a server of the cluster is down, or runs an earlier release";
+            self.postpone_spread(core, reason, now);
+        } else if *code != NOT_AVAILABLE
+            && let Some(reason) = error["description"].as_str()
         {
             self.postpone_spread(core, reason, now);
         }
@@ -182,10 +190,12 @@ impl Spreading {
     fn check_limits(&mut self, core: &mut Core, tier: &Value, now: MonoTime) {
         let count = core.partition.state.count;
         let leader = &mut self.leader;
-        let Some(request) = leader.request.as_mut().filter(|it| it.create_at.is_some()) else {
+        let request = leader.request.as_mut();
+        let Some(request) = request.filter(|request| request.create_at.is_some()) else {
             return;
         };
-        let missing = (count..request.count).filter(|it| !leader.reports.contains_key(it));
+
+        let missing = (count..request.count).filter(|index| !leader.reports.contains_key(index));
         let needed_streams = tier["streams"].as_u64().unwrap_or(0) + missing.count() as u64;
         let max_streams = tier["limits"]["max_streams"].as_u64();
         if max_streams.is_some_and(|max_streams| max_streams > 0 && needed_streams > max_streams) {
@@ -197,8 +207,9 @@ impl Spreading {
     }
 
     fn postpone_spread(&mut self, core: &mut Core, reason: &str, now: MonoTime) {
-        let request = self.leader.request.as_mut();
-        if let Some(request) = request.filter(|it| it.paused_until <= now) {
+        if let Some(request) = &mut self.leader.request
+            && request.paused_until <= now
+        {
             request.blocks_agents_until = now;
             request.paused_until = now.after(REJECTION_BACKOFF);
             request.create_at = None;
@@ -213,7 +224,11 @@ impl Spreading {
         if !(1..SESSION_STORES_MAX).contains(&report.index) {
             return;
         }
-        (self.leader.reports).insert(report.index, (report, io.time.now));
+
+        let at = io.time.now;
+        self.leader
+            .reports
+            .insert(report.index, ReceivedReport { report, at });
         self.has_input = true;
         if report.wants_plan {
             self.send_plan(core, 1 << report.index, false, io);
@@ -253,14 +268,11 @@ impl Spreading {
         } else if plan.count > state.count {
             (core.output.notices).push_back(format!("is now spread over {count} session stores"));
         }
-        self.leader.sender = Some(plan.sender).filter(|it| *it != NO_SENDER);
+
+        self.leader.sender = (plan.sender != NO_SENDER).then_some(plan.sender);
         self.apply_plan(core, connections, &plan, io);
-        self.send_plan(
-            core,
-            stores_below(plan.target),
-            plan.count < plan.target,
-            io,
-        );
+        let wants_report = plan.count < plan.target;
+        self.send_plan(core, stores_below(plan.target), wants_report, io);
     }
 
     /// Runs the first store's next step. Returns the delay until it should run again.
@@ -276,42 +288,32 @@ impl Spreading {
         if state.count == state.target {
             return self.prepare_spreading(core, connections, is_retry, io);
         }
-        let plan = self.current_plan(core, true);
-        let leader = &self.leader;
-        // `Some(None)` means that all transfers are complete, and `None` that some report is
-        // missing.
-        match leader
-            .pending_senders(&state)
-            .map(|it| store_indexes(it).next())
-        {
-            Some(None) => {
-                let count = plan.target;
-                let sender = NO_SENDER;
-                self.publish_plan(
-                    core,
-                    connections,
-                    Plan {
-                        count,
-                        sender,
-                        ..plan
-                    },
-                    io,
-                );
+
+        let mut plan = self.current_plan(core, true);
+        if let Some(senders) = self.leader.pending_senders(&state) {
+            let Some(sender) = store_indexes(senders).next() else {
+                // All transfers are complete.
+                plan.count = plan.target;
+                plan.sender = NO_SENDER;
+                self.publish_plan(core, connections, plan, io);
                 return None;
+            };
+            if sender != plan.sender {
+                self.publish_plan(core, connections, Plan { sender, ..plan }, io);
+                return Some(RETRY_INTERVAL);
             }
-            Some(Some(sender)) if sender != plan.sender => {
-                self.publish_plan(core, connections, Plan { sender, ..plan }, io)
-            }
-            _ if is_retry => {
-                self.send_plan(core, stores_below(plan.target), true, io);
-                // An operator may have deleted a stream whose server is permanently gone.
-                self.schedule_creation(self.leader.silent_stores(plan.target, now), now);
-            }
-            _ => {}
+        }
+
+        if is_retry {
+            self.send_plan(core, stores_below(plan.target), true, io);
+            // An operator may have deleted a stream whose server is permanently gone.
+            self.schedule_creation(self.leader.silent_stores(plan.target, now), now);
         }
         Some(RETRY_INTERVAL)
     }
 
+    /// Has the streams of a pending request created, and raises the target once all have reported.
+    /// Returns the delay until it should run again, or `None` without a request.
     fn prepare_spreading(
         &mut self,
         core: &mut Core,
@@ -323,27 +325,23 @@ impl Spreading {
         let now = io.time.now;
         leader
             .request
-            .take_if(|it| now.since(it.renewed_at) > SPREAD_REQUEST_TTL);
+            .take_if(|request| now.since(request.renewed_at) > SPREAD_REQUEST_TTL);
         let silent = leader.silent_stores(leader.request.as_ref()?.count, now);
         let request = leader.request.as_mut()?;
+
         let target = request.count;
         let is_allowed = request.is_allowed;
         if now < request.paused_until {
             return Some(SPREAD_REQUEST_TTL);
-        } else if !io.may_grow || io.free_bytes < io.log.bytes() {
+        }
+
+        if !io.may_grow || io.free_bytes < io.log.bytes() {
             // During the transfer, retained messages take up twice their space.
             self.postpone_spread(core, "it has less free space than it uses", now);
         } else if is_allowed && silent == 0 {
             leader.request = None;
-            self.publish_plan(
-                core,
-                connections,
-                Plan {
-                    target,
-                    ..self.current_plan(core, true)
-                },
-                io,
-            );
+            let plan = self.current_plan(core, true);
+            self.publish_plan(core, connections, Plan { target, ..plan }, io);
         } else if request.create_at.is_none() {
             request.create_at = Some(now.after(LIMITS_TIMEOUT));
             leader.wants_limits = true;

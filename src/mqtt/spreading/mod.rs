@@ -64,7 +64,7 @@ const LAYOUT_GRACE_PERIOD: Duration = Duration::from_secs(3);
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 const STALE_AGENTS_MAX: usize = 1024;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Spreading {
     /// The latest plan received, pending until the store runs.
     plan: Option<Plan>,
@@ -85,15 +85,10 @@ pub(crate) struct Spreading {
 impl Spreading {
     pub(crate) fn new(partition: &Partition) -> Spreading {
         Spreading {
-            plan: None,
             has_input: true,
             retry_at: MonoTime::NEVER,
-            reassembly: Reassembly::default(),
-            stale_agents: BTreeMap::new(),
-            leader: SpreadLeader::default(),
-            transfer: None,
-            transfers_started: 0,
             sweep_from: (partition.state.since > 0).then_some(1),
+            ..Spreading::default()
         }
     }
 
@@ -117,18 +112,24 @@ impl Spreading {
             FrameKind::Open => Some(Layout::ONE),
             _ => frame.record(),
         };
+
         if !core.partition.is_serving() || self.leader.blocks_agents(now) {
             return false;
-        } else if agent_layout == Some(layout) {
+        }
+        if agent_layout == Some(layout) {
             self.stale_agents.remove(&frame.agent);
             return true;
-        } else if core.partition.index > 0 {
+        }
+        if core.partition.index > 0 {
             return false;
         }
+
         let response = Channel::new(frame.agent, frame.generation)
             .control_frame_with(FrameKind::Layout, &layout);
         let to = agent_subject(frame.agent);
         (io.publish)(&io.log, [to.as_bytes(), b"", b"", &response]);
+
+        // Warn about an agent that keeps ignoring the layout.
         let stale_agents = &mut self.stale_agents;
         if stale_agents.len() >= STALE_AGENTS_MAX {
             stale_agents.clear();
@@ -159,9 +160,8 @@ impl Spreading {
         let Some(bytes) = part.and_then(|part| self.reassembly.add(&part)) else {
             return;
         };
-        io.log
-            .meter
-            .count(cost::LOOKUP + bytes.len() / cost::COPIED_BYTES_PER_STEP);
+        io.count_with_copy(cost::LOOKUP, bytes.len());
+
         match Sibling::read(&mut &bytes[..]) {
             Some(Sibling::Plan { plan }) if core.partition.index > 0 => {
                 self.plan = Some(plan);
@@ -196,6 +196,7 @@ impl Spreading {
                 next.min(self.retry_at)
             };
         }
+
         if self.transfer.is_some() {
             self.send_slice(core, is_retry, io)
         } else {
@@ -217,13 +218,15 @@ impl Spreading {
         if let Some(plan) = &plan {
             self.apply_plan(core, connections, plan, io);
         }
+
         let is_serving = core.partition.is_serving();
-        if plan.is_some_and(|it| it.wants_report) {
+        if plan.is_some_and(|plan| plan.wants_report) {
             send_report(core, false, io);
         } else if !is_serving && (is_retry || is_first_run) {
             // `true` asks the first store for its plan.
             send_report(core, true, io);
         }
+
         if core.partition.index < core.partition.state.target {
             (!is_serving).then_some(RETRY_INTERVAL)
         } else {
@@ -231,6 +234,7 @@ impl Spreading {
         }
     }
 
+    /// Adopts a plan unless it is invalid or outdated, and starts or stops this store's transfer.
     fn apply_plan(
         &mut self,
         core: &mut Core,
@@ -241,9 +245,12 @@ impl Spreading {
         let index = core.partition.index;
         if index >= plan.target || plan.count > plan.target || plan.target > SESSION_STORES_MAX {
             return;
-        } else if plan.family != core.partition.state.family {
+        }
+        if plan.family != core.partition.state.family {
             self.change_family(core, connections, plan.family, io);
         }
+
+        // A higher target pauses the store, and a higher count lets it serve again.
         let previous = core.partition.state;
         if (plan.target, plan.count) > (previous.target, previous.count) {
             connections.drop_all_agents(core, io);
@@ -261,10 +268,13 @@ impl Spreading {
                 finish_spreading(core, connections, io);
             }
         }
+
         let PartitionState { count, target, .. } = core.partition.state;
         if (plan.count, plan.target) != (count, target) {
             // A later plan has superseded this one.
-        } else if plan.sender != index || index >= count || count == target {
+            return;
+        }
+        if plan.sender != index || index >= count || count == target {
             self.transfer = None;
         } else if self.transfer.is_none() {
             self.start_transfer(core, io);
@@ -282,6 +292,7 @@ impl Spreading {
         io: &mut Io<'_>,
     ) {
         connections.drop_all_agents(core, io);
+
         let mut keys = core.sessions.keys();
         // End members first, because a shared subscription usually ends with its last member.
         keys.sort_cold_by_key(|key| core.sessions[*key].as_group().is_some());
@@ -291,6 +302,7 @@ impl Spreading {
                 connections.end_session(core, key, io);
             }
         }
+
         core.partition.state = PartitionState {
             family,
             ..PartitionState::default()
@@ -313,6 +325,7 @@ impl Spreading {
             transfers_started: _,
             sweep_from: _,
         } = self;
+
         assert!(
             transfer.is_none() || !partition.is_serving(),
             "a store pauses while it transfers"

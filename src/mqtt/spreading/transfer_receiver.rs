@@ -5,6 +5,7 @@
 
 use crate::call_context::Io;
 use crate::core::Core;
+use crate::publish::is_valid_topic;
 use crate::sessions::{Session, SessionKey};
 use crate::store_protocol::layout::StoreSet;
 use crate::store_protocol::records::{
@@ -12,9 +13,9 @@ use crate::store_protocol::records::{
 };
 use crate::subscriptions::Subscriptions;
 use trunkline_base::budget::cost;
-use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
+/// Merges a session that the store with index `from` has sent into this store's sessions.
 pub(crate) fn receive_session(
     core: &mut Core,
     subscriptions: &mut Subscriptions,
@@ -28,6 +29,7 @@ pub(crate) fn receive_session(
     {
         return;
     }
+
     io.log.meter.count(cost::SESSION);
     // The stamp identifies a session's incarnation. Also match by the connection's token, because a
     // store other than the first has no stamp for a clean session that connected to it directly.
@@ -41,6 +43,7 @@ pub(crate) fn receive_session(
     let owes_earlier_will = |local: &Session| {
         owes_will && transferred.token != local.token && transferred.stamp.epoch < local.stamp.epoch
     };
+
     // `from` is the sender's index. Sessions come from the first store (0). The other senders add
     // only wills and scans.
     let key = match core.sessions.find_by_id(transferred.id) {
@@ -52,6 +55,7 @@ pub(crate) fn receive_session(
         None if from == 0 || owes_will => create_transferred(core, subscriptions, transferred, io),
         _ => return,
     };
+
     let session = &mut core.sessions[key];
     if from > 0 && session.token == transferred.token && transferred.will.is_some() {
         session.will = transferred.will.as_ref().map(to_bytes);
@@ -61,23 +65,20 @@ pub(crate) fn receive_session(
         }
         core.sessions.save(key, &mut io.log);
     }
+
+    // Restart each unfinished scan for retained messages, unless this store already has it.
     let mut scans = transferred.scans;
     while let Some(Addition::ScanStarted { subscription, .. }) = Addition::read(&mut scans) {
-        let mut existing_scans = core.sessions[key]
-            .outgoing
-            .iter()
-            .flat_map(|outgoing| &outgoing.scans);
-        if !existing_scans.any(|scan| *scan.pattern == *subscription.pattern) {
-            let since = io.log.next_sequence();
-            let next = 0;
-            core.sessions.record_addition(
-                key,
-                &Addition::ScanStarted {
-                    subscription,
-                    since,
-                    next,
-                },
-            );
+        let is_known = core.sessions[key]
+            .scans()
+            .any(|scan| *scan.pattern == *subscription.pattern);
+        if !is_known {
+            let started = Addition::ScanStarted {
+                subscription,
+                since: io.log.next_sequence(),
+                next: 0,
+            };
+            core.sessions.record_addition(key, &started);
         }
     }
 }
@@ -112,14 +113,8 @@ fn set_owner(session: &mut Session, transferred: &TransferredSession<'_>) {
 /// Stores a transferred retained message regardless of limits: the spreading cannot be cancelled,
 /// and the sender frees the same space.
 pub(crate) fn receive_retained(core: &mut Core, from: u8, content: Content<'_>, io: &mut Io<'_>) {
-    let is_valid = Subject::new(content.subject).is_some() && !has_white_space(content.subject);
-    if core.partition.accepts_transfer_from(from) && is_valid {
-        core.retained.retain(
-            &mut core.messages,
-            content,
-            Envelope::read(content.headers).expiry,
-            io,
-        );
+    if core.partition.accepts_transfer_from(from) && is_valid_topic(content.subject) {
+        core.retain(content, Envelope::read(content.headers).expiry, io);
         core.retained.transferred_until = io.log.next_sequence();
     }
 }

@@ -51,10 +51,33 @@ struct Receiver {
     last_seen: MonoTime,
 }
 
+impl Receiver {
+    /// Sends the channel's output, or `Open` until the new store has responded.
+    fn flush(&mut self, is_retry: bool, io: &mut Io<'_>) {
+        let to = transfer_subject(store_of_generation(self.channel.generation));
+        let mut send = |frame: &[u8]| (io.publish)(&io.log, [to.as_bytes(), b"", b"", frame]);
+
+        if self.is_open && (is_retry || self.channel.needs_flush()) {
+            self.channel
+                .flush(FrameKind::Heartbeat, io.payload_max, send);
+        } else if !self.is_open && (is_retry || !self.open_sent) {
+            self.open_sent = true;
+            send(&self.channel.control_frame(FrameKind::Open));
+        }
+    }
+}
+
 impl Transfer {
     fn receiver(&mut self, index: u8) -> Option<&mut Receiver> {
-        let mut receivers = self.receivers.iter_mut();
-        receivers.find(|it| store_of_generation(it.channel.generation) == index)
+        self.receivers
+            .iter_mut()
+            .find(|receiver| store_of_generation(receiver.channel.generation) == index)
+    }
+
+    fn is_congested(&self) -> bool {
+        self.receivers
+            .iter()
+            .any(|receiver| receiver.channel.is_congested())
     }
 }
 
@@ -71,6 +94,7 @@ impl Spreading {
             is_open: false,
             last_seen: io.time.now,
         };
+
         io.log.meter.count(core.sessions.len());
         self.transfer = Some(Transfer {
             receivers: (count..target).map(receiver).collect(),
@@ -86,15 +110,17 @@ impl Spreading {
             return;
         };
         let receiver = transfer.receiver(store_of_generation(frame.generation));
-        let Some(peer) = receiver.filter(|it| it.channel.generation == frame.generation) else {
+        let Some(peer) = receiver.filter(|peer| peer.channel.generation == frame.generation) else {
             return;
         };
+
         if frame.kind != FrameKind::Data || !peer.channel.receive(&frame) {
             transfer.has_failed = true;
             return;
         }
         peer.is_open = true;
         peer.last_seen = now;
+
         let mut input = peer.channel.take_input();
         // Discard the records. The sender only needs the channel's flow control.
         while input.next_record().is_some() {}
@@ -113,20 +139,18 @@ impl Spreading {
             .transfer
             .take()
             .expect("the caller checked that a transfer is in progress");
-        let is_silent = |it: &Receiver| io.time.now.since(it.last_seen) > IDLE_TIMEOUT;
+        let is_silent = |receiver: &Receiver| io.time.now.since(receiver.last_seen) > IDLE_TIMEOUT;
         if is_retry && (transfer.has_failed || transfer.receivers.iter().any(is_silent)) {
             self.start_transfer(core, io);
             return SliceStatus::More;
         }
+
         let slice_end = io.log.slice_end();
         let filter = retained_filter();
         let mut status = SliceStatus::Idle;
         while let Some(from) = transfer.next_retained
             && status == SliceStatus::Idle
-            && !transfer
-                .receivers
-                .iter()
-                .any(|it| it.channel.is_congested())
+            && !transfer.is_congested()
         {
             io.log.meter.count(cost::STORE_MESSAGE);
             if io.log.meter.has_reached(slice_end) {
@@ -137,20 +161,9 @@ impl Spreading {
                 status = transfer_retained(core, from, &filter, &mut transfer, io);
             }
         }
-        for Receiver {
-            channel,
-            open_sent,
-            is_open,
-            ..
-        } in &mut transfer.receivers
-        {
-            let to = transfer_subject(store_of_generation(channel.generation));
-            let mut send = |frame: &[u8]| (io.publish)(&io.log, [to.as_bytes(), b"", b"", frame]);
-            if *is_open && (is_retry || channel.needs_flush()) {
-                channel.flush(FrameKind::Heartbeat, io.payload_max, send);
-            } else if !*is_open && (!std::mem::replace(open_sent, true) || is_retry) {
-                send(&channel.control_frame(FrameKind::Open));
-            }
+
+        for receiver in &mut transfer.receivers {
+            receiver.flush(is_retry, io);
         }
         self.transfer = Some(transfer);
         status
@@ -162,6 +175,7 @@ impl Spreading {
         if self.sweep_from.is_none() {
             return SliceStatus::Idle;
         }
+
         let filter = retained_filter();
         let slice_end = io.log.slice_end();
         let mut name = Vec::new();
@@ -197,25 +211,30 @@ impl Spreading {
 fn transfer_session(core: &Core, key: SessionKey, transfer: &mut Transfer, io: &Io<'_>) {
     let session = &core.sessions[key];
     let sender_index = core.partition.index;
-    let mut subscriptions = Vec::new();
-    let mut scans = Vec::new();
-    // Only the first store sends subscriptions.
-    let durable = session.durable.iter().filter(|_| sender_index == 0);
-    for (subscription, _) in durable.flat_map(|durable| durable.subscriptions()) {
-        subscription.write(&mut subscriptions);
+    if session.as_group().is_some() {
+        // Shared subscriptions are not sent, because their first member recreates them.
+        return;
     }
-    let active_scans = session.outgoing.iter().flat_map(|outgoing| &outgoing.scans);
-    active_scans
-        .filter_map(RetainedScan::to_addition)
-        .for_each(|it| it.write(&mut scans));
+
+    // Only the first store sends subscriptions.
+    let mut subscriptions = Vec::new();
+    if sender_index == 0 {
+        session.write_subscriptions(&mut subscriptions);
+    }
+    let mut scans = Vec::new();
+    for addition in session.scans().filter_map(RetainedScan::to_addition) {
+        addition.write(&mut scans);
+    }
+
     for Receiver { channel, .. } in &mut transfer.receivers {
         let index = store_of_generation(channel.generation);
-        let will =
-            (session.will()).filter(|it| core.partition.next_owner_of(it.content.subject) == index);
-        // Shared subscriptions are not sent, because their first member recreates them.
-        if session.as_group().is_some() || sender_index > 0 && will.is_none() && scans.is_empty() {
+        let will = session
+            .will()
+            .filter(|will| core.partition.next_owner_of(will.content.subject) == index);
+        if sender_index > 0 && will.is_none() && scans.is_empty() {
             continue;
         }
+
         let transferred = TransferredSession {
             id: &session.id,
             token: session.token,
@@ -232,9 +251,7 @@ fn transfer_session(core: &Core, key: SessionKey, transfer: &mut Transfer, io: &
             transferred,
         });
         let bytes = usize::try_from(channel.end_offset() - start_offset).expect("it is in memory");
-        io.log
-            .meter
-            .count(cost::LOOKUP + bytes / cost::COPIED_BYTES_PER_STEP);
+        io.count_with_copy(cost::LOOKUP, bytes);
     }
 }
 
@@ -256,19 +273,23 @@ fn transfer_retained(
         }
         SearchResult::End => {
             transfer.next_retained = None;
-            let channels = transfer.receivers.iter_mut().map(|it| &mut it.channel);
-            channels.for_each(|it| it.push(&Request::Given { from: sender_index }));
+            for Receiver { channel, .. } in &mut transfer.receivers {
+                channel.push(&Request::Given { from: sender_index });
+            }
             return SliceStatus::Idle;
         }
     };
+
     let message = match io.log.get(sequence) {
         Lookup::Reading => return SliceStatus::Reading,
         Lookup::Ready(stored) => LoadedMessage::from_stored(&stored, wall),
         Lookup::NotFound | Lookup::Damaged => None,
     };
     transfer.next_retained = Some(sequence + 1);
+
     let mut bytes = 0;
-    if let Some(message) = message.filter(|it| core.partition.owns(it.content.subject))
+    if let Some(message) = message
+        && core.partition.owns(message.content.subject)
         && let Some(receiver) =
             transfer.receiver(core.partition.next_owner_of(message.content.subject))
     {

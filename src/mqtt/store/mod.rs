@@ -19,10 +19,11 @@ use crate::sessions::Session;
 use crate::spreading::Spreading;
 use crate::store_protocol::records::{Content, PartitionState};
 use crate::store_protocol::stream_schema::{is_state_name, state_number};
+use recovery::Recovery;
 use trunkline_base::clock::MonoTime;
 use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::stream::SliceStatus;
-use trunkline_log::{Log, SavedState, Sequence};
+use trunkline_log::{Log, SavedState};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
 #[derive(Debug)]
@@ -32,9 +33,8 @@ pub struct SessionStore {
     dispatcher: Dispatcher,
     copies: BufferedCopies,
     spreading: Spreading,
-    /// During recovery: the names of the saved states that are still unread, and the sequence of
-    /// the next message to scan (0 until all states are read).
-    recovery: Option<(Vec<Box<[u8]>>, Sequence)>,
+    /// `None` once recovery is complete.
+    recovery: Option<Recovery>,
 }
 
 /// Whether recovery could parse this saved state.
@@ -52,16 +52,23 @@ impl SessionStore {
     pub fn with_index(index: u8, log: &Log, created: i64, seed: u64) -> SessionStore {
         let partition_state_number = PartitionState::from_log(log).map(|_| 0);
         // Recovery reads only the sessions' states, so the partition's state is left out.
-        let states = log.states().keys();
-        let states = states
-            .filter(|name| is_state_name(name) && state_number(name) != partition_state_number);
+        let unread_states = log
+            .states()
+            .keys()
+            .filter(|name| is_state_name(name) && state_number(name) != partition_state_number)
+            .cloned()
+            .collect();
+
         let core = Core::new(index, log, created.unsigned_abs(), seed);
         SessionStore {
             connections: Connections::default(),
             dispatcher: Dispatcher::default(),
             copies: BufferedCopies::default(),
             spreading: Spreading::new(&core.partition),
-            recovery: Some((states.cloned().collect(), 0)),
+            recovery: Some(Recovery {
+                unread_states,
+                next_sequence: 0,
+            }),
             core,
         }
     }
@@ -80,48 +87,63 @@ impl SessionStore {
         if !self.is_loaded() {
             return self.recover_slice(io);
         }
+
         let mut status = self
             .spreading
             .run(&mut self.core, &mut self.connections, io);
         self.connections.wills.reset_overdraft(io);
         self.connections.expire_agents(&mut self.core, io);
         status = status.or(self.process_requests(io));
+
         let is_serving = self.core.partition.is_serving();
         if is_serving {
-            status = status
-                .or(self.connections.run_timers(&mut self.core, io))
-                .or(self.connections.expire_takeovers(&mut self.core, io));
-            status = status
-                .or(self.connections.wills.publish_timed_out(&mut self.core, io))
-                .or(self.connections.wills.tombstones.expire_slice(io))
-                .or(self.copies.store_buffered(&mut self.core, io));
-            self.core.release_responses(io);
-            self.connections.lag.wake_all(&mut self.core, io);
-            status = status
-                .or(self
-                    .dispatcher
-                    .deliver_slice(&mut self.core, &mut self.connections.lag, io))
-                .or(self.core.messages.expire_slice(
-                    &self.core.patterns,
-                    &mut self.core.sessions,
-                    &mut self.core.output.failures,
-                    io,
-                ));
-            status = status.or(self.spreading.sweep_slice(&mut self.core, io));
+            status = status.or(self.serve(io));
         }
+
         // A store that is transferring data to new stores defers removals, because it must keep the
         // empty messages that mark retained messages as deleted.
         if is_serving || self.core.partition.is_receiving() {
             status = status.or(self.core.messages.remove_slice(&self.core.partition, io));
         }
+
         self.core.sessions.write_notes(&mut io.log);
         self.core.output.flush(io);
         self.core.agents.flush(io);
+
         if self.core.sessions.ready.is_empty() || !is_serving {
             status
         } else {
             SliceStatus::More
         }
+    }
+
+    /// Runs one slice of each job that only a serving store does.
+    #[inline]
+    fn serve(&mut self, io: &mut Io<'_>) -> SliceStatus {
+        let core = &mut self.core;
+        let connections = &mut self.connections;
+        let status = connections
+            .run_timers(core, io)
+            .or(connections.expire_takeovers(core, io))
+            .or(connections.wills.publish_timed_out(core, io))
+            .or(connections.wills.tombstones.expire_slice(io))
+            .or(self.copies.store_buffered(core, io));
+
+        // These steps wake sessions, so they precede the deliveries.
+        core.release_responses(io);
+        connections.lag.wake_all(core, io);
+
+        status
+            .or(self
+                .dispatcher
+                .deliver_slice(core, &mut connections.lag, io))
+            .or(core.messages.expire_slice(
+                &core.patterns,
+                &mut core.sessions,
+                &mut core.output.failures,
+                io,
+            ))
+            .or(self.spreading.sweep_slice(core, io))
     }
 
     /// The deadline for the next [`SessionStore::run`], unless an event arrives first.
@@ -130,26 +152,21 @@ impl SessionStore {
         if !self.core.partition.is_serving() {
             return base_deadline;
         }
-        let session_deadline = self.core.sessions.next_deadline();
-        let expiry_deadline = self
-            .core
-            .messages
-            .expiries
-            .next_expiry()
-            .map(|wall_time| time.to_monotonic(wall_time));
-        let deadlines = [session_deadline, expiry_deadline];
-        let data_deadline = deadlines
-            .into_iter()
-            .flatten()
-            .min()
-            .filter(|_| self.is_loaded());
+
         let next = base_deadline
             .min(self.connections.takeovers.next_deadline())
-            .min(self.connections.lag.poll_at);
-        let next = next
+            .min(self.connections.lag.poll_at)
             .min(self.core.leases.next_deadline())
             .min(self.connections.wills.next_deadline());
-        data_deadline.map_or(next, |data_deadline| data_deadline.max(time.now).min(next))
+        if !self.is_loaded() {
+            return next;
+        }
+
+        let session_deadline = self.core.sessions.next_deadline();
+        let next_expiry = self.core.messages.expiries.next_expiry();
+        let expiry_deadline = next_expiry.map(|wall_time| time.to_monotonic(wall_time));
+        let data_deadline = session_deadline.into_iter().chain(expiry_deadline).min();
+        data_deadline.map_or(next, |deadline| deadline.max(time.now).min(next))
     }
 
     /// Estimates the memory used by the queues, and by the persistent sessions.
@@ -215,6 +232,7 @@ impl SessionStore {
             copies: _,
             recovery: _,
         } = self;
+
         core.check_invariants();
         connections.check_invariants(core);
         spreading.check_invariants(&core.partition);

@@ -14,41 +14,45 @@ use trunkline_base::subject::Pattern;
 use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::{Filter, SearchResult, Sequence};
 
+/// The progress of a recovery.
+#[derive(Debug)]
+pub(super) struct Recovery {
+    /// The names of the saved states that are still unread.
+    pub(super) unread_states: Vec<Box<[u8]>>,
+    /// The sequence of the next message to scan. 0 until all states are read.
+    pub(super) next_sequence: Sequence,
+}
+
 impl SessionStore {
     /// Runs one slice (a bounded amount) of recovery.
     pub(super) fn recover_slice(&mut self, io: &mut Io<'_>) -> SliceStatus {
-        let (mut unread_states, mut next_sequence) =
-            self.recovery.take().expect("recovery is in progress");
+        let mut recovery = self.recovery.take().expect("recovery is in progress");
         let slice_end = io.log.slice_end();
         while !io.log.meter.has_reached(slice_end)
-            && let Some(name) = unread_states.pop()
+            && let Some(name) = recovery.unread_states.pop()
         {
             self.load_session(&name, io);
         }
-        // Sequence 0 means that the scan of the queued messages has not started.
-        if unread_states.is_empty() && next_sequence == 0 {
+
+        if recovery.unread_states.is_empty() && recovery.next_sequence == 0 {
             self.join_groups(io);
-            next_sequence = 1;
+            recovery.next_sequence = 1;
         }
-        let status = if next_sequence > 0 {
-            self.load_queues(&mut next_sequence, io)
+        let status = if recovery.next_sequence > 0 {
+            self.load_queues(&mut recovery.next_sequence, io)
         } else {
             SliceStatus::More
         };
         if status != SliceStatus::Idle {
-            self.recovery = Some((unread_states, next_sequence));
+            self.recovery = Some(recovery);
             return status;
         }
+
+        // The queues are complete. Drop the replaced subscriptions' patterns, and start the timers.
         self.core.leases.inherit(&self.core.partition, io);
         for key in self.core.sessions.keys() {
             for pattern in replaced_patterns(&self.core.sessions[key]) {
-                self.connections.subscriptions.stop_queueing(
-                    &mut self.core,
-                    key,
-                    b"",
-                    &pattern,
-                    io,
-                );
+                self.core.remove_patterns(key, &pattern, io);
             }
             self.connections
                 .schedule_detached(&mut self.core, key, io.time);
@@ -66,12 +70,14 @@ impl SessionStore {
         });
         io.log.meter.count(cost::SESSION);
         self.core.sessions.last_number = self.core.sessions.last_number.max(number);
-        let Some(session) = session.filter(|it| self.core.sessions.find_by_id(&it.id).is_none())
+
+        let Some(session) =
+            session.filter(|read| self.core.sessions.find_by_id(&read.id).is_none())
         else {
             self.core.sessions.has_unreadable = true;
             let text = "has an MQTT session that cannot be read. It keeps the messages that were \
                         queued until now";
-            return self.core.output.warn(text.to_owned());
+            return self.core.output.warn(text);
         };
         if is_tombstone(&session) {
             let wills = &mut self.connections.wills;
@@ -83,10 +89,11 @@ impl SessionStore {
             return;
         };
 
+        // Restore the session's references to messages outside its queue.
         let sent = session
             .in_flight()
-            .filter(|it| it.needs_message())
-            .map(|it| it.sequence);
+            .filter(|sent| sent.needs_message())
+            .map(|sent| sent.sequence);
         for sequence in sent.chain(durable.returned.iter().copied()) {
             self.core.messages.acquire(sequence);
         }
@@ -97,37 +104,36 @@ impl SessionStore {
                 self.core.messages.pin(sent.sequence);
             }
         }
+
         self.connections.subscriptions.count += durable.subscriptions.len() as u64;
         // Replaced subscriptions are registered only until the queues are rebuilt.
         let mut patterns = replaced_patterns(&session);
-        patterns.extend(queued_filters(&session, false).into_iter().map(|it| it.1));
+        for entry in &durable.subscriptions {
+            if entry.group.is_empty() && entry.has_queue() {
+                patterns.push(entry.pattern.clone());
+            }
+        }
         let key = self.core.sessions.insert(session);
         for pattern in patterns {
             io.log.meter.count(cost::SUBSCRIPTION);
-            self.connections
-                .subscriptions
-                .start_queueing(&mut self.core, key, b"", &pattern, io);
+            self.core.add_patterns(key, &pattern, io);
         }
     }
 
     /// Registers the shared subscriptions of all loaded sessions.
     fn join_groups(&mut self, io: &mut Io<'_>) {
-        for key in self
-            .core
-            .sessions
-            .by_number
-            .values()
-            .copied()
-            .collect::<Vec<_>>()
-        {
-            for (group, pattern) in queued_filters(&self.core.sessions[key], true) {
-                self.connections.subscriptions.start_queueing(
-                    &mut self.core,
-                    key,
-                    &group,
-                    &pattern,
-                    io,
-                );
+        let core = &mut self.core;
+        let subscriptions = &mut self.connections.subscriptions;
+        let keys: Vec<_> = core.sessions.by_number.values().copied().collect();
+        for key in keys {
+            let shared: Vec<_> = core.sessions[key]
+                .subscriptions()
+                .iter()
+                .filter(|entry| !entry.group.is_empty() && entry.has_queue())
+                .cloned()
+                .collect();
+            for entry in shared {
+                subscriptions.start_queueing(core, key, &entry.group, &entry.pattern, io);
             }
         }
     }
@@ -136,6 +142,7 @@ impl SessionStore {
     fn load_queues(&mut self, next_sequence: &mut Sequence, io: &mut Io<'_>) -> SliceStatus {
         let pattern = [QUEUED, b">"].concat();
         let filter = Filter::new(Pattern::new(&pattern));
+        let core = &mut self.core;
         let slice_end = io.log.slice_end();
         let mut name = Vec::new();
         while !io.log.meter.has_reached(slice_end) {
@@ -147,30 +154,29 @@ impl SessionStore {
                 }
                 SearchResult::End => return SliceStatus::Idle,
             };
+
             let Some((_, subject, bytes)) = io.log.sizes(sequence).next() else {
                 return SliceStatus::Reading;
             };
             *next_sequence = sequence + 1;
             io.log.subject_name(subject, &mut name);
             let subject = &name[QUEUED.len()..];
-            let mut recipients = self.core.patterns.matching(subject, &io.log.meter);
+
+            let mut recipients = core.patterns.matching(subject, &io.log.meter);
             io.log
                 .meter
                 .count(cost::STORE_MESSAGE + recipients.len() * cost::LOOKUP);
-            recipients.retain(|key| self.core.sessions.wants(*key, subject, sequence));
+            recipients.retain(|key| core.sessions.wants(*key, subject, sequence));
+
             // An unreadable session may want any message, so keep them all.
-            if self.core.sessions.has_unreadable {
-                self.core.messages.acquire(sequence);
+            if core.sessions.has_unreadable {
+                core.messages.acquire(sequence);
             }
             if !recipients.is_empty() {
-                self.core
-                    .messages
-                    .enqueue(&mut self.core.sessions, &recipients, sequence, bytes);
-            } else if !self.core.messages.refs.contains_key(&sequence) {
-                self.core
-                    .messages
-                    .removals
-                    .push_back(Removal::Message(sequence));
+                core.messages
+                    .enqueue(&mut core.sessions, &recipients, sequence, bytes);
+            } else if !core.messages.refs.contains_key(&sequence) {
+                core.messages.removals.push_back(Removal::Message(sequence));
             }
         }
         SliceStatus::More
@@ -179,20 +185,5 @@ impl SessionStore {
 
 fn replaced_patterns(session: &Session) -> Vec<Text> {
     let replaced = session.durable.iter().flat_map(|durable| &durable.replaced);
-    replaced.map(|(pattern, ..)| pattern.clone()).collect()
-}
-
-/// The group and pattern of each subscription with a queue. `are_shared` selects shared or unshared
-/// ones.
-fn queued_filters(session: &Session, are_shared: bool) -> Vec<(Text, Text)> {
-    let subscriptions = session
-        .durable
-        .iter()
-        .flat_map(|durable| &durable.subscriptions);
-    let selected = subscriptions.filter(|(group, _, subscribed)| {
-        subscribed.has_queue(group) && group.is_empty() != are_shared
-    });
-    selected
-        .map(|(group, pattern, _)| (group.clone(), pattern.clone()))
-        .collect()
+    replaced.map(|old| old.pattern.clone()).collect()
 }

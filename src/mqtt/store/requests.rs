@@ -6,7 +6,7 @@ use crate::agents::send_reset;
 use crate::call_context::Io;
 use crate::connections::Arrival;
 use crate::delivery::acks::{complete_delivery, handle_pubrec};
-use crate::publish::{inject, publish, store_without_ack};
+use crate::publish::{inject, publish, store_and_copy};
 use crate::retained::LateRequest;
 use crate::spreading::transfer_receiver::{finish_transfer, receive_retained, receive_session};
 use crate::store_protocol::channel::{Frame, FrameKind};
@@ -18,9 +18,13 @@ use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 impl SessionStore {
     /// Receives a frame from an agent. Its requests are handled by [`SessionStore::run`].
     pub fn handle_agent_frame(&mut self, bytes: &[u8], io: &mut Io<'_>) {
-        let Some(frame) = Frame::read(bytes).filter(|_| self.is_loaded()) else {
+        if !self.is_loaded() {
+            return;
+        }
+        let Some(frame) = Frame::read(bytes) else {
             return;
         };
+
         match frame.kind {
             FrameKind::Data | FrameKind::Heartbeat | FrameKind::Reset => {
                 self.handle_frame(frame, io)
@@ -63,15 +67,17 @@ impl SessionStore {
             self.connections.drop_agent(&mut self.core, agent_id, io);
             self.core.agents.open(agent_id, frame.generation, now);
         }
+
         if self.core.agents.generation_of(agent_id) == Some(frame.generation) {
             let store_id = self.core.partition.id;
             let run_id = self.core.leases.run_id;
             let welcome = AgentUpdate::Welcome { store_id, run_id };
             match self.core.agents.receive(&frame, &welcome, now) {
                 Some(sessions_with_credit) => {
-                    return sessions_with_credit
-                        .into_iter()
-                        .for_each(|key| self.core.sessions.wake(key));
+                    for key in sessions_with_credit {
+                        self.core.sessions.wake(key);
+                    }
+                    return;
                 }
                 None => self.connections.drop_agent(&mut self.core, agent_id, io),
             }
@@ -84,15 +90,11 @@ impl SessionStore {
         let agent_ids: Vec<u64> = self.core.agents.with_output.iter().copied().collect();
         let mut status = SliceStatus::Idle;
         for agent_id in agent_ids {
-            let Some(agent) = self
-                .core
-                .agents
-                .by_id
-                .get_mut(&agent_id)
-                .filter(|agent| agent.has_input)
-            else {
+            let agent = self.core.agents.by_id.get_mut(&agent_id);
+            let Some(agent) = agent.filter(|agent| agent.has_input) else {
                 continue;
             };
+
             let mut input = agent.channel.take_input();
             let slice_end = io.log.slice_end();
             let mut has_input = true;
@@ -100,102 +102,71 @@ impl SessionStore {
                 let record = input.next_record();
                 has_input = record.is_some();
                 let bytes = record.map_or(0, <[u8]>::len);
-                io.log
-                    .meter
-                    .count(cost::STORE_MESSAGE + bytes / cost::COPIED_BYTES_PER_STEP);
-                // `Some(None)` is a record that cannot be parsed, and `None` is the end of the
-                // input.
-                match record.map(|mut bytes| Request::read(&mut bytes)) {
-                    Some(Some(request)) => {
-                        self.core.retained.late = LateRequest::from_request(&request);
-                        self.handle_request(agent_id, request, io);
-                        self.core.retained.late = None;
-                    }
-                    Some(None) => self
-                        .core
-                        .output
-                        .warn("received a request of a newer version".to_owned()),
-                    None => {}
+                io.count_with_copy(cost::STORE_MESSAGE, bytes);
+                if let Some(record) = record {
+                    self.handle_record(agent_id, record, io);
                 }
             }
-            let agent = self
-                .core
-                .agents
-                .by_id
-                .get_mut(&agent_id)
-                .expect("no request ends a channel");
+
+            // No request ends a channel.
+            let agent = self.core.agents.agent_mut(agent_id);
             agent.channel.restore_input(input);
             agent.has_input = has_input;
-            status = if has_input { SliceStatus::More } else { status };
+            if has_input {
+                status = SliceStatus::More;
+            }
         }
         status
     }
 
+    #[inline]
+    fn handle_record(&mut self, agent: u64, mut record: &[u8], io: &mut Io<'_>) {
+        let Some(request) = Request::read(&mut record) else {
+            let text = "received a request of a newer version";
+            return self.core.output.warn(text);
+        };
+
+        self.core.retained.late = LateRequest::from_request(&request);
+        self.handle_request(agent, request, io);
+        self.core.retained.late = None;
+    }
+
     fn handle_request(&mut self, agent: u64, request: Request<'_>, io: &mut Io<'_>) {
-        let token = match request {
+        let core = &mut self.core;
+        let connections = &mut self.connections;
+        match request {
             Request::TransferSession { from, transferred } => {
-                return receive_session(
-                    &mut self.core,
-                    &mut self.connections.subscriptions,
-                    from,
-                    &transferred,
-                    io,
-                );
+                receive_session(core, &mut connections.subscriptions, from, &transferred, io)
             }
             Request::TransferRetained { from, content } => {
-                return receive_retained(&mut self.core, from, content, io);
+                receive_retained(core, from, content, io)
             }
-            Request::Given { from } => return finish_transfer(&mut self.core, from, io),
-            Request::PassBarrier {} => return self.core.leases.barriers.handle_pass(agent),
-            _ if !self.core.partition.is_serving() => return,
+            Request::Given { from } => finish_transfer(core, from, io),
+            Request::PassBarrier {} => core.leases.barriers.handle_pass(agent),
+
+            // Only a serving store handles the requests below.
+            _ if !core.partition.is_serving() => {}
             Request::Join { claim, join } => {
-                return self.connections.handle_claim(
-                    &mut self.core,
-                    agent,
-                    claim,
-                    Some(&join),
-                    Arrival::New,
-                    io,
-                );
+                connections.handle_claim(core, agent, claim, Some(&join), Arrival::New, io)
             }
-            Request::Retain { content, .. } => {
-                return store_without_ack(&mut self.core, content, io);
-            }
+            Request::Retain { content, .. } => _ = store_and_copy(core, content, io),
             Request::Claim {
                 claim,
                 partitioned_since,
             } => {
-                return match partitioned_since.0 {
-                    0 => self.connections.handle_claim(
-                        &mut self.core,
-                        agent,
-                        claim,
-                        None,
-                        Arrival::New,
-                        io,
-                    ),
-                    since => self.connections.handle_claim(
-                        &mut self.core,
-                        agent,
-                        claim,
-                        None,
-                        Arrival::Late(since),
-                        io,
-                    ),
+                let arrival = match partitioned_since.0 {
+                    0 => Arrival::New,
+                    since => Arrival::Late(since),
                 };
+                connections.handle_claim(core, agent, claim, None, arrival, io);
             }
             Request::Renew {
                 version,
                 requested_at,
             } => {
-                return self.core.leases.renew(
-                    &mut self.core.agents,
-                    &self.core.partition,
-                    agent,
-                    version,
-                    requested_at,
-                    io,
-                );
+                let agents = &mut core.agents;
+                core.leases
+                    .renew(agents, &core.partition, agent, version, requested_at, io);
             }
             Request::Leave {
                 token,
@@ -205,39 +176,22 @@ impl SessionStore {
                 is_published,
                 ..
             } => {
-                will.take_if(|will| !self.core.partition.owns(will.content.subject));
-                self.connections.wills.settle_will(
-                    &mut self.core,
-                    token,
-                    will.map(|_| is_published.0),
-                    io,
-                );
-                if let Some(will) = will.take_if(|_| is_published.0) {
-                    self.connections.wills.handle_local_will(
-                        &mut self.core,
-                        token,
-                        id,
-                        will.content,
-                        io,
-                    );
+                let wills = &mut connections.wills;
+                will.take_if(|will| !core.partition.owns(will.content.subject));
+                wills.settle_will(core, token, will.map(|_| is_published.0), io);
+                if is_published.0
+                    && let Some(will) = will.take()
+                {
+                    wills.handle_local_will(core, token, id, will.content, io);
                 }
-                return self.connections.handle_leave(
-                    &mut self.core,
-                    token,
-                    id,
-                    expiry_seconds,
-                    will,
-                    io,
-                );
+                connections.handle_leave(core, token, id, expiry_seconds, will, io);
             }
             Request::Inject {
                 reply,
                 content,
                 has_no_subscribers,
                 ..
-            } => {
-                return inject(&mut self.core, reply, content, has_no_subscribers.0, io);
-            }
+            } => inject(core, reply, content, has_no_subscribers.0, io),
             Request::Publish { token, .. }
             | Request::Release { token, .. }
             | Request::Subscribe { token, .. }
@@ -245,10 +199,18 @@ impl SessionStore {
             | Request::Received { token, .. }
             | Request::Done { token, .. }
             | Request::Resume { token }
-            | Request::Drained { token, .. } => token,
-        };
+            | Request::Drained { token, .. } => self.handle_session_request(token, request, io),
+        }
+    }
+
+    /// Handles a request that acts on the session of the connection `token`.
+    #[inline]
+    fn handle_session_request(&mut self, token: u64, request: Request<'_>, io: &mut Io<'_>) {
+        let core = &mut self.core;
+        let subscriptions = &mut self.connections.subscriptions;
+
         // A connection that does not own its session has already been dismissed.
-        let Some(key) = self.core.sessions.find_by_token(token) else {
+        let Some(key) = core.sessions.find_by_token(token) else {
             // A later connection with the same client id may have overtaken this one on another
             // channel.
             if let Request::Publish {
@@ -259,39 +221,36 @@ impl SessionStore {
                 && requested_at.0 != 0
                 && Envelope::read(content.headers).qos == 0
             {
-                store_without_ack(&mut self.core, content, io);
+                store_and_copy(core, content, io);
             }
             return;
         };
+
         let reason = match request {
             Request::Publish {
                 id, content, reply, ..
-            } => publish(&mut self.core, key, id, reply.0, content, io),
-            Request::Release { id, .. } => self.core.sessions.free_id(key, id),
+            } => publish(core, key, id, reply.0, content, io),
+            Request::Release { id, .. } => core.sessions.free_id(key, id),
             Request::Subscribe {
                 subscription,
                 wants_retained,
                 ..
-            } => self.connections.subscriptions.subscribe(
-                &mut self.core,
-                key,
-                subscription,
-                wants_retained,
-                io,
-            ),
-            Request::Unsubscribe { group, pattern, .. } => self
-                .connections
-                .subscriptions
-                .unsubscribe(&mut self.core, key, group, pattern, io),
-            Request::Received { id, .. } => return handle_pubrec(&mut self.core, key, id, io),
-            Request::Done { id, .. } => return complete_delivery(&mut self.core, key, id, io),
-            Request::Resume { .. } => return self.core.sessions.resume(key),
-            Request::Drained { in_flight_max, .. } if in_flight_max.0 > 0 => {
-                self.core.sessions[key].settings.in_flight_max = in_flight_max.0;
-                return self.core.sessions.wake(key);
+            } => subscriptions.subscribe(core, key, subscription, wants_retained, io),
+            Request::Unsubscribe { group, pattern, .. } => {
+                subscriptions.unsubscribe(core, key, group, pattern, io)
             }
-            _ => return self.core.sessions.handle_drained(key),
+
+            // The requests below get no response.
+            Request::Received { id, .. } => return handle_pubrec(core, key, id, io),
+            Request::Done { id, .. } => return complete_delivery(core, key, id, io),
+            Request::Resume { .. } => return core.sessions.resume(key),
+            Request::Drained { in_flight_max, .. } if in_flight_max.0 > 0 => {
+                core.sessions[key].settings.in_flight_max = in_flight_max.0;
+                return core.sessions.wake(key);
+            }
+            Request::Drained { .. } => return core.sessions.handle_drained(key),
+            _ => unreachable!("`handle_request` passes only the requests above"),
         };
-        self.core.respond(key, reason);
+        core.respond(key, reason);
     }
 }

@@ -105,71 +105,67 @@ impl Service for MqttService {
             let created = context.created.nanos();
             let seed = context.random.next_u64();
             let mut store = SessionStore::with_index(index, &context.log, created, seed);
-            server
-                .site
-                .into_iter()
-                .for_each(|site| store.set_site(site));
+            if let Some(site) = server.site {
+                store.set_site(site);
+            }
             store
         });
-        debug_assert!(store.is_loaded() || !self.is_listening);
-        if store.is_loaded() && !std::mem::replace(&mut self.is_listening, true) {
-            let domain = Some(&*server.domain).filter(|it| !it.is_empty());
-            self.effects.extend([
-                StreamEffect::Subscribe(AGENTS, Some(indexed_store_subject("", index))),
-                StreamEffect::Subscribe(
-                    AGENTS_OF_DOMAIN,
-                    domain.map(|it| indexed_store_subject(it, index)),
-                ),
-                StreamEffect::Subscribe(LIVENESS, Some(liveness_subject(store.core.leases.run_id))),
-            ]);
-            let copies = [QUEUED_COPIES, RETAINED_COPIES]
-                .into_iter()
-                .zip(COPY_PREFIXES)
-                .filter(|_| index == 0);
-            let effects =
-                copies.map(|(it, prefix)| StreamEffect::Subscribe(it, Some(format!("{prefix}>"))));
-            let effects = effects.chain([StreamEffect::Subscribe(
-                PEER_BROADCAST,
-                Some(PEERS.to_owned()),
-            )]);
+        let run_id = store.core.leases.run_id;
+        let mut subscribe = |subscription, subject| {
             self.effects
-                .extend(effects.filter(|_| server.site.is_some()));
+                .push_back(StreamEffect::Subscribe(subscription, subject));
+        };
+
+        debug_assert!(store.is_loaded() || !self.is_listening);
+        if store.is_loaded() && !self.is_listening {
+            self.is_listening = true;
+            let domain = &*server.domain;
+            let domain_subject = (!domain.is_empty()).then(|| indexed_store_subject(domain, index));
+            subscribe(AGENTS, Some(indexed_store_subject("", index)));
+            subscribe(AGENTS_OF_DOMAIN, domain_subject);
+            subscribe(LIVENESS, Some(liveness_subject(run_id)));
+
+            // Only the first store receives copies. It forwards them to the other stores.
+            if server.site.is_some() && index == 0 {
+                let copies = [QUEUED_COPIES, RETAINED_COPIES];
+                for (kind, prefix) in copies.into_iter().zip(COPY_PREFIXES) {
+                    subscribe(kind, Some(format!("{prefix}>")));
+                }
+            }
+            if server.site.is_some() {
+                subscribe(PEER_BROADCAST, Some(PEERS.to_owned()));
+            }
         }
+
         // Whether the copies of messages have another subscriber.
         let has_listeners = index == 0
             && store.core.partition.has_peers()
             && context.clients.has_other_recipient(COPY_PROBE);
         let io = &mut into_io(context);
-        store
-            .core
-            .leases
-            .update_other_jetstreams(&mut store.core.agents, has_listeners, io);
+        let core = &mut store.core;
+        core.leases
+            .update_other_jetstreams(&mut core.agents, has_listeners, io);
         let status = store.run(io);
         if !self.is_listening {
             return status;
         }
-        let run_id = store.core.leases.run_id;
+
         // Resubscribe whenever the peer id changes.
-        if store.core.partition.has_peers()
-            && std::mem::replace(&mut self.peer_id, store.core.partition.peer_id()) != self.peer_id
-        {
-            let subject = peer_subject(self.peer_id);
-            self.effects
-                .push_back(StreamEffect::Subscribe(PEER_DIRECT, Some(subject)));
+        let partition = &store.core.partition;
+        if partition.has_peers() && self.peer_id != partition.peer_id() {
+            self.peer_id = partition.peer_id();
+            subscribe(PEER_DIRECT, Some(peer_subject(self.peer_id)));
         }
-        if store.spreading.has_siblings(&store.core.partition)
-            && !std::mem::replace(&mut self.listens_to_siblings, true)
-        {
-            self.effects.extend([
-                StreamEffect::Subscribe(SIBLINGS, Some(siblings_subject(index))),
-                StreamEffect::Subscribe(SENDERS, (index > 0).then(|| transfer_subject(index))),
-                StreamEffect::Subscribe(RECEIVERS, Some(agent_subject(run_id))),
-                StreamEffect::Subscribe(
-                    API_RESPONSES,
-                    (index == 0).then(|| api_reply_subject(run_id)),
-                ),
-            ]);
+        if store.spreading.has_siblings(partition) && !self.listens_to_siblings {
+            self.listens_to_siblings = true;
+            subscribe(SIBLINGS, Some(siblings_subject(index)));
+            subscribe(SENDERS, (index > 0).then(|| transfer_subject(index)));
+            subscribe(RECEIVERS, Some(agent_subject(run_id)));
+            let reply_subject = (index == 0).then(|| api_reply_subject(run_id));
+            subscribe(API_RESPONSES, reply_subject);
         }
+
+        // Send the JetStream API requests of a spreading.
         if std::mem::take(&mut store.spreading.leader.wants_limits) {
             self.effects.push_back(limits_request(run_id));
         }
@@ -190,33 +186,30 @@ impl Service for MqttService {
         };
         let replicas = context.config.num_replicas;
         let io = &mut into_io(context);
-        match StreamSubscription::Service(subscription) {
-            _ if subscription.traffic == Traffic::Frames => {
-                return store.handle_agent_frame(message.payload, io);
-            }
-            SIBLINGS => return store.handle_sibling_message(message.payload, io),
-            SENDERS => return store.handle_transfer_frame(message.payload, io),
-            RECEIVERS => {
-                return store
-                    .spreading
-                    .handle_receiver_frame(message.payload, io.time.now);
-            }
-            API_RESPONSES => {
-                return store.spreading.handle_api_response(
-                    &mut store.core,
-                    message.payload,
-                    replicas,
-                    io.time.now,
-                );
-            }
-            _ => {}
+        let payload = message.payload;
+        let now = io.time.now;
+        if subscription.traffic == Traffic::Frames {
+            return store.handle_agent_frame(payload, io);
         }
-        let copy = Content {
-            subject: message.subject.as_bytes(),
-            headers: message.headers,
-            payload: message.payload,
-        };
-        store.handle_copy(copy, io);
+
+        match StreamSubscription::Service(subscription) {
+            SIBLINGS => store.handle_sibling_message(payload, io),
+            SENDERS => store.handle_transfer_frame(payload, io),
+            RECEIVERS => store.spreading.handle_receiver_frame(payload, now),
+            API_RESPONSES => {
+                store
+                    .spreading
+                    .handle_api_response(&mut store.core, payload, replicas, now)
+            }
+            _ => {
+                let copy = Content {
+                    subject: message.subject.as_bytes(),
+                    headers: message.headers,
+                    payload,
+                };
+                store.handle_copy(copy, io);
+            }
+        }
     }
 
     fn stop(&mut self) {
@@ -224,6 +217,7 @@ impl Service for MqttService {
         self.is_listening = false;
         self.listens_to_siblings = false;
         self.peer_id = 0;
+
         let subscriptions = [
             AGENTS,
             AGENTS_OF_DOMAIN,
@@ -238,7 +232,7 @@ impl Service for MqttService {
             API_RESPONSES,
         ];
         self.effects
-            .extend(subscriptions.map(|it| StreamEffect::Subscribe(it, None)));
+            .extend(subscriptions.map(|kind| StreamEffect::Subscribe(kind, None)));
     }
 
     fn poll_effect(&mut self) -> Option<StreamEffect> {

@@ -143,6 +143,7 @@ impl<'a> Frame<'a> {
             FrameKind::SpreadRequest,
         ];
         let kind = *kinds.get(usize::from(bytes.take_byte()?))?;
+
         let [agent, generation, offset, consumed] = bytes.take_varints()?;
         Some(Frame {
             kind,
@@ -212,8 +213,10 @@ impl Channel {
     /// Overwrites the record that ends at offset `end`. That record must be unsent, and as long as
     /// `record`.
     pub fn overwrite(&mut self, end: u64, record: &[u8]) {
-        let end = end.checked_sub(self.sent).and_then(|it| it.try_into().ok());
-        let end: usize = end.expect("the record has not been sent yet");
+        let end = end
+            .checked_sub(self.sent)
+            .and_then(|unsent| usize::try_from(unsent).ok())
+            .expect("the record has not been sent yet");
         self.output[end - record.len()..end].copy_from_slice(record);
     }
 
@@ -305,6 +308,7 @@ impl Channel {
             .saturating_sub(HEADER_BYTES_MAX)
             .clamp(1, FRAME_BYTES_MAX);
         self.reported = self.consumed();
+
         let mut output = std::mem::take(&mut self.output);
         for bytes in output
             .chunks(chunk_bytes)
@@ -315,6 +319,7 @@ impl Channel {
             self.sent += bytes.len() as u64;
             send(&frame);
         }
+
         if output.capacity() <= IDLE_BUFFER_BYTES_MAX {
             output.clear();
             self.output = output;

@@ -54,7 +54,7 @@ impl Layout {
     #[inline]
     pub fn store_of_id(self, id: u16) -> u8 {
         let index = u8::try_from(id / ID_STRIDE).ok();
-        index.filter(|it| *it < self.count).unwrap_or(0)
+        index.filter(|index| *index < self.count).unwrap_or(0)
     }
 }
 
@@ -70,8 +70,10 @@ pub fn stores_below(index: u8) -> StoreSet {
 #[inline]
 pub fn store_indexes(mut stores: StoreSet) -> impl Iterator<Item = u8> {
     std::iter::from_fn(move || {
-        let index = u8::try_from(stores.trailing_zeros()).ok();
-        let index = index.filter(|_| stores != 0)?;
+        if stores == 0 {
+            return None;
+        }
+        let index = u8::try_from(stores.trailing_zeros()).ok()?;
         // Clear the lowest set bit.
         stores &= stores - 1;
         Some(index)
@@ -86,6 +88,7 @@ pub(crate) fn jump_hash(count: u8, subject: &[u8]) -> u8 {
         .unwrap_or(subject);
     let hash = fnv_1a_64(subject);
     let mut state = hash ^ hash >> 32;
+
     let mut index = 0;
     loop {
         state = state.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1);

@@ -83,7 +83,10 @@ impl Filters {
         self.patterns
             .remove(filter.pattern, filter.is_persistent.into());
         if filter.is_persistent
-            && let Some(count) = self.persistent.remove(filter.pattern).filter(|it| *it > 1)
+            && let Some(count) = self
+                .persistent
+                .remove(filter.pattern)
+                .filter(|count| *count > 1)
         {
             self.persistent.insert(filter.pattern.into(), count - 1);
         }
@@ -98,25 +101,22 @@ impl Lease {
                 self.liveness_subject = liveness_subject(run_id);
                 self.owes_confirmation = true;
             }
-            AgentUpdate::Filters {
-                version,
-                all: filters,
-            } => {
-                self.filters = Some(Filters::read(filters));
+            AgentUpdate::Filters { version, all } => {
+                self.filters = Some(Filters::read(all));
                 self.version = version;
                 self.owes_confirmation = true;
             }
             AgentUpdate::Added { version, filter } => {
-                self.filters
-                    .iter_mut()
-                    .for_each(|filters| filters.add(filter));
+                if let Some(filters) = &mut self.filters {
+                    filters.add(filter);
+                }
                 self.version = version;
                 self.owes_confirmation = true;
             }
             AgentUpdate::Removed { filter } => {
-                self.filters
-                    .iter_mut()
-                    .for_each(|filters| filters.remove(filter));
+                if let Some(filters) = &mut self.filters {
+                    filters.remove(filter);
+                }
             }
             AgentUpdate::Granted { requested_at } => {
                 self.expires_at = MonoTime::from_duration(Duration::from_nanos(requested_at))
@@ -182,12 +182,7 @@ impl Lease {
     pub fn persistent_filters(&self) -> Option<Vec<u8>> {
         let mut encoded = Vec::new();
         for pattern in self.filters.as_ref()?.persistent.keys() {
-            let is_persistent = true;
-            QueuedFilter {
-                pattern,
-                is_persistent,
-            }
-            .write(&mut encoded);
+            QueuedFilter::new(pattern, true).write(&mut encoded);
         }
         Some(encoded)
     }

@@ -7,37 +7,51 @@ use trunkline_log::MESSAGE_BYTES_MAX;
 /// Maximum number of senders with a partially received message.
 const PARTIAL_MESSAGES_MAX: usize = 64;
 
-/// Partially received messages with their senders' ids, least recently updated first. Their total
-/// size is at most [`MESSAGE_BYTES_MAX`].
+/// Partially received messages, least recently updated first. Their total size is at most
+/// [`MESSAGE_BYTES_MAX`].
 #[derive(Debug, Default)]
-pub(crate) struct Reassembly(VecDeque<(u64, Vec<u8>)>);
+pub(crate) struct Reassembly(VecDeque<PartialMessage>);
+
+#[derive(Debug)]
+struct PartialMessage {
+    /// The id of the sending store.
+    from: u64,
+    bytes: Vec<u8>,
+}
 
 impl Reassembly {
     /// Adds a fragment, and returns the message if it is now complete. If a message is dropped, its
     /// sender retries.
     pub(crate) fn add(&mut self, part: &Part<'_>) -> Option<Vec<u8>> {
-        let index = self.0.iter().position(|(from, _)| *from == part.from);
+        let index = self.0.iter().position(|partial| partial.from == part.from);
         let partial = index.and_then(|index| self.0.remove(index));
-        let mut message = match partial {
-            _ if part.offset == 0 => Vec::new(),
-            Some((_, message)) if message.len() as u64 == part.offset => message,
-            _ => return None,
+        let mut message = match part.offset {
+            0 => Vec::new(),
+            _ => partial?.bytes,
         };
+        if message.len() as u64 != part.offset {
+            return None;
+        }
+
         let free_bytes = MESSAGE_BYTES_MAX.checked_sub(message.len() + part.bytes.len())?;
         message.extend_from_slice(part.bytes);
         if part.is_last {
             return Some(message);
         }
+
         // Evict the least recently updated messages until this one fits.
         while self.0.len() >= PARTIAL_MESSAGES_MAX || self.bytes() > free_bytes {
             self.0.pop_front();
         }
-        self.0.push_back((part.from, message));
+        self.0.push_back(PartialMessage {
+            from: part.from,
+            bytes: message,
+        });
         None
     }
 
     fn bytes(&self) -> usize {
-        self.0.iter().map(|(_, message)| message.len()).sum()
+        self.0.iter().map(|partial| partial.bytes.len()).sum()
     }
 }
 

@@ -597,6 +597,15 @@ impl Content<'_> {
     }
 }
 
+impl<'a> QueuedFilter<'a> {
+    pub(crate) fn new(pattern: &'a [u8], is_persistent: bool) -> QueuedFilter<'a> {
+        QueuedFilter {
+            pattern,
+            is_persistent,
+        }
+    }
+}
+
 impl ConnectionEvent<'_> {
     pub fn handle(&self) -> u64 {
         let (ConnectionEvent::Granted { handle, .. }

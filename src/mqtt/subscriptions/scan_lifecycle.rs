@@ -16,17 +16,20 @@ pub(super) fn start_scan(
     let session = &mut core.sessions[key];
     let since = io.log.next_sequence();
     let is_persistent = session.durable.is_some() && session.settings.expiry_seconds > 0;
-    let scans = &mut session.outgoing.get_or_insert_default().scans;
-    let inherited = scans.iter().take_while(|scan| scan.is_inherited);
-    let inherited = inherited.inspect(|_| io.log.meter.count(1));
+    let qos = Subscribed::from_subscription(&subscription, since)
+        .options
+        .qos();
     let pattern = subscription.pattern;
-    let replaced_count = inherited.filter(|scan| *scan.pattern == *pattern).count();
-    if is_persistent
-        && Subscribed::from_subscription(&subscription, since)
-            .options
-            .qos()
-            > 0
-    {
+
+    // The inherited scans come first.
+    let scans = &mut session.outgoing.get_or_insert_default().scans;
+    let mut replaced_count = 0;
+    for scan in scans.iter().take_while(|scan| scan.is_inherited) {
+        io.log.meter.count(1);
+        replaced_count += usize::from(*scan.pattern == *pattern);
+    }
+
+    if is_persistent && qos > 0 {
         let record = Addition::ScanStarted {
             subscription,
             since,
@@ -36,6 +39,7 @@ pub(super) fn start_scan(
     } else {
         scans.push_back(RetainedScan::new(&subscription, since, None));
     }
+
     for _ in 0..replaced_count {
         core.sessions
             .record_addition(key, &Addition::ScanEnded { pattern });
@@ -56,5 +60,6 @@ pub(crate) fn end_scan(core: &mut Core, key: SessionKey) {
         }
         None => drop(scans.pop_front()),
     }
+
     core.notify(key, |handle| ConnectionEvent::Scanned { handle });
 }

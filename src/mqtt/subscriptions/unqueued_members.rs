@@ -78,13 +78,11 @@ impl UnqueuedMembers {
         let id = group_id(group, pattern);
         if core.sessions.find_by_id(&id).is_some() {
             return invite(core, key, group, pattern);
-        } else if core.partition.has_peers() && !self.by_group.contains_key(&id[..]) {
-            send_to_peer(
-                core,
-                BROADCAST,
-                &to_bytes(&PeerMessage::UnqueuedMembers { group, pattern }),
-                io,
-            );
+        }
+
+        if core.partition.has_peers() && !self.by_group.contains_key(&id[..]) {
+            let message = to_bytes(&PeerMessage::UnqueuedMembers { group, pattern });
+            send_to_peer(core, BROADCAST, &message, io);
         }
         self.insert(key, id.into());
     }
@@ -112,6 +110,7 @@ impl UnqueuedMembers {
             by_session,
             bytes: total_bytes,
         } = self;
+
         let mut bytes = 0;
         for (id, members) in by_group {
             for key in members {
