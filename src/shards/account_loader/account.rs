@@ -18,7 +18,7 @@ use trunkline_configuration::config::crossings::{
     ExportIndex, ImportRequest, Imports, ResolvedImport,
 };
 use trunkline_configuration::config::jetstream::map_default_domain;
-use trunkline_configuration::config::{Jetstream, Options, quote_value, subjects};
+use trunkline_configuration::config::{Options, quote_value, subjects};
 use trunkline_configuration::model::{
     Account, AccountFunctions, AccountLimits, Destination, Export, ExportKind, ImportKind,
     JetstreamLimits, Mapping, MessageTrace, Permissions, RESPONSE_THRESHOLD, ResponseKind,
@@ -34,6 +34,7 @@ pub(super) struct AccountBuilder<'a> {
     pub(super) accounts: &'a mut [Account],
     pub(super) ids: &'a HashMap<String, AccountId>,
     pub(super) export_index: &'a mut ExportIndex,
+    pub(super) imports: &'a mut Imports,
     pub(super) reserved: &'a mut super::reserved_storage::ReservedStorage,
     /// In seconds since the Unix epoch.
     pub(super) now: i64,
@@ -48,44 +49,14 @@ impl AccountBuilder<'_> {
         let old_limits = self.account().jetstream;
         self.accounts[self.id.index()] = self.base_account();
         if self.id == options.system_account && self.account().jetstream.take().is_some() {
-            self.omit(
-                "JetStream",
-                "Not allowed to enable JetStream on the system account",
-            );
+            let reason = "Not allowed to enable JetStream on the system account";
+            self.omit("JetStream", reason);
         }
-        // A single server's streams have one replica, so the `R1` tier applies. In a cluster,
-        // streams are spread over the servers, so this server's capacity is not the limit.
-        let server_capacity = options
-            .jetstream
-            .as_ref()
-            .filter(|_| !options.is_replicated());
-        if !options.is_replicated() {
-            let limits = &mut self.account().jetstream;
-            *limits = limits.map(|limits| limits.for_replicas(1).unwrap_or(limits));
-        }
-        let requested_limits = self.account().jetstream;
-        if let Err(reason) = self
-            .reserved
-            .update(old_limits, requested_limits, server_capacity)
-        {
-            self.account().jetstream = old_limits;
-            self.omit("JetStream limits", &reason);
-        }
+        self.reserve_storage(old_limits, options);
+
         self.add_mappings();
-        if self.account().jetstream.is_some() {
-            let domain_mappings = options
-                .jetstream
-                .iter()
-                .flat_map(Jetstream::domain_mappings);
-            self.account().mappings.extend(domain_mappings);
-        } else if let Some(jetstream) = &options.jetstream
-            && self.id == options.system_account
-        {
-            jetstream.map_domain_for_operators(self.account());
-        }
-        let joined = options.joined_domain.as_ref();
-        let joined = joined.filter(|_| self.id != options.system_account);
-        map_default_domain(self.account(), &options.default_js_domains, joined);
+        self.add_domain_mappings(options);
+
         self.export_index.reset_budget();
         self.add_exports();
         if self.id == options.system_account && !options.no_system_account {
@@ -93,8 +64,47 @@ impl AccountBuilder<'_> {
         }
     }
 
+    /// Reserves the storage of the account's JetStream limits, or restores `old_limits` if the
+    /// server lacks the capacity.
+    fn reserve_storage(&mut self, old_limits: Option<JetstreamLimits>, options: &Options) {
+        // A single server's streams have one replica, so the `R1` tier applies. In a cluster,
+        // streams are spread over the servers, so this server's capacity is not the limit.
+        let mut capacity = None;
+        if !options.is_replicated() {
+            capacity = options.jetstream.as_ref();
+            let limits = &mut self.account().jetstream;
+            *limits = limits.map(|limits| limits.for_replicas(1).unwrap_or(limits));
+        }
+
+        let new_limits = self.account().jetstream;
+        if let Err(reason) = self.reserved.update(old_limits, new_limits, capacity) {
+            self.account().jetstream = old_limits;
+            self.omit("JetStream limits", &reason);
+        }
+    }
+
+    /// Adds the mappings that the server's JetStream domain and its default domains imply.
+    fn add_domain_mappings(&mut self, options: &Options) {
+        let is_system_account = self.id == options.system_account;
+        let account = self.account();
+        if let Some(jetstream) = &options.jetstream {
+            if account.jetstream.is_some() {
+                account.mappings.extend(jetstream.domain_mappings());
+            } else if is_system_account {
+                jetstream.map_domain_for_operators(account);
+            }
+        }
+
+        let joined = if is_system_account {
+            None
+        } else {
+            options.joined_domain.as_ref()
+        };
+        map_default_domain(account, &options.default_js_domains, joined);
+    }
+
     /// Adds the imports. Returns the next time at which they may resolve differently.
-    pub(super) fn add_imports(&mut self, imports: &mut Imports, options: &Options) -> Option<i64> {
+    pub(super) fn add_imports(&mut self, options: &Options) -> Option<i64> {
         self.export_index.reset_budget();
         let mut resolved = Vec::new();
         let mut rejected = Vec::new();
@@ -105,21 +115,22 @@ impl AccountBuilder<'_> {
                 Err(reason) => rejected.push((import, reason)),
             }
         }
-        rejected.extend(imports.replace(self.accounts, self.id, resolved));
+
+        rejected.extend(self.imports.replace(self.accounts, self.id, resolved));
         for (import, reason) in rejected {
             let kind = import.kind.map(|kind| kind.to_string()).unwrap_or_default();
             let subject = quote_value(&import.subject);
             let from = &import.account;
             self.omit(&format!("{kind} import {subject} from [{from}]"), &reason);
         }
+
         let account = self.account();
-        if let Some(jetstream) = options
-            .jetstream
-            .as_ref()
-            .filter(|_| account.jetstream.is_none())
+        if account.jetstream.is_none()
+            && let Some(jetstream) = &options.jetstream
         {
             jetstream.map_domain_for_imports(account);
         }
+
         retry_times
             .into_iter()
             .filter(|time| *time > self.now)
@@ -146,6 +157,7 @@ impl AccountBuilder<'_> {
         let defaults = &claims.default_permissions;
         let trace = claims.trace.as_ref();
         let trace = trace.filter(|trace| subjects::is_literal(&trace.dest));
+
         Account {
             name: base.subject.clone(),
             name_tag: base.name.clone(),
@@ -170,7 +182,9 @@ impl AccountBuilder<'_> {
                     sampling => u8::try_from(sampling).unwrap_or(100),
                 },
             }),
-            stamps_sender: (self.token.claims.claims.tags.iter())
+            stamps_sender: claims
+                .tags
+                .iter()
                 .any(|tag| tag.eq_ignore_ascii_case("trunkline.stamp_sender")),
             ..Account::default()
         }
@@ -199,6 +213,7 @@ impl AccountBuilder<'_> {
                     continue;
                 }
             };
+
             let export = Export {
                 subject,
                 // No list of importers: activation tokens are checked per import, so a new importer
@@ -208,6 +223,7 @@ impl AccountBuilder<'_> {
                 kind,
                 allow_trace: claimed.allow_trace,
             };
+
             let added = if subjects::is_pattern(&export.subject) {
                 self.export_index.add_export(self.accounts, self.id, export)
             } else {
@@ -255,11 +271,16 @@ impl AccountBuilder<'_> {
             retry_times.push(self.now.saturating_add(RETRY_SECONDS));
             return Err("the account is not known".to_owned());
         };
+
         let text = |text: &String| (!text.is_empty()).then(|| text.clone());
         let local_subject = text(&import.local_subject);
         let (mut kind, mut prefix) = match import.kind {
             Some(Kind::Stream) => {
-                let prefix = text(&import.to).filter(|_| local_subject.is_none());
+                let prefix = if local_subject.is_none() {
+                    text(&import.to)
+                } else {
+                    None
+                };
                 (ImportKind::Stream { to: local_subject }, prefix)
             }
             Some(Kind::Service) => {
@@ -271,6 +292,7 @@ impl AccountBuilder<'_> {
             }
             None => return Err("it is neither a stream nor a service".to_owned()),
         };
+
         let functions = AccountFunctions {
             exporter: Some(&import.account),
             ..AccountFunctions::of_account(&self.token.claims.base.subject)
@@ -288,18 +310,18 @@ impl AccountBuilder<'_> {
         };
         if let Some(index) = self.export_index.find_export(&request)? {
             let export = &self.accounts[from.index()].exports[index];
-            let exports = &exporter.claims.claims.exports;
-            let mut claimed = exports
-                .iter()
-                .filter(|entry| entry.kind == import.kind && needs_token(entry));
             let functions = AccountFunctions::of_account(&import.account);
-            let is_export = |claimed: &&claims::Export| {
-                functions.resolve(&claimed.subject).as_ref() == Ok(&export.subject)
-            };
-            if let Some(claimed) = claimed.find(is_export) {
+            // Find the export in the exporter's JWT, which says whether it needs a token.
+            let claimed = exporter.claims.claims.exports.iter().find(|claimed| {
+                claimed.kind == import.kind
+                    && needs_token(claimed)
+                    && functions.resolve(&claimed.subject).as_ref() == Ok(&export.subject)
+            });
+            if let Some(claimed) = claimed {
                 self.check_activation(import, &exporter, claimed, retry_times)?;
             }
         }
+
         self.export_index.resolve(self.accounts, &request)
     }
 
@@ -315,12 +337,14 @@ impl AccountBuilder<'_> {
         if import.token.is_empty() {
             return Err("it needs an activation token".to_owned());
         }
+
         let token = Token::activation(&import.token).map_err(|error| error.to_string())?;
         let is_signed = token.exporter() == exporter.claims.base.subject
             && (token.claims.issuer_account.is_empty() || exporter.is_signer(&token.base.issuer));
         if !is_signed {
             return Err("the exporting account has not signed the activation token".to_owned());
         }
+
         retry_times.extend([token.base.not_before, token.base.expires.saturating_add(1)]);
         let issues = token.issues(self.now);
         if issues.has_blocking() {
@@ -339,10 +363,10 @@ fn needs_token(export: &claims::Export) -> bool {
 }
 
 fn is_revoked(export: &claims::Export, token: &Signed<Activation>) -> bool {
-    let mut revoked_at = ["*", token.base.subject.as_str()]
+    ["*", token.base.subject.as_str()]
         .into_iter()
-        .filter_map(|key| export.revocations.get(key));
-    revoked_at.any(|revoked_at| *revoked_at >= token.base.issued_at)
+        .filter_map(|key| export.revocations.get(key))
+        .any(|revoked_at| *revoked_at >= token.base.issued_at)
 }
 
 fn export_kind(export: &claims::Export) -> Option<ExportKind> {
@@ -441,15 +465,16 @@ pub fn check_mappings(account: &claims::Account) -> Result<(), String> {
 /// account's mappings are compiled.
 fn resolve_mapping(mapping: Mapping, account: &str) -> Result<Mapping, String> {
     let mapping = AccountFunctions::of_account(account).resolve_mapping(mapping)?;
-    let destinations = mapping
+    let destinations: Vec<_> = mapping
         .destinations
         .iter()
         .map(|destination| subject::Destination {
             subject: &destination.subject,
             weight: destination.weight,
             cluster: destination.cluster.as_deref(),
-        });
-    let destinations: Vec<_> = destinations.collect();
+        })
+        .collect();
+
     let added = Mappings::default().add(&mapping.source, &destinations, None);
     added.map_err(|error| error.to_string())?;
     Ok(mapping)

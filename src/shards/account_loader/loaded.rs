@@ -29,6 +29,13 @@ pub(super) struct LoadedAccounts {
     timer_by_account: BTreeMap<AccountId, i64>,
 }
 
+/// An account that a rebuild has changed.
+pub(super) struct ChangedAccount {
+    pub(super) id: AccountId,
+    pub(super) previous: Account,
+    pub(super) account: Account,
+}
+
 impl LoadedAccounts {
     pub(super) fn new(options: &Options) -> LoadedAccounts {
         let names = options.accounts.iter().map(|account| account.name.clone());
@@ -70,6 +77,7 @@ impl LoadedAccounts {
         let Some(id) = self.id_for(key) else {
             return false;
         };
+
         self.mark_outdated(id);
         // Rebuild the importers only if the part that they depend on has changed.
         if previous.as_deref().map(exported_surface) != token.as_deref().map(exported_surface) {
@@ -77,6 +85,8 @@ impl LoadedAccounts {
                 self.mark_outdated(importer);
             }
         }
+
+        // Register the account with its new exporters instead of its old ones.
         for exporter in previous.iter().flat_map(|previous| previous.exporters()) {
             let importers = self.importers.get_mut(exporter);
             if importers.is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
@@ -84,10 +94,8 @@ impl LoadedAccounts {
             }
         }
         for exporter in token.iter().flat_map(|token| token.exporters()) {
-            self.importers
-                .entry(exporter.to_owned())
-                .or_default()
-                .insert(id);
+            let importers = self.importers.entry(exporter.to_owned()).or_default();
+            importers.insert(id);
         }
         self.accounts[id.index()].token = token;
         true
@@ -111,22 +119,16 @@ impl LoadedAccounts {
             .collect()
     }
 
-    /// Rebuilds the outdated accounts. Returns the old and new versions of those that changed.
-    pub(super) fn rebuild(
-        &mut self,
-        options: &Options,
-        now: i64,
-    ) -> Vec<(AccountId, Account, Account)> {
+    /// Rebuilds the outdated accounts, and returns those that changed.
+    pub(super) fn rebuild(&mut self, options: &Options, now: i64) -> Vec<ChangedAccount> {
         let outdated = std::mem::take(&mut self.outdated);
+
         // Add all exports before any import, so that the order of the accounts does not matter.
         for id in outdated.keys().copied() {
             self.clear_account(id);
             let account = &mut self.accounts[id.index()];
             match account.token.clone() {
-                Some(token) => self
-                    .builder(id, &token, now)
-                    .0
-                    .build_without_imports(options),
+                Some(token) => self.builder(id, &token, now).build_without_imports(options),
                 None => {
                     // Releasing storage cannot fail.
                     let _ = self.reserved.update(account.jetstream, None, None);
@@ -134,21 +136,25 @@ impl LoadedAccounts {
                 }
             }
         }
+
         for id in outdated.keys().copied() {
             let Some(token) = self.accounts[id.index()].token.clone() else {
                 continue;
             };
-            let (mut builder, imports) = self.builder(id, &token, now);
-            if let Some(at) = builder.add_imports(imports, options) {
+            if let Some(at) = self.builder(id, &token, now).add_imports(options) {
                 self.timers.insert((at, id));
                 self.timer_by_account.insert(id, at);
             }
         }
-        let changed = outdated
+
+        outdated
             .into_iter()
-            .filter(|(id, previous)| self.accounts[id.index()] != *previous);
-        changed
-            .map(|(id, previous)| (id, previous, self.accounts[id.index()].clone()))
+            .filter(|(id, previous)| self.accounts[id.index()] != *previous)
+            .map(|(id, previous)| ChangedAccount {
+                id,
+                previous,
+                account: self.accounts[id.index()].clone(),
+            })
             .collect()
     }
 
@@ -157,17 +163,17 @@ impl LoadedAccounts {
         id: AccountId,
         token: &'a Arc<TrustedAccount>,
         now: i64,
-    ) -> (AccountBuilder<'a>, &'a mut Imports) {
-        let builder = AccountBuilder {
+    ) -> AccountBuilder<'a> {
+        AccountBuilder {
             id,
             token,
             accounts: &mut self.accounts,
             ids: &self.ids,
             export_index: &mut self.export_index,
+            imports: &mut self.imports,
             reserved: &mut self.reserved,
             now,
-        };
-        (builder, &mut self.imports)
+        }
     }
 
     /// Forgets the exports, the imports and the timer of an account.

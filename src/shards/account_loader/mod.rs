@@ -33,7 +33,7 @@ mod minted;
 mod tests;
 
 pub use account::check_mappings;
-use loaded::LoadedAccounts;
+use loaded::{ChangedAccount, LoadedAccounts};
 use nkeys::KeyPairType;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,9 +58,8 @@ pub struct AccountLoader<W> {
     /// Loads in progress, keyed by the requested account.
     loads: BTreeMap<String, Load<W>>,
     waiter_count: usize,
-    /// Fetches in flight, by account key. Each has a ticket (a number that identifies the fetch),
-    /// and the keys of the loads that wait for it.
-    fetching: BTreeMap<String, (u64, Vec<String>)>,
+    /// Fetches in flight, by account key.
+    fetching: BTreeMap<String, PendingFetch>,
     queued_fetches: Vec<Fetch>,
     last_ticket: u64,
     /// Fetched JWTs whose loads still wait for other JWTs.
@@ -105,6 +104,14 @@ pub struct Changes<W> {
     pub waiters: Vec<(W, LoadResult)>,
 }
 
+#[derive(Debug, Default)]
+struct PendingFetch {
+    /// Distinguishes this fetch from earlier ones for the same account.
+    ticket: u64,
+    /// The keys of the loads that wait for the result.
+    loads: Vec<String>,
+}
+
 /// The load of an account, together with the accounts that it imports from.
 #[derive(Debug)]
 struct Load<W> {
@@ -137,7 +144,8 @@ impl<W> AccountLoader<W> {
 
     /// Sets the current time for subsequent calls.
     pub fn set_now(&mut self, now: i64) {
-        if std::mem::replace(&mut self.now, now) != now {
+        if self.now != now {
+            self.now = now;
             self.misses.clear();
         }
     }
@@ -256,7 +264,7 @@ impl<W> AccountLoader<W> {
     pub fn is_pending(&self, fetch: &Fetch) -> bool {
         self.fetching
             .get(&fetch.key)
-            .is_some_and(|(ticket, _)| *ticket == fetch.ticket)
+            .is_some_and(|pending| pending.ticket == fetch.ticket)
     }
 
     /// Handles the result of a fetch. The JWT must belong to the requested account.
@@ -272,12 +280,10 @@ impl<W> AccountLoader<W> {
 
     /// Returns the next changes. All shards must have applied the previous ones.
     pub fn take_changes(&mut self, options: &Options) -> Changes<W> {
+        // Start the loads whose timers are due.
         self.replace_placeholder();
-        if self
-            .required_retry_at
-            .take_if(|at| *at <= self.now)
-            .is_some()
-        {
+        if self.required_retry_at.is_some_and(|at| at <= self.now) {
+            self.required_retry_at = None;
             for key in std::mem::take(&mut self.required) {
                 self.require(&key);
             }
@@ -286,8 +292,14 @@ impl<W> AccountLoader<W> {
             self.loaded.mark_for_rebuild(&key);
             self.load(&key, None);
         }
+
         let mut changes = std::mem::take(&mut self.deferred);
-        for (id, previous, account) in self.loaded.rebuild(options, self.now) {
+        for changed in self.loaded.rebuild(options, self.now) {
+            let ChangedAccount {
+                id,
+                previous,
+                account,
+            } = changed;
             if account.ignored_settings != previous.ignored_settings {
                 self.unreported_omissions
                     .insert(account.name.clone(), account.ignored_settings.clone());
@@ -301,6 +313,7 @@ impl<W> AccountLoader<W> {
             changes.accounts.push((id, account));
         }
         self.report_omissions();
+
         if self.deferred.logins.is_empty() {
             changes.waiters.append(&mut self.ready)
         } else {
@@ -334,6 +347,7 @@ impl<W> AccountLoader<W> {
             let text = "System account fetched and updated".to_owned();
             return self.log.push(Record::new(Level::Info, text));
         }
+
         if retry_at <= self.now {
             retry_at = self.now.saturating_add(1);
             self.load(&key, None);
@@ -346,6 +360,7 @@ impl<W> AccountLoader<W> {
         let exporter_keys = result.as_deref().map(exporters).unwrap_or_default();
         self.misses.remove(key);
         self.fetched_tokens.remove(key);
+
         let miss = match result {
             Ok(token) => {
                 let has_expired = token.claims.base.has_expired(self.now);
@@ -354,10 +369,11 @@ impl<W> AccountLoader<W> {
             }
             Err(reason) => Some(reason),
         };
-        self.misses
-            .extend(miss.map(|reason| (key.to_owned(), reason)));
-        let (_, waiting) = self.fetching.remove(key).unwrap_or_default();
-        for root_key in waiting {
+        if let Some(reason) = miss {
+            self.misses.insert(key.to_owned(), reason);
+        }
+
+        for root_key in self.fetching.remove(key).unwrap_or_default().loads {
             if let Some(load) = self.loads.get_mut(&root_key) {
                 load.outstanding_fetches -= 1;
             }
@@ -370,29 +386,32 @@ impl<W> AccountLoader<W> {
         let Some(mut load) = self.loads.remove(root_key) else {
             return;
         };
+
         while let Some(key) = keys.pop() {
             if !is_public_key(&key, &KeyPairType::Account) || !load.keys.insert(key.clone()) {
                 continue;
             }
-            match (self.fetched_tokens.get(&key), self.loaded.token(&key)) {
-                (Some(token), _) => keys.extend(exporters(token)),
+
+            let loaded = self.loaded.token(&key);
+            let is_known_missing = self
+                .misses
+                .get(&key)
+                .is_some_and(|reason| !is_resolver_failure(reason));
+            if let Some(token) = self.fetched_tokens.get(&key) {
+                keys.extend(exporters(token));
+            } else if loaded.is_some() && key != root_key {
                 // An exporter that is already in memory needs no fetch.
-                (None, Some(_)) if key != root_key => {}
-                (None, Some(token))
-                    if !token.claims.base.has_expired(self.now) && !token.is_placeholder() =>
-                {
-                    keys.extend(exporters(token))
-                }
-                _ if self
-                    .misses
-                    .get(&key)
-                    .is_some_and(|reason| !is_resolver_failure(reason)) => {}
-                _ => {
-                    load.outstanding_fetches += 1;
-                    self.fetch(key, root_key);
-                }
+            } else if let Some(token) = loaded
+                && !token.claims.base.has_expired(self.now)
+                && !token.is_placeholder()
+            {
+                keys.extend(exporters(token));
+            } else if !is_known_missing {
+                load.outstanding_fetches += 1;
+                self.fetch(key, root_key);
             }
         }
+
         if load.outstanding_fetches == 0 {
             return self.finish_load(root_key, load);
         }
@@ -400,15 +419,16 @@ impl<W> AccountLoader<W> {
     }
 
     fn fetch(&mut self, key: String, root_key: &str) {
-        let (_, waiting) = self.fetching.entry(key.clone()).or_insert_with(|| {
+        let pending = self.fetching.entry(key.clone()).or_insert_with(|| {
             self.last_ticket += 1;
-            self.queued_fetches.push(Fetch {
-                key,
-                ticket: self.last_ticket,
-            });
-            (self.last_ticket, Vec::new())
+            let ticket = self.last_ticket;
+            self.queued_fetches.push(Fetch { key, ticket });
+            PendingFetch {
+                ticket,
+                loads: Vec::new(),
+            }
         });
-        waiting.push(root_key.to_owned());
+        pending.loads.push(root_key.to_owned());
     }
 
     fn finish_load(&mut self, root_key: &str, load: Load<W>) {
@@ -420,13 +440,12 @@ impl<W> AccountLoader<W> {
                     .insert(key, "there are too many accounts".to_owned());
             }
         }
+
         let outcome = self.misses.get(root_key).cloned().map_or(Ok(()), Err);
         self.waiter_count -= load.waiters.len();
-        self.ready.extend(
-            load.waiters
-                .into_iter()
-                .map(|waiter| (waiter, outcome.clone())),
-        );
+        for waiter in load.waiters {
+            self.ready.push((waiter, outcome.clone()));
+        }
     }
 }
 

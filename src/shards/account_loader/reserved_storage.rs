@@ -36,6 +36,7 @@ impl ReservedStorage {
         let capacity = server.map_or([u64::MAX; 2], |capacity| {
             [capacity.reservable_memory(), capacity.file_store_limit()]
         });
+
         // The numbers are JetStream's error codes for insufficient memory and storage.
         for (kind, (resource, code)) in [("memory", 10028), ("storage", 10047)].iter().enumerate() {
             if server.is_some()
@@ -49,6 +50,7 @@ impl ReservedStorage {
                 ));
             }
         }
+
         self.0 = totals;
         Ok(())
     }

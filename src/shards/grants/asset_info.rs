@@ -83,48 +83,43 @@ impl AssetInfoCache {
         lookup_target: &LookupTarget,
         now: MonoTime,
     ) -> bool {
-        let entry = self.0.get_mut(&(account, lookup_target.clone()));
-        let due = entry.filter(|entry| now.since(entry.refresh_requested_at) >= REFRESH_INTERVAL);
-        due.map(|entry| entry.refresh_requested_at = now).is_some()
+        let Some(entry) = self.0.get_mut(&(account, lookup_target.clone())) else {
+            return false;
+        };
+
+        let is_due = now.since(entry.refresh_requested_at) >= REFRESH_INTERVAL;
+        if is_due {
+            entry.refresh_requested_at = now;
+        }
+        is_due
     }
 
+    /// Caches the result of a lookup, or removes the entry of an asset that does not exist.
     pub fn insert(&mut self, lookup: &GrantLookup, result: &GrantLookupResult, now: MonoTime) {
-        let (lookup_target, subjects) = match (&lookup.target, result) {
-            (_, GrantLookupResult::Stream(info)) => {
-                (LookupTarget::Stream(info.name.clone()), &info.subjects)
+        let (lookup_target, bytes) = match result {
+            GrantLookupResult::Stream(info) => {
+                (LookupTarget::Stream(info.name.clone()), stream_bytes(info))
             }
-            (lookup_target, GrantLookupResult::Consumer(info)) => {
-                (lookup_target.clone(), &info.filters)
+            GrantLookupResult::Consumer(info) => {
+                (lookup.target.clone(), text_bytes(info.filters.iter()))
             }
-            (lookup_target, absent) if is_absent(absent) => {
-                return self.remove(lookup.account, lookup_target);
-            }
+            absent if is_absent(absent) => return self.remove(lookup.account, &lookup.target),
             _ => return,
         };
         self.remove(lookup.account, &lookup_target);
-        let bytes = subjects.iter().map(|text| size_of::<String>() + text.len());
-        let other_bytes = match result {
-            GrantLookupResult::Stream(info) => {
-                let origins = info
-                    .origins
-                    .iter()
-                    .flat_map(|(name, filter)| [name, filter]);
-                let texts = origins
-                    .chain(&info.added_subjects)
-                    .chain(&info.presumed_subjects);
-                texts.map(|text| size_of::<String>() + text.len()).sum()
-            }
-            _ => 0,
-        };
-        if bytes.sum::<usize>() + other_bytes > MAX_SUBJECT_BYTES {
+        if bytes > MAX_SUBJECT_BYTES {
             return;
         }
+
+        // Drop the expired entries. If that frees less than half, drop all, so that this scan stays
+        // rare.
         if self.0.len() >= MAX_ENTRIES {
             self.0.retain(|_, entry| entry.get_if_fresh(now).is_some());
             if self.0.len() > MAX_ENTRIES / 2 {
                 self.0.clear();
             }
         }
+
         let entry = CacheEntry {
             result: result.clone(),
             fetched_at: now,
@@ -136,6 +131,24 @@ impl AssetInfoCache {
     pub fn remove(&mut self, account: AccountId, lookup_target: &LookupTarget) {
         self.0.remove(&(account, lookup_target.clone()));
     }
+}
+
+/// The memory that a stream's subjects and origins take in the cache.
+fn stream_bytes(info: &InspectedStream) -> usize {
+    let subjects = [
+        &info.subjects,
+        &info.added_subjects,
+        &info.presumed_subjects,
+    ];
+    let origins = info
+        .origins
+        .iter()
+        .flat_map(|(name, filter)| [name, filter]);
+    text_bytes(subjects.into_iter().flatten().chain(origins))
+}
+
+fn text_bytes<'a>(texts: impl Iterator<Item = &'a String>) -> usize {
+    texts.map(|text| size_of::<String>() + text.len()).sum()
 }
 
 pub(super) fn is_absent(result: &GrantLookupResult) -> bool {
@@ -161,12 +174,8 @@ pub(super) fn parse_response(bytes: &[u8]) -> Result<Value, GrantLookupResult> {
 }
 
 fn strings(list: &Value) -> impl Iterator<Item = String> {
-    let strings = list
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str);
-    strings.map(str::to_owned)
+    let values = list.as_array().into_iter().flatten();
+    values.filter_map(Value::as_str).map(str::to_owned)
 }
 
 /// Whether the response to a `STREAM.MSG.GET` has a message.
@@ -190,9 +199,11 @@ pub fn parse_lookup_result(lookup_target: &LookupTarget, bytes: &[u8]) -> GrantL
         Ok(_) => return GrantLookupResult::NoResponse,
         Err(failure) => return failure,
     };
+
     if matches!(lookup_target, LookupTarget::Consumer(..)) {
         return GrantLookupResult::Consumer(parse_consumer(&info));
     }
+
     let config = &info["config"];
     let Ok(inputs) = StreamInputs::deserialize(config) else {
         return GrantLookupResult::NoResponse;
@@ -215,7 +226,7 @@ pub(super) fn parse_consumer(info: &Value) -> InspectedConsumer {
     let text = |value: &Value| {
         value
             .as_str()
-            .filter(|it| !it.is_empty())
+            .filter(|text| !text.is_empty())
             .map(str::to_owned)
     };
     let filter = text(&config["filter_subject"]);

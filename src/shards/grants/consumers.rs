@@ -39,15 +39,12 @@ fn covers_consumer(
 
 /// Whether a user may see that a consumer exists.
 pub(super) fn is_visible(grants: &Grants, stream: &str, consumer: &InspectedConsumer) -> bool {
-    let is_accessible =
-        (consumer.owner.as_ref()).map_or(consumer.is_durable, |it| *it == grants.user);
-    is_accessible
-        && covers_consumer(
-            grants,
-            stream,
-            &required_right(consumer.is_durable),
-            consumer,
-        )
+    let is_accessible = match &consumer.owner {
+        Some(owner) => *owner == grants.user,
+        None => consumer.is_durable,
+    };
+    let rights = required_right(consumer.is_durable);
+    is_accessible && covers_consumer(grants, stream, &rights, consumer)
         || covers_consumer(grants, stream, &[Manage], consumer)
 }
 
@@ -56,12 +53,11 @@ impl<'a> Authorizer<'a> {
         if !is_asset_name(stream) || !is_asset_name(name) {
             return Err(NotAllowed::Reject(BAD_REQUEST));
         }
-        Ok(
-            match self.lookup(LookupTarget::Consumer(stream.to_owned(), name.to_owned()))? {
-                Some(GrantLookupResult::Consumer(info)) => Some(info),
-                _ => None,
-            },
-        )
+
+        match self.lookup(LookupTarget::Consumer(stream.to_owned(), name.to_owned()))? {
+            Some(GrantLookupResult::Consumer(info)) => Ok(Some(info)),
+            _ => Ok(None),
+        }
     }
 
     /// Checks that the user may consume from a consumer. Returns the lookup target that the
@@ -75,6 +71,7 @@ impl<'a> Authorizer<'a> {
             _ => self.consumer(stream, name)?.ok_or(NO_CONSUMER)?,
         };
         self.check_access(stream, name, consumer)?;
+
         // An ack removes a message from a work queue, so the read right is not enough there.
         let is_read_only = !covers_consumer(self.grants, stream, &[Consume, Manage], consumer);
         if consumer.has_acks && is_read_only && self.is_work_queue(stream)? {
@@ -99,20 +96,18 @@ impl<'a> Authorizer<'a> {
                 "the consumer {name:?} belongs to another user"
             )));
         }
+
         let rights = required_right(consumer.is_durable);
-        self.require(
-            covers_consumer(self.grants, stream, &rights, consumer),
-            &rights,
-            stream,
-        )
+        let is_covered = covers_consumer(self.grants, stream, &rights, consumer);
+        self.require(is_covered, &rights, stream)
     }
 
     /// Authorizes an ack or a flow control response. Returns `None` for any other subject.
     pub(super) fn authorize_ack(&self, subject: &[u8]) -> Option<AuthResult> {
         let address = parse_consumer_address(subject)?;
-        let [stream, name] = [address.stream, address.consumer].map(std::str::from_utf8);
-        let stream = stream.ok()?;
-        let name = name.ok()?;
+        let stream = std::str::from_utf8(address.stream).ok()?;
+        let name = std::str::from_utf8(address.consumer).ok()?;
+
         let (pass, may_use_unowned) = match AckPrefix::parse(subject) {
             Some((prefix, ..)) => (Pass::Acks(prefix), self.may_use_unowned),
             // Only a subscriber knows the subject of a flow control request. Without its response,
@@ -124,24 +119,24 @@ impl<'a> Authorizer<'a> {
             may_use_unowned,
             ..*self
         };
+
         let rights = [Consume, Read];
         let has_right = self.require(!self.scope(stream, &rights).is_empty(), &rights, stream);
-        let lookup_target = has_right
+        let decision = has_right
             .and_then(|()| self.check_address(&address))
-            .and_then(|()| authorizer.check_use(stream, name));
-        Some(
-            lookup_target
-                .map(|lookup_target| GrantDecision::RouteAndCache(pass, Some(lookup_target))),
-        )
+            .and_then(|()| authorizer.check_use(stream, name))
+            .map(|target| GrantDecision::RouteAndCache(pass, Some(target)));
+        Some(decision)
     }
 
     /// Authorizes an info, delete, pause, unpin or reset request for a consumer.
     pub(super) fn authorize_consumer_request(&self, call: &Call<'_>) -> AuthResult {
         let stream = call.stream;
         let name = call.consumer;
-        if self.scope(stream, &[Manage]).is_unrestricted {
+        if self.has_unrestricted(stream, Manage) {
             return Ok(GrantDecision::Route);
         }
+
         let consumer = self.consumer(stream, name)?.ok_or(NO_CONSUMER)?;
         if !covers_consumer(self.grants, stream, &[Manage], consumer) {
             self.check_access(stream, name, consumer)?;
@@ -163,73 +158,45 @@ impl<'a> Authorizer<'a> {
     /// server can interpret it differently.
     pub(super) fn authorize_consumer_create(&self, call: &Call<'_>, body: &[u8]) -> AuthResult {
         let stream = call.stream;
-        let unknown_fields = if self.options.jetstream.as_ref().is_none_or(|it| it.strict) {
+        let jetstream = self.options.jetstream.as_ref();
+        let unknown_fields = if jetstream.is_none_or(|jetstream| jetstream.strict) {
             UnknownFields::Reject
         } else {
             UnknownFields::Ignore
         };
-        let parsed = json::read::<ConsumerRequest>(body, unknown_fields);
-        let mut request = parsed.map_err(|reason| NotAllowed::Reject(INVALID_JSON.with(reason)))?;
+        let mut request = json::read::<ConsumerRequest>(body, unknown_fields)
+            .map_err(|reason| NotAllowed::Reject(INVALID_JSON.with(reason)))?;
         let name = requested_name(call, &request.config)?;
-        let config = &mut request.config;
-        let is_covered = |rights: &[Right]| self.scope(stream, rights).covers_all(config.filters());
-        let can_manage = is_covered(&[Manage]);
-        let rights = required_right(config.is_durable());
-        self.require(can_manage || is_covered(&rights), &rights, stream)?;
-        self.check_destinations(stream, config)?;
-        if !(can_manage || self.is_configured_user && self.has_local_jetstream()) {
-            self.check_dead_letters_unreadable(stream, config)?;
-        }
-        let has_ephemeral_acks = !config.is_durable() && config.ack_policy != AckPolicy::None;
-        if has_ephemeral_acks && !is_covered(&[Consume, Manage]) && self.is_work_queue(stream)? {
-            return Err(self.missing_grant(&[Consume], stream));
-        }
-        let mut sets_owner =
-            !can_manage || !config.is_durable() && !config.metadata.contains_key(OWNER_KEY);
-        let mut qualified_inbox =
-            user_inbox(self.grants).qualified(config.deliver_subject.as_bytes());
+        let can_manage = self
+            .scope(stream, &[Manage])
+            .covers_all(request.config.filters());
+        self.check_consumer_config(stream, &request.config, can_manage)?;
+
+        let mut existing = None;
+        let mut may_set_owner = true;
         if !name.is_empty() {
-            let existing = self.consumer(stream, &name)?;
-            // Keep the deliver subject unchanged if the existing consumer already has it.
-            qualified_inbox.take_if(|_| {
-                existing.is_some_and(|it| it.deliver_subject == config.deliver_subject)
-            });
-            match existing {
-                None if request.action == Action::Update => {
-                    return Err(NotAllowed::Reject(CONSUMER_DOES_NOT_EXIST));
-                }
-                None if self.scope(stream, &[Manage]).is_unrestricted => {}
-                // Force a create, since another user may create the consumer first.
-                None => request.action = Action::Create,
-                Some(existing)
-                    if can_manage && covers_consumer(self.grants, stream, &[Manage], existing) =>
-                {
-                    if let Some(owner) = &existing.owner {
-                        let entry = config.metadata.entry(OWNER_KEY.to_owned());
-                        entry.or_insert_with(|| owner.clone());
-                        sets_owner = false;
-                    }
-                }
-                Some(existing) => {
-                    self.check_access(stream, &name, existing)?;
-                    if existing.owner.is_none() {
-                        if request.action == Action::Update {
-                            return Err(self.shared_consumer_error(stream, &name));
-                        }
-                        // Workers resend the definition, which succeeds as a create only if it
-                        // changes nothing.
-                        request.action = Action::Create;
-                        sets_owner = false;
-                    }
-                }
-            }
+            existing = self.consumer(stream, &name)?;
+            may_set_owner =
+                self.restrict_to_existing(stream, &name, existing, can_manage, &mut request)?;
         }
-        if let Some(qualified_inbox) = qualified_inbox {
-            config.deliver_subject = String::from_utf8_lossy(&qualified_inbox).into_owned();
+
+        // Keep the deliver subject unchanged if the existing consumer already has it.
+        let config = &mut request.config;
+        if existing.is_none_or(|existing| existing.deliver_subject != config.deliver_subject)
+            && let Some(inbox) =
+                user_inbox(self.grants).qualified(config.deliver_subject.as_bytes())
+        {
+            config.deliver_subject = String::from_utf8_lossy(&inbox).into_owned();
         }
-        if sets_owner {
-            (config.metadata).insert(OWNER_KEY.to_owned(), self.grants.user.clone());
+
+        // A manager may create a shared durable consumer, or choose the owner.
+        let needs_owner =
+            !can_manage || !config.is_durable() && !config.metadata.contains_key(OWNER_KEY);
+        if may_set_owner && needs_owner {
+            let owner = self.grants.user.clone();
+            config.metadata.insert(OWNER_KEY.to_owned(), owner);
         }
+
         let mut body = json!({"stream_name": request.stream, "config": request.config});
         match request.action {
             Action::Both => {}
@@ -242,6 +209,72 @@ impl<'a> Authorizer<'a> {
         Ok(GrantDecision::Rewrite(json::write(&body)))
     }
 
+    /// Checks that the user may have a consumer with this configuration. `can_manage` means that
+    /// its manage grant covers the consumer's filters.
+    fn check_consumer_config(
+        &self,
+        stream: &str,
+        config: &ConsumerConfig,
+        can_manage: bool,
+    ) -> AuthResult<()> {
+        let is_covered = |rights: &[Right]| self.scope(stream, rights).covers_all(config.filters());
+        let rights = required_right(config.is_durable());
+        self.require(can_manage || is_covered(&rights), &rights, stream)?;
+
+        self.check_destinations(stream, config)?;
+        if !(can_manage || self.is_configured_user && self.has_local_jetstream()) {
+            self.check_dead_letters_unreadable(stream, config)?;
+        }
+
+        // An ack removes a message from a work queue, so the read right is not enough there.
+        let has_ephemeral_acks = !config.is_durable() && config.ack_policy != AckPolicy::None;
+        if has_ephemeral_acks && !is_covered(&[Consume, Manage]) && self.is_work_queue(stream)? {
+            return Err(self.missing_grant(&[Consume], stream));
+        }
+        Ok(())
+    }
+
+    /// Rejects or rewrites a create request so that it cannot change a consumer that the user may
+    /// not change. Returns whether the user may become the consumer's owner.
+    fn restrict_to_existing(
+        &self,
+        stream: &str,
+        name: &str,
+        existing: Option<&InspectedConsumer>,
+        can_manage: bool,
+        request: &mut ConsumerRequest,
+    ) -> AuthResult<bool> {
+        let Some(existing) = existing else {
+            if request.action == Action::Update {
+                return Err(NotAllowed::Reject(CONSUMER_DOES_NOT_EXIST));
+            }
+            // Force a create, since another user may create the consumer first.
+            if !self.has_unrestricted(stream, Manage) {
+                request.action = Action::Create;
+            }
+            return Ok(true);
+        };
+
+        // A manager's update keeps the owner, unless it names one.
+        if can_manage && covers_consumer(self.grants, stream, &[Manage], existing) {
+            if let Some(owner) = &existing.owner {
+                let entry = request.config.metadata.entry(OWNER_KEY.to_owned());
+                entry.or_insert_with(|| owner.clone());
+            }
+            return Ok(existing.owner.is_none());
+        }
+
+        self.check_access(stream, name, existing)?;
+        if existing.owner.is_none() {
+            if request.action == Action::Update {
+                return Err(self.shared_consumer_error(stream, name));
+            }
+            // Workers resend the definition, which succeeds as a create only if it changes nothing.
+            request.action = Action::Create;
+        }
+        Ok(existing.owner.is_some())
+    }
+
     /// Checks that a consumer sends only messages that its user may read, and only to subjects that
     /// the user may send to.
     pub(super) fn check_destinations(
@@ -252,20 +285,23 @@ impl<'a> Authorizer<'a> {
         if !config.serves_clients() {
             return Err(reject("only mirrors and sources set direct or sourcing"));
         }
+
         let dead_letter_subject = raw_dead_letter_subject(&config.metadata);
         if config.is_push() || dead_letter_subject.is_some() {
             let rights = [Read, Consume];
             let may_read = self.scope(stream, &rights).covers_all(config.filters());
             self.require(may_read, &rights, stream)?;
         }
+
         if config.is_push() {
             let target = &config.deliver_subject;
             self.check_destination(DestinationKind::Reply, "deliver_subject", target.as_bytes())?;
             self.check_deliveries_to(target.as_bytes())?;
         }
-        dead_letter_subject.map_or(Ok(()), |subject| {
-            self.check_destination(DestinationKind::Stored, DEAD_LETTER_KEY, subject.as_bytes())
-        })
+        if let Some(subject) = dead_letter_subject {
+            self.check_destination(DestinationKind::Stored, DEAD_LETTER_KEY, subject.as_bytes())?;
+        }
+        Ok(())
     }
 
     /// Checks that the user cannot read the consumer's dead letters. This applies when the stream's
@@ -280,7 +316,7 @@ impl<'a> Authorizer<'a> {
         let Some(target) = raw_dead_letter_subject(&config.metadata) else {
             return Ok(());
         };
-        let may_read = |it: String| !self.scope(&it, &[Read, Consume]).is_empty();
+        let may_read = |name: String| !self.scope(&name, &[Read, Consume]).is_empty();
         if self.permissions.may_subscribe(target.as_bytes(), b"")
             || self.stream_storing(target)?.is_some_and(may_read)
         {
@@ -299,33 +335,23 @@ impl<'a> Authorizer<'a> {
             && !self.has_local_jetstream()
             && let Some(other) = self.stream_storing(&String::from_utf8_lossy(subject))?
         {
-            self.require(
-                self.scope(&other, &[Write]).is_unrestricted,
-                &[Write],
-                &other,
-            )?;
+            self.require_unrestricted(&other, Write)?;
         }
         Ok(())
     }
 
     fn stream_storing(&self, subject: &str) -> AuthResult<Option<String>> {
-        Ok(
-            match self.lookup(LookupTarget::StreamForSubject(subject.to_owned()))? {
-                Some(GrantLookupResult::Stream(stream)) => Some(stream.name.clone()),
-                _ => put_target_stream(subject.as_bytes()),
-            },
-        )
+        match self.lookup(LookupTarget::StreamForSubject(subject.to_owned()))? {
+            Some(GrantLookupResult::Stream(stream)) => Ok(Some(stream.name.clone())),
+            _ => Ok(put_target_stream(subject.as_bytes())),
+        }
     }
 }
 
 /// The name that a request gives, in its subject or its body. Empty if the server chooses one.
 fn requested_name(call: &Call<'_>, config: &ConsumerConfig) -> AuthResult<String> {
-    let in_subject = call
-        .rest
-        .split(|byte| *byte == b'.')
-        .next()
-        .unwrap_or_default();
-    let in_subject = String::from_utf8_lossy(in_subject);
+    let first_token = call.rest.split(|byte| *byte == b'.').next();
+    let in_subject = String::from_utf8_lossy(first_token.unwrap_or_default());
     let candidates = [call.consumer, &in_subject, &config.name, &config.durable];
     let mut names = candidates.into_iter().filter(|name| !name.is_empty());
     let first = names.next().unwrap_or_default();

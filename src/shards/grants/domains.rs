@@ -31,22 +31,27 @@ pub enum AckRoute {
 /// The prefix of an account's JetStream API subjects, after applying its mappings.
 pub fn api_prefix(account: &Account) -> String {
     let info = b"$JS.API.INFO";
-    let mapping = account.mappings.find(info).filter(|it| !it.is_random());
-    let mapped = match mapping.map(|it| it.map(info, &mut |_| 0)) {
-        Some(Mapped::To(subject)) => String::from_utf8(subject).unwrap_or_default(),
-        _ => String::new(),
-    };
-    let has_domain = |api: &&str| api.starts_with("$JS.") && api.ends_with(".API.");
-    let api = mapped.strip_suffix("INFO").filter(has_domain);
-    api.unwrap_or(API).to_owned()
+    if let Some(mapping) = account.mappings.find(info)
+        && !mapping.is_random()
+        && let Mapped::To(subject) = mapping.map(info, &mut |_| 0)
+        && let Ok(subject) = String::from_utf8(subject)
+        && let Some(api) = subject.strip_suffix("INFO")
+        && api.starts_with("$JS.")
+        && api.ends_with(".API.")
+    {
+        return api.to_owned();
+    }
+    API.to_owned()
 }
 
 /// Strips the account's default domain from `subject`. Returns `None` if it does not have that
 /// domain.
 pub fn without_domain(subject: &[u8], account: &Account) -> Option<Vec<u8>> {
-    let may_have_domain = subject.starts_with(b"$JS.") && !subject.starts_with(API.as_bytes());
-    let api = may_have_domain.then(|| api_prefix(account))?;
-    let rest = subject.strip_prefix(api.as_bytes())?;
+    if !subject.starts_with(b"$JS.") || subject.starts_with(API.as_bytes()) {
+        return None;
+    }
+
+    let rest = subject.strip_prefix(api_prefix(account).as_bytes())?;
     Some(if rest.starts_with(b"$KV.") {
         rest.to_vec()
     } else {
@@ -56,7 +61,7 @@ pub fn without_domain(subject: &[u8], account: &Account) -> Option<Vec<u8>> {
 
 /// The consumer that an ack or a flow control response addresses.
 pub(super) fn parse_consumer_address(subject: &[u8]) -> Option<ConsumerAddress<'_>> {
-    let ack_address = parse_ack(subject).map(|it| it.0);
+    let ack_address = parse_ack(subject).map(|ack| ack.0);
     ack_address.or_else(|| Some(parse_flow_control(subject)?.0))
 }
 
@@ -78,7 +83,11 @@ impl Authorizer<'_> {
     fn domain(&self) -> String {
         let api = api_prefix(self.account);
         let mapped_domain = api["$JS.".len()..].strip_suffix(".API.");
-        let local_domain = self.options.jetstream.as_ref().map(|it| &*it.domain);
+        let local_domain = self
+            .options
+            .jetstream
+            .as_ref()
+            .map(|jetstream| &*jetstream.domain);
         mapped_domain
             .or(local_domain)
             .unwrap_or_default()
@@ -108,6 +117,7 @@ impl Authorizer<'_> {
                     && (!is_local || hash == server_hash(&self.account.name).as_bytes())
             }
         };
+
         if is_own_jetstream {
             Ok(())
         } else {
@@ -127,9 +137,10 @@ impl Authorizer<'_> {
             let parts: Vec<&[u8]> = subject.splitn(5, |byte| *byte == b'.').collect();
             return Some([parts[0], parts[1], parts[4]].join(&b'.'));
         }
+
         let kv_subject = subject.starts_with(b"$KV.").then_some(subject);
         let rest = kv_subject.or_else(|| subject.strip_prefix(API.as_bytes()))?;
-        let domain = Some(self.domain()).filter(|it| !it.is_empty())?;
+        let domain = Some(self.domain()).filter(|domain| !domain.is_empty())?;
         Some([format!("$JS.{domain}.API.").as_bytes(), rest].concat())
     }
 }

@@ -150,6 +150,7 @@ impl<'a> EffectCheck<'a> {
         let Some(call) = Call::parse(&subject) else {
             return Ok(None);
         };
+
         if has_publish_rules && imported.is_none() && names_destination(&subject) {
             match call.kind {
                 Kind::Republish => self.check_republish(&call, rest, attempt)?,
@@ -176,6 +177,7 @@ impl<'a> EffectCheck<'a> {
     /// If the message is rejected.
     pub fn check_request_of_link(&self, attempt: PublishAttempt<'_>) -> AuthResult<()> {
         self.check_put_in_domain(attempt)?;
+
         let Some(rest) = api_call(attempt.subject) else {
             return Ok(());
         };
@@ -242,6 +244,7 @@ impl<'a> EffectCheck<'a> {
         if serde_json::from_slice::<serde::de::IgnoredAny>(body).is_err() {
             return Ok(());
         }
+
         let mut settings: Destinations = parse_body(body)?;
         if !matches!(kind, Kind::StreamCreate | Kind::StreamUpdate | Kind::Backup) {
             settings = settings.config.map(|config| *config).unwrap_or_default();
@@ -250,7 +253,10 @@ impl<'a> EffectCheck<'a> {
         let dead_letters = settings
             .metadata
             .and_then(|mut all| all.remove(DEAD_LETTER_KEY));
-        let republish = settings.republish.map(|it| destination_pattern(&it.dest));
+        let republish = settings
+            .republish
+            .map(|republish| destination_pattern(&republish.dest));
+
         for (setting, destination) in [
             ("deliver_subject", settings.deliver_subject),
             (DEAD_LETTER_KEY, dead_letters),
@@ -263,6 +269,7 @@ impl<'a> EffectCheck<'a> {
             if Pattern::new(pattern).is_none() || pattern.starts_with(INBOX_TOKEN) {
                 continue;
             }
+
             let is_allowed = self
                 .after_mappings(pattern)
                 .iter()
@@ -304,7 +311,9 @@ impl<'a> EffectCheck<'a> {
                     self.check_rollup_of_stream(subject)?;
                 }
                 // A rollup removes the messages of all subjects that its wildcards match.
-                b"Nats-Rollup" if Pattern::new(subject).is_some_and(|it| !it.is_literal()) => {
+                b"Nats-Rollup"
+                    if Pattern::new(subject).is_some_and(|pattern| !pattern.is_literal()) =>
+                {
                     self.require_publish("the rollup", subject)?;
                 }
                 b"Nats-Schedule-Target" | b"Nats-Scheduler" => {

@@ -38,7 +38,7 @@ pub fn explain(
         });
     // `false` sorts first, so a denial of any mapped subject wins.
     mapped
-        .min_by_key(|it| it.allowed)
+        .min_by_key(|explanation| explanation.allowed)
         .unwrap_or_else(|| explain_one(operation))
 }
 
@@ -55,21 +55,23 @@ fn explain_mapped(
     let (Some(permissions), Some(subject)) = (permissions, operation.publish_subject()) else {
         return explanation;
     };
+
+    // The plain explanation stands for a subject in `publish.deny`, and without grants.
     let sent_subject = subject.as_bytes();
-    let authorizer = Authorizer::new(permissions, account, accounts, options);
-    let Some(authorizer) = authorizer.filter(|_| !permissions.denies_publish(sent_subject)) else {
+    if permissions.denies_publish(sent_subject) {
+        return explanation;
+    }
+    let Some(authorizer) = Authorizer::new(permissions, account, accounts, options) else {
         return explanation;
     };
     let subject_without_domain = without_domain(sent_subject, account);
     let subject = subject_without_domain.as_deref().unwrap_or(sent_subject);
     if permissions.denies_publish(subject) {
-        return auth::explain(
-            identity,
-            account.model(),
-            users,
-            &operation.with_subject(subject),
-        );
+        let operation = operation.with_subject(subject);
+        return auth::explain(identity, account.model(), users, &operation);
     }
+
+    // Without a body, only the right on the stream can be checked for some requests.
     let call = Call::parse(subject);
     let verdict = match call.filter(|call| depends_on_body(call.kind)) {
         Some(call) => {
@@ -86,6 +88,7 @@ fn explain_mapped(
             })
             .map(drop),
     };
+
     let grant = grant_for(&authorizer, subject, call.as_ref());
     // `place` is the location in the configuration of the rule that decided.
     let is_allowed_by_publish_rule = explanation.allowed && explanation.place.is_some();
@@ -105,14 +108,18 @@ fn explain_mapped(
                 None if explanation.reason.starts_with("publish.allow has") => explanation.reason,
                 None => "every user with grants may ask this".to_owned(),
             };
-            let subjects = grant
-                .filter(|it| !is_unrestricted(it))
-                .map(|it| &it.patterns);
-            (explanation.notes)
-                .extend(subjects.map(|subjects| format!("the grant is only for {subjects:?}")));
-            (explanation.notes).extend(condition_note(&verdict, call.as_ref()).map(str::to_owned));
+            if let Some(grant) = grant
+                && !is_unrestricted(grant)
+            {
+                let note = format!("the grant is only for {:?}", grant.patterns);
+                explanation.notes.push(note);
+            }
+            if let Some(note) = condition_note(&verdict, call.as_ref()) {
+                explanation.notes.push(note.to_owned());
+            }
         }
     }
+
     explanation.place = None;
     if let Some(grant) = grant {
         explanation.locate_rule(&grant.rule, identity, account.model(), users);
@@ -144,10 +151,11 @@ fn grant_for<'a>(
 ) -> Option<&'a AssetGrant> {
     let entries = || authorizer.grants.entries.iter();
     let find_grant = |stream: &str, rights: &[Right]| {
-        let find_by_right =
-            |right: &Right| entries().find(|it| it.right == *right && it.applies_to(stream));
-        rights.iter().find_map(find_by_right)
+        rights.iter().find_map(|right| {
+            entries().find(|grant| grant.right == *right && grant.applies_to(stream))
+        })
     };
+
     if let Some(call) = call {
         return find_grant(call.stream, rights_for(call));
     } else if let Some((_, stream, _)) = AckPrefix::parse(subject) {
@@ -155,15 +163,17 @@ fn grant_for<'a>(
     } else if let Some(stream) = put_target_stream(subject) {
         return find_grant(&stream, &[Right::Write]);
     }
+    if authorizer.permissions.may_publish(subject) || subject.starts_with(b"$JS.") {
+        return None;
+    }
+
+    // Prefer a write grant that names the subject to one for a whole stream.
     let write_grants =
-        || entries().filter(|it| it.kind == AssetKind::Stream && it.right == Right::Write);
-    let explicit_grant =
-        write_grants().find(|it| it.patterns.iter().any(|it| covers(it.as_bytes(), subject)));
-    let needs_no_grant =
-        authorizer.permissions.may_publish(subject) || subject.starts_with(b"$JS.");
-    explicit_grant
-        .or_else(|| write_grants().find(|it| is_unrestricted(it)))
-        .filter(|_| !needs_no_grant)
+        || entries().filter(|grant| grant.kind == AssetKind::Stream && grant.right == Right::Write);
+    let covers_subject = |pattern: &String| covers(pattern.as_bytes(), subject);
+    write_grants()
+        .find(|grant| grant.patterns.iter().any(covers_subject))
+        .or_else(|| write_grants().find(|grant| is_unrestricted(grant)))
 }
 
 fn condition_note(

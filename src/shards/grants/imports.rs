@@ -8,7 +8,7 @@ use super::Authorizer;
 use std::cell::OnceCell;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{Mapped, Pattern, intersection};
-use trunkline_routing::account::{Account, Accounts, ServiceImport};
+use trunkline_routing::account::{Account, Accounts};
 use trunkline_routing::auth::grants::{is_application_pattern, is_jetstream_subject};
 use trunkline_routing::services::api_call;
 
@@ -16,7 +16,11 @@ use trunkline_routing::services::api_call;
 const MAX_HOPS: usize = 256;
 
 /// An exporting account, and the subject or pattern that a message has there.
-type ImportHop = (AccountId, Box<[u8]>);
+#[derive(PartialEq, Eq)]
+struct ImportHop {
+    exporter: AccountId,
+    subject: Box<[u8]>,
+}
 
 impl Authorizer<'_> {
     pub(super) fn is_imported_jetstream(&self, subject: &[u8]) -> bool {
@@ -36,12 +40,13 @@ impl Authorizer<'_> {
 
     /// Whether an import routes some JetStream subject to a JetStream other than the account's own.
     pub(super) fn imports_jetstream(&self) -> bool {
-        let may_match_jetstream = |it: &&ServiceImport| {
-            is_jetstream_subject(it.local_pattern()) || matches!(it.local_pattern()[0], b'*' | b'>')
-        };
-        let mut imports = self.account.services.iter().filter(may_match_jetstream);
-        imports
-            .any(|it| it.local_pattern() != it.exporter_pattern() || !self.may_import_jetstream())
+        self.account.services.iter().any(|import| {
+            let local = import.local_pattern();
+            let may_match_jetstream =
+                is_jetstream_subject(local) || matches!(local[0], b'*' | b'>');
+            may_match_jetstream
+                && (local != import.exporter_pattern() || !self.may_import_jetstream())
+        })
     }
 
     /// Whether some subject of a pattern may lead to the JetStream of another account.
@@ -67,18 +72,22 @@ fn reaches(
 ) -> bool {
     let mut hops = hops_for(account, start);
     let mut cursor = 0;
-    while let Some((exporter, remote_subject)) = hops.get(cursor) {
-        if is_forbidden(remote_subject) || hops.len() > MAX_HOPS {
+    while let Some(&ImportHop {
+        exporter,
+        ref subject,
+    }) = hops.get(cursor)
+    {
+        if is_forbidden(subject) || hops.len() > MAX_HOPS {
             return true;
         }
+
+        // In the exporting account, the subject may be imported again, or mapped.
         let mut next_hops = Vec::new();
-        if let Some(account) = accounts.get(*exporter) {
-            next_hops = hops_for(account, remote_subject);
-            next_hops.extend(
-                mapped_subjects(account, remote_subject)
-                    .into_iter()
-                    .map(|it| (*exporter, it)),
-            );
+        if let Some(account) = accounts.get(exporter) {
+            next_hops = hops_for(account, subject);
+            for subject in mapped_subjects(account, subject) {
+                next_hops.push(ImportHop { exporter, subject });
+            }
         }
         next_hops.retain(|hop| !hops.contains(hop));
         hops.append(&mut next_hops);
@@ -108,15 +117,10 @@ pub(super) fn imported_request(
     subject: &[u8],
 ) -> Option<Vec<u8>> {
     let request = OnceCell::new();
-    reaches(
-        accounts,
-        account,
-        subject,
-        hops_for_subject,
-        |remote_subject| {
-            api_call(remote_subject).is_some() && request.set(remote_subject.to_vec()).is_ok()
-        },
-    );
+    let record_request = |remote_subject: &[u8]| {
+        api_call(remote_subject).is_some() && request.set(remote_subject.to_vec()).is_ok()
+    };
+    reaches(accounts, account, subject, hops_for_subject, record_request);
     request.into_inner()
 }
 
@@ -125,6 +129,7 @@ pub fn jetstream_aliases(accounts: &Accounts, account: AccountId) -> Vec<Box<[u8
     let Some(account) = accounts.get(account) else {
         return Vec::new();
     };
+
     let mut aliases = Vec::new();
     for import in account.services.iter() {
         let pattern = import.local_pattern();
@@ -142,15 +147,17 @@ pub fn jetstream_aliases(accounts: &Accounts, account: AccountId) -> Vec<Box<[u8
 
 /// Every subject or pattern that an account's mappings can produce from `subject`.
 pub(super) fn mapped_subjects(account: &Account, subject: &[u8]) -> Vec<Box<[u8]>> {
-    if Pattern::new(subject).is_some_and(|it| !it.is_literal()) {
-        let candidates = account.model().mappings.iter();
-        let overlapping =
-            candidates.filter(|it| intersection(it.source.as_bytes(), subject).is_some());
-        let destinations = overlapping.flat_map(|it| &it.destinations);
-        return destinations
-            .map(|it| destination_pattern(&it.subject).into_bytes().into())
+    if Pattern::new(subject).is_some_and(|pattern| !pattern.is_literal()) {
+        return account
+            .model()
+            .mappings
+            .iter()
+            .filter(|mapping| intersection(mapping.source.as_bytes(), subject).is_some())
+            .flat_map(|mapping| &mapping.destinations)
+            .map(|target| destination_pattern(&target.subject).into_bytes().into())
             .collect();
     }
+
     let Some(mapping) = account.mappings.find(subject) else {
         return Vec::new();
     };
@@ -182,15 +189,14 @@ pub(super) fn destination_pattern(destination: &str) -> String {
 
 fn hops_for_subject(account: &Account, subject: &[u8]) -> Vec<ImportHop> {
     let mut hops = Vec::new();
-    account
-        .services
-        .for_each_match(subject, &mut |index, remote_subject| {
-            let import = account
-                .services
-                .get(index)
-                .expect("a matched import exists");
-            hops.push((import.from, remote_subject.into()));
+    let imports = &account.services;
+    imports.for_each_match(subject, &mut |index, remote_subject| {
+        let import = imports.get(index).expect("a matched import exists");
+        hops.push(ImportHop {
+            exporter: import.from,
+            subject: remote_subject.into(),
         });
+    });
     hops
 }
 
@@ -200,6 +206,9 @@ fn hops_for_pattern(account: &Account, pattern: &[u8]) -> Vec<ImportHop> {
     let imports = account.services.iter();
     imports
         .filter(|import| intersection(import.local_pattern(), pattern).is_some())
-        .map(|import| (import.from, import.exporter_pattern().into()))
+        .map(|import| ImportHop {
+            exporter: import.from,
+            subject: import.exporter_pattern().into(),
+        })
         .collect()
 }

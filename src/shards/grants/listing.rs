@@ -81,11 +81,12 @@ impl<'a> Listing<'a> {
     pub fn handle_response(&mut self, bytes: &[u8]) -> Result<(), GrantLookupResult> {
         let mut response = parse_response(bytes)?;
         let [offset, limit, total] =
-            ["offset", "limit", "total"].map(|it| response[it].as_u64().unwrap_or(0));
+            ["offset", "limit", "total"].map(|key| response[key].as_u64().unwrap_or(0));
         let next_offset = offset.saturating_add(limit);
         // Stop after the last page, or if the offset does not advance.
         self.next_offset =
             (Some(next_offset) > self.next_offset && next_offset < total).then_some(next_offset);
+
         let mut take_list = |key: &str| match response[key].take() {
             Value::Array(entries) => entries,
             _ => Vec::new(),
@@ -95,12 +96,13 @@ impl<'a> Listing<'a> {
         for entry in entries {
             self.add(entry);
         }
+
         for name in missing.iter().filter_map(Value::as_str) {
             if self.lists_streams() && self.may_use(name) {
                 self.missing.push(json!(name));
-                let reason = response["offline"].get(name).cloned();
-                self.offline
-                    .extend(reason.map(|reason| (name.to_owned(), reason)));
+                if let Some(reason) = response["offline"].get(name) {
+                    self.offline.insert(name.to_owned(), reason.clone());
+                }
             }
         }
         Ok(())
@@ -116,6 +118,7 @@ impl<'a> Listing<'a> {
         } else {
             self.limit()
         };
+
         let mut response = json!({
             "type": self.call.response_type, "total": self.visible_count, "offset": offset, "limit": limit,
         });
@@ -141,6 +144,7 @@ impl<'a> Listing<'a> {
         if !is_visible_to_user {
             return;
         }
+
         if self.visible_count >= self.offset()
             && self.page.len() < self.limit()
             && self.page_bytes < MAX_RESPONSE_BYTES

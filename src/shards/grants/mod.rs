@@ -96,6 +96,13 @@ pub enum GrantDecision {
     Respond(Vec<u8>),
 }
 
+impl GrantDecision {
+    /// Forwards the message, and caches a pass for exactly `subject`.
+    fn cache_literal(subject: &[u8], depends_on: Option<LookupTarget>) -> GrantDecision {
+        GrantDecision::RouteAndCache(Pass::Literal(subject.into()), depends_on)
+    }
+}
+
 /// Why a message is not forwarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NotAllowed {
@@ -172,6 +179,7 @@ impl<'a> Authorizer<'a> {
                 self.check_deliveries_to(attempt.reply)?;
             }
         }
+
         let decision = match Call::parse(subject) {
             Some(call) => self.authorize_request(&call, subject, attempt.body)?,
             None if subject.starts_with(b"$JS.") => self.authorize_response(subject)?,
@@ -189,6 +197,7 @@ impl<'a> Authorizer<'a> {
                 self.authorize_publish(subject)?
             }
         };
+
         let denied = &self.permissions.definition().publish.deny;
         // A wildcard pass could then admit subjects that need their own check, so cache only this
         // exact subject.
@@ -201,7 +210,7 @@ impl<'a> Authorizer<'a> {
             GrantDecision::RouteAndCache(pass, lookup_target)
                 if may_reach_more() || pass.overlaps_any(denied) =>
             {
-                GrantDecision::RouteAndCache(Pass::Literal(attempt.subject.into()), lookup_target)
+                GrantDecision::cache_literal(attempt.subject, lookup_target)
             }
             decision => decision,
         })
@@ -212,14 +221,12 @@ impl<'a> Authorizer<'a> {
     fn normalize_subject<'s>(&self, subject: &'s [u8]) -> AuthResult<Cow<'s, [u8]>> {
         let subject_without_domain =
             without_domain(subject, self.account).map_or(Cow::Borrowed(subject), Cow::Owned);
-        let is_denied = |it: &[u8]| self.permissions.denies_publish(it);
-        if is_denied(&subject_without_domain)
-            || self
-                .equivalent_subject(&subject_without_domain)
-                .is_some_and(|it| is_denied(&it))
-        {
+        let is_denied = |form: &[u8]| self.permissions.denies_publish(form);
+        let equivalent = self.equivalent_subject(&subject_without_domain);
+        if is_denied(&subject_without_domain) || equivalent.as_deref().is_some_and(is_denied) {
             return Err(reject("publish.deny has this subject"));
         }
+
         // With local JetStream, an ack is rewritten to carry its own account's hash, so it cannot
         // leave the account.
         let stays_in_account =
@@ -235,6 +242,15 @@ impl<'a> Authorizer<'a> {
 
     fn scope(&self, stream: &str, rights: &[Right]) -> Scope {
         Scope::for_stream(self.grants, stream, rights)
+    }
+
+    /// Whether the user has `right` on all subjects of `stream`.
+    fn has_unrestricted(&self, stream: &str, right: Right) -> bool {
+        self.scope(stream, &[right]).is_unrestricted
+    }
+
+    fn require_unrestricted(&self, stream: &str, right: Right) -> AuthResult<()> {
+        self.require(self.has_unrestricted(stream, right), &[right], stream)
     }
 
     /// Returns the lookup result for `lookup_target`, or requests the lookup. `None` if the stream
@@ -256,6 +272,7 @@ impl<'a> Authorizer<'a> {
             _ => verbs.concat(),
         };
         let noun = kind.noun();
+
         match &self.scope(stream, rights).patterns[..] {
             [] => reject(format_args!(
                 "user {user:?} has no grant to {verbs} the {noun} {name:?}"

@@ -40,7 +40,7 @@ impl Authorizer<'_> {
         subject: &[u8],
     ) -> AuthResult<()> {
         let mapped = mapped_subjects(self.account, subject);
-        for destination in std::iter::once(subject).chain(mapped.iter().map(|it| &**it)) {
+        for destination in std::iter::once(subject).chain(mapped.iter().map(|target| &**target)) {
             if !self.may_send_to(kind, destination)? {
                 return Err(reject(format_args!(
                     "{setting} leads to {:?}, where user {:?} may not publish",
@@ -64,6 +64,7 @@ impl Authorizer<'_> {
             DestinationKind::Reply if !permissions.may_publish(subject) => return Ok(false),
             DestinationKind::Reply | DestinationKind::Stored => {}
         }
+
         match self
             .normalize_subject(subject)
             .and_then(|normalized| self.authorize_publish(&normalized))

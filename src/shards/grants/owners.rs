@@ -29,15 +29,17 @@ impl Owners for ConfiguredOwners {
         consumer: &ConsumerConfig,
     ) -> Result<(), ApiError> {
         let (user, account) = user;
+
         // The client's own server checks each delivery to an inbox.
-        let is_pull_or_inbox = !consumer.is_push()
-            || consumer
-                .deliver_subject
-                .as_bytes()
-                .starts_with(INBOX_PREFIX);
+        let is_inbox = consumer
+            .deliver_subject
+            .as_bytes()
+            .starts_with(INBOX_PREFIX);
+        let is_pull_or_inbox = !consumer.is_push() || is_inbox;
         if is_pull_or_inbox && raw_dead_letter_subject(&consumer.metadata).is_none() {
             return Ok(());
         }
+
         let owner = self
             .directory
             .configured_user(user)
@@ -49,6 +51,7 @@ impl Owners for ConfiguredOwners {
         let Some((account, permissions)) = owner else {
             return Ok(());
         };
+
         let stream_name = &stream.name;
         // The owner no longer has grants, so its plain publish permissions decide.
         let Some(authorizer) = Authorizer::new(permissions, account, &self.accounts, &self.options)
@@ -62,6 +65,7 @@ impl Owners for ConfiguredOwners {
                 )))
             };
         };
+
         let require = |right| {
             let is_granted = authorizer
                 .scope(stream_name, &[right])
@@ -75,6 +79,7 @@ impl Owners for ConfiguredOwners {
             (false, Retention::WorkQueue) => require(Read).and_then(|()| require(Consume)),
             (false, _) => require(Read),
         };
+
         match result {
             Err(NotAllowed::Reject(error)) => Err(error),
             // A check that needs a lookup passes, because that metadata was checked when the

@@ -64,19 +64,20 @@ impl Pass {
     /// Whether the pass may admit a subject that matches `patterns`, apart from the exact subject
     /// for which the pass was issued.
     pub(super) fn overlaps_any(&self, patterns: &[String]) -> bool {
-        let pass_pattern = || match self {
-            Pass::Literal(_) => None,
-            Pass::Prefix(prefix) => Some([prefix, &b">"[..]].concat()),
-            Pass::PrefixAndToken(prefix) => Some([prefix, &b"*"[..]].concat()),
-            Pass::Pattern(pattern) => Some(pattern.to_vec()),
-            Pass::Acks(prefix) => Some([prefix.as_bytes(), b">"].concat()),
+        if patterns.is_empty() {
+            return false;
+        }
+
+        let admitted = match self {
+            Pass::Literal(_) => return false,
+            Pass::Prefix(prefix) => [prefix, &b">"[..]].concat(),
+            Pass::PrefixAndToken(prefix) => [prefix, &b"*"[..]].concat(),
+            Pass::Pattern(pattern) => pattern.to_vec(),
+            Pass::Acks(prefix) => [prefix.as_bytes(), b">"].concat(),
         };
-        let overlaps = |pass_pattern: Vec<u8>| {
-            patterns
-                .iter()
-                .any(|it| intersection(it.as_bytes(), &pass_pattern).is_some())
-        };
-        !patterns.is_empty() && pass_pattern().is_some_and(overlaps)
+        patterns
+            .iter()
+            .any(|pattern| intersection(pattern.as_bytes(), &admitted).is_some())
     }
 }
 

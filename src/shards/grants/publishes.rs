@@ -48,6 +48,7 @@ impl Authorizer<'_> {
             };
             Ok(GrantDecision::RouteAndCache(pass, lookup_target))
         };
+
         if subject.starts_with(b"_STAN.") {
             return Err(reject("NATS Streaming is closed to users with grants"));
         }
@@ -56,6 +57,7 @@ impl Authorizer<'_> {
                 "with grants, a request to $SYS needs an entry of publish.allow that begins with $SYS",
             ));
         }
+
         if self.permissions.may_publish(subject) {
             let entries = self.permissions.definition().publish.allow.iter().flatten();
             let covers_subject = |entry: &&String| {
@@ -63,19 +65,16 @@ impl Authorizer<'_> {
             };
             return match entries.take(MAX_ENTRIES_SEARCHED).find(covers_subject) {
                 Some(entry) => pass(entry, None),
-                None => Ok(GrantDecision::RouteAndCache(
-                    Pass::Literal(subject.into()),
-                    None,
-                )),
+                None => Ok(GrantDecision::cache_literal(subject, None)),
             };
         }
+
         if let Some(stream) = put_target_stream(subject) {
-            let pattern = find_write_pattern(self.grants, subject);
-            return pass(
-                &pattern.ok_or_else(|| self.missing_grant(&[Right::Write], &stream))?,
-                None,
-            );
+            let pattern = find_write_pattern(self.grants, subject)
+                .ok_or_else(|| self.missing_grant(&[Right::Write], &stream))?;
+            return pass(&pattern, None);
         }
+
         match self.find_writable_stream(subject)? {
             Some((stream, pattern)) => pass(&pattern, Some(LookupTarget::Stream(stream))),
             None => Err(reject(format_args!(
@@ -100,42 +99,45 @@ impl Authorizer<'_> {
     /// such subjects.
     fn find_writable_stream(&self, subject: &[u8]) -> AuthResult<Option<(String, String)>> {
         let mut entries = self.grants.entries.iter();
-        let has_write_grant = entries.any(|it| {
-            it.kind == AssetKind::Stream && it.right == Right::Write && is_unrestricted(it)
+        let has_write_grant = entries.any(|grant| {
+            grant.kind == AssetKind::Stream && grant.right == Right::Write && is_unrestricted(grant)
         }) || find_write_pattern(self.grants, subject).is_some();
         let may_be_writable =
             has_write_grant && is_application_pattern(subject) && is_publishable(subject);
-        let (true, Ok(text)) = (may_be_writable, std::str::from_utf8(subject)) else {
+        if !may_be_writable {
+            return Ok(None);
+        }
+        let Ok(text) = std::str::from_utf8(subject) else {
             return Ok(None);
         };
-        let pattern_in = |stream: &InspectedStream| {
-            let pattern = stream
-                .subjects
-                .iter()
-                .find(|it| covers(it.as_bytes(), subject))?;
-            let scope = self.scope(&stream.name, &[Right::Write]);
-            let granted = if scope.is_unrestricted {
-                ">"
-            } else {
-                scope
-                    .patterns
-                    .iter()
-                    .find(|it| covers(it.as_bytes(), subject))?
-            };
-            let common = intersection(pattern.as_bytes(), granted.as_bytes())?;
-            Some((stream.name.clone(), String::from_utf8(common).ok()?))
-        };
-        let cached = (self.cache)
-            .and_then(|(entries, account, now)| entries.streams(account, now).find_map(pattern_in));
-        if cached.is_some() {
-            return Ok(cached);
+
+        if let Some((cache, account, now)) = self.cache {
+            for stream in cache.streams(account, now) {
+                if let Some(pattern) = self.writable_pattern(stream, subject) {
+                    return Ok(Some((stream.name.clone(), pattern)));
+                }
+            }
         }
-        Ok(
-            match self.lookup(LookupTarget::StreamForSubject(text.to_owned()))? {
-                Some(GrantLookupResult::Stream(stream)) => pattern_in(stream),
-                _ => None,
-            },
-        )
+
+        let target = LookupTarget::StreamForSubject(text.to_owned());
+        let Some(GrantLookupResult::Stream(stream)) = self.lookup(target)? else {
+            return Ok(None);
+        };
+        let pattern = self.writable_pattern(stream, subject);
+        Ok(pattern.map(|pattern| (stream.name.clone(), pattern)))
+    }
+
+    /// A pattern that covers `subject`, and whose subjects `stream` stores and the user may write.
+    fn writable_pattern(&self, stream: &InspectedStream, subject: &[u8]) -> Option<String> {
+        let covers_subject = |pattern: &&String| covers(pattern.as_bytes(), subject);
+        let stored = stream.subjects.iter().find(covers_subject)?;
+        let scope = self.scope(&stream.name, &[Right::Write]);
+        let granted = if scope.is_unrestricted {
+            ">"
+        } else {
+            scope.patterns.iter().find(covers_subject)?
+        };
+        String::from_utf8(intersection(stored.as_bytes(), granted.as_bytes())?).ok()
     }
 
     /// Whether the user may roll up `subject`. A rollup removes the messages of all subjects that
@@ -149,7 +151,6 @@ impl Authorizer<'_> {
     /// Checks the headers whose effect extends beyond their message's subject.
     pub(super) fn check_headers(&self, subject: &[u8], block: &[u8]) -> AuthResult<()> {
         for (name, value) in headers::iter(block).filter(|(_, value)| !value.is_empty()) {
-            let text = || String::from_utf8_lossy(name);
             match name {
                 b"Nats-Rollup" | b"Nats-Schedule-Rollup" if !value.eq_ignore_ascii_case(b"sub") => {
                     return Err(reject(
@@ -165,7 +166,8 @@ impl Authorizer<'_> {
                     return Err(reject("with grants, a schedule cannot have a source"));
                 }
                 b"Nats-Schedule-Target" | b"Nats-Scheduler" => {
-                    self.check_destination(DestinationKind::Stored, &text(), value)?
+                    let setting = String::from_utf8_lossy(name);
+                    self.check_destination(DestinationKind::Stored, &setting, value)?
                 }
                 _ => {}
             }

@@ -29,7 +29,8 @@ impl Rejection {
         let is_forbidden = error.code == 403;
         let text = error
             .description
-            .replace(|it: char| !it.is_ascii() || it.is_control(), "?");
+            .replace(|c: char| !c.is_ascii() || c.is_control(), "?");
+
         let mut response = Rejection::default();
         match Call::parse(subject) {
             // Client libraries end a pull for this status only, and not all of them show its text.

@@ -3,7 +3,7 @@
 //! Each request's entry in the API table (`Call::rule`) has the right that a request needs on its
 //! stream. The exhaustive match here adds the checks that depend on its body.
 
-use super::{AuthResult, Authorizer, GrantDecision, Pass, reject};
+use super::{AuthResult, Authorizer, GrantDecision, NotAllowed, reject};
 use trunkline_configuration::model::AssetKind;
 use trunkline_configuration::model::Right::{self, Manage, Read, Write};
 use trunkline_jetstream::api::{Call, Kind};
@@ -35,11 +35,10 @@ impl Authorizer<'_> {
         let stream = call.stream;
         let has_right = rights.is_empty() || !self.scope(stream, rights).is_empty();
         self.require(has_right, rights, stream)?;
+
         match call.kind {
             Kind::AccountInfo => Ok(GrantDecision::Route),
-            Kind::ConsumerNames | Kind::ConsumerList
-                if self.scope(stream, &[Manage]).is_unrestricted =>
-            {
+            Kind::ConsumerNames | Kind::ConsumerList if self.has_unrestricted(stream, Manage) => {
                 Ok(GrantDecision::Route)
             }
             Kind::StreamNames | Kind::StreamList | Kind::ConsumerNames | Kind::ConsumerList => {
@@ -50,10 +49,7 @@ impl Authorizer<'_> {
             Kind::DirectGetLast => self.authorize_get_last(call, subject),
             Kind::ConsumerNext => {
                 let lookup_target = self.check_use(stream, call.consumer)?;
-                Ok(GrantDecision::RouteAndCache(
-                    Pass::Literal(subject.into()),
-                    Some(lookup_target),
-                ))
+                Ok(GrantDecision::cache_literal(subject, Some(lookup_target)))
             }
             Kind::ConsumerCreate | Kind::DurableCreate => {
                 self.authorize_consumer_create(call, body)
@@ -87,7 +83,7 @@ impl Authorizer<'_> {
         let subject = String::from_utf8_lossy(subject).into_owned();
         match self.lookup(LookupTarget::List(subject, body.to_vec()))? {
             Some(GrantLookupResult::Page(page)) => Ok(GrantDecision::Respond(page.clone())),
-            _ => Err(super::NotAllowed::Reject(STREAM_NOT_FOUND)),
+            _ => Err(NotAllowed::Reject(STREAM_NOT_FOUND)),
         }
     }
 
@@ -99,6 +95,7 @@ impl Authorizer<'_> {
             self.check_backup(&String::from_utf8_lossy(stream))?;
             return Ok(GrantDecision::Route);
         }
+
         self.authorize_ack(subject).unwrap_or_else(|| {
             Err(reject(
                 "with grants, only the requests of the account's own JetStream are open",
@@ -108,4 +105,4 @@ impl Authorizer<'_> {
 }
 
 /// The error for a request about a consumer that does not exist.
-pub(super) const NO_CONSUMER: super::NotAllowed = super::NotAllowed::Reject(CONSUMER_NOT_FOUND);
+pub(super) const NO_CONSUMER: NotAllowed = NotAllowed::Reject(CONSUMER_NOT_FOUND);

@@ -42,41 +42,45 @@ pub(super) struct StreamInputs {
 /// Fills in `added_subjects`, `presumed_subjects` and `origins`.
 pub(super) fn inspect_inputs(inputs: &StreamInputs) -> InspectedStream {
     let mut stream = InspectedStream::default();
+    let added = &mut stream.added_subjects;
     if let Some(transform) = &inputs.subject_transform {
-        stream
-            .added_subjects
-            .push(destination_pattern(&transform.destination));
+        added.push(destination_pattern(&transform.destination));
     }
 
     for origin in inputs.mirror.iter().chain(inputs.sources.iter().flatten()) {
-        let mut filters = Vec::new();
-        for transform in &origin.subject_transforms {
-            if transform.destination.is_empty() {
-                filters.push(&transform.source);
-            } else {
-                stream
-                    .added_subjects
-                    .push(destination_pattern(&transform.destination));
-            }
-        }
-        if origin.subject_transforms.is_empty() {
-            filters.push(&origin.filter_subject);
+        for transform in renaming_transforms(origin) {
+            added.push(destination_pattern(&transform.destination));
         }
 
-        for filter in filters {
+        for filter in plain_filters(origin) {
             let filter = if filter.is_empty() { ">" } else { filter };
             if origin.external.is_none() {
                 stream
                     .origins
                     .push((origin.name.clone(), filter.to_owned()));
             } else {
-                stream
-                    .presumed_subjects
-                    .extend(narrow(filter, &presumed_subjects(&origin.name)));
+                let presumed = narrow(filter, &presumed_subjects(&origin.name));
+                stream.presumed_subjects.extend(presumed);
             }
         }
     }
     stream
+}
+
+/// The transforms that give an origin's messages other subjects.
+fn renaming_transforms(origin: &StreamSource) -> impl Iterator<Item = &SubjectTransform> {
+    let transforms = origin.subject_transforms.iter();
+    transforms.filter(|transform| !transform.destination.is_empty())
+}
+
+/// The filters through which an origin's messages are copied with their own subjects.
+fn plain_filters(origin: &StreamSource) -> Vec<&str> {
+    if origin.subject_transforms.is_empty() {
+        return vec![&origin.filter_subject];
+    }
+    let transforms = origin.subject_transforms.iter();
+    let plain = transforms.filter(|transform| transform.destination.is_empty());
+    plain.map(|transform| &*transform.source).collect()
 }
 
 /// The subjects of a stream that cannot be looked up.
@@ -127,8 +131,15 @@ struct Walk {
     skips_presumed: bool,
     /// Whether that has made a difference. The verdict then holds for this request only.
     has_skipped: bool,
-    /// The streams seen so far, each with the filter through which it was reached.
-    visited: Vec<(String, String)>,
+    /// The streams seen so far, starting with that of the request.
+    visited: Vec<Visit>,
+}
+
+/// A stream, and the filter through which a walk reached it.
+#[derive(Debug, PartialEq, Eq)]
+struct Visit {
+    stream: String,
+    filter: String,
 }
 
 impl<'a> EffectCheck<'a> {
@@ -145,6 +156,7 @@ impl<'a> EffectCheck<'a> {
             is_own_jetstream,
             ..Walk::default()
         };
+
         match call.kind {
             Kind::ConsumerNext if is_own_jetstream => return self.check_pull(call, attempt.reply),
             Kind::ConsumerNext if !is_inbox(attempt.reply) => {
@@ -235,10 +247,13 @@ impl<'a> EffectCheck<'a> {
                 return Ok(None);
             }
 
-            let streams = walk.visited.into_iter();
-            let streams = streams.map(|(name, _)| LookupTarget::Stream(name));
+            let streams = walk
+                .visited
+                .into_iter()
+                .map(|visit| LookupTarget::Stream(visit.stream));
             Ok(Some(Vec::from_iter(streams.chain([consumer.clone()]))))
         };
+
         let result = match check(true) {
             // The cached metadata may be stale, so decide again without it.
             Err(NotAllowed::Reject(_)) => check(false),
@@ -272,19 +287,10 @@ impl<'a> EffectCheck<'a> {
         }
 
         for origin in config.origins() {
-            let mut filters = Vec::new();
-            for transform in &origin.subject_transforms {
-                if transform.destination.is_empty() {
-                    filters.push(as_pattern(&transform.source));
-                } else {
-                    self.require_visible(as_pattern(&transform.source).as_bytes())?;
-                }
+            for transform in renaming_transforms(origin) {
+                self.require_visible(as_pattern(&transform.source).as_bytes())?;
             }
-            if origin.subject_transforms.is_empty() {
-                filters.push(as_pattern(&origin.filter_subject));
-            }
-
-            for filter in filters {
+            for filter in plain_filters(origin).into_iter().map(as_pattern) {
                 if !is_presumed(filter) && !is_presumed(&presumed_subjects(&origin.name)) {
                     self.require_visible(filter.as_bytes())?;
                 }
@@ -292,12 +298,9 @@ impl<'a> EffectCheck<'a> {
             }
         }
 
-        let transformed = config
-            .subject_transform
-            .iter()
-            .map(|transform| &transform.source);
-        let republished = config.republish.iter().map(|republish| &republish.source);
-        for source in transformed.chain(republished) {
+        let transformed = config.subject_transform.as_ref().map(|rule| &rule.source);
+        let republished = config.republish.as_ref().map(|rule| &rule.source);
+        for source in transformed.into_iter().chain(republished) {
             for input in &inputs {
                 self.check_pattern(as_pattern(source), input)?;
             }
@@ -314,28 +317,34 @@ impl<'a> EffectCheck<'a> {
     }
 
     fn check_named(&self, name: &str, filter: &str, walk: &mut Walk) -> AuthResult<()> {
-        let visit = (name.to_owned(), filter.to_owned());
+        let visit = Visit {
+            stream: name.to_owned(),
+            filter: filter.to_owned(),
+        };
         if self.permissions.hidden_overlap(filter.as_bytes()).is_none()
             || !is_asset_name(name)
             || walk.visited.contains(&visit)
         {
             return Ok(());
         }
+
         // The stream may hold older messages that its configuration no longer shows.
-        self.check_not_wholly_hidden(&[filter])?;
+        self.check_not_wholly_hidden(filter.as_bytes())?;
         if !walk.is_own_jetstream || walk.visited.len() >= STREAMS_MAX {
             return self.check_presumed(filter, &presumed_subjects(name), walk);
         }
 
         walk.visited.push(visit);
-        match self.find(LookupTarget::Stream(name.to_owned()), walk)? {
-            Some(GrantLookupResult::Stream(stream)) => self.check_stream(stream, filter, walk),
-            // A copy keeps its messages when its origin is deleted.
-            _ if walk.visited[0].0 != name => {
-                self.check_presumed(filter, &presumed_subjects(name), walk)
-            }
-            _ => Ok(()),
+        let found = self.find(LookupTarget::Stream(name.to_owned()), walk)?;
+        if let Some(GrantLookupResult::Stream(stream)) = found {
+            return self.check_stream(stream, filter, walk);
         }
+
+        // A copy keeps its messages when its origin is deleted.
+        if walk.visited[0].stream != name {
+            self.check_presumed(filter, &presumed_subjects(name), walk)?;
+        }
+        Ok(())
     }
 
     fn check_stream(
@@ -374,12 +383,10 @@ impl<'a> EffectCheck<'a> {
         }
     }
 
-    fn check_not_wholly_hidden(&self, filters: &[&str]) -> AuthResult<()> {
-        for filter in filters.iter().map(|filter| filter.as_bytes()) {
-            let entry = self.permissions.hidden_overlap(filter);
-            if entry.is_some_and(|entry| covers(entry.as_bytes(), filter)) {
-                return self.require_visible(filter);
-            }
+    fn check_not_wholly_hidden(&self, filter: &[u8]) -> AuthResult<()> {
+        let entry = self.permissions.hidden_overlap(filter);
+        if entry.is_some_and(|entry| covers(entry.as_bytes(), filter)) {
+            return self.require_visible(filter);
         }
         Ok(())
     }

@@ -30,7 +30,7 @@ impl<'a> Authorizer<'a> {
     }
 
     pub(super) fn is_work_queue(&self, stream: &str) -> AuthResult<bool> {
-        Ok(self.stream(stream)?.is_some_and(|it| it.is_work_queue))
+        Ok(self.stream(stream)?.is_some_and(|info| info.is_work_queue))
     }
 
     /// Authorizes a stream info request. Subject names count as data, since they are a bucket's
@@ -57,7 +57,7 @@ impl<'a> Authorizer<'a> {
     fn scope_with_objects(&self, stream: &str, right: Right, parts: &[&str]) -> Scope {
         let mut scope = self.scope(stream, &[right]);
         if let (AssetKind::ObjectStore, name) = AssetKind::from_stream_name(stream)
-            && self.scope(stream, &[Write]).is_unrestricted
+            && self.has_unrestricted(stream, Write)
         {
             let patterns = parts.iter().map(|part| format!("$O.{name}.{part}.>"));
             scope.patterns.extend(patterns);
@@ -75,10 +75,9 @@ impl<'a> Authorizer<'a> {
             patterns.find(|pattern| covers(pattern, call.rest))
         };
         let pattern = pattern.ok_or_else(|| self.missing_grant(&[Read], call.stream))?;
-        Ok(GrantDecision::RouteAndCache(
-            Pass::from_pattern(&[subject_prefix, pattern].concat()),
-            None,
-        ))
+
+        let pass = Pass::from_pattern(&[subject_prefix, pattern].concat());
+        Ok(GrantDecision::RouteAndCache(pass, None))
     }
 
     /// Authorizes a get. With a narrowed grant, the request must set exactly one of the fields that
@@ -86,11 +85,9 @@ impl<'a> Authorizer<'a> {
     pub(super) fn authorize_get(&self, call: &Call<'_>, subject: &[u8], body: &[u8]) -> AuthResult {
         let scope = self.readable_scope(call.stream);
         if scope.is_unrestricted {
-            return Ok(GrantDecision::RouteAndCache(
-                Pass::Literal(subject.into()),
-                None,
-            ));
+            return Ok(GrantDecision::cache_literal(subject, None));
         }
+
         let request: MessageRequest = parse_body(body)?;
         let is_covered = match (&*request.last, &*request.next, &request.multi_last[..]) {
             (last, "", []) => {
@@ -109,10 +106,8 @@ impl<'a> Authorizer<'a> {
 
     pub(super) fn authorize_purge(&self, stream: &str, body: &[u8]) -> AuthResult {
         let filter = parse_optional_body::<PurgeRequest>(body)?.filter;
-        if !self
-            .scope_with_objects(stream, Manage, &["C", "M"])
-            .covers_all([&*filter])
-        {
+        let scope = self.scope_with_objects(stream, Manage, &["C", "M"]);
+        if !scope.covers_all([&*filter]) {
             self.check_manages_all(stream)?;
         }
         Ok(GrantDecision::Route)
@@ -146,7 +141,7 @@ impl<'a> Authorizer<'a> {
         if !stream.is_empty() {
             self.check_manages_all(&stream)?;
             let is_known =
-                self.scope(&stream, &[Manage]).is_unrestricted || self.stream(&stream)?.is_some();
+                self.has_unrestricted(&stream, Manage) || self.stream(&stream)?.is_some();
             self.require(is_known, &[Manage], &stream)?;
         }
         Ok(GrantDecision::Route)
@@ -158,7 +153,7 @@ impl<'a> Authorizer<'a> {
         self.authorize_publish(subject)?;
         let StreamSelector { stream } = parse_optional_body(body)?;
         if stream.is_empty() {
-            return Err(super::reject("a user with grants must name a stream"));
+            return Err(reject("a user with grants must name a stream"));
         }
         let is_covered = self.scope(&stream, &[Read, Manage]).is_unrestricted;
         self.require(is_covered, &[Read, Manage], &stream)?;
@@ -166,31 +161,22 @@ impl<'a> Authorizer<'a> {
     }
 
     pub(super) fn check_backup(&self, stream: &str) -> AuthResult<()> {
-        [Manage, Read].into_iter().try_for_each(|right| {
-            self.require(
-                self.scope(stream, &[right]).is_unrestricted,
-                &[right],
-                stream,
-            )
-        })
+        self.require_unrestricted(stream, Manage)?;
+        self.require_unrestricted(stream, Read)
     }
 
     pub(super) fn authorize_backup(&self, stream: &str, body: &[u8]) -> AuthResult {
         self.check_backup(stream)?;
         let deliver_subject = parse_body::<BackupRequest>(body)?.deliver_subject;
-        self.check_destination(
-            DestinationKind::Reply,
-            "deliver_subject",
-            deliver_subject.as_bytes(),
-        )?;
-        let inbox = user_inbox(self.grants).qualified(deliver_subject.as_bytes());
-        Ok(inbox.map_or(GrantDecision::Route, |inbox| {
-            GrantDecision::Rewrite(with_field(
-                body,
-                "deliver_subject",
-                String::from_utf8_lossy(&inbox).into(),
-            ))
-        }))
+        let target = deliver_subject.as_bytes();
+        self.check_destination(DestinationKind::Reply, "deliver_subject", target)?;
+
+        let Some(inbox) = user_inbox(self.grants).qualified(target) else {
+            return Ok(GrantDecision::Route);
+        };
+        let inbox = String::from_utf8_lossy(&inbox).into();
+        let body = with_field(body, "deliver_subject", inbox);
+        Ok(GrantDecision::Rewrite(body))
     }
 
     /// Authorizes a stream create or update. The configuration must not give access to data that
@@ -198,58 +184,63 @@ impl<'a> Authorizer<'a> {
     pub(super) fn authorize_stream_config(&self, stream: &str, body: &[u8]) -> AuthResult {
         let mut config: StreamConfig = parse_body(body)?;
         self.check_manages_all(stream)?;
+
+        // A stream without subjects or origins has its name as its subject.
         let has_origin = config.mirror.is_some() || !config.sources.is_empty();
-        let default_subject = (config.subjects.is_empty() && !has_origin).then_some(stream);
-        for subject in config
-            .subjects
-            .iter()
-            .map(String::as_str)
-            .chain(default_subject)
-        {
+        if config.subjects.is_empty() && !has_origin {
+            self.check_stream_subject(stream, stream)?;
+        }
+        for subject in &config.subjects {
             self.check_stream_subject(stream, subject)?;
         }
+
         // Deliveries carry the transformed subject, so check that too.
-        let origin_transforms = config.origins().flat_map(|it| &it.subject_transforms);
+        let origin_transforms = config
+            .origins()
+            .flat_map(|origin| &origin.subject_transforms);
         for transform in origin_transforms.chain(&config.subject_transform) {
-            let pattern = destination_pattern(&transform.destination);
             if !transform.destination.is_empty() && transform.destination != transform.source {
-                self.check_stream_subject(stream, &pattern)?;
+                self.check_stream_subject(stream, &destination_pattern(&transform.destination))?;
             }
         }
+
         for source in &config.sources {
             self.check_origin(source)?;
         }
         if let Some(mirror) = &config.mirror {
             self.check_origin(mirror)?;
             // A mirror answers direct gets for its origin, including those of other users.
-            let can_manage = self.scope(&mirror.name, &[Manage]).is_unrestricted;
-            self.require(can_manage, &[Manage], &mirror.name)?;
+            self.require_unrestricted(&mirror.name, Manage)?;
         }
-        if let Some(republish) = config.republish.filter(|it| !it.destination.is_empty()) {
-            self.require(self.scope(stream, &[Read]).is_unrestricted, &[Read], stream)?;
+        if let Some(republish) = &config.republish
+            && !republish.destination.is_empty()
+        {
+            self.require_unrestricted(stream, Read)?;
             let pattern = destination_pattern(&republish.destination);
             self.check_destination(DestinationKind::Pattern, "republish", pattern.as_bytes())?;
         }
+
         // Unless the user manages its origin, a source lasts only as long as the user's grant.
-        let can_manage = |it: &StreamSource| self.scope(&it.name, &[Manage]).is_unrestricted;
+        let manages_sources = config
+            .sources
+            .iter()
+            .all(|source| self.has_unrestricted(&source.name, Manage));
         // A narrowed grant only covers a stream with other subjects if its user is the owner, so
         // such a user must not be able to choose the owner.
         let has_other_subjects = has_origin || config.subject_transform.is_some();
-        let has_narrowed_grant = !self.scope(stream, &[Manage]).is_unrestricted;
-        let needs_owner =
-            !config.sources.iter().all(can_manage) || has_other_subjects && has_narrowed_grant;
+        let has_narrowed_grant = !self.has_unrestricted(stream, Manage);
+        let needs_owner = !manages_sources || has_other_subjects && has_narrowed_grant;
+
+        let metadata = &mut config.metadata;
         if needs_owner && self.has_local_jetstream() {
-            config
-                .metadata
-                .insert(OWNER_KEY.to_owned(), self.grants.user.clone());
-        } else if !has_narrowed_grant || config.metadata.remove(OWNER_KEY).is_none() {
+            metadata.insert(OWNER_KEY.to_owned(), self.grants.user.clone());
+        } else if has_narrowed_grant && metadata.contains_key(OWNER_KEY) {
+            metadata.remove(OWNER_KEY);
+        } else {
             return Ok(GrantDecision::Route);
         }
-        Ok(GrantDecision::Rewrite(with_field(
-            body,
-            "metadata",
-            json!(config.metadata),
-        )))
+        let body = with_field(body, "metadata", json!(metadata));
+        Ok(GrantDecision::Rewrite(body))
     }
 
     /// Checks a stream's subject as if it were a subscription, since the stream receives the same
@@ -265,24 +256,15 @@ impl<'a> Authorizer<'a> {
             let denied = entry.split(' ').next().unwrap_or_default();
             Pattern::new(bytes).is_some() && intersection(denied.as_bytes(), bytes).is_some()
         };
-        if !in_namespace
-            || self
-                .permissions
-                .definition()
-                .subscribe
-                .deny
-                .iter()
-                .any(is_denied)
-        {
+        let denied = &self.permissions.definition().subscribe.deny;
+        if !in_namespace || denied.iter().any(is_denied) {
             return Err(reject(format_args!(
                 "a stream of this user cannot have the subject {subject:?}"
             )));
         }
-        self.require(
-            self.scope(stream, &[Manage]).covers(bytes),
-            &[Manage],
-            stream,
-        )
+
+        let is_covered = self.scope(stream, &[Manage]).covers(bytes);
+        self.require(is_covered, &[Manage], stream)
     }
 
     fn check_origin(&self, origin: &StreamSource) -> AuthResult<()> {
@@ -292,26 +274,25 @@ impl<'a> Authorizer<'a> {
                 "with grants, the origin {name:?} can have neither external nor consumer"
             )));
         }
-        let filter = Some(&*origin.filter_subject).filter(|it| !it.is_empty());
-        let filters = || {
-            filter
-                .into_iter()
-                .chain(origin.subject_transforms.iter().map(|it| &*it.source))
+
+        let filter = Some(&*origin.filter_subject).filter(|filter| !filter.is_empty());
+        let is_covered = |right| {
+            let transforms = origin.subject_transforms.iter();
+            let sources = transforms.map(|transform| &*transform.source);
+            self.scope(name, &[right])
+                .covers_all(filter.into_iter().chain(sources))
         };
-        self.require(
-            self.scope(name, &[Read]).covers_all(filters()),
-            &[Read],
-            name,
-        )?;
+        self.require(is_covered(Read), &[Read], name)?;
+
         // Copying a message removes it from a work queue. An origin that is created later may be a
         // work queue, and then makes this check itself, but only if its server knows the user.
         let is_checked_later = self.is_configured_user
             && self.has_local_jetstream()
-            && !self.scope(name, &[Manage]).is_unrestricted;
-        let may_copy = self.scope(name, &[Consume]).covers_all(filters())
+            && !self.has_unrestricted(name, Manage);
+        let may_copy = is_covered(Consume)
             || self
                 .stream(name)?
-                .map_or(is_checked_later, |it| !it.is_work_queue);
+                .map_or(is_checked_later, |info| !info.is_work_queue);
         self.require(may_copy, &[Consume], name)
     }
 }
