@@ -39,7 +39,6 @@ use trunkline_base::budget::cost;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::{ClientNumber, ConnectionId};
 use trunkline_base::limits::UNAUTHENTICATED_BYTES_MAX;
-use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::protocol::info::InfoReason;
@@ -110,6 +109,7 @@ impl Client {
             unacked: unacked::Unacked::default(),
             awaits_leader_since: None,
         };
+
         if kind.public_type() != ConnectionType::Websocket && !kind.is_leaf() {
             client.log_connection_created(context);
         }
@@ -167,6 +167,7 @@ impl Client {
             shared_buf.is_none() && self.allows_uniform_batches(context);
         let needs_per_message_check = self.needs_per_message_check(context);
         self.user.expire_passes(context);
+
         while consumed < bytes.len() {
             let rest = &bytes[consumed..];
             // `CONNECT` is the only operation that starts with a `C`.
@@ -178,6 +179,7 @@ impl Client {
                 }
                 limits = self.parse_limits(context);
             }
+
             // The fast path: canonical messages, grouped if they differ only in their payloads.
             if let Some((uniform, len)) =
                 parser::next_uniform(rest, &limits, &mut line_cache, allows_uniform_batches)
@@ -193,17 +195,20 @@ impl Client {
                     backoff.record_attempt(&batch, consumed, len);
                     published.add(batch.traffic);
                     consumed += batch.len;
-                    match batch.len {
-                        0 => {}
-                        _ if context.router.is_spent() => break,
-                        _ => continue,
+                    if batch.len > 0 {
+                        if context.router.is_spent() {
+                            break;
+                        }
+                        continue;
                     }
                 }
+
                 if (needs_per_message_check || self.user.may_need_lookup(&uniform.first))
                     && self.waits_for_jetstream(&uniform.first, needs_per_message_check, context)
                 {
                     break;
                 }
+
                 let shared = shared_buf.map(|shared_buf| shared_buf.slice_ref(uniform.first.tail));
                 if context.log.trace {
                     trace::publish(&self.user.endpoint, "PUB", &uniform.first, context);
@@ -217,6 +222,7 @@ impl Client {
                     consumed -= uncount_deferred(&uniform, len, context, published);
                     break;
                 }
+
                 let scope = Scope::published(self.user.account());
                 let subjects = || {
                     parser::subjects(&bytes[consumed..], &limits).map(|subject| (scope, subject))
@@ -228,6 +234,7 @@ impl Client {
                 );
                 continue;
             }
+
             match parser::parse_other(rest, &limits) {
                 Ok(Step::Op(Op::Connect(_), _)) if self.must_unsubscribe_first(context) => break,
                 Ok(Step::Op(op, _))
@@ -293,6 +300,7 @@ impl Client {
     ) -> Handled {
         trace::operation(&self.user.endpoint, &op, context);
         context.router.charge(op_cost(&op));
+
         match op {
             Op::Publish(message) => {
                 published.count(message.size());
@@ -338,9 +346,7 @@ impl Client {
             Op::Ok => {}
             Op::Err(text) => {
                 let text = format!("Client Error {}", String::from_utf8_lossy(text));
-                context
-                    .log
-                    .add(Level::Error, self.user.endpoint.log_line(&text));
+                self.user.log_error(&text, context);
                 return Err(CloseReason::ParseError);
             }
             Op::Info(json) if self.is_leaf() => return self.handle_leaf_info(json, context),
@@ -348,9 +354,7 @@ impl Client {
                 if serde_json::from_slice::<serde_json::Map<_, _>>(json).is_err() {
                     // nats-server logs Go's error here.
                     let text = format!("invalid INFO: {}", refused::snippet(json, 0, json.len()));
-                    context
-                        .log
-                        .add(Level::Error, self.user.endpoint.log_line(&text));
+                    self.user.log_error(&text, context);
                     return Err(CloseReason::ProtocolViolation);
                 }
             }
@@ -374,6 +378,7 @@ impl Client {
             let text = format!("<<- [{line}]");
             context.log.trace(|| self.user.endpoint.log_line(&text));
         }
+
         let reason = match error {
             ParseError::UnknownOperation | ParseError::MissingLineEnd { .. } => {
                 let error = ErrorReply::UnknownOperation;
@@ -386,10 +391,9 @@ impl Client {
             }
             ParseError::PayloadTooLarge { .. } => CloseReason::MaximumPayloadExceeded,
         };
+
         let text = refused::describe(error, bytes, offset);
-        context
-            .log
-            .add(Level::Error, self.user.endpoint.log_line(&text));
+        self.user.log_error(&text, context);
         reason
     }
 
@@ -407,6 +411,7 @@ impl Client {
     fn handle_ping_timer(&mut self, context: &mut Context<'_>) -> Handled {
         let line = |text| self.user.endpoint.log_line(text);
         context.log.debug(|| line("Client Ping Timer"));
+
         let now = context.now;
         let interval = context.settings.ping_interval(self.user.endpoint.kind);
         let max_pings_out = context.settings.options.ping_max;
@@ -422,6 +427,7 @@ impl Client {
             self.liveness.postpone_ping(now, interval);
             return Ok(());
         }
+
         let ping = self
             .liveness
             .next_ping(self.active_at, now, interval, max_pings_out);
@@ -446,6 +452,7 @@ impl Client {
         {
             return Ok(());
         }
+
         if self.device.is_some() {
             return self.resume_packets(context);
         }
@@ -475,16 +482,19 @@ impl Ingest for Client {
         // Count locally and add once. Updating the counters per message would add two dependent
         // memory operations.
         let mut published = Traffic::default();
+
         let cut = match self.throttle {
             Some(_) => self.find_cut(bytes, context),
             None => None,
         };
         let bytes = cut.map_or(bytes, |cut| &bytes[..cut.offset]);
         let consumed = self.handle_ops(bytes, shared_buf, context, &mut published);
+
         if self.throttle.is_some() {
             let reached_cut = cut.filter(|cut| consumed == Ok(cut.offset));
             self.record_published(published.messages, reached_cut, context);
         }
+
         if published.messages > 0 {
             self.active_at = context.now;
         }
@@ -499,9 +509,7 @@ impl Ingest for Client {
     fn buffer_while_paused(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Handled {
         if self.intake.is_checking() && self.carry.len() + bytes.len() > UNAUTHENTICATED_BYTES_MAX {
             let text = "Too much data before the password was checked";
-            context
-                .log
-                .add(Level::Error, self.user.endpoint.log_line(text));
+            self.user.log_error(text, context);
             return Err(CloseReason::ProtocolViolation);
         }
         self.carry.buffer_all(bytes);

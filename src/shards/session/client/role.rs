@@ -2,7 +2,6 @@
 
 use super::login::{Login, LoginStage};
 use super::mqtt::Device;
-use super::mqtt::device_of;
 use super::{Client, trace};
 use crate::session::carry;
 use crate::session::close::CloseReason;
@@ -19,8 +18,7 @@ use trunkline_protocols::protocol::info::{InfoReason, ServerInfo};
 use trunkline_protocols::wire::handshake::{Greeting, HandshakeInfo};
 use trunkline_routing::auth::CheckResult;
 use trunkline_routing::interest::SubscriptionId;
-use trunkline_routing::router::DeliveryKind;
-use trunkline_routing::router::{DeliveredRequest, Delivery};
+use trunkline_routing::router::{DeliveredRequest, Delivery, DeliveryKind};
 
 impl Role for Client {
     fn endpoint(&self) -> &Endpoint {
@@ -56,6 +54,7 @@ impl Role for Client {
             self.login = Login::new(context.settings.directory(ConnectionType::MqttWebsocket));
             self.device = Some(Device::new(context.now));
         }
+
         if self.device.is_some() {
             return;
         }
@@ -71,15 +70,14 @@ impl Role for Client {
             // upgrade request.
             self.log_connection_created(context);
         }
+
         if let Some(mut tls) = info.tls {
-            if !context
-                .settings
-                .directory(self.user.endpoint.kind)
-                .accepts_jwts()
-            {
+            let directory = context.settings.directory(self.user.endpoint.kind);
+            if !directory.accepts_jwts() {
                 // Nothing here will need the certificate's bytes, so free them.
                 tls.leaf = None;
             }
+
             let text = "TLS handshake complete";
             context.log.debug(|| self.user.endpoint.log_line(text));
             context.log.debug(|| {
@@ -90,6 +88,7 @@ impl Role for Client {
             });
             self.user.profile.record_handshake(tls);
         }
+
         self.start(context);
         // A reload may have happened during the handshake.
         self.user.check_revocation(context)?;
@@ -113,10 +112,10 @@ impl Role for Client {
 
     fn deadline(&self) -> MonoTime {
         let (expires_at, _) = self.login.expiry;
-        let timer_at = self
-            .device
-            .as_ref()
-            .map_or_else(|| self.liveness.ping_at(), |device| device.deadline());
+        let timer_at = match &self.device {
+            Some(device) => device.deadline(),
+            None => self.liveness.ping_at(),
+        };
         let next_at = timer_at.min(expires_at);
         let login_deadline = self.login.deadline;
         login_deadline.map_or(next_at, |deadline| deadline.min(next_at))
@@ -129,6 +128,7 @@ impl Role for Client {
             context.log.debug(|| self.user.endpoint.log_line(text));
             return Err(CloseReason::AuthenticationTimeout);
         }
+
         let (expires_at, reason) = self.login.expiry;
         if expires_at <= context.now {
             if let Some(error_reply) = reason.error_reply() {
@@ -137,6 +137,7 @@ impl Role for Client {
             }
             return Err(reason);
         }
+
         if self.device.is_some() {
             return self.tick_device(context);
         }
@@ -233,14 +234,16 @@ impl Role for Client {
     }
 
     fn end(&mut self, close_info: CloseInfo<'_>, context: &mut Context<'_>) -> bool {
-        if self.device.is_some() {
-            device_of(&mut self.device).end_device(&mut self.user, close_info.reason, context);
+        if let Some(device) = &mut self.device {
+            device.end_device(&mut self.user, close_info.reason, context);
         } else if let Some(error_reply) = close_info.reason.error_reply() {
             self.user.endpoint.send_error(&error_reply, context);
         }
+
         let all_removed = self.end_subscriptions(context);
         self.release_unacked_deliveries(context);
         self.user.leave(close_info, context);
+
         context.log.debug(|| {
             let text = format!("Client connection closed: {}", close_info.reason);
             self.user.endpoint.log_line(&text)

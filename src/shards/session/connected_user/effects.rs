@@ -45,12 +45,7 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) -> bool {
         if uniform.count > 1 {
-            for (single, count) in uniform.iter_single().zip(1..) {
-                self.publish_unmapped::<false>(&single, shared, context);
-                if context.router.defer_rest(uniform, count) {
-                    break;
-                }
-            }
+            self.publish_one_by_one(uniform, shared, context);
             return true;
         }
 

@@ -25,8 +25,12 @@ use trunkline_routing::router::Traffic;
 /// account's operator.
 const REJECTED_IN_ACCOUNT: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
 
-/// Why a client disconnected, and the backlog of a slow consumer.
-type DisconnectCause<'a> = (&'a dyn std::fmt::Display, Option<&'a SlowConsumer>);
+/// Why a client disconnected.
+#[derive(Clone, Copy)]
+struct DisconnectCause<'a> {
+    reason: &'a dyn std::fmt::Display,
+    slow_consumer: Option<&'a SlowConsumer>,
+}
 
 /// Reports that the client was admitted.
 pub(super) fn report_connected(user: &ConnectedUser, context: &mut Context<'_>) {
@@ -45,8 +49,9 @@ fn report_leaf(account: &str, context: &mut Context<'_>) {
     let status = context.status;
     let subject = LeafConnected::subject(account);
     let subject = subject.as_bytes();
-    let system = settings.system;
-    if let Some(system) = system.filter(|system| context.router.has_interest(*system, subject)) {
+    if let Some(system) = settings.system
+        && context.router.has_interest(system, subject)
+    {
         let time = rfc3339(status.wall.at(context.now));
         let server = EventServer::new(&settings.info, status.events.next_number(), &time);
         let event = serde_json::to_vec(&LeafConnected { server, account }).unwrap_or_default();
@@ -86,13 +91,11 @@ pub(super) fn report_rejected_in_account(
     context: &mut Context<'_>,
 ) {
     if context.settings.system.is_some() {
-        publish(
-            user,
-            account,
-            REJECTED_IN_ACCOUNT,
-            Some((&reason, None)),
-            context,
-        );
+        let cause = DisconnectCause {
+            reason: &reason,
+            slow_consumer: None,
+        };
+        publish(user, account, REJECTED_IN_ACCOUNT, Some(cause), context);
     }
 }
 
@@ -106,12 +109,13 @@ pub(super) fn report_account_change(
     if account == AccountId::GLOBAL {
         return;
     }
-    let has_subscriber = has_count_subscriber(account, context);
+
+    let has_subscribers = has_count_subscriber(account, context);
     context.requests.account_changes.push(ConnectionChange {
         account,
         has_joined,
         is_leaf: user.member.is_leaf,
-        has_subscribers: has_subscriber,
+        has_subscribers,
     });
 }
 
@@ -120,13 +124,15 @@ fn has_count_subscriber(account: AccountId, context: &mut Context<'_>) -> bool {
     let Some(system) = context.settings.system else {
         return false;
     };
+
     let name = context.settings.accounts.name(account);
     let subjects = [
         format!("$SYS.ACCOUNT.{name}.SERVER.CONNS"),
         format!("$SYS.SERVER.ACCOUNT.{name}.CONNS"),
     ];
-    let mut subjects = subjects.iter();
-    subjects.any(|subject| context.router.has_interest(system, subject.as_bytes()))
+    subjects
+        .iter()
+        .any(|subject| context.router.has_interest(system, subject.as_bytes()))
 }
 
 fn publish_in_system_account(
@@ -136,10 +142,11 @@ fn publish_in_system_account(
     context: &mut Context<'_>,
 ) {
     if let Some(system) = context.settings.system {
-        let ending = ending
-            .as_ref()
-            .map(|ending| -> DisconnectCause<'_> { (&ending.reason, ending.slow_consumer) });
-        publish(user, system, subject, ending, context);
+        let cause = ending.as_ref().map(|ending| DisconnectCause {
+            reason: &ending.reason,
+            slow_consumer: ending.slow_consumer,
+        });
+        publish(user, system, subject, cause, context);
     }
 }
 
@@ -167,6 +174,7 @@ fn encode_event(
     let settings = context.settings;
     let status = context.status;
     let time = rfc3339(status.wall.at(context.now));
+
     let mut info = user.info(Detail::Full, settings, status);
     info.server.clear();
     info.cluster.clear();
@@ -179,17 +187,23 @@ fn encode_event(
     } else {
         info.round_trip_nanos = 0;
     }
-    let reason = ending.map(|(reason, _)| reason.to_string());
-    let slow_consumer = ending.and_then(|(_, slow_consumer)| slow_consumer);
-    let slow_consumer = slow_consumer.filter(|_| !settings.options.strict_compatibility);
-    let slow_consumer = slow_consumer.map(SlowConsumer::report);
+
+    let reason = ending.map(|cause| cause.reason.to_string());
+    let slow_consumer = match ending {
+        Some(cause) if !settings.options.strict_compatibility => {
+            cause.slow_consumer.map(SlowConsumer::report)
+        }
+        _ => None,
+    };
+
     let delivered = context.router.outboxes.traffic(user.endpoint.id.slot);
     let id = context.services.event_id();
     let client_event = ClientEvent {
         heading: EventHeader {
-            kind: match ending {
-                None => CONNECT,
-                Some(_) => DISCONNECT,
+            kind: if ending.is_some() {
+                DISCONNECT
+            } else {
+                CONNECT
             },
             id: &id,
             timestamp: &time,

@@ -11,6 +11,7 @@ use crate::grants::{
     Authorizer, DestinationKind, GrantDecision, NotAllowed, PublishAttempt, Rejection, api_prefix,
     without_domain,
 };
+use crate::session::permissions::GrantState;
 use crate::session::role::Context;
 use crate::session::settings::Settings;
 use bytes::Bytes;
@@ -44,17 +45,18 @@ impl<'a> From<&Message<'a>> for PublishAttempt<'a> {
 
 impl ConnectedUser {
     #[inline]
+    pub(super) fn grant_state(&self) -> Option<&GrantState> {
+        self.granted.as_ref()?.grants.as_deref()
+    }
+
+    #[inline]
     pub(in crate::session) fn has_grants(&self) -> bool {
-        (self.granted.as_ref()).is_some_and(|it| it.grants.is_some())
+        self.grant_state().is_some()
     }
 
     /// Whether the connection has no grants, or once had none.
     pub(in crate::session) fn has_been_without_grants(&self) -> bool {
-        let state = self
-            .granted
-            .as_ref()
-            .and_then(|granted| granted.grants.as_ref());
-        state.is_none_or(|state| state.had_no_grants)
+        self.grant_state().is_none_or(|state| state.had_no_grants)
     }
 
     /// Whether [`ConnectedUser::needs_lookup_first`] must see this message.
@@ -83,21 +85,18 @@ impl ConnectedUser {
         attempt: PublishAttempt<'_>,
         context: &mut Context<'_>,
     ) -> bool {
-        let account = context.settings.accounts.get(self.account());
-        let mappings = account
-            .filter(|_| self.member.rules.has_mappings)
-            .map(|it| &it.mappings);
-        let mapped = mappings.and_then(|mappings| {
-            Some(
-                mappings
-                    .find(attempt.subject)?
-                    .map(attempt.subject, &mut |_| 0),
-            )
-        });
-        let attempt = match &mapped {
-            Some(Mapped::To(subject)) => PublishAttempt { subject, ..attempt },
-            _ => attempt,
-        };
+        // Authorize the mapped subject. Of a weighted mapping, only the first destination is tried.
+        let mut attempt = attempt;
+        let mapped;
+        if self.member.rules.has_mappings
+            && let Some(account) = context.settings.accounts.get(self.account())
+            && let Some(mapping) = account.mappings.find(attempt.subject)
+            && let Mapped::To(subject) = mapping.map(attempt.subject, &mut |_| 0)
+        {
+            mapped = subject;
+            attempt.subject = &mapped;
+        }
+
         let Some(granted) = self.granted.as_deref_mut() else {
             return false;
         };
@@ -114,21 +113,20 @@ impl ConnectedUser {
         if result.is_ok() && needs_grant {
             result = self.authorize(attempt, context).map(drop);
         }
-        let lookup_target = match result {
-            Err(NotAllowed::NeedsLookup(lookup_target)) => Some(lookup_target),
-            _ => None,
-        };
 
         let granted = self.granted.as_mut().expect("the user has permissions");
-        granted.lookups.is_waiting = lookup_target.is_some();
+        let Err(NotAllowed::NeedsLookup(lookup_target)) = result else {
+            granted.lookups.is_waiting = false;
+            return false;
+        };
+        granted.lookups.is_waiting = true;
         let purpose = if attempt.reply.is_empty() {
             LookupPurpose::Publish
         } else {
             LookupPurpose::Request
         };
-        lookup_target
-            .map(|lookup_target| self.start_lookup(lookup_target, purpose, context))
-            .is_some()
+        self.start_lookup(lookup_target, purpose, context);
+        true
     }
 
     /// Stores the result of a lookup. A result for other permissions or another account is dropped.
@@ -137,8 +135,8 @@ impl ConnectedUser {
         lookup: GrantLookup,
         result: GrantLookupResult,
     ) {
-        let is_same_account = lookup.account == self.account();
-        if let Some(granted) = self.granted.as_deref_mut().filter(|_| is_same_account)
+        if lookup.account == self.account()
+            && let Some(granted) = &mut self.granted
             && Arc::ptr_eq(granted.shared_permissions(), &lookup.permissions)
             && granted.lookups.is_waiting
         {
@@ -153,19 +151,15 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) {
         let granted = self.granted.as_ref().expect("the user has permissions");
-        let account = self.account();
+        let account = context.settings.accounts.get(self.account());
         let lookup = GrantLookup {
-            account,
-            api_prefix: context
-                .settings
-                .accounts
-                .get(account)
-                .map(api_prefix)
-                .unwrap_or_default(),
+            account: self.account(),
+            api_prefix: account.map(api_prefix).unwrap_or_default(),
             target,
             permissions: Arc::clone(granted.shared_permissions()),
             purpose,
         };
+
         context.router.charge(cost::STREAM_REQUEST);
         (context.requests.checks).push((self.endpoint.id, Check::GrantLookup(Box::new(lookup))));
     }
@@ -187,6 +181,7 @@ impl ConnectedUser {
             .get(account_id)
             .ok_or(NotAllowed::Reject(CLUSTER_NOT_AVAILABLE))?;
         let grants = permissions.grants().expect("the user has grants");
+
         let parses_body = attempt.subject.starts_with(b"$JS.");
         let steps = permissions.publish_check_cost() + account.services.cost() + cost::ERROR;
         let bytes = attempt.headers.len() + if parses_body { attempt.body.len() } else { 0 };
@@ -195,6 +190,7 @@ impl ConnectedUser {
         if parses_body && attempt.body.len() > MAX_BODY_BYTES {
             return Err(NotAllowed::Reject(trunkline_jetstream::errors::BAD_REQUEST));
         }
+
         let Settings {
             accounts, options, ..
         } = context.settings;
@@ -212,10 +208,11 @@ impl ConnectedUser {
         let GrantDecision::RouteAndCache(pass, lookup_target) = decision else {
             return Ok(decision);
         };
+
         state.passes.add(pass, now);
         let cache = &mut context.requests.asset_info;
         if let Some(lookup_target) = lookup_target
-            .filter(|lookup_target| cache.claim_refresh(account_id, lookup_target, now))
+            && cache.claim_refresh(account_id, &lookup_target, now)
         {
             self.start_lookup(lookup_target, LookupPurpose::Refresh, context);
         }
@@ -236,15 +233,12 @@ impl ConnectedUser {
         let has_uniform_headers = uniform.count == 1 || uniform.first.header_len.is_none();
         if has_uniform_headers && granted.has_pass(attempt) {
             return self.publish_qualified::<TRACED>(uniform, context);
-        } else if uniform.count > 1 {
-            for (single, count) in uniform.iter_single().zip(1..) {
-                self.publish_unmapped::<false>(&single, shared, context);
-                if context.router.defer_rest(uniform, count) {
-                    break;
-                }
-            }
+        }
+        if uniform.count > 1 {
+            self.publish_one_by_one(uniform, shared, context);
             return true;
         }
+
         match self.decide(attempt, context) {
             Ok(GrantDecision::Route | GrantDecision::RouteAndCache(..)) => {
                 return self.publish_qualified::<TRACED>(uniform, context);
@@ -295,6 +289,7 @@ impl ConnectedUser {
         {
             return Ok(GrantDecision::Route);
         }
+
         let error = match self.authorize(attempt, context) {
             Ok(decision) => {
                 self.invalidate_cache(attempt.subject, context);
@@ -307,6 +302,8 @@ impl ConnectedUser {
             }
             Err(NotAllowed::Reject(error)) => error,
         };
+
+        // A message that the grants reject may still be a response to a request.
         let granted = self.granted.as_deref_mut().expect("the user has grants");
         if is_response && granted.admit_response(attempt.subject, context.now) {
             Ok(GrantDecision::Route)
@@ -321,15 +318,12 @@ impl ConnectedUser {
             accounts, options, ..
         } = context.settings;
         let authorizer = self.granted.as_ref().and_then(|granted| {
-            Authorizer::new(
-                granted.permissions(),
-                accounts.get(self.account())?,
-                accounts,
-                options,
-            )
+            let account = accounts.get(self.account())?;
+            Authorizer::new(granted.permissions(), account, accounts, options)
         });
-        authorizer.is_none_or(|it| {
-            it.check_destination(DestinationKind::Reply, "the trace", destination)
+        authorizer.is_none_or(|authorizer| {
+            authorizer
+                .check_destination(DestinationKind::Reply, "the trace", destination)
                 .is_ok()
         })
     }
@@ -337,9 +331,13 @@ impl ConnectedUser {
     /// Invalidates the cached metadata that this request may change.
     fn invalidate_cache(&mut self, subject: &[u8], context: &mut Context<'_>) {
         let account = context.settings.accounts.get(self.account());
-        let subject_without_domain = account.and_then(|it| without_domain(subject, it));
+        let subject_without_domain = account.and_then(|account| without_domain(subject, account));
         let subject = subject_without_domain.as_deref().unwrap_or(subject);
-        let lookup_target = match Call::parse(subject).filter(|_| is_jetstream_subject(subject)) {
+        if !is_jetstream_subject(subject) {
+            return;
+        }
+
+        let lookup_target = match Call::parse(subject) {
             Some(call) if call.kind == Kind::ConsumerDelete => {
                 LookupTarget::Consumer(call.stream.to_owned(), call.consumer.to_owned())
             }
@@ -348,10 +346,9 @@ impl ConnectedUser {
             }
             _ => return,
         };
-        context
-            .requests
-            .asset_info
-            .remove(self.account(), &lookup_target);
+
+        let cache = &mut context.requests.asset_info;
+        cache.remove(self.account(), &lookup_target);
         if let Some(granted) = &mut self.granted {
             granted.forget_passes();
         }
@@ -382,6 +379,7 @@ impl ConnectedUser {
             .with_message(subject, b"")
             .with_detail(&error.description);
         self.endpoint.record_failure(failure, context);
+
         // An ack for a deleted consumer is not a violation.
         if is_forbidden || error.code >= 500 {
             let text = format!(
@@ -391,6 +389,7 @@ impl ConnectedUser {
             );
             self.endpoint.log_rate_limited(&text, context);
         }
+
         let is_unavailable = error.code >= 500 && !subject.starts_with(b"$JS.");
         let Some(account) = context.settings.accounts.get(self.account()) else {
             return self.endpoint.write_error(&error_reply, context);
@@ -422,20 +421,20 @@ impl ConnectedUser {
         if reply.is_empty() || headers.is_empty() && body.is_empty() {
             return false;
         }
+
         let inbox = self.qualified_inbox(reply);
         let subscribed = inbox.as_deref().unwrap_or(reply);
-        let Some(id) = context
-            .router
+        let router = &mut *context.router;
+        let Some(id) = router
             .interest
             .subscription_for(self.account(), slot, subscribed)
         else {
             return false;
         };
-        let sid = context.router.interest.subscription(id).sid.clone();
-        context
-            .router
-            .charge(body.len() / cost::COPIED_BYTES_PER_STEP);
-        context.router.outboxes.write(slot, |out| {
+
+        let sid = router.interest.subscription(id).sid.clone();
+        router.charge(body.len() / cost::COPIED_BYTES_PER_STEP);
+        router.outboxes.write(slot, |out| {
             client::write_head_for(!headers.is_empty(), reply, sid.as_slice(), out);
             write_tail(out, b"", headers, body);
         });

@@ -54,6 +54,7 @@ impl ConnectedUser {
             context
                 .router
                 .charge(cost::TRACE_HEADER_BYTE * header_bytes);
+
             match self.trace_action_for(message.headers(), message.subject, message.size(), context)
             {
                 TraceAction::Drop => {}
@@ -61,12 +62,8 @@ impl ConnectedUser {
                     self.map_and_publish::<false>(&single, shared, context);
                 }
                 TraceAction::Deliver | TraceAction::DisableTracing => {
-                    let block = headers::with(message.headers(), DESTINATION, DISABLED.as_bytes());
                     let mut tail = Vec::new();
-                    let reply = message.reply();
-                    let payload = message.payload();
-                    let message =
-                        Message::write(message.subject, reply, &block, payload, &mut tail);
+                    let message = with_destination(message, DISABLED.as_bytes(), &mut tail);
                     self.map_and_publish::<false>(&UniformBatch::single(message), None, context);
                 }
                 TraceAction::Traced(traced) => {
@@ -76,12 +73,7 @@ impl ConnectedUser {
                     // The destination was rewritten to the user's qualified inbox. Put it into the
                     // header too, because other servers read it from there.
                     if user_inbox::is_qualified(&traced.destination) {
-                        let block =
-                            headers::with(message.headers(), DESTINATION, &traced.destination);
-                        let reply = message.reply();
-                        let payload = message.payload();
-                        let rewritten =
-                            Message::write(message.subject, reply, &block, payload, &mut tail);
+                        let rewritten = with_destination(message, &traced.destination, &mut tail);
                         single = UniformBatch::single(rewritten);
                         shared = None;
                     }
@@ -90,6 +82,7 @@ impl ConnectedUser {
                     context.traces.end(context.router);
                 }
             }
+
             context.router.charge(cost::ERROR);
             if context.router.defer_rest(uniform, count) {
                 break;
@@ -105,12 +98,15 @@ impl ConnectedUser {
             return;
         };
         let (line, rest) = bytes.split_at(newline + 1);
-        let words = line.split(u8::is_ascii_whitespace);
-        let words: Vec<&[u8]> = words.filter(|word| !word.is_empty()).collect();
+        let words: Vec<&[u8]> = line
+            .split(u8::is_ascii_whitespace)
+            .filter(|word| !word.is_empty())
+            .collect();
         let ([verb, subject, header_len, size] | [verb, subject, _, header_len, size]) = words[..]
         else {
             return;
         };
+
         let number = |word| std::str::from_utf8(word).ok()?.parse::<usize>().ok();
         let (Some(header_len), Some(size)) = (number(header_len), number(size)) else {
             return;
@@ -119,6 +115,7 @@ impl ConnectedUser {
         if !verb.eq_ignore_ascii_case(b"HPUB") {
             return;
         }
+
         let block = &rest[..header_len.min(rest.len())];
         if let TraceAction::Traced(traced) = self.trace_action_for(block, subject, size, context) {
             context.traces.start(*traced, context.now);
@@ -166,6 +163,7 @@ impl ConnectedUser {
         } else {
             TraceAction::Deliver
         };
+
         if let Some(account) = request.origin_account() {
             let text = format!(
                 "Message tracing disabled because of header \"Nats-Trace-Origin-Account\" with value={}",
@@ -178,16 +176,21 @@ impl ConnectedUser {
                 TraceAction::DisableTracing
             };
         }
+
         let account = self.member.rules.account;
         let destination = match &request.destination {
             Some(destination) => destination.clone(),
             None if may_be_traced_elsewhere(block, context) => return TraceAction::DisableTracing,
             None => match account_trace_destination(account, context) {
                 None => return TraceAction::Deliver,
-                Some((destination, is_sampled)) if is_sampled => destination,
+                Some(AccountTrace {
+                    destination,
+                    is_sampled: true,
+                }) => destination,
                 Some(_) => return TraceAction::DisableTracing,
             },
         };
+
         if !is_publishable(&destination) {
             let text = format!(
                 "Destination {} is not valid, won't be able to trace events",
@@ -199,10 +202,10 @@ impl ConnectedUser {
         if !self.may_publish_trace(&destination, context) {
             let error = ErrorReply::PublishRejected(&destination);
             self.endpoint.send_error(&error, context);
-            let text = format!("Publish Violation - Subject {}", quoted(&destination));
-            self.endpoint.log_rate_limited(&text, context);
+            self.log_publish_violation(&destination, context);
             return TraceAction::Drop;
         }
+
         TraceAction::Traced(Box::new(TracedMessage {
             account,
             destination: self.qualified_inbox(&destination).unwrap_or(destination),
@@ -230,22 +233,46 @@ impl ConnectedUser {
     }
 }
 
+/// Copies a message into `tail`, with this value in its trace destination header.
+fn with_destination<'a>(
+    message: &Message<'a>,
+    destination: &[u8],
+    tail: &'a mut Vec<u8>,
+) -> Message<'a> {
+    let block = headers::with(message.headers(), DESTINATION, destination);
+    Message::write(
+        message.subject,
+        message.reply(),
+        &block,
+        message.payload(),
+        tail,
+    )
+}
+
 /// Whether another server could find a trace destination in a message that this one does not trace.
 /// That destination would not have been checked against the publisher's permissions.
 fn may_be_traced_elsewhere(block: &[u8], context: &Context<'_>) -> bool {
     context.settings.options.has_peers() && headers::has(block, DESTINATION)
 }
 
-/// The account's destination for messages with a trace context, and whether this message is
-/// sampled.
+/// An account's destination for messages with a trace context.
+struct AccountTrace {
+    destination: Vec<u8>,
+    /// Whether the current message was drawn for tracing.
+    is_sampled: bool,
+}
+
 fn account_trace_destination(
     account: AccountId,
     context: &mut Context<'_>,
-) -> Option<(Vec<u8>, bool)> {
+) -> Option<AccountTrace> {
     let account = context.settings.accounts.get(account)?;
     let trace = account.message_trace.as_ref()?;
     // Match nats-server, which draws from 0 to 99 and compares with "less or equal".
     let is_sampled =
         trace.sampling >= 100 || context.router.random_below(100) <= u32::from(trace.sampling);
-    Some((trace.destination.clone().into_bytes(), is_sampled))
+    Some(AccountTrace {
+        destination: trace.destination.clone().into_bytes(),
+        is_sampled,
+    })
 }

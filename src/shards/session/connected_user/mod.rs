@@ -62,6 +62,10 @@ impl ConnectedUser {
         self.member.rules.account
     }
 
+    pub(super) fn log_error(&self, text: &str, context: &mut Context<'_>) {
+        context.log.add(Level::Error, self.endpoint.log_line(text));
+    }
+
     /// Calls `f` with the client's credentials, for a query to the user directory.
     pub(super) fn with_login_attempt<T>(
         &self,
@@ -81,6 +85,7 @@ impl ConnectedUser {
             self.member.rules.apply_user_limits(user);
         }
         self.reserve_stamp_bytes(settings);
+
         // New imports and mappings may route subjects differently, so drop the passes (cached
         // authorizations of subjects).
         if let Some(granted) = &mut self.granted {
@@ -104,6 +109,7 @@ impl ConnectedUser {
         let Some(user) = self.profile.token_user() else {
             return (MonoTime::NEVER, CloseReason::UserExpired);
         };
+
         let now = context.status.wall.at(context.now);
         let to_deadline = |end: Duration| match end {
             Duration::MAX => MonoTime::NEVER,
@@ -140,6 +146,7 @@ impl ConnectedUser {
         if !self.member.join(account, context.settings) {
             return Err(self.reject_over_account_limit(context));
         }
+
         if let Some(user) = self.profile.token_user() {
             self.member.rules.apply_user_limits(user);
         }
@@ -168,6 +175,7 @@ impl ConnectedUser {
             events::report_account_change(self, false, context);
             return Err(self.reject_over_account_limit(context));
         }
+
         let max = self.member.rules.subscriptions_max.unwrap_or(usize::MAX);
         let subscriptions = &mut self.member.subscriptions;
         if subscriptions.len() > max {
@@ -182,8 +190,7 @@ impl ConnectedUser {
     /// Logs that the client has reached or exceeded its subscription limit.
     #[cold]
     pub(super) fn reject_subscriptions(&self, context: &mut Context<'_>) -> CloseReason {
-        let line = self.endpoint.log_line("maximum subscriptions exceeded");
-        context.log.add(Level::Error, line);
+        self.log_error("maximum subscriptions exceeded", context);
         CloseReason::MaximumSubscriptionsExceeded
     }
 
@@ -196,10 +203,13 @@ impl ConnectedUser {
     pub(super) fn leave(&mut self, close_info: CloseInfo<'_>, context: &mut Context<'_>) {
         // A JWT's permissions are freed with their connection, and there may be thousands of them,
         // so charge for that.
-        if let (Some(_), Some(granted)) = (self.profile.token_user(), &self.granted) {
+        if self.profile.token_user().is_some()
+            && let Some(granted) = &self.granted
+        {
             let size = granted.permissions().size();
             context.router.charge(size * cost::PERMISSION_FREED);
         }
+
         self.set_permissions(None, context);
         self.leave_account(context);
         events::report_disconnected(self, close_info, context);
@@ -227,24 +237,30 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) {
         let slot = self.endpoint.id.slot;
-        // Deliveries to a leaf node are filtered by its link's own rules.
-        let denied = permissions
-            .and_then(|permissions| permissions.denied_subjects())
-            .filter(|_| !self.endpoint.kind.is_leaf())
-            .cloned();
-        let may_respond = permissions.is_some_and(|permissions| permissions.responses().is_some());
+        let interest = &mut context.router.interest;
+
+        // The router checks grants on delivery. They may give the user's inboxes an alias, which
+        // changes the imports that its subscriptions match.
         let with_grants = permissions.filter(|permissions| permissions.grants().is_some());
-        let had_aliases = context.router.interest.has_inbox_aliases(slot);
-        context
-            .router
-            .interest
-            .set_delivery_permissions(slot, with_grants.cloned());
-        if with_grants.is_some() && context.router.interest.has_inbox_aliases(slot) != had_aliases {
+        let had_aliases = interest.has_inbox_aliases(slot);
+        interest.set_delivery_permissions(slot, with_grants.cloned());
+        if with_grants.is_some() && interest.has_inbox_aliases(slot) != had_aliases {
             for id in self.member.subscriptions.ids() {
                 context.router.refresh_imports(id);
             }
         }
-        context.router.interest.set_denied_subjects(slot, denied);
+
+        // Deliveries to a leaf node are filtered by its link's own rules.
+        let denied = match permissions {
+            Some(permissions) if !self.endpoint.kind.is_leaf() => permissions.denied_subjects(),
+            _ => None,
+        };
+        context
+            .router
+            .interest
+            .set_denied_subjects(slot, denied.cloned());
+
+        let may_respond = permissions.is_some_and(|permissions| permissions.responses().is_some());
         context.router.watch_replies(slot, may_respond);
     }
 
@@ -254,6 +270,7 @@ impl ConnectedUser {
         &mut self,
         id: ConnectionId,
         subscriptions: &[SubscriptionId],
+
         context: &mut Context<'_>,
     ) {
         self.endpoint.id = id;
@@ -276,8 +293,7 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) -> CloseReason {
         if let Some(error_reply) = reason.error_reply() {
-            let line = self.endpoint.log_line(&error_reply.text());
-            context.log.add(Level::Error, line);
+            self.log_error(&error_reply.text(), context);
         }
         reason
     }
@@ -313,10 +329,10 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) -> CloseReason {
         let detail = format!("{:.1200}", rejection.to_string());
-        context
-            .log
-            .add(Level::Warn, self.endpoint.log_line(&detail));
+        let line = self.endpoint.log_line(&detail);
+        context.log.add(Level::Warn, line);
         events::report_rejected_in_account(self, account, &detail, context);
+
         match rejection {
             Rejection::ProxyRequired => self.reject(rejection, context),
             _ => {
@@ -332,21 +348,18 @@ impl ConnectedUser {
     pub(super) fn reject(&self, rejection: Rejection, context: &mut Context<'_>) -> CloseReason {
         let reason = close_reason_for(&rejection);
         events::report_rejected(self, reason, context);
+
         match &rejection {
             Rejection::Credentials("") => {}
-            Rejection::Forbidden(_, detail) => context
-                .log
-                .add(Level::Error, self.endpoint.log_line(detail)),
+            Rejection::Forbidden(_, detail) => self.log_error(detail, context),
             other => context
                 .log
                 .debug(|| self.endpoint.log_line(&other.to_string())),
         }
+
         let user = self.profile.claimed_user();
-        let user = user.map_or_else(String::new, |user| format!(" - {user}"));
-        let line = self
-            .endpoint
-            .log_line(&format!("authentication error{user}"));
-        context.log.add(Level::Error, line);
+        let suffix = user.map_or_else(String::new, |user| format!(" - {user}"));
+        self.log_error(&format!("authentication error{suffix}"), context);
         reason
     }
 
@@ -358,10 +371,12 @@ impl ConnectedUser {
         let (Some(pinned), Some(tls)) = (pinned, self.profile.tls()) else {
             return Ok(());
         };
+
         let leaf_cert = tls.peer.first();
         if leaf_cert.is_some_and(|leaf_cert| pinned.contains(&leaf_cert.key_sha256)) {
             return Ok(());
         }
+
         let line = self
             .endpoint
             .log_line("Disconnected due to pinned certs reload");
@@ -378,6 +393,7 @@ impl ConnectedUser {
     ) {
         let steps = permissions.subscribe_check_cost();
         context.router.charge(cost::LOOKUP + steps);
+
         let interest = &context.router.interest;
         // The subscription may have had its last delivery in the meantime, and its ID may have been
         // reused. A reused ID cannot belong to this client, because its input is not being handled.
@@ -385,6 +401,7 @@ impl ConnectedUser {
         if !interest.subscriptions_in(id..id + 1).any(is_own) {
             return;
         }
+
         let pattern = interest.pattern_of_subscription(id).1;
         let queue = interest.queue_of(id);
         let unqualified = user_inbox::unqualified(pattern);
@@ -396,18 +413,22 @@ impl ConnectedUser {
             }
             return;
         }
+
+        // Copy what the error names, because ending the subscription frees it.
         let subject = pattern.to_vec();
         let queue = queue.to_vec();
         let sid = interest.subscription(id).sid.clone();
         let sid = sid.as_slice();
         let traced = Some(&self.endpoint);
         self.member.subscriptions.end(id, traced, context);
+
         let error = ErrorReply::SubscriptionRevoked {
             subject: &subject,
             queue: &queue,
             sid,
         };
         self.endpoint.send_error(&error, context);
+
         let queue_suffix = match &*queue {
             b"" => String::new(),
             queue => format!(" using queue {}", quoted(queue)),
@@ -436,18 +457,21 @@ impl ConnectedUser {
         if detail == Detail::Minimal {
             return basic;
         }
+
         let token_user = self.profile.token_user();
         let issuer_key = match token_user {
             Some(user) => user.issuer().to_owned(),
             None if self.profile.has_nkey() => basic.account.clone(),
             None => String::new(),
         };
+
         let endpoint = &self.endpoint;
         let options = &self.profile.options;
         let alternates = settings.options.gateway.iter().flat_map(|gateway| {
             let names = gateway.gateways.iter().map(|other| &other.name);
             names.filter(|name| **name != gateway.name).cloned()
         });
+
         ClientInfo {
             start: rfc3339(status.wall.at(endpoint.started_at)),
             host: endpoint.address.host(),

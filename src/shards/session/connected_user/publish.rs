@@ -116,6 +116,7 @@ impl ConnectedUser {
             context.router.charge(steps);
             return self.publish_unmapped::<TRACED>(uniform, shared, context);
         };
+
         let mut map_and_publish_batch = |uniform: &UniformBatch<'_>, context: &mut Context<'_>| {
             context.router.charge(steps);
             let subject = match mapping.map(uniform.first.subject, &mut |bound| {
@@ -125,6 +126,7 @@ impl ConnectedUser {
                 // nats-server publishes to an empty subject, which nothing can subscribe to.
                 Mapped::Dropped => Vec::new(),
             };
+
             trace_mapping(&self.endpoint, uniform.first.subject, &subject, context);
             context.traces.record_mapping(&subject);
             let first = Message {
@@ -133,6 +135,7 @@ impl ConnectedUser {
             };
             self.publish_unmapped::<TRACED>(&uniform.with_first(first), shared, context);
         };
+
         if mapping.is_random() {
             for (single, count) in uniform.iter_single().zip(1..) {
                 map_and_publish_batch(&single, context);
@@ -158,6 +161,22 @@ impl ConnectedUser {
         }
     }
 
+    /// Checks and publishes each message separately. Any mapping has already been applied.
+    #[inline(always)]
+    pub(super) fn publish_one_by_one(
+        &mut self,
+        uniform: &UniformBatch<'_>,
+        shared: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) {
+        for (single, count) in uniform.iter_single().zip(1..) {
+            self.publish_unmapped::<false>(&single, shared, context);
+            if context.router.defer_rest(uniform, count) {
+                break;
+            }
+        }
+    }
+
     #[inline(always)]
     pub(super) fn publish_allowed<const TRACED: bool>(
         &mut self,
@@ -172,6 +191,7 @@ impl ConnectedUser {
         {
             return;
         }
+
         let options = &self.profile.options;
         if options.verbose {
             self.endpoint.send(reply::OK, context);
@@ -260,28 +280,28 @@ impl ConnectedUser {
             return self.enforce_effects(uniform, shared, context);
         }
         if uniform.count > 1 && granted.may_respond() {
-            for (single, count) in uniform.iter_single().zip(1..) {
-                self.publish_unmapped::<false>(&single, shared, context);
-                if context.router.defer_rest(uniform, count) {
-                    break;
-                }
-            }
+            self.publish_one_by_one(uniform, shared, context);
             return true;
         }
         if granted.admit_publish(subject, context.now) {
             return self.enforce_effects(uniform, shared, context);
         }
+
         let error = ErrorReply::PublishRejected(subject);
         context.traces.record_rejection(&error.text());
         for count in 1..=uniform.count {
             self.endpoint.send_error(&error, context);
-            let text = format!("Publish Violation - Subject {}", quoted(subject));
-            self.endpoint.log_rate_limited(&text, context);
+            self.log_publish_violation(subject, context);
             if context.router.defer_rest(uniform, count) {
                 break;
             }
         }
         true
+    }
+
+    pub(super) fn log_publish_violation(&self, subject: &[u8], context: &mut Context<'_>) {
+        let text = format!("Publish Violation - Subject {}", quoted(subject));
+        self.endpoint.log_rate_limited(&text, context);
     }
 
     /// Rejects subjects and reply subjects that are reserved for the server, and returns whether it
@@ -296,13 +316,13 @@ impl ConnectedUser {
         let message = &uniform.first;
         let subject = message.subject;
         if self.is_server_subject(subject, context) {
-            let text = format!("Publish Violation - Subject {}", quoted(subject));
-            self.endpoint.log_rate_limited(&text, context);
+            self.log_publish_violation(subject, context);
             let error = ErrorReply::PublishRejected(subject);
             context.traces.record_rejection(&error.text());
             self.endpoint.send_error(&error, context);
             return true;
         }
+
         let reply = message.reply();
         let is_reserved = is_reserved_reply(reply);
         if is_reserved {
@@ -344,16 +364,17 @@ impl ConnectedUser {
         if is_jetstream_request && self.reject_without_jetstream(message, context) {
             return;
         }
+
         let mut failure = failures::no_responders().with_message(message.subject, b"");
         if let Some(call) = Call::parse(message.subject) {
             failure = failures::attribute_to_call(failure, &call);
         }
         // Tools probe for services and for what a system account's servers offer, so these failures
         // are expected.
-        let is_discovery = [b"$SRV.", b"$SYS."]
-            .iter()
-            .any(|it| message.subject.starts_with(*it));
+        let is_discovery =
+            message.subject.starts_with(b"$SRV.") || message.subject.starts_with(b"$SYS.");
         failure.reason = failure.reason.expected_if(is_discovery);
+
         self.endpoint.record_failure(failure, context);
         if self.profile.options.no_responders {
             self.send_no_responders(message, context);
@@ -365,14 +386,12 @@ impl ConnectedUser {
         let reply = message.reply();
         let slot = self.endpoint.id.slot;
         let account = self.member.rules.account;
-        let Some(id) = context
-            .router
-            .interest
-            .subscription_for(account, slot, reply)
-        else {
+        let interest = &mut context.router.interest;
+        let Some(id) = interest.subscription_for(account, slot, reply) else {
             return;
         };
-        let sid = context.router.interest.subscription(id).sid.clone();
+
+        let sid = interest.subscription(id).sid.clone();
         let headers = reply::no_responders_headers(message.subject);
         context.router.outboxes.write(slot, |out| {
             let unqualified = user_inbox::unqualified(reply);

@@ -24,6 +24,12 @@ const NEXT: &[u8] = b"+NXT";
 /// Number of bytes copied for one publish batch. The router may accept only a few of its messages.
 const PUBLISH_BATCH_BYTES: usize = 8 << 10;
 
+/// Where a message ends in the rewritten copy of a publish batch, and in the client's input.
+struct MessageEnd {
+    in_copy: usize,
+    in_input: usize,
+}
+
 /// The offset at which an ack or flow control subject lacks its domain and account.
 #[inline]
 fn missing_domain_offset(subject: &[u8]) -> Option<usize> {
@@ -44,12 +50,7 @@ fn is_ack_next(message: &Message<'_>) -> bool {
 impl ConnectedUser {
     /// The server-side name of one of this user's inboxes. `None` if the subject needs no change.
     pub(super) fn qualified_inbox(&self, subject: &[u8]) -> Option<Vec<u8>> {
-        self.granted
-            .as_ref()?
-            .grants
-            .as_ref()?
-            .inbox
-            .qualified(subject)
+        self.grant_state()?.inbox.qualified(subject)
     }
 
     /// [`ConnectedUser::qualified_inbox`] for a reply subject. Returns `None` for an inbox of
@@ -65,12 +66,10 @@ impl ConnectedUser {
         let slot = self.endpoint.id.slot;
         let granted = self.granted.as_deref_mut()?;
         if !granted.grants.as_ref()?.is_own_inbox(reply) {
-            context
-                .router
-                .charge(granted.permissions().publish_check_cost());
+            let router = &mut *context.router;
+            router.charge(granted.permissions().publish_check_cost());
             if granted.may_reply_to(reply)
-                && context
-                    .router
+                && router
                     .interest
                     .subscription_for(account, slot, &qualified)
                     .is_none()
@@ -91,13 +90,12 @@ impl ConnectedUser {
     ) -> bool {
         let message = &uniform.first;
         let reply = self.qualified_reply(message.reply(), context);
-        let state = self.granted.as_ref().and_then(|it| it.grants.as_ref());
+        let state = self.grant_state().expect("the user has grants");
+
+        // An ack gets its domain and account. A `+NXT` for a remote JetStream needs a pull request.
         let subject = message.subject;
         let mut pull_subject = None;
-        let qualified_ack = match (
-            missing_domain_offset(subject),
-            &state.expect("the user has grants").ack_route,
-        ) {
+        let qualified_ack = match (missing_domain_offset(subject), &state.ack_route) {
             (Some(offset), AckRoute::WithDomainAndAccount(origin)) => {
                 Some([&subject[..offset], origin, &subject[offset..]].concat())
             }
@@ -117,6 +115,8 @@ impl ConnectedUser {
             _ => None,
         };
         let subject = qualified_ack.as_deref().unwrap_or(subject);
+
+        // If at most the subject changes, the message's tail is not copied.
         if reply.is_none() && pull_subject.is_none() {
             if qualified_ack.is_some() {
                 let uniform = uniform.with_first(Message {
@@ -127,6 +127,7 @@ impl ConnectedUser {
             }
             return qualified_ack.is_some();
         }
+
         let mut payload = message.payload();
         let mut tail = Vec::new();
         // Split the `+NXT` into a plain ack and a pull request.
@@ -136,6 +137,7 @@ impl ConnectedUser {
             payload = payload[NEXT.len()..].trim_ascii();
             tail.clear();
         }
+
         context
             .router
             .charge(message.size() / cost::COPIED_BYTES_PER_STEP);
@@ -156,8 +158,8 @@ impl ConnectedUser {
     ) -> ConsumedBatch {
         let granted = self.granted.as_deref().expect("the user has grants");
         let state = granted.grants.as_deref().expect("the user has grants");
+
         let mut copy = Vec::with_capacity(2 * PUBLISH_BATCH_BYTES);
-        // For each message: where it ends in `copy`, and where it ends in `bytes`.
         let mut ends = Vec::new();
         let mut start = 0;
         for (message, packed_offsets) in PublishBatchReader::new(bytes, ClientVerbs, limits) {
@@ -170,8 +172,10 @@ impl ConnectedUser {
             {
                 break;
             }
+
+            // Copy the message, and insert the ack's origin and the inbox's prefix.
             let [subject, tail, reply_end, .., payload_end] =
-                offsets(&packed_offsets).map(|it| it as usize);
+                offsets(&packed_offsets).map(|offset| offset as usize);
             if let AckRoute::WithDomainAndAccount(origin) = &state.ack_route
                 && let Some(offset) = missing_domain_offset(message.subject)
             {
@@ -186,9 +190,13 @@ impl ConnectedUser {
             }
             let end = payload_end + "\r\n".len();
             copy.extend_from_slice(&bytes[start..end]);
-            ends.push((copy.len(), end));
+            ends.push(MessageEnd {
+                in_copy: copy.len(),
+                in_input: end,
+            });
             start = end;
         }
+
         context
             .router
             .charge(copy.len() / cost::COPIED_BYTES_PER_STEP);
@@ -196,9 +204,11 @@ impl ConnectedUser {
             return ConsumedBatch::default();
         };
         let routed = self.route_publish_batch(&copy, first.subject, limits, context);
-        let last = ends.iter().rfind(|(copy_end, _)| *copy_end == routed.len);
+
+        // Translate the length that the router consumed back to the client's input.
+        let last = ends.iter().rfind(|end| end.in_copy == routed.len);
         ConsumedBatch {
-            len: last.map_or(0, |(_, end)| *end),
+            len: last.map_or(0, |end| end.in_input),
             ..routed
         }
     }

@@ -37,11 +37,9 @@ impl ConnectedUser {
     /// Whether the operator explicitly configured this user as a leaf node, which may therefore
     /// name other senders. Any user can log in on a leaf node port that has no users of its own.
     fn is_configured_as_leaf(&self, settings: &Settings) -> bool {
-        let leaf_auth = settings
-            .options
-            .leafnodes
-            .as_ref()
-            .and_then(|it| it.auth.as_ref());
+        let leaf_options = settings.options.leafnodes.as_ref();
+        let leaf_auth = leaf_options.and_then(|options| options.auth.as_ref());
+
         // If the user has a list of allowed connection types, it includes the leaf node type, or
         // the login would have failed.
         let is_listed = match self.profile.token_user() {
@@ -50,7 +48,9 @@ impl ConnectedUser {
                 .configured_user(self.profile.identity.verified_name())
                 .is_some_and(|(user, _)| user.connection_types.is_some()),
         };
-        is_listed || self.profile.is_dialled_remote || leaf_auth.is_some_and(|it| *it != Auth::None)
+        is_listed
+            || self.profile.is_dialled_remote
+            || leaf_auth.is_some_and(|auth| *auth != Auth::None)
     }
 
     /// Adds the stamp to a header block, if the account enables it.
@@ -74,14 +74,12 @@ impl ConnectedUser {
             let original = &single.first;
             headers.clear();
             tail.clear();
-            sender::stamp(
-                original.headers(),
-                self.profile.identity.verified_name(),
-                &mut headers,
-            );
+            let name = self.profile.identity.verified_name();
+            sender::stamp(original.headers(), name, &mut headers);
             let steps =
                 headers.len() / cost::HEADER_BYTES + original.size() / cost::COPIED_BYTES_PER_STEP;
             context.router.charge(cost::OPERATION + steps);
+
             let message = Message::write(
                 original.subject,
                 original.reply(),

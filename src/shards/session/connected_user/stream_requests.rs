@@ -42,6 +42,7 @@ impl ConnectedUser {
         let Some(call) = Call::parse(message.subject) else {
             return false;
         };
+
         let account = self.member.rules.account;
         let accounts = &context.settings.accounts;
         let has_jetstream = accounts
@@ -53,9 +54,11 @@ impl ConnectedUser {
         {
             return false;
         }
+
         let failure = failures::from_error(Outcome::RejectedRequest, &NOT_ENABLED_FOR_ACCOUNT);
         self.endpoint
             .record_failure(failure.with_message(message.subject, b""), context);
+
         let response = error_response(&call, NOT_ENABLED_FOR_ACCOUNT);
         let reply = message.reply();
         context

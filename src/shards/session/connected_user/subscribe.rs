@@ -28,6 +28,7 @@ impl ConnectedUser {
         {
             return self.reject_subscription(subscribe, context);
         }
+
         let subscriptions = &mut self.member.subscriptions;
         subscriptions.end_if_exhausted(subscribe.sid, &self.endpoint, context);
         let mut added = self.try_subscribe(subscribe, context);
@@ -37,6 +38,7 @@ impl ConnectedUser {
         if added.is_err() && subscriptions.end_all_exhausted(&self.endpoint, context) {
             added = self.try_subscribe(subscribe, context);
         }
+
         if let Err(error) = added {
             self.log_rejected_subscription(&error, subscribe, context);
             return self.endpoint.send_error(&error, context);
@@ -55,31 +57,27 @@ impl ConnectedUser {
         let member = &mut self.member;
         let rules = &member.rules;
         let subscriptions = &mut member.subscriptions;
+
         let subject = subscribe.subject;
-        let is_too_deep = |max| subject::tokens(subject).count() > max;
-        if context
-            .settings
-            .subscription_tokens_max
-            .is_some_and(is_too_deep)
+        if let Some(max) = context.settings.subscription_tokens_max
+            && subject::tokens(subject).count() > max
         {
             return Err(ErrorReply::SubscriptionTooDeep(subject));
         }
-        let is_full = |max| subscriptions.len() >= max;
-        if rules.subscriptions_max.is_some_and(is_full) {
+        if let Some(max) = rules.subscriptions_max
+            && subscriptions.len() >= max
+        {
             return Err(ErrorReply::SubscriptionsExceeded);
         }
         subscriptions.check_memory(rules.account, &context.router.interest, context.settings)?;
+
         let slot = self.endpoint.id.slot;
         let subject = inbox.as_deref().unwrap_or(subject);
-        subscriptions.add(
-            rules.account,
-            slot,
-            Subscribe {
-                subject,
-                ..subscribe
-            },
-            context.router,
-        )
+        let qualified = Subscribe {
+            subject,
+            ..subscribe
+        };
+        subscriptions.add(rules.account, slot, qualified, context.router)
     }
 
     /// Resubscribes an inbox subscription when the user gains its first `grants` or loses its last.
@@ -97,9 +95,13 @@ impl ConnectedUser {
             Some(grants) => user_inbox(grants).qualified(pattern),
             None => subject::user_inbox::unqualified(pattern),
         };
-        let Some(subject) = renamed.filter(|_| !interest.is_exhausted(id)) else {
+        let Some(subject) = renamed else {
             return;
         };
+        if interest.is_exhausted(id) {
+            return;
+        }
+
         let queue = interest.queue_of(id).to_vec();
         let sid = interest.subscription(id).sid.clone();
         let remaining = interest.deliveries_left(id);
@@ -109,6 +111,7 @@ impl ConnectedUser {
             queue: &queue,
             sid: sid.as_slice(),
         };
+
         subscriptions.end(id, None, context);
         match subscriptions.add(account, self.endpoint.id.slot, subscribe, context.router) {
             Ok(()) if remaining.is_some() => {
@@ -153,6 +156,7 @@ impl ConnectedUser {
         } = subscribe;
         let error = ErrorReply::SubscriptionRejected { subject, queue };
         self.endpoint.send_error(&error, context);
+
         let queue = match queue {
             b"" => String::new(),
             queue => format!(", Queue: {}", quoted(queue)),
