@@ -3,6 +3,7 @@
 //! them.
 
 use super::ConnectedUser;
+use super::classify::needs_effect_check;
 use crate::grants::{EffectCheck, NotAllowed, PublishAttempt, ReadPass};
 use crate::session::role::Context;
 use bytes::Bytes;
@@ -26,19 +27,12 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) -> bool {
         let granted = self.granted.as_deref().expect("the user has permissions");
-        let first = &uniform.first;
-        // The messages of a batch share their subjects, but not their headers.
-        let needs_check = granted.may_forbid_reply(first.reply())
-            || match first.header_len {
-                None => granted.may_have_effects(first.into()),
-                Some(_) => (uniform.iter_single())
-                    .any(|single| granted.may_have_effects((&single.first).into())),
-            };
-        needs_check && self.check_each(uniform, shared, context)
+        needs_effect_check(granted, uniform) && self.check_each(uniform, shared, context)
     }
 
+    /// Like `enforce_effects`, for messages that are known to need the check.
     #[inline(never)]
-    fn check_each(
+    pub(super) fn check_each(
         &mut self,
         uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,

@@ -4,7 +4,7 @@
 //! The order of checks, and the handling of messages that cannot be traced, match nats-server
 //! (`msgtrace.go`).
 
-use super::ConnectedUser;
+use super::{ConnectedUser, classify};
 use crate::session::role::Context;
 use bytes::Bytes;
 use trunkline_base::budget::cost;
@@ -31,17 +31,12 @@ impl ConnectedUser {
     /// Whether a message of the uniform batch may ask to be traced.
     #[inline]
     pub(super) fn may_request_trace(&self, uniform: &UniformBatch<'_>) -> bool {
-        let first = &uniform.first;
-        let start = first.line_len as usize;
-        let len = first.header_len.unwrap_or(0) as usize;
-        let has_context_tracing = self.member.rules.traces_contexts;
-        uniform
-            .tails()
-            .any(|tail| TraceRequest::may_be_in(&tail[start..start + len], has_context_tracing))
+        classify::may_request_trace(&self.member.rules, uniform)
     }
 
     /// Publishes messages one by one, and traces those that ask for it.
     #[cold]
+    #[inline(never)]
     pub(super) fn publish_with_trace_check(
         &mut self,
         uniform: &UniformBatch<'_>,

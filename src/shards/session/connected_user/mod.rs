@@ -2,6 +2,7 @@
 //!
 //! Every client role has one, through which it publishes and subscribes with all checks applied.
 
+mod classify;
 mod effects;
 mod events;
 mod grants;

@@ -2,15 +2,16 @@
 //!
 //! The order matches nats-server: the account's mappings, then the client's permissions, then the
 //! check for subjects and reply subjects that are reserved for the server. Messages arrive as
-//! uniform batches (consecutive messages that differ only in their payloads).
+//! uniform batches (consecutive messages that differ only in their payloads). The
+//! `classify` module decides which steps they need.
 
-use super::stamps::needs_no_stamp;
+use super::classify::{Access, Classifier, Step, access};
 use super::{ConnectedUser, is_reserved_reply};
 use crate::session::endpoint::Endpoint;
 use crate::session::member::publisher;
 use crate::session::role::Context;
 use bytes::Bytes;
-use trunkline_base::subject::{self, Mapped, user_inbox};
+use trunkline_base::subject::{Mapped, user_inbox};
 use trunkline_configuration::config::mqtt::is_copy;
 use trunkline_jetstream::api::Call;
 use trunkline_jetstream::failures;
@@ -30,23 +31,53 @@ impl ConnectedUser {
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
-        if self.member.rules.stamps_sender && !needs_no_stamp(&uniform.first) {
-            return self.publish_stamped(uniform, context);
-        }
-        self.publish_without_stamping(uniform, shared, context);
+        self.publish_from::<false>(Step::Stamp, uniform, shared, context);
     }
 
+    /// Runs the steps from `start` on that the messages need, and routes them. A step that changes
+    /// or splits the messages calls this again for the steps that remain. `start` must be a
+    /// constant, so that the checks for earlier steps compile away.
     #[inline(always)]
-    pub(super) fn publish_without_stamping(
+    pub(super) fn publish_from<const TRACED: bool>(
         &mut self,
+        start: Step,
         uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
-        if self.profile.options.pedantic && !subject::is_pedantic_publish(uniform.first.subject) {
-            return self.publish_with_pedantic_errors(uniform, shared, context);
+        let mut step = self.next_step(start, uniform);
+        if step == Some(Step::MqttHeaders) {
+            if self.publish_with_mqtt_headers(uniform, context) {
+                return;
+            }
+            step = self.next_step(Step::Trace, uniform);
         }
-        self.publish_with_header_checks(uniform, shared, context);
+
+        match step {
+            Some(Step::Stamp) => self.publish_stamped(uniform, context),
+            Some(Step::PedanticError) => {
+                self.publish_with_pedantic_errors(uniform, shared, context)
+            }
+            Some(Step::Trace) => self.publish_with_trace_check(uniform, shared, context),
+            Some(Step::Mapping) => self.publish_mapped::<TRACED>(uniform, shared, context),
+            Some(Step::Permissions)
+                if self.enforce_permissions::<TRACED>(uniform, shared, context) => {}
+            Some(Step::MqttHeaders | Step::Permissions) | None => {
+                self.publish_allowed::<TRACED>(uniform, shared, context);
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn next_step(&mut self, start: Step, uniform: &UniformBatch<'_>) -> Option<Step> {
+        let mut classifier = Classifier {
+            rules: &self.member.rules,
+            is_pedantic: start <= Step::PedanticError && self.profile.options.pedantic,
+            mappings: None,
+            granted: &mut self.granted,
+        };
+        // For a uniform batch, each step makes its own lookups and charges for them.
+        classifier.classify(start.., uniform, |_| {})
     }
 
     /// A pedantic client gets an error for each message with an invalid subject. As in nats-server,
@@ -76,14 +107,7 @@ impl ConnectedUser {
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
-        if uniform.first.header_len.is_some() {
-            if self.member.rules.has_mqtt && self.publish_with_mqtt_headers(uniform, context) {
-                return;
-            } else if self.may_request_trace(uniform) {
-                return self.publish_with_trace_check(uniform, shared, context);
-            }
-        }
-        self.map_and_publish::<false>(uniform, shared, context);
+        self.publish_from::<false>(Step::MqttHeaders, uniform, shared, context);
     }
 
     #[inline]
@@ -93,14 +117,12 @@ impl ConnectedUser {
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
-        if self.member.rules.has_mappings {
-            return self.publish_mapped::<TRACED>(uniform, shared, context);
-        }
-        self.publish_unmapped::<TRACED>(uniform, shared, context);
+        self.publish_from::<TRACED>(Step::Mapping, uniform, shared, context);
     }
 
     /// Publishes under the subject that the account's mappings give.
     #[cold]
+    #[inline(never)]
     fn publish_mapped<const TRACED: bool>(
         &mut self,
         uniform: &UniformBatch<'_>,
@@ -156,9 +178,7 @@ impl ConnectedUser {
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
-        if self.granted.is_none() || !self.enforce_permissions::<TRACED>(uniform, shared, context) {
-            self.publish_allowed::<TRACED>(uniform, shared, context);
-        }
+        self.publish_from::<TRACED>(Step::Permissions, uniform, shared, context);
     }
 
     /// Checks and publishes each message separately. Any mapping has already been applied.
@@ -273,12 +293,15 @@ impl ConnectedUser {
             return self.enforce_effects(uniform, shared, context)
                 || self.enforce_grants::<TRACED>(uniform, shared, context);
         }
-        let subject = uniform.first.subject;
-        let is_allowed = granted.may_always_publish(subject);
-        context.router.charge(granted.take_steps());
-        if is_allowed {
-            return self.enforce_effects(uniform, shared, context);
+
+        match access(granted, uniform, |steps| context.router.charge(steps)) {
+            Access::Allowed => return false,
+            Access::NeedsEffectCheck => return self.check_each(uniform, shared, context),
+            Access::OnlyAsResponse => {}
         }
+
+        // Each response uses up a permission.
+        let subject = uniform.first.subject;
         if uniform.count > 1 && granted.may_respond() {
             self.publish_one_by_one(uniform, shared, context);
             return true;

@@ -2,20 +2,16 @@
 //! publishes or a worker's acks. *Hot path* of streams.
 //!
 //! Invariant: a publish batch ends before any message for which `publish` would do more than route
-//! it. The router never batches a subject that is reserved for the server, or that requires the
-//! publisher's identity.
+//! it, because both use the same [`Classifier`]. The router never batches a subject that is
+//! reserved for the server, or that requires the publisher's identity.
 
-use super::stamps::needs_no_stamp;
-use super::{ConnectedUser, is_reserved_reply};
+use super::ConnectedUser;
+use super::classify::Classifier;
 use crate::session::member::publisher;
 use crate::session::role::Context;
-use trunkline_base::budget::Budget;
-use trunkline_base::subject::is_pedantic_publish;
-use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::parser::Limits;
 use trunkline_protocols::protocol::publish_batch::{ClientVerbs, PublishBatchReader};
 use trunkline_routing::router::ConsumedBatch;
-use trunkline_routing::tracing::request::TraceRequest;
 
 impl ConnectedUser {
     /// Publishes the batch at the start of `bytes`, if there is one. `subject` is that of its first
@@ -46,42 +42,24 @@ impl ConnectedUser {
     ) -> ConsumedBatch {
         let rules = self.member.rules;
         let options = &self.profile.options;
-        let account = context.settings.accounts.get(rules.account);
-        let mappings = account
-            .filter(|_| rules.has_mappings)
-            .map(|it| &it.mappings);
+        let mappings = match context.settings.accounts.get(rules.account) {
+            Some(account) if rules.has_mappings => Some(&*account.mappings),
+            _ => None,
+        };
         // Only plain permissions are checked here. The caller has already checked any grants.
-        let mut granted = self.granted.as_deref_mut().filter(|it| it.grants.is_none());
-        let is_pedantic = options.pedantic;
-        let needs_rule_checks =
-            is_pedantic || mappings.is_some() || granted.is_some() || rules.stamps_sender;
-        let mut passes_rules = |message: &Message<'_>, budget: &mut Budget| {
-            let subject = message.subject;
-            let is_mapped = mappings.is_some_and(|mappings| {
-                budget.charge(mappings.cost(subject));
-                mappings.find(subject).is_some()
-            });
-            let is_allowed = granted.as_mut().is_none_or(|granted| {
-                let is_allowed = granted.may_always_publish(subject);
-                budget.charge(granted.take_steps());
-                is_allowed
-                    && !granted.may_forbid_reply(message.reply())
-                    && !granted.may_have_effects(message.into())
-            });
-            !is_mapped
-                && is_allowed
-                && (!is_pedantic || is_pedantic_publish(subject))
-                && (!rules.stamps_sender || needs_no_stamp(message))
+        let granted = if self.has_grants() {
+            &mut None
+        } else {
+            &mut self.granted
         };
-        let needs_slow_path = |headers: &[u8]| {
-            TraceRequest::may_be_in(headers, rules.traces_contexts)
-                || rules.has_mqtt && memchr::memmem::find(headers, b"Nmqtt-").is_some()
+        let mut classifier = Classifier {
+            rules: &rules,
+            is_pedantic: options.pedantic,
+            mappings,
+            granted,
         };
-        let is_batchable = |message: &Message<'_>, budget: &mut Budget| {
-            !is_reserved_reply(message.reply())
-                && (message.header_len.is_none() || !needs_slow_path(message.headers()))
-                && (!needs_rule_checks || passes_rules(message, budget))
-        };
+        let has_subject_rules = classifier.has_subject_rules();
+
         let router = &mut *context.router;
         let cache_hint = &mut self.member.cache_hint;
         let publisher = publisher(
@@ -92,6 +70,8 @@ impl ConnectedUser {
             router,
         );
         let reader = PublishBatchReader::new(bytes, ClientVerbs, limits);
-        router.publish_batch(publisher, subject, reader, is_batchable)
+        router.publish_batch(publisher, subject, reader, |message, budget| {
+            classifier.is_batchable(message, has_subject_rules, budget)
+        })
     }
 }

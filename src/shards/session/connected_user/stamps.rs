@@ -5,6 +5,7 @@
 //! the size of its stamp.
 
 use super::ConnectedUser;
+use super::classify::Step;
 use crate::session::role::Context;
 use crate::session::settings::Settings;
 use trunkline_base::budget::cost;
@@ -87,7 +88,8 @@ impl ConnectedUser {
                 original.payload(),
                 &mut tail,
             );
-            self.publish_without_stamping(&UniformBatch::single(message), None, context);
+            let stamped = UniformBatch::single(message);
+            self.publish_from::<false>(Step::PedanticError, &stamped, None, context);
             if context.router.defer_rest(uniform, count) {
                 break;
             }
