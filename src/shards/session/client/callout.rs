@@ -18,23 +18,25 @@ impl Client {
         let profile = &self.user.profile;
         let info = &settings.info;
         let options = &profile.options;
-        let nonce = settings.directory(endpoint.kind).nonce(endpoint.number);
-        let nonce = nonce.filter(|_| !options.signature.is_empty());
+        let nonce = if options.signature.is_empty() {
+            None
+        } else {
+            settings.directory(endpoint.kind).nonce(endpoint.number)
+        };
         let presented_user = delegation.presented_user.as_deref();
         let user = match presented_user {
             Some(presented_user) => delegation.user_name(options).unwrap_or(&presented_user.key),
             None => delegation.display_name(options),
         };
+
         // The service sees configured defaults as if the client had sent them.
         let jwt = delegation.sentinel.as_ref().unwrap_or(&options.jwt);
         let (nkey, login_name, password) = match &delegation.default_user {
-            Some(Credentials::Password {
-                name: login_name,
-                password,
-            }) => (&*options.nkey, &**login_name, password),
+            Some(Credentials::Password { name, password }) => (&*options.nkey, &**name, password),
             Some(Credentials::Nkey(key)) => (&**key, &*options.user, &options.password),
             _ => (&*options.nkey, &*options.user, &options.password),
         };
+
         let mut request = json!({
             "server_id": without_empty(json!({
                 "name": info.server_name,
@@ -69,6 +71,7 @@ impl Client {
                 "protocol": options.protocol,
             })),
         });
+
         if let Some(tls) = profile.tls() {
             request["client_tls"] = without_empty(json!({
                 "version": tls.version,

@@ -36,6 +36,7 @@ impl Client {
         if self.user.endpoint.kind.is_leaf() {
             return;
         }
+
         let settings = context.settings;
         let account_id = self.user.account();
         let user = self.user.profile.user();
@@ -45,16 +46,15 @@ impl Client {
         self.throttle = settings
             .limiters
             .build_throttle(user, account_name, is_system, previous);
+
         // `device` is set for an MQTT client.
         if self.device.is_none() {
             let policy = settings
                 .options
                 .slow_consumers
                 .policy_for(user, account_name);
-            context
-                .router
-                .outboxes
-                .set_policy(self.user.endpoint.id.slot, policy);
+            let slot = self.user.endpoint.id.slot;
+            context.router.outboxes.set_policy(slot, policy);
         }
     }
 
@@ -91,10 +91,16 @@ impl Client {
         let limits = self.parse_limits(context);
         let mut line_cache = LineCache::default();
         let throttle = self.throttle.as_mut()?;
+
         let mut offset = 0;
         let mut message_count = 0;
         for _ in 0..MAX_SCAN_OPS {
-            let rest = Some(&bytes[offset..]).filter(|rest| !rest.is_empty())?;
+            let rest = &bytes[offset..];
+            if rest.is_empty() {
+                return None;
+            }
+
+            // `size` is `None` for an operation that publishes nothing.
             context.router.charge(cost::NODE);
             let (size, len) = match parser::next_uniform(rest, &limits, &mut line_cache, false) {
                 Some((uniform, len)) => (Some(uniform.first.size()), len),
@@ -108,6 +114,7 @@ impl Client {
                     Ok(Step::Op(_, len)) => (None, len),
                 },
             };
+
             if let Some(size) = size {
                 if let Err(wait) = throttle.admit(message_count, size, context.now) {
                     return Some(Cut { offset, wait });
@@ -116,6 +123,7 @@ impl Client {
             }
             offset += len;
         }
+
         // The scan limit is reached. Cut here, with only a short pause.
         Some(Cut {
             offset,

@@ -25,23 +25,25 @@ impl Client {
         if waiting_since.is_some_and(|waiting_since| context.now.since(waiting_since) >= WAIT_MAX) {
             // Stop waiting. Otherwise a hung server would block the client for as long as its
             // route, and so its announcement, lasts.
-            self.awaits_leader_since = waiting_since.filter(|_| is_handover_in_progress(context));
+            if !is_handover_in_progress(context) {
+                self.awaits_leader_since = None;
+            }
             return false;
         }
+
         let accounts = &context.settings.accounts;
         let account = self.user.account();
-        let announcement_subject = [
-            handovers::prefix(accounts.name(account)).as_bytes(),
-            subject,
-        ]
-        .concat();
+        let prefix = handovers::prefix(accounts.name(account));
+        let announcement_subject = [prefix.as_bytes(), subject].concat();
+        let interest = &mut context.router.interest;
         let mut has_subscriber = |account, subject: &[u8]| {
-            let scope = Scope::published(account);
-            context
-                .router
-                .interest
-                .has_recipients(scope, subject, &mut CacheHint::default())
+            interest.has_recipients(
+                Scope::published(account),
+                subject,
+                &mut CacheHint::default(),
+            )
         };
+
         // The announcement may end before the new leader's subscription arrives on another route.
         let must_wait = has_subscriber(accounts.system(), &announcement_subject)
             || waiting_since.is_some() && !has_subscriber(account, subject);
@@ -55,7 +57,6 @@ impl Client {
 
 fn is_handover_in_progress(context: &Context<'_>) -> bool {
     let system = context.settings.accounts.system();
-    (context.router)
-        .interest
-        .has_subscription(system, IN_PROGRESS.as_bytes(), true)
+    let interest = &context.router.interest;
+    interest.has_subscription(system, IN_PROGRESS.as_bytes(), true)
 }

@@ -34,6 +34,8 @@ impl Client {
         let address = &self.user.endpoint.address;
         let kind = self.user.endpoint.kind;
         let directory = settings.directory(kind);
+
+        // Copy the server's `INFO` only if it differs for this client.
         let mut info = Cow::Borrowed(info);
         if kind.public_type() == ConnectionType::Websocket {
             info = Cow::Owned(info.for_websocket(directory.requires_credentials()));
@@ -48,6 +50,7 @@ impl Client {
         if context.status.is_lame_duck && !info.ldm {
             info.to_mut().ldm = true;
         }
+
         let rules = &self.user.member.rules;
         // The client of a Unix socket has no IP address.
         let includes_client_ip = greeting.include_client_ip && address.credentials().is_none();
@@ -62,6 +65,7 @@ impl Client {
             tls_verify: greeting.tls.verifies_clients,
             tls_available: greeting.tls.is_optional,
         };
+
         let slot = self.user.endpoint.id.slot;
         context.router.outboxes.write(slot, |out| {
             info.write_line(out, &recipient, reason);

@@ -86,17 +86,19 @@ impl Client {
             self.leaf.get_or_insert_default().compression =
                 greeting.disable_s2.then_some(Compression::Off);
         }
+
         let negotiated = self.leaf.get_or_insert_default().compression;
         let settings = context.settings;
         let endpoint = &self.user.endpoint;
         let configured = configured_compression(settings);
         // Advertise the negotiated mode once there is one. An `Auto` mode is advertised as
         // configured, unless compression is off.
-        let advertised = negotiated
-            .filter(|negotiated| {
-                *negotiated == Compression::Off || !matches!(configured, Compression::Auto(_))
-            })
-            .unwrap_or(configured);
+        let advertised = match negotiated {
+            Some(Compression::Off) => Compression::Off,
+            Some(negotiated) if !matches!(configured, Compression::Auto(_)) => negotiated,
+            _ => configured,
+        };
+
         let nonce = settings.directory(endpoint.kind).nonce(endpoint.number);
         let info = RouteInfo {
             nonce: nonce.as_ref().map_or("", Nonce::as_str).to_owned(),
@@ -117,6 +119,7 @@ impl Client {
             .first()
             .and_then(|url| url.rsplit_once(':'));
         let (host, port) = local_url.unwrap_or_default();
+
         RouteInfo {
             server_id: info.server_id.clone(),
             server_name: info.server_name.clone(),
@@ -151,7 +154,7 @@ impl Client {
         let has_received_info = self
             .leaf
             .as_ref()
-            .is_some_and(|it| it.compression.is_some());
+            .is_some_and(|leaf| leaf.compression.is_some());
         // Only one `INFO` is allowed. A leading `-` starts an `-ERR`.
         if first_byte.eq_ignore_ascii_case(&b'i') && !has_received_info {
             Ok(())
@@ -171,6 +174,7 @@ impl Client {
             let message = "unsupported leafnode compression mode";
             return Err(self.reject_leaf(message, CloseReason::ProtocolViolation, context));
         };
+
         let endpoint = &self.user.endpoint;
         let round_trip = round_trip(endpoint.started_at, context.now);
         let negotiated = configured_compression(context.settings).negotiate(requested, round_trip);
@@ -189,26 +193,76 @@ impl Client {
         json: &[u8],
         context: &mut Context<'_>,
     ) -> Handled {
-        let connect = serde_json::from_slice::<LeafConnect>(json);
-        let connect = connect.map_err(|error| {
-            (
-                format!("invalid CONNECT: {error}"),
-                CloseReason::ProtocolViolation,
-            )
-        });
-        match connect.and_then(|connect| validate_connect(connect, context.settings)) {
-            Ok(connect) => {
-                // Drop the credentials, which the profile already has.
-                self.leaf.get_or_insert_default().connect = LeafConnect {
-                    pass: String::new(),
-                    auth_token: String::new(),
-                    jwt: String::new(),
-                    ..connect
-                };
-                Ok(())
-            }
-            Err((message, reason)) => Err(self.reject_leaf(&message, reason, context)),
+        let connect = serde_json::from_slice::<LeafConnect>(json).map_err(|error| {
+            let message = format!("invalid CONNECT: {error}");
+            self.reject_leaf(&message, CloseReason::ProtocolViolation, context)
+        })?;
+        self.validate_connect(&connect, context)?;
+
+        // Drop the credentials, which the profile already has.
+        self.leaf.get_or_insert_default().connect = LeafConnect {
+            pass: String::new(),
+            auth_token: String::new(),
+            jwt: String::new(),
+            ..connect
+        };
+        Ok(())
+    }
+
+    /// nats-server uses the error texts to decide how long to wait before redialling.
+    fn validate_connect(&self, connect: &LeafConnect, context: &mut Context<'_>) -> Handled {
+        let settings = context.settings;
+        let cluster = &connect.cluster;
+        let mut reject = |message: &str, reason| Err(self.reject_leaf(message, reason, context));
+
+        // A client, a gateway or a route may have dialled the wrong port.
+        if !connect.lang.is_empty() {
+            return reject(
+                "attempted to connect to leaf node port",
+                CloseReason::WrongPort,
+            );
         }
+        if !connect.gateway.is_empty() {
+            let name = &connect.gateway;
+            let message =
+                format!("Rejecting connection from gateway {name:.64?} on the leafnode port");
+            return reject(&message, CloseReason::WrongPort);
+        }
+        // A route sends neither a server ID nor a version.
+        if connect.server_id.is_empty() && connect.version.is_empty() && !cluster.is_empty() {
+            let message = "Rejecting connection from a route on the leafnode port";
+            return reject(message, CloseReason::WrongPort);
+        }
+
+        let names = [
+            &connect.name,
+            cluster,
+            &connect.remote_account,
+            &connect.server_id,
+        ];
+        if names.iter().any(|name| name.len() > MAX_NAME_BYTES) {
+            let message = format!("a name is longer than {MAX_NAME_BYTES} bytes");
+            return reject(&message, CloseReason::ProtocolViolation);
+        }
+        if !are_valid_args([cluster.as_bytes(), b"", b""]) || cluster == "_" {
+            let message = "cluster name cannot contain spaces, or be \"_\"";
+            return reject(message, CloseReason::ProtocolViolation);
+        }
+        if !cluster.is_empty() && *cluster == settings.info.topology.cluster {
+            let message = "remote leafnode has same cluster name";
+            return reject(message, CloseReason::ClusterNamesIdentical);
+        }
+
+        if let Some(config) = &settings.options.leafnodes
+            && let Some(min_version @ [major, minor, patch]) = config.min_version
+            && parse_version(&connect.version) < min_version
+        {
+            let version = format!("\"{major}.{minor}.{patch}\"");
+            let message =
+                format!("connection rejected since minimum version required is {version}");
+            return reject(&message, CloseReason::MinimumVersionRequired);
+        }
+        Ok(())
     }
 
     fn reject_leaf(
@@ -243,17 +297,15 @@ impl Client {
             compression,
             connect,
         } = *self.leaf.take().unwrap_or_default();
+
         let endpoint = &self.user.endpoint;
         let kind = if connect.is_hub {
             LinkKind::Hub
         } else {
             LinkKind::Spoke
         };
-        let server_isolates_leafs = settings
-            .options
-            .leafnodes
-            .as_ref()
-            .is_some_and(|config| config.isolates_interest);
+        let config = settings.options.leafnodes.as_ref();
+        let server_isolates_leafs = config.is_some_and(|config| config.isolates_interest);
         let edge = EdgeInfo {
             remote_account: connect.remote_account,
             domain: connect.domain,
@@ -264,6 +316,7 @@ impl Client {
             deny_exports: connect.deny_pub,
             ..EdgeInfo::new(kind, connect.cluster)
         };
+
         let is_trunkline = !connect.trunkline.is_empty();
         let info = LinkInfo {
             link: Link {
@@ -315,12 +368,12 @@ impl Client {
         old_settings: &Settings,
         context: &mut Context<'_>,
     ) -> Handled {
-        let permissions_of = |client: &Client| client.user.profile.identity.permissions.clone();
-        let old = permissions_of(self);
+        let old = self.user.profile.identity.permissions.clone();
         self.apply_settings(old_settings, context)?;
-        let new = permissions_of(self);
+
+        let new = &self.user.profile.identity.permissions;
         let is_same =
-            old.as_ref().map(|it| it.definition()) == new.as_ref().map(|it| it.definition());
+            old.as_ref().map(|old| old.definition()) == new.as_ref().map(|new| new.definition());
         if is_same && !self.intake.is_checking() {
             Ok(())
         } else {
@@ -332,67 +385,6 @@ impl Client {
 fn configured_compression(settings: &Settings) -> Compression {
     let config = settings.options.leafnodes.as_ref();
     config.map_or(Compression::Off, |config| config.compression)
-}
-
-/// Validates a leaf node's `CONNECT`. nats-server uses the error texts to decide how long to wait
-/// before redialling.
-fn validate_connect(
-    connect: LeafConnect,
-    settings: &Settings,
-) -> Result<LeafConnect, (String, CloseReason)> {
-    let min_version = settings
-        .options
-        .leafnodes
-        .as_ref()
-        .and_then(|config| config.min_version);
-    let names = [
-        &connect.name,
-        &connect.cluster,
-        &connect.remote_account,
-        &connect.server_id,
-    ];
-    let (message, reason) = match min_version
-        .filter(|min_version| parse_version(&connect.version) < *min_version)
-    {
-        _ if !connect.lang.is_empty() => (
-            "attempted to connect to leaf node port".to_owned(),
-            CloseReason::WrongPort,
-        ),
-        _ if !connect.gateway.is_empty() => {
-            let name = &connect.gateway;
-            let message =
-                format!("Rejecting connection from gateway {name:.64?} on the leafnode port");
-            (message, CloseReason::WrongPort)
-        }
-        // A route sends neither a server ID nor a version.
-        _ if connect.server_id.is_empty()
-            && connect.version.is_empty()
-            && !connect.cluster.is_empty() =>
-        {
-            let message = "Rejecting connection from a route on the leafnode port";
-            (message.to_owned(), CloseReason::WrongPort)
-        }
-        _ if names.iter().any(|name| name.len() > MAX_NAME_BYTES) => (
-            format!("a name is longer than {MAX_NAME_BYTES} bytes"),
-            CloseReason::ProtocolViolation,
-        ),
-        _ if !are_valid_args([connect.cluster.as_bytes(), b"", b""]) || connect.cluster == "_" => {
-            let message = "cluster name cannot contain spaces, or be \"_\"";
-            (message.to_owned(), CloseReason::ProtocolViolation)
-        }
-        _ if !connect.cluster.is_empty() && connect.cluster == settings.info.topology.cluster => (
-            "remote leafnode has same cluster name".to_owned(),
-            CloseReason::ClusterNamesIdentical,
-        ),
-        Some([major, minor, patch]) => {
-            let version = format!("\"{major}.{minor}.{patch}\"");
-            let message =
-                format!("connection rejected since minimum version required is {version}");
-            (message, CloseReason::MinimumVersionRequired)
-        }
-        None => return Ok(connect),
-    };
-    Err((message, reason))
 }
 
 /// Parses a version. Non-numeric parts count as 0.

@@ -108,11 +108,13 @@ impl Client {
         if self.is_leaf() {
             self.handle_leaf_connect(json, context)?;
         }
+
         self.active_at = context.now;
         let endpoint = &mut self.user.endpoint;
         // `CONNECT` responds to the `INFO` that was sent when the connection began, so the elapsed
         // time is one round trip.
         endpoint.round_trip = round_trip(endpoint.started_at, context.now);
+
         let options = &mut self.user.profile.options;
         if let Err(error) = options.merge(json) {
             let text = format!("invalid CONNECT: {error}");
@@ -122,13 +124,11 @@ impl Client {
         if let Some(upgrade_request) = &self.user.endpoint.upgrade_request {
             options.apply_cookies(&upgrade_request.cookies);
         }
-        if !context
-            .settings
-            .directory(self.user.endpoint.kind)
-            .accepts_jwts()
-        {
+        let directory = context.settings.directory(self.user.endpoint.kind);
+        if !directory.accepts_jwts() {
             options.jwt = Secret::default();
         }
+
         let dialect = if options.headers && context.settings.headers {
             Dialect::Hmsg
         } else {
@@ -142,11 +142,9 @@ impl Client {
     /// Maximum control line length before login. An OpenID Connect token may exceed
     /// `max_control_line`, and some clients send it in two fields.
     pub(super) fn connect_line_max(&self, context: &Context<'_>) -> usize {
-        let has_oidc = context
-            .settings
-            .directory(self.user.endpoint.kind)
-            .has_oidc();
-        context.settings.control_line_max + usize::from(has_oidc) * 2 * OIDC_TOKEN_BYTES_MAX
+        let directory = context.settings.directory(self.user.endpoint.kind);
+        let token_bytes = usize::from(directory.has_oidc()) * 2 * OIDC_TOKEN_BYTES_MAX;
+        context.settings.control_line_max + token_bytes
     }
 
     /// The cause to report if the login times out during a check.
@@ -158,10 +156,10 @@ impl Client {
     pub(super) fn log_in(&mut self, context: &mut Context<'_>) -> Handled {
         let deadline = self.login.deadline.take();
         self.authenticate_client(CheckPurpose::Login, context)?;
+
         if self.intake.is_checking() && self.login.deadline.is_none() {
             let timeout = context.settings.auth_timeout(self.user.endpoint.kind);
-            let default_deadline = || context.now.after(timeout);
-            self.login.deadline = Some(deadline.unwrap_or_else(default_deadline));
+            self.login.deadline = Some(deadline.unwrap_or_else(|| context.now.after(timeout)));
             context.requests.changed.push(self.user.endpoint.id);
         }
         Ok(())
@@ -174,12 +172,8 @@ impl Client {
         if self.login.stage != LoginStage::Connected {
             return false;
         }
-        let traced_endpoint = Some(&self.user.endpoint);
-        let all_removed = self
-            .user
-            .member
-            .subscriptions
-            .end_some(traced_endpoint, context);
+        let traced = Some(&self.user.endpoint);
+        let all_removed = self.user.member.subscriptions.end_some(traced, context);
         if !all_removed {
             self.intake.fall_behind();
         }
@@ -207,15 +201,17 @@ impl Client {
         let verdict = self
             .user
             .with_login_attempt(context, |claim| directory.authenticate(claim));
+
         if directory.has_oidc() {
             let options = &self.user.profile.options;
             let fields = [&options.token, &options.password, &options.jwt];
-            let bytes: usize = fields.iter().map(|it| it.expose_bytes().len()).sum();
+            let bytes: usize = fields.iter().map(|field| field.expose_bytes().len()).sum();
             context.router.charge(bytes * cost::JSON_BYTE);
         }
         if directory.accepts_jwts() && !matches!(verdict, Verdict::Granted(_)) {
             context.router.charge(cost::TEMPLATES);
         }
+
         match verdict {
             Verdict::Granted(identity) => self.handle_authenticated(identity, purpose, context),
             Verdict::CheckPassword(mut check, identity) => {
@@ -226,23 +222,15 @@ impl Client {
             }
             Verdict::CheckToken(check, identity) => {
                 let awaited = Awaited::Password(identity, Arc::clone(directory));
-                self.start_check(
-                    Check::Token(check),
-                    awaited,
-                    Arc::new(CheckWaiter),
-                    purpose,
-                    context,
-                )
+                let waiter = Arc::new(CheckWaiter);
+                self.start_check(Check::Token(check), awaited, waiter, purpose, context)
             }
             Verdict::Delegated(delegation) => self.start_callout(delegation, purpose, context),
             Verdict::Rejected(rejection) => match account_to_load(rejection, load_result) {
-                Ok(check) => self.start_check(
-                    check,
-                    Awaited::Account,
-                    Arc::new(CheckWaiter),
-                    purpose,
-                    context,
-                ),
+                Ok(check) => {
+                    let waiter = Arc::new(CheckWaiter);
+                    self.start_check(check, Awaited::Account, waiter, purpose, context)
+                }
                 Err(rejection) => Err(self.user.reject_credentials(rejection, context)),
             },
         }
@@ -273,9 +261,11 @@ impl Client {
         if presented_user.is_some_and(|user| user.subscriptions_max == Some(0)) {
             return Err(self.user.reject_subscriptions(context));
         }
+
         let timeout = context.settings.auth_timeout(self.user.endpoint.kind);
         self.login.deadline = Some(context.now.after(timeout + CALLOUT_GRACE));
         context.requests.changed.push(self.user.endpoint.id);
+
         let waiter = Arc::new(CheckWaiter);
         let check = Check::Callout(Box::new(CalloutRequest {
             client_info: self.callout_client_info(&delegation, context.settings),
@@ -283,13 +273,8 @@ impl Client {
             timeout,
             waiter: Arc::downgrade(&waiter),
         }));
-        self.start_check(
-            check,
-            Awaited::Callout(delegation),
-            waiter,
-            purpose,
-            context,
-        )
+        let awaited = Awaited::Callout(delegation);
+        self.start_check(check, awaited, waiter, purpose, context)
     }
 
     /// Handles a callout's response that admits the client.
@@ -306,18 +291,18 @@ impl Client {
         let accepted = self.user.with_login_attempt(context, |claim| {
             directory.accept_callout(&grant, &delegation, claim)
         });
-        // `Err(Ok(_))` means that the granted account must be loaded first.
-        match accepted.map_err(|rejection| account_to_load(rejection, load_result)) {
-            Ok(identity) => self.handle_authenticated(identity, purpose, context),
-            Err(Ok(check)) => {
+        let rejection = match accepted {
+            Ok(identity) => return self.handle_authenticated(identity, purpose, context),
+            Err(rejection) => rejection,
+        };
+
+        let account = delegation.account;
+        match account_to_load(rejection, load_result) {
+            Ok(check) => {
                 let awaited = Awaited::GrantedAccount(delegation, grant);
                 self.start_check(check, awaited, Arc::new(CheckWaiter), purpose, context)
             }
-            Err(Err(rejection)) => {
-                Err(self
-                    .user
-                    .reject_by_callout(rejection, delegation.account, context))
-            }
+            Err(rejection) => Err(self.user.reject_by_callout(rejection, account, context)),
         }
     }
 
@@ -330,6 +315,7 @@ impl Client {
         let Some((user, lines)) = cert_user else {
             return;
         };
+
         let tls = self.user.profile.tls();
         if tls.is_some_and(|tls| tls.peer.len() > 1) {
             let text = "Multiple peer certificates found, selecting first";
@@ -338,6 +324,7 @@ impl Client {
         for line in lines {
             context.log.debug(|| self.user.endpoint.log_line(&line));
         }
+
         let Some(user) = user else {
             return;
         };
@@ -382,6 +369,7 @@ impl Client {
             return Ok(());
         };
         self.intake.end_check();
+
         let purpose = check.purpose;
         match (check.awaited, result) {
             (Awaited::Password(identity, old_directory), CheckResult::Password(is_correct)) => {
@@ -399,9 +387,10 @@ impl Client {
             (Awaited::Callout(delegation), CheckResult::Callout(Ok(grant))) => {
                 self.handle_callout_grant(delegation, grant, None, purpose, context)
             }
-            (Awaited::Callout(delegation), CheckResult::Callout(Err(rejection))) => Err(self
-                .user
-                .reject_by_callout(rejection, delegation.account, context)),
+            (Awaited::Callout(delegation), CheckResult::Callout(Err(rejection))) => {
+                let account = delegation.account;
+                Err(self.user.reject_by_callout(rejection, account, context))
+            }
             (Awaited::GrantedAccount(delegation, grant), CheckResult::Account(load_result)) => {
                 self.handle_callout_grant(delegation, grant, Some(load_result), purpose, context)
             }
@@ -431,6 +420,7 @@ impl Client {
                 directory.reload_verdict(old_directory, identity, claim)
             })
         };
+
         let identity = match verdict {
             ReloadVerdict::Reauthenticate => return self.authenticate_client(purpose, context),
             ReloadVerdict::UserRemoved if purpose == CheckPurpose::Revalidation => {
@@ -442,9 +432,8 @@ impl Client {
             | ReloadVerdict::Changed(_)
             | ReloadVerdict::UserRemoved
             | ReloadVerdict::Evicted(_) => {
-                return Err(self
-                    .user
-                    .reject_credentials(Rejection::Credentials(""), context));
+                let rejection = Rejection::Credentials("");
+                return Err(self.user.reject_credentials(rejection, context));
             }
         };
         self.handle_authenticated(identity, purpose, context)
@@ -456,15 +445,19 @@ impl Client {
         purpose: CheckPurpose,
         context: &mut Context<'_>,
     ) -> Handled {
-        if let (Some(UserName::Token(_)), Some(permissions)) =
-            (&identity.name, &identity.permissions)
+        if let Some(UserName::Token(_)) = &identity.name
+            && let Some(permissions) = &identity.permissions
         {
             context.router.charge(permissions.size() * cost::PERMISSION);
         }
+
         self.login.deadline = None;
         match purpose {
             CheckPurpose::Login => self.admit(identity, context),
-            CheckPurpose::LoginWithoutConnect => self.admit_without_connect(identity, context),
+            CheckPurpose::LoginWithoutConnect => {
+                self.login.stage = LoginStage::Connected;
+                self.bind_identity(identity, context)
+            }
             CheckPurpose::Revalidation => self.update_identity(identity, context),
         }
     }
@@ -489,33 +482,30 @@ impl Client {
         self.authenticate_client(CheckPurpose::LoginWithoutConnect, context)
     }
 
-    fn admit_without_connect(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
-        self.login.stage = LoginStage::Connected;
-        self.bind_identity(identity, context)
-    }
-
     /// Binds the client to `identity`, until one of the user's JWTs expires.
     fn bind_identity(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
         if self.user.endpoint.kind.is_leaf() && identity.has_grants() {
             let reason = "A leaf node cannot be a user with grants: give them to its own clients";
-            return Err(self.user.reject(
-                Rejection::Forbidden(LoginFailure::Restricted, reason.to_owned()),
-                context,
-            ));
+            let rejection = Rejection::Forbidden(LoginFailure::Restricted, reason.to_owned());
+            return Err(self.user.reject(rejection, context));
         }
+
         self.user.set_identity(identity, context)?;
         self.apply_flow_rules_at_login(context);
         if self.user.member.rules.subscriptions_max == Some(0) {
             return Err(self.user.reject_subscriptions(context));
         }
+
         self.login.expiry = self.user.login_expiry(context);
         context.requests.changed.push(self.user.endpoint.id);
         self.user.report_connected(context);
+
         // Check the expiry now, since buffered input would be handled before the timer fires.
-        match self.login.expiry {
-            (at, reason) if at <= context.now => Err(reason),
-            _ => Ok(()),
+        let (expires_at, reason) = self.login.expiry;
+        if expires_at <= context.now {
+            return Err(reason);
         }
+        Ok(())
     }
 
     /// Admits the client.
@@ -538,18 +528,18 @@ impl Client {
         if self.device.is_some() {
             return self.admit_device(context);
         }
+
         let interval = context.settings.ping_interval(self.user.endpoint.kind);
         self.liveness.schedule_first_ping(context.now, interval);
+
         let options = &self.user.profile.options;
         if !(0..=1).contains(&options.protocol) {
-            return Err(self
-                .user
-                .reject_options(CloseReason::BadClientProtocolVersion, context));
+            let reason = CloseReason::BadClientProtocolVersion;
+            return Err(self.user.reject_options(reason, context));
         }
         if options.no_responders && !(options.headers && context.settings.headers) {
-            return Err(self
-                .user
-                .reject_options(CloseReason::NoRespondersRequiresHeaders, context));
+            let reason = CloseReason::NoRespondersRequiresHeaders;
+            return Err(self.user.reject_options(reason, context));
         }
         if options.verbose {
             self.user.endpoint.send(reply::OK, context);

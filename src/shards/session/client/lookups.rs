@@ -1,6 +1,6 @@
-//! Suspends a client while the metadata needed to authorize its
-//! next message is looked up in JetStream. That message and all later input stay buffered, which
-//! preserves their order. *Control path.*
+//! Suspends a client while the metadata needed to authorize its next message is looked up in
+//! JetStream. That message and all later input stay buffered, which preserves their order. *Control
+//! path.*
 
 use super::Client;
 use crate::grants::PublishAttempt;
@@ -68,6 +68,7 @@ impl Client {
         if !self.intake.is_awaiting_lookup() {
             return Ok(());
         }
+
         self.user.handle_lookup_result(lookup, result);
         self.intake.end_check();
         if self.is_device_logging_in() {

@@ -12,7 +12,6 @@
 
 use super::Client;
 use super::login::{CheckPurpose, LoginStage};
-use super::mqtt::device_of;
 use crate::session::close::CloseReason;
 use crate::session::role::{Context, Handled};
 use crate::session::settings::Settings;
@@ -46,30 +45,30 @@ impl Client {
         let kind = self.user.endpoint.kind;
         let was_stamped = self.user.member.rules.stamps_sender;
         self.user.refresh_limits(context.settings);
-        if kind.is_mqtt() && !was_stamped && self.user.member.rules.stamps_sender {
-            device_of(&mut self.device).stamp_will(&self.user);
-        }
-        if self.device.is_some() {
-            device_of(&mut self.device).update_window(&mut self.user, context)?;
+        if let Some(device) = &mut self.device {
+            if !was_stamped && self.user.member.rules.stamps_sender {
+                device.stamp_will(&self.user);
+            }
+            device.update_window(&mut self.user, context)?;
         }
         self.refresh_flow_rules(context);
+
         self.user.check_revocation(context)?;
         if old_settings.pinned_keys(kind) != context.settings.pinned_keys(kind) {
             self.user.check_pinned_key(context)?;
         }
+
         if self.intake.is_checking() {
             return Ok(());
         }
         if self.login.stage != LoginStage::Connected {
             return self.recheck_login_stage(context);
         }
+
         let directory = context.settings.directory(kind);
+        let old_directory = old_settings.directory(kind);
         let verdict = self.user.with_login_attempt(context, |claim| {
-            directory.reload_verdict(
-                old_settings.directory(kind),
-                &self.user.profile.identity,
-                claim,
-            )
+            directory.reload_verdict(old_directory, &self.user.profile.identity, claim)
         });
         match verdict {
             ReloadVerdict::Unchanged => Ok(()),
@@ -90,10 +89,8 @@ impl Client {
             Eviction::AccountRemoved => CloseReason::AccountExpired,
             Eviction::BearerForbidden => {
                 let detail = "Bearer User JWT not allowed".to_owned();
-                self.user.reject(
-                    Rejection::Token(LoginFailure::InvalidToken, detail),
-                    context,
-                )
+                let rejection = Rejection::Token(LoginFailure::InvalidToken, detail);
+                self.user.reject(rejection, context)
             }
         }
     }
@@ -107,9 +104,11 @@ impl Client {
         if identity.account != self.user.profile.identity.account {
             return Err(self.close_revoked("the user was removed"));
         }
+
         let old_identity = std::mem::replace(&mut self.user.profile.identity, identity);
         self.login.expiry = self.user.login_expiry(context);
         context.requests.changed.push(self.user.endpoint.id);
+
         let permissions = self.user.profile.identity.permissions.clone();
         let is_same = match (&old_identity.permissions, &permissions) {
             (None, None) => true,
@@ -119,14 +118,15 @@ impl Client {
         if is_same {
             return Ok(());
         }
-        if permissions
-            .as_deref()
-            .is_some_and(|it| self.has_forbidden_filter(it, context))
+
+        if let Some(permissions) = &permissions
+            && self.has_forbidden_filter(permissions, context)
         {
             // MQTT has no way to end a single subscription, and the client would wait for messages
             // forever.
             return Err(self.close_revoked("a subscription is no longer allowed"));
         }
+
         let mut unchecked = Vec::new();
         if permissions.is_some() || self.user.has_grants() {
             unchecked.extend(self.user.member.subscriptions.ids());
@@ -149,8 +149,11 @@ impl Client {
         let Some(mut pending) = self.pending_permissions.take() else {
             return true;
         };
-        let allow_all = || Arc::new(Permissions::new(&Default::default()));
-        let permissions = pending.permissions.clone().unwrap_or_else(allow_all);
+
+        let permissions = match &pending.permissions {
+            Some(permissions) => Arc::clone(permissions),
+            None => Arc::new(Permissions::new(&Default::default())),
+        };
         while let Some(id) = pending.unchecked.pop() {
             self.user.end_if_forbidden(id, &permissions, context);
             if context.router.is_spent() && !pending.unchecked.is_empty() {
@@ -159,6 +162,7 @@ impl Client {
                 return false;
             }
         }
+
         let had_no_grants = self.user.has_been_without_grants();
         self.user.set_permissions(pending.permissions, context);
         if let Some(granted) = &mut self.user.granted

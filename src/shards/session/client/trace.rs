@@ -16,18 +16,17 @@ use trunkline_protocols::protocol::reply::quoted;
 use trunkline_routing::router::Delivery;
 
 pub(super) fn operation(endpoint: &Endpoint, op: &Op<'_>, context: &mut Context<'_>) {
+    if !context.log.trace {
+        return;
+    }
+
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let args = match op {
-        _ if !context.log.trace => return,
         Op::Publish(message) => return publish(endpoint, op.verb(), message, context),
         Op::PublishNonCanonical(loose) => {
             let mut scratch = Vec::new();
-            return publish(
-                endpoint,
-                op.verb(),
-                &loose.canonicalize_tail(&mut scratch),
-                context,
-            );
+            let message = loose.canonicalize_tail(&mut scratch);
+            return publish(endpoint, op.verb(), &message, context);
         }
         Op::Connect(json) => redacted(json),
         Op::Subscribe {
@@ -51,6 +50,7 @@ pub(super) fn operation(endpoint: &Endpoint, op: &Op<'_>, context: &mut Context<
         Op::Err(_) | Op::Info(_) => return,
         Op::Ping | Op::Pong | Op::Ok => String::new(),
     };
+
     let separator = if args.is_empty() { "" } else { " " };
     context
         .log
@@ -74,6 +74,7 @@ pub(super) fn publish(
     context
         .log
         .trace(|| endpoint.log_line(&format!("<<- [{verb} {subject} {}]", line.trim_end())));
+
     let body = &message.body()[..message.size()];
     trace_payload(endpoint, "<<-", body, message.headers().len(), context);
 }
@@ -110,15 +111,17 @@ fn format_payload(body: &[u8], header_len: usize, settings: &Settings) -> Option
     } else {
         body
     };
-    match settings.options.max_traced_msg_len {
-        _ if visible.is_empty() => None,
-        max if max > 0 && visible.len() > max => {
-            // nats-server puts the dots inside the quotes.
-            let quoted = quoted(&visible[..max]);
-            Some(format!("MSG_PAYLOAD: [{}...\"]", quoted.strip_suffix('"')?))
-        }
-        _ => Some(format!("MSG_PAYLOAD: [{}]", quoted(visible))),
+    if visible.is_empty() {
+        return None;
     }
+
+    let max = settings.options.max_traced_msg_len;
+    if max > 0 && visible.len() > max {
+        // nats-server puts the dots inside the quotes.
+        let quoted = quoted(&visible[..max]);
+        return Some(format!("MSG_PAYLOAD: [{}...\"]", quoted.strip_suffix('"')?));
+    }
+    Some(format!("MSG_PAYLOAD: [{}]", quoted(visible)))
 }
 
 /// Redacts a `CONNECT` for a trace line. Only the values of fields known to hold no secret are
@@ -132,6 +135,7 @@ fn redacted(json: &[u8]) -> String {
     if !text.trim_start().starts_with('{') {
         return "[not an object]".to_owned();
     }
+
     let mut out = String::with_capacity(text.len());
     let mut rest = &*text;
     while let Some(start) = rest.find('"') {
@@ -139,6 +143,7 @@ fn redacted(json: &[u8]) -> String {
         let name: String = serde_json::from_str(&rest[start..end]).unwrap_or_default();
         out.push_str(&rest[..end]);
         rest = &rest[end..];
+
         let spaces_before_colon = rest.len() - rest.trim_start().len();
         // Without a colon, this string is not a field name.
         if !rest[spaces_before_colon..].starts_with(':') {
@@ -149,6 +154,7 @@ fn redacted(json: &[u8]) -> String {
         let start = spaces_before_colon + 1 + spaces_after_colon;
         let len = value_len(&rest[start..]);
         let value = &rest[start..start + len];
+
         out.push_str(&rest[..start]);
         // A map or a list may hold anything, whatever its name.
         let is_harmless_value =
@@ -174,10 +180,9 @@ fn value_len(text: &str) -> usize {
 
 /// Whether a field of `CONNECT` is known and holds no secret. Go ignores the case of field names.
 fn is_safe_field(name: &str) -> bool {
-    let safe_name = SAFE_FIELDS;
-    safe_name
+    SAFE_FIELDS
         .iter()
-        .any(|safe_name| safe_name.eq_ignore_ascii_case(name))
+        .any(|field| field.eq_ignore_ascii_case(name))
 }
 
 /// The fields that nats-server knows in a client's or server's `CONNECT`, excluding credentials.

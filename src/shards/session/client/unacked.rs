@@ -57,9 +57,12 @@ impl Unacked {
 impl Client {
     /// Reports all unacknowledged deliveries for redelivery, because the connection is closing.
     pub(crate) fn release_unacked_deliveries(&mut self, context: &mut Context<'_>) {
-        let sets = self.unacked.0.take();
+        let Some(sets) = self.unacked.0.take() else {
+            return;
+        };
+
         let mut tail = Vec::new();
-        for subject in sets.iter().flat_map(|it| it.iter().flatten()) {
+        for subject in sets.iter().flatten() {
             tail.clear();
             let message = Message::write(subject, b"", b"", DISCONNECTED, &mut tail);
             self.user
