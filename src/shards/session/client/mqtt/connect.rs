@@ -47,7 +47,9 @@ pub(super) const QOS_2_REJECTED: MqttError = MqttError(
 
 pub(super) fn max_expiry_seconds(options: &Mqtt) -> u32 {
     let seconds = options.max_session_expiry.map(|span| span.as_secs().max(1));
-    seconds.and_then(|it| it.try_into().ok()).unwrap_or(NEVER)
+    seconds
+        .and_then(|seconds| seconds.try_into().ok())
+        .unwrap_or(NEVER)
 }
 
 impl Client {
@@ -58,34 +60,27 @@ impl Client {
     ) -> Handled {
         context.router.charge(cost::CONNECT);
         self.active_at = context.now;
-        let parsed = device_of(&mut self.device).read_connect(&mut self.user, body, context);
-        // `parsed` is `true` if the client wants to sign a nonce. Otherwise, log in at once.
-        if !parsed
-            .map_err(|error| device_of(&mut self.device).fail(&mut self.user, error, context))?
-        {
+        let signs_nonce = device_of(&mut self.device)
+            .read_connect(&mut self.user, body, context)
+            .map_err(|error| self.fail_device(error, context))?;
+        if !signs_nonce {
             return self.log_in_device(context);
         }
+
+        // Send the nonce in an `AUTH` packet.
         let endpoint = &self.user.endpoint;
+        let directory = context.settings.directory(endpoint.kind);
+        let nonce = directory.nonce(endpoint.number);
+        let nonce = Value::Bytes(nonce.as_ref().map_or("", Nonce::as_str).as_bytes());
+        let method = Value::Bytes(NKEY_METHOD);
         let mut properties = Vec::new();
-        let nonce = context
-            .settings
-            .directory(endpoint.kind)
-            .nonce(endpoint.number);
-        let nonce = nonce.as_ref().map_or("", Nonce::as_str).as_bytes();
-        kind::put(
-            kind::AUTHENTICATION_METHOD,
-            Value::Bytes(NKEY_METHOD),
-            &mut properties,
-        );
-        kind::put(
-            kind::AUTHENTICATION_DATA,
-            Value::Bytes(nonce),
-            &mut properties,
-        );
+        kind::put(kind::AUTHENTICATION_METHOD, method, &mut properties);
+        kind::put(kind::AUTHENTICATION_DATA, nonce, &mut properties);
         let reason = Reason::CONTINUE_AUTHENTICATION;
         send_packet(&self.user, context, |out| {
             write::with_reason(write::AUTH, reason, &properties, out)
         });
+
         self.device().stage = Stage::Challenged;
         self.device().rare().signs_nonce = true;
         Ok(())
@@ -101,18 +96,13 @@ impl Client {
         let is_expected = self.device().stage == Stage::Challenged
             && reason == Reason::CONTINUE_AUTHENTICATION
             && properties.bytes(kind::AUTHENTICATION_METHOD) == Some(NKEY_METHOD);
-        let Some(signature) = properties
-            .bytes(kind::AUTHENTICATION_DATA)
-            .filter(|_| is_expected)
-        else {
-            return Err(device_of(&mut self.device).fail(
-                &mut self.user,
-                MqttError(Reason::PROTOCOL_ERROR, "this AUTH is not expected"),
-                context,
-            ));
-        };
-        self.user.profile.options.signature = Secret::new(&*String::from_utf8_lossy(signature));
-        self.log_in_device(context)
+        if is_expected && let Some(signature) = properties.bytes(kind::AUTHENTICATION_DATA) {
+            self.user.profile.options.signature = Secret::new(&*String::from_utf8_lossy(signature));
+            return self.log_in_device(context);
+        }
+
+        let error = MqttError(Reason::PROTOCOL_ERROR, "this AUTH is not expected");
+        Err(self.fail_device(error, context))
     }
 
     fn log_in_device(&mut self, context: &mut Context<'_>) -> Handled {
@@ -124,7 +114,7 @@ impl Client {
     pub(in crate::session::client) fn is_device_logging_in(&self) -> bool {
         self.device
             .as_ref()
-            .is_some_and(|it| it.stage == Stage::LoggingIn)
+            .is_some_and(|device| device.stage == Stage::LoggingIn)
     }
 
     /// Claims the session of a device that has logged in, that is, asks the session store for
@@ -139,15 +129,13 @@ impl Client {
                 Reason::UNAVAILABLE,
                 "JetStream is not enabled for the account, and MQTT needs it",
             );
-            return Err(device_of(&mut self.device).fail(&mut self.user, error, context));
+            return Err(self.fail_device(error, context));
         }
+
         let encoded_will = self.device().will.take();
-        if let Some(will) = encoded_will
-            .as_deref()
-            .and_then(|mut bytes| Will::read(&mut bytes))
-        {
+        if let Some(will) = decode_will(encoded_will.as_deref()) {
             if !will_fits(&self.user, &will) {
-                return Err(device_of(&mut self.device).fail(&mut self.user, TOO_LARGE, context));
+                return Err(self.fail_device(TOO_LARGE, context));
             }
             let attempt = PublishAttempt {
                 subject: will.content.subject,
@@ -158,73 +146,44 @@ impl Client {
                 self.device().will = encoded_will;
                 return Ok(());
             }
-            let mut headers = will.content.headers.to_vec();
-            let subject = self
-                .user
-                .map_and_authorize(will.content.subject, context)
-                .ok();
-            let subject =
-                subject.filter(|it| self.user.allows_envelope(it, b"", &headers, context));
-            self.user.stamp(&mut headers);
-            if Envelope::read(&headers).is_retained {
-                let other_bytes = WILL_HEADER_BYTES + will.content.payload.len();
-                headers = with_publisher_header(&self.user, &headers, other_bytes, context)
-                    .unwrap_or(headers);
-            }
-            let encode_with_subject = |subject| {
-                to_bytes(&Will {
-                    content: Content {
-                        subject,
-                        headers: &headers,
-                        ..will.content
-                    },
-                    ..will
-                })
-            };
-            self.device().will = subject.as_deref().map(encode_with_subject);
+            self.device().will = authorize_will(&mut self.user, will, context);
         }
-        let account = self.user.account();
-        let is_store_remote = can_be_cut_off(self.user.account(), context);
-        let uplink = context.requests.uplinks.schedule(account);
-        if uplink.is_overloaded() {
-            return Err(device_of(&mut self.device).fail(
-                &mut self.user,
-                MqttError(
-                    Reason::BUSY,
-                    "too much data is queued for the MQTT session store",
-                ),
-                context,
-            ));
-        } else if uplink.outage.is_cut_off && !self.device().is_clean() {
-            // The store is unreachable. A queued claim would arrive late, and displace any
-            // connection that the client has since made elsewhere.
-            return Err(device_of(&mut self.device).fail(&mut self.user, STORE_TIMEOUT, context));
-        }
-        uplink.connection_count += 1;
-        (uplink.outage.connections_by_id).extend(is_store_remote.then(|| id_entry(&self.user)));
-        let device = self.device();
-        device.stage = Stage::Claiming;
-        device.token = agent::random_id(context.router);
-        device.check_at = MonoTime::NEVER;
-        // A server-assigned ID is unique, so this claim cannot fail.
-        let cannot_fail = device.has_assigned_id
-            && device.is_clean()
-            && !is_store_remote
-            && uplink.has_lease(account, context.router);
-        if cannot_fail {
-            device.store_id = uplink.lease.store_id;
-            device.can_queue = true;
-            device.switch_layout(uplink.layout);
-            let all_stores = uplink.layout.all_stores();
-            device_of(&mut self.device).accept_device(&mut self.user, false, context);
-            device_of(&mut self.device).send_claim(&mut self.user, all_stores, false, context);
-            return Ok(());
-        }
-        device_of(&mut self.device).start_store_timeout(&mut self.user, context);
+
         device_of(&mut self.device)
-            .acquire_session(&mut self.user, context)
-            .map_err(|error| device_of(&mut self.device).fail(&mut self.user, error, context))
+            .start_session(&mut self.user, context)
+            .map_err(|error| self.fail_device(error, context))
     }
+}
+
+pub(super) fn decode_will(encoded: Option<&[u8]>) -> Option<Will<'_>> {
+    Will::read(&mut encoded?)
+}
+
+/// Encodes a will with its mapped subject and the server's headers. Returns `None` if the user may
+/// not publish it.
+fn authorize_will(
+    user: &mut ConnectedUser,
+    will: Will<'_>,
+    context: &mut Context<'_>,
+) -> Option<Box<[u8]>> {
+    let subject = user.map_and_authorize(will.content.subject, context).ok()?;
+    if !user.allows_envelope(&subject, b"", will.content.headers, context) {
+        return None;
+    }
+
+    let mut headers = will.content.headers.to_vec();
+    user.stamp(&mut headers);
+    if Envelope::read(&headers).is_retained {
+        let other_bytes = WILL_HEADER_BYTES + will.content.payload.len();
+        headers = with_publisher_header(user, &headers, other_bytes, context).unwrap_or(headers);
+    }
+
+    let content = Content {
+        subject: &subject,
+        headers: &headers,
+        ..will.content
+    };
+    Some(to_bytes(&Will { content, ..will }))
 }
 
 fn set_credentials(
@@ -243,11 +202,13 @@ fn set_credentials(
         "" => context.services.event_id().into(),
         id => id.into(),
     };
+
     if signs_nonce && !accepts_jwts {
         options.nkey = connect.user.into();
     } else {
         options.user = connect.user.into();
     }
+
     // Every JWT starts with `eyJ`, the Base64 of its opening `{"`.
     if accepts_jwts && password.starts_with(b"eyJ") {
         options.jwt = Secret::from_bytes(password.to_vec());
@@ -259,6 +220,7 @@ fn set_credentials(
             options.token = options.password.clone();
         }
     }
+
     if let Some(upgrade_request) = &endpoint.upgrade_request {
         options.apply_cookies(&upgrade_request.cookies);
     }
@@ -284,6 +246,52 @@ fn lacks_jetstream(user: &ConnectedUser, context: &Context<'_>) -> bool {
 }
 
 impl Device {
+    /// Joins the account's uplink, and claims the session.
+    fn start_session(
+        &mut self,
+        user: &mut ConnectedUser,
+        context: &mut Context<'_>,
+    ) -> Result<(), MqttError> {
+        let account = user.account();
+        let is_store_remote = can_be_cut_off(account, context);
+        let uplink = context.requests.uplinks.schedule(account);
+        if uplink.is_overloaded() {
+            let text = "too much data is queued for the MQTT session store";
+            return Err(MqttError(Reason::BUSY, text));
+        }
+        if uplink.outage.is_cut_off && !self.is_clean() {
+            // The store is unreachable. A queued claim would arrive late, and displace any
+            // connection that the client has since made elsewhere.
+            return Err(STORE_TIMEOUT);
+        }
+
+        uplink.connection_count += 1;
+        if is_store_remote {
+            uplink.outage.connections_by_id.insert(id_entry(user));
+        }
+        self.stage = Stage::Claiming;
+        self.token = agent::random_id(context.router);
+        self.check_at = MonoTime::NEVER;
+
+        // A server-assigned ID is unique, so this claim cannot fail.
+        let cannot_fail = self.has_assigned_id
+            && self.is_clean()
+            && !is_store_remote
+            && uplink.has_lease(account, context.router);
+        if cannot_fail {
+            self.store_id = uplink.lease.store_id;
+            self.can_queue = true;
+            self.switch_layout(uplink.layout);
+            let all_stores = uplink.layout.all_stores();
+            self.accept_device(user, false, context);
+            self.send_claim(user, all_stores, false, context);
+            return Ok(());
+        }
+
+        self.start_store_timeout(user, context);
+        self.acquire_session(user, context)
+    }
+
     /// Parses and applies `CONNECT`. Returns whether the client wants to sign a nonce.
     fn read_connect(
         &mut self,
@@ -296,6 +304,7 @@ impl Device {
         self.version = version;
         let connect = packet::connect(body, version)?;
         let properties = connect.properties;
+
         let requested_expiry = match version {
             Version::V5 => properties.number(kind::SESSION_EXPIRY).unwrap_or(0),
             Version::V311 if connect.is_clean_start => 0,
@@ -303,19 +312,21 @@ impl Device {
         };
         let client_receive_max = properties
             .number(kind::RECEIVE_MAXIMUM)
-            .and_then(|it| it.try_into().ok());
+            .and_then(|max| max.try_into().ok());
         let resend_millis =
             (version == Version::V311).then(|| options.resend_interval().as_millis());
         self.receive_max = client_receive_max.unwrap_or(u16::MAX).min(STORED_ID_MAX);
         self.settings = SessionSettings {
             expiry_seconds: requested_expiry.min(max_expiry_seconds(options)),
             in_flight_max: self.receive_max.min(options.in_flight_max()),
-            resend_millis: resend_millis.map_or(0, |it| it.try_into().unwrap_or(u32::MAX).max(1)),
+            resend_millis: resend_millis
+                .map_or(0, |millis| millis.try_into().unwrap_or(u32::MAX).max(1)),
             queue_bytes_max: options.max_session_bytes,
         };
         if requested_expiry > self.settings.expiry_seconds {
             self.rare().is_expiry_capped = true;
         }
+
         self.packet_bytes_max = properties
             .number(kind::MAXIMUM_PACKET_SIZE)
             .unwrap_or(u32::MAX);
@@ -323,15 +334,16 @@ impl Device {
         self.is_bridge = connect.is_bridge;
         self.is_clean_start = connect.is_clean_start;
         self.has_assigned_id = connect.client_id.is_empty();
+
         if connect.client_id.len() > MAX_CLIENT_ID_BYTES {
-            return Err(MqttError(
-                Reason::INVALID_CLIENT_ID,
-                "the client id has more than 1,024 bytes",
-            ));
-        } else if self.has_assigned_id && version == Version::V311 && !connect.is_clean_start {
+            let text = "the client id has more than 1,024 bytes";
+            return Err(MqttError(Reason::INVALID_CLIENT_ID, text));
+        }
+        if self.has_assigned_id && version == Version::V311 && !connect.is_clean_start {
             let text = "when client ID is empty, clean session flag must be set to 1";
             return Err(MqttError(Reason::INVALID_CLIENT_ID, text));
         }
+
         let publisher_hash = if requested_expiry > 0 {
             client_id_hash(connect.client_id.as_bytes())
         } else {
@@ -341,23 +353,18 @@ impl Device {
             .will
             .map(|will| read_will(&will, publisher_hash, options))
             .transpose()?;
-        let signs_nonce = match (
-            properties.bytes(kind::AUTHENTICATION_METHOD),
-            properties.bytes(kind::AUTHENTICATION_DATA),
-        ) {
+
+        let method = properties.bytes(kind::AUTHENTICATION_METHOD);
+        let signs_nonce = match (method, properties.bytes(kind::AUTHENTICATION_DATA)) {
             (None, None) => false,
             (Some(NKEY_METHOD), _) => true,
             (None, Some(_)) => {
-                return Err(MqttError(
-                    Reason::PROTOCOL_ERROR,
-                    "authentication data need a method",
-                ));
+                let text = "authentication data need a method";
+                return Err(MqttError(Reason::PROTOCOL_ERROR, text));
             }
             _ => {
-                return Err(MqttError(
-                    Reason::BAD_AUTHENTICATION_METHOD,
-                    "the only authentication method is nats-nkey",
-                ));
+                let text = "the only authentication method is nats-nkey";
+                return Err(MqttError(Reason::BAD_AUTHENTICATION_METHOD, text));
             }
         };
         set_credentials(user, &connect, signs_nonce, context);
@@ -371,8 +378,9 @@ impl Device {
             return;
         }
         let encoded_will = self.will.take();
-        let will = (encoded_will.as_deref()).and_then(|mut bytes| Will::read(&mut bytes));
-        if let Some(will) = will.filter(|will| will_fits(user, will)) {
+        if let Some(will) = decode_will(encoded_will.as_deref())
+            && will_fits(user, &will)
+        {
             let mut headers = will.content.headers.to_vec();
             user.stamp(&mut headers);
             let content = Content {
@@ -395,7 +403,9 @@ impl Device {
         let id = user.profile.options.name.as_bytes();
         let has_session = has_session && !self.is_clean_start;
         self.is_persistent = has_session || self.settings.expiry_seconds > 0;
-        (self.stage, self.is_tracked) = (Stage::Connected, self.is_persistent);
+        self.is_tracked = self.is_persistent;
+        self.stage = Stage::Connected;
+
         let window = Window::new(window::WindowSettings {
             version: self.version,
             in_flight_max: self.settings.in_flight_max,
@@ -408,50 +418,33 @@ impl Device {
             },
         });
         context.router.outboxes.open_window(slot, window);
+
         let mut properties = Vec::new();
         let rare = self.rare.take().unwrap_or_default();
-        let payload_max = u32::try_from(payload_max).unwrap_or(u32::MAX);
-        for (is_included, kind, value) in [
-            (
-                true,
-                kind::RECEIVE_MAXIMUM,
-                Value::Number(MAX_PENDING.into()),
-            ),
-            (
-                true,
-                kind::TOPIC_ALIAS_MAXIMUM,
-                Value::Number(MAX_TOPIC_ALIASES),
-            ),
-            (
-                true,
-                kind::MAXIMUM_PACKET_SIZE,
-                Value::Number(payload_max.saturating_sub(SERVER_HEADER_BYTES).max(1)),
-            ),
-            (
-                mqtt_options(context).rejects_qos2,
-                kind::MAXIMUM_QOS,
-                Value::Number(1),
-            ),
-            (
-                self.has_assigned_id,
-                kind::ASSIGNED_CLIENT_ID,
-                Value::Bytes(id),
-            ),
-            (
-                rare.is_expiry_capped,
-                kind::SESSION_EXPIRY,
-                Value::Number(self.settings.expiry_seconds),
-            ),
-            (
-                rare.signs_nonce,
-                kind::AUTHENTICATION_METHOD,
-                Value::Bytes(NKEY_METHOD),
-            ),
-        ] {
-            if is_included && self.version == Version::V5 {
-                kind::put(kind, value, &mut properties);
+        if self.version == Version::V5 {
+            let payload_max = u32::try_from(payload_max).unwrap_or(u32::MAX);
+            let packet_max = payload_max.saturating_sub(SERVER_HEADER_BYTES).max(1);
+            let mut put = |kind, value| kind::put(kind, value, &mut properties);
+            put(kind::RECEIVE_MAXIMUM, Value::Number(MAX_PENDING.into()));
+            put(kind::TOPIC_ALIAS_MAXIMUM, Value::Number(MAX_TOPIC_ALIASES));
+            put(kind::MAXIMUM_PACKET_SIZE, Value::Number(packet_max));
+            if mqtt_options(context).rejects_qos2 {
+                put(kind::MAXIMUM_QOS, Value::Number(1));
+            }
+            if self.has_assigned_id {
+                put(kind::ASSIGNED_CLIENT_ID, Value::Bytes(id));
+            }
+            if rare.is_expiry_capped {
+                put(
+                    kind::SESSION_EXPIRY,
+                    Value::Number(self.settings.expiry_seconds),
+                );
+            }
+            if rare.signs_nonce {
+                put(kind::AUTHENTICATION_METHOD, Value::Bytes(NKEY_METHOD));
             }
         }
+
         let version = self.version;
         send_packet(user, context, |out| {
             write::connack(version, has_session, Reason::SUCCESS, &properties, out)
@@ -468,6 +461,7 @@ fn read_will(
     if will.qos == 2 && options.rejects_qos2 {
         return Err(QOS_2_REJECTED);
     }
+
     let mut subject = Vec::new();
     let mut headers = Vec::new();
     topic::to_subject(will.topic, &mut subject)?;
@@ -479,6 +473,7 @@ fn read_will(
         ..Envelope::default()
     };
     envelope.write(will.properties, &mut headers);
+
     Ok(to_bytes(&Will {
         content: Content {
             subject: &subject,

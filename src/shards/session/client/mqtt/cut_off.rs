@@ -113,13 +113,8 @@ pub(super) fn announce(account: AccountId, notice: &Notice<'_>, context: &mut Co
     };
     let payload = to_bytes(notice);
     if payload.len() <= context.settings.payload_max {
-        publish_privately(
-            account,
-            subject.as_bytes(),
-            &payload,
-            &mut CacheHint::default(),
-            context.router,
-        );
+        let hint = &mut CacheHint::default();
+        publish_privately(account, subject.as_bytes(), &payload, hint, context.router);
     }
 }
 
@@ -168,13 +163,8 @@ pub(super) fn check_store_timeout(
     timeout: Duration,
     context: &mut Context<'_>,
 ) {
-    if context
-        .requests
-        .uplinks
-        .get_or_create(account)
-        .longest_silence()
-        >= timeout.max(PARTITION_TIMEOUT)
-    {
+    let uplink = context.requests.uplinks.get_or_create(account);
+    if uplink.longest_silence() >= timeout.max(PARTITION_TIMEOUT) {
         enter_cut_off(account, context);
     }
 }
@@ -185,6 +175,7 @@ fn enter_cut_off(account: AccountId, context: &mut Context<'_>) {
     if !can_lose_store || uplink.is_open() || !uplink.may_become_cut_off() {
         return;
     }
+
     uplink.outage.is_cut_off = true;
     let text = format!(
         "The MQTT session stream of account {:?} is not responding, so this server is serving \
@@ -195,11 +186,8 @@ fn enter_cut_off(account: AccountId, context: &mut Context<'_>) {
             last_error => last_error,
         }
     );
-    context
-        .requests
-        .uplinks
-        .schedule(account)
-        .notify_connections();
+    let uplink = context.requests.uplinks.schedule(account);
+    uplink.notify_connections();
     (context.log).add_rate_limited(context.now, Level::Warn, &text, text.clone());
 }
 
@@ -207,18 +195,12 @@ pub(super) fn handle_notice(account: AccountId, mut payload: &[u8], context: &mu
     let uplink = context.requests.uplinks.schedule(account);
     match Notice::read(&mut payload) {
         Some(Notice::Connected { id, since, token }) => {
-            let Outage {
-                connections_by_id,
-                conflicts,
-                ..
-            } = &mut uplink.outage;
-            let same_id = connections_by_id.range((id, 0)..=(id, u64::MAX));
-            let capacity = MAX_CONFLICTS.saturating_sub(conflicts.len());
-            conflicts.extend(
-                same_id
-                    .take(capacity)
-                    .map(|(_, handle)| (*handle, (since, token))),
-            );
+            let outage = &mut uplink.outage;
+            let same_id = outage.connections_by_id.range((id, 0)..=(id, u64::MAX));
+            let capacity = MAX_CONFLICTS.saturating_sub(outage.conflicts.len());
+            for (_, handle) in same_id.take(capacity) {
+                outage.conflicts.push_back((*handle, (since, token)));
+            }
         }
         Some(Notice::LacksFilters { agent }) if uplink.outage.is_cut_off => {
             let store_id = uplink.lease.store_id;
@@ -266,6 +248,7 @@ pub(super) fn publish_wills(account: AccountId, index: u8, context: &mut Context
         };
         store.leave_requests_seen += 1;
         context.router.charge(cost::OPERATION);
+
         let encoded = bytes.clone();
         if let Some(Request::Leave {
             token,
@@ -288,17 +271,11 @@ pub(super) fn publish_wills(account: AccountId, index: u8, context: &mut Context
             store.channel.overwrite(*end, bytes);
             publish_will(account, will.content, context);
         }
+
         if context.router.is_spent() {
             context.requests.uplinks.schedule(account);
             return;
         }
-    }
-}
-
-impl Device {
-    /// Whether the session begins and ends with this connection.
-    pub(super) fn is_clean(&self) -> bool {
-        self.is_clean_start && self.settings.expiry_seconds == 0
     }
 }
 
@@ -309,6 +286,11 @@ pub(super) fn id_entry(user: &ConnectedUser) -> (u64, u64) {
 }
 
 impl Device {
+    /// Whether the session begins and ends with this connection.
+    pub(super) fn is_clean(&self) -> bool {
+        self.is_clean_start && self.settings.expiry_seconds == 0
+    }
+
     /// Whether this is a clean session on a server that is cut off.
     pub(super) fn is_served_without_store(
         &mut self,
@@ -325,10 +307,11 @@ impl Device {
         user: &mut ConnectedUser,
         context: &mut Context<'_>,
     ) {
-        let store_id = (context.requests.uplinks.get_or_create(user.account()).lease).store_id;
+        let uplink = context.requests.uplinks.get_or_create(user.account());
+        self.store_id = uplink.lease.store_id;
         self.cut_off_connect_time = wall_nanos(context).max(1);
         self.waiting_since = context.now;
-        self.store_id = store_id;
+
         if let Some(spread) = &mut self.multi_store {
             spread.joining = None;
             if self.generation != UNCLAIMED {
@@ -338,6 +321,7 @@ impl Device {
                 self.claim_session(user, all_stores, context);
             }
         }
+
         self.announce_id(user, context);
         self.schedule_check(user, ANNOUNCEMENT_DELAY, context);
     }
@@ -360,14 +344,17 @@ impl Device {
         other_rank: Rank,
         context: &mut Context<'_>,
     ) -> Result<(), MqttError> {
-        let local_rank = (self.cut_off_connect_time, self.token);
-        if local_rank.1 == other_rank.1 || self.stage == Stage::Claiming && local_rank.0 == 0 {
+        let (_, other_token) = other_rank;
+        let is_unannounced = self.stage == Stage::Claiming && self.cut_off_connect_time == 0;
+        if self.token == other_token || is_unannounced {
             // Ignore this connection's own announcement. Also ignore the conflict if this
             // connection has not announced itself yet, because it will be the later one.
             return Ok(());
-        } else if local_rank < other_rank {
+        }
+        if (self.cut_off_connect_time, self.token) < other_rank {
             return self.close_for_takeover(user, context);
         }
+
         // Announce again: the other server's clock may be behind, and the other connection may have
         // been made after our first announcement.
         self.announce_id(user, context);

@@ -110,6 +110,7 @@ impl FilterSet {
                 .record_failure(failure.with_message(subscription.pattern, b""), context);
             return Err(Reason::NOT_AUTHORIZED);
         }
+
         let group = subscription.group;
         let options = SubscriptionOptions(subscription.options);
         let queue_mode = if options.requests_queue() && group.is_empty() {
@@ -129,22 +130,23 @@ impl FilterSet {
             needs_retained: false,
         };
         self.next_number = self.next_number.wrapping_add(1);
+
         let index = self
             .filters
             .binary_search_by(|entry| entry.name.cmp(&filter.name));
         if index.is_err() && self.filters.len() >= MAX_FILTERS {
             let text = "maximum subscriptions exceeded";
             user.endpoint.log_rate_limited(text, context);
-            user.endpoint.record_failure(
-                failures::rejected_subscription("max_subscriptions", text),
-                context,
-            );
+            let failure = failures::rejected_subscription("max_subscriptions", text);
+            user.endpoint.record_failure(failure, context);
             return Err(Reason::QUOTA_EXCEEDED);
         }
+
         // Remove the old subscriptions first to free their quota. No message can arrive in between.
         if let Ok(index) = index {
             self.remove(user, index, context);
         }
+
         let queue = topic::queue_group(group, subscription.pattern);
         for (pattern_index, (subject, sid)) in filter.patterns_with_sids().enumerate() {
             let is_allowed = may_receive(user, subject, group, context);
@@ -153,20 +155,15 @@ impl FilterSet {
                 // for `a/#`.
                 continue;
             }
-            user.subscribe(
-                Subscribe {
-                    subject,
-                    queue: &queue,
-                    sid: &sid,
-                },
-                context,
-            );
-            if user
-                .member
-                .subscriptions
-                .find(&sid, context.router)
-                .is_none()
-            {
+
+            let subscribe = Subscribe {
+                subject,
+                queue: &queue,
+                sid: &sid,
+            };
+            user.subscribe(subscribe, context);
+            let subscriptions = &mut user.member.subscriptions;
+            if subscriptions.find(&sid, context.router).is_none() {
                 filter.unsubscribe(user, context);
                 return Err(if is_allowed {
                     Reason::QUOTA_EXCEEDED
@@ -175,6 +172,7 @@ impl FilterSet {
                 });
             }
         }
+
         let number = filter.number;
         let filters = &mut self.filters;
         // Allocate the first filter exactly, instead of `Vec`'s minimum capacity.
@@ -226,9 +224,10 @@ impl FilterSet {
 
     /// Takes the filters that have yet to receive their retained messages. Each is returned once.
     pub(super) fn take_missing_retained(&mut self) -> Vec<Filter> {
-        let take =
-            |entry: &mut Filter| std::mem::take(&mut entry.needs_retained).then(|| entry.clone());
-        self.filters.iter_mut().filter_map(take).collect()
+        self.filters
+            .iter_mut()
+            .filter_map(|entry| std::mem::take(&mut entry.needs_retained).then(|| entry.clone()))
+            .collect()
     }
 
     /// Whether these permissions forbid one of the filters.
@@ -261,9 +260,8 @@ pub(super) fn may_receive(
     context: &mut Context<'_>,
 ) -> bool {
     user.granted.as_ref().is_none_or(|granted| {
-        context
-            .router
-            .charge(granted.permissions().subscribe_check_cost());
-        granted.permissions().mqtt_may_subscribe(subject, group)
+        let permissions = granted.permissions();
+        context.router.charge(permissions.subscribe_check_cost());
+        permissions.mqtt_may_subscribe(subject, group)
     })
 }

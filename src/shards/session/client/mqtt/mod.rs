@@ -228,7 +228,11 @@ impl Device {
             rare: _,
             multi_store: _,
         } = self;
-        let awaited = pending.iter().filter(|it| it.is_awaited()).count();
+
+        let awaited = pending
+            .iter()
+            .filter(|response| response.is_awaited())
+            .count();
         assert_eq!(*awaited_count as usize, awaited);
         assert!(
             *stage >= Stage::Claiming || pending.is_empty(),
@@ -251,13 +255,12 @@ impl Device {
     }
 
     fn keep_alive_deadline(&self) -> MonoTime {
-        match self.keep_alive {
-            // MQTT allows one and a half times the keep-alive time.
-            1.. if self.stage == Stage::Connected => self
-                .received_at
-                .after(Duration::from_millis(u64::from(self.keep_alive) * 1500)),
-            _ => MonoTime::NEVER,
+        if self.keep_alive == 0 || self.stage != Stage::Connected {
+            return MonoTime::NEVER;
         }
+        // MQTT allows one and a half times the keep-alive time.
+        let timeout = Duration::from_millis(u64::from(self.keep_alive) * 1500);
+        self.received_at.after(timeout)
     }
 }
 
@@ -268,7 +271,7 @@ fn mqtt_options<'a>(context: &Context<'a>) -> &'a Mqtt {
 
 /// Borrows only the `device` field of a client, so that its user can be borrowed at the same time.
 #[inline]
-pub(super) fn device_of(field: &mut Option<Box<Device>>) -> &mut Device {
+fn device_of(field: &mut Option<Box<Device>>) -> &mut Device {
     field.as_deref_mut().expect("the client is an MQTT client")
 }
 
@@ -295,11 +298,19 @@ impl Client {
             unacked: _,
             awaits_leader_since: _,
         } = self;
-        device.iter().for_each(|it| it.check_invariants());
+        if let Some(device) = device {
+            device.check_invariants();
+        }
     }
+
     #[inline]
     fn device(&mut self) -> &mut Device {
         device_of(&mut self.device)
+    }
+
+    #[cold]
+    fn fail_device(&mut self, error: MqttError, context: &mut Context<'_>) -> CloseReason {
+        device_of(&mut self.device).fail(&mut self.user, error, context)
     }
 
     /// As [`Role::receive`](crate::session::role::Role::receive).
@@ -313,15 +324,10 @@ impl Client {
         let device = self.device();
         device.received_at = context.now;
         if is_checking && device.buffer.len() + bytes.len() > UNAUTHENTICATED_BYTES_MAX {
-            return Err(device_of(&mut self.device).fail(
-                &mut self.user,
-                MqttError(
-                    Reason::QUOTA_EXCEEDED,
-                    "too much data before the password was checked",
-                ),
-                context,
-            ));
+            let text = "too much data before the password was checked";
+            return Err(self.fail_device(MqttError(Reason::QUOTA_EXCEEDED, text), context));
         }
+
         if device.buffer.is_empty() {
             let consumed = self.handle_packets(bytes, context)?;
             self.device().buffer.extend_from_slice(&bytes[consumed..]);
@@ -339,19 +345,17 @@ impl Client {
         device.is_throttled = false;
         device.received_at = context.now;
         self.handle_buffer(context)?;
-        let is_throttled = self.device().is_throttled;
-        self.intake
-            .hangup_reason()
-            .filter(|_| !is_throttled)
-            .map_or(Ok(()), Err)
+        if self.device().is_throttled {
+            return Ok(());
+        }
+        self.intake.hangup_reason().map_or(Ok(()), Err)
     }
 
     fn handle_buffer(&mut self, context: &mut Context<'_>) -> Handled {
         let mut buffer = std::mem::take(&mut self.device().buffer);
         let consumed = self.handle_packets(&buffer, context)?;
-        match consumed {
-            0 => {}
-            _ => buffer = buffer[consumed..].to_vec(),
+        if consumed > 0 {
+            buffer = buffer[consumed..].to_vec();
         }
         self.device().buffer = buffer;
         self.defer_buffered_input(context);
@@ -389,14 +393,12 @@ impl Client {
             let rest = &bytes[consumed..];
             let head = device_of(&mut self.device)
                 .parse_fixed_header(&mut self.user, rest)
-                .map_err(|error| {
-                    device_of(&mut self.device).fail(&mut self.user, error, context)
-                })?;
-            let Some((head, body)) =
-                head.and_then(|it| Some((it, rest.get(it.body_offset..it.end)?)))
-            else {
+                .map_err(|error| self.fail_device(error, context))?;
+            let Some(head) = head else { break };
+            let Some(body) = rest.get(head.body_offset..head.end) else {
                 break;
             };
+
             if self.user.has_grants() && self.packet_must_wait(head.first_byte, body, context) {
                 break;
             }
@@ -404,6 +406,7 @@ impl Client {
             if is_limited && !self.admit_one(body.len(), context) {
                 break;
             }
+
             context
                 .router
                 .charge(2 * cost::OPERATION + body.len() / cost::COPIED_BYTES_PER_STEP);
@@ -424,10 +427,11 @@ impl Client {
         let version = self.device().version;
         let stage = self.device().stage;
         let packet = packet::parse(first_byte, body, version)
-            .map_err(|it| device_of(&mut self.device).fail(&mut self.user, it, context))?;
+            .map_err(|error| self.fail_device(error, context))?;
         if context.log.trace && !matches!(packet, Packet::Auth(..)) {
             trace_packet(&self.user, &packet, context);
         }
+
         let device = device_of(&mut self.device);
         let user = &mut self.user;
         let handled = match packet {
@@ -481,6 +485,7 @@ impl Client {
             }
             device.received_at = now;
         }
+
         if device.check_at > now {
             return Ok(());
         }
@@ -491,7 +496,7 @@ impl Client {
             Stage::LoggingIn => Ok(()),
             Stage::Claiming | Stage::Connected => device_of(&mut self.device)
                 .check_timeouts(&mut self.user, context)
-                .map_err(|error| device_of(&mut self.device).fail(&mut self.user, error, context)),
+                .map_err(|error| self.fail_device(error, context)),
         }
     }
 
@@ -501,7 +506,8 @@ impl Client {
         permissions: &Permissions,
         context: &mut Context<'_>,
     ) -> bool {
-        (self.device.as_ref()).is_some_and(|it| it.filters.has_forbidden(permissions, context))
+        (self.device.as_ref())
+            .is_some_and(|device| device.filters.has_forbidden(permissions, context))
     }
 }
 
@@ -515,18 +521,19 @@ fn trace_packet(user: &ConnectedUser, packet: &Packet<'_>, context: &mut Context
     let format_filters = |filters: packet::Filters<'_>| {
         filters
             .take(16)
-            .map(|it| quote(it.0))
+            .map(|(filter, _)| quote(filter))
             .collect::<Vec<_>>()
             .join(" ")
     };
+
     let text = match *packet {
-        Packet::Publish(it) => format!(
+        Packet::Publish(publish) => format!(
             "PUBLISH {} QoS={} retain={} size={} pi={}",
-            quote(it.topic),
-            it.qos,
-            it.is_retained,
-            it.payload.len(),
-            it.id
+            quote(publish.topic),
+            publish.qos,
+            publish.is_retained,
+            publish.payload.len(),
+            publish.id
         ),
         Packet::Ack(ack, id, _) => format!("{} pi={id}", format!("{ack:?}").to_uppercase()),
         Packet::Subscribe(id, _, filters) => {
@@ -538,6 +545,7 @@ fn trace_packet(user: &ConnectedUser, packet: &Packet<'_>, context: &mut Context
         Packet::Ping => "PINGREQ".to_owned(),
         Packet::Disconnect(..) | Packet::Auth(..) => "DISCONNECT".to_owned(),
     };
+
     context
         .log
         .trace(|| user.endpoint.log_line(&format!("<<- [{text}]")));
@@ -569,19 +577,20 @@ impl Device {
         if self.stage < Stage::Connected {
             max_bytes = max_bytes.min(MAX_CONNECT_BYTES);
         }
+
         // `G` starts an HTTP `GET`, and 0x16 a TLS handshake.
-        let error_text = match bytes[0] {
-            _ if self.stage != Stage::New => "",
-            packet::CONNECT => "",
-            b'G' => {
-                "MQTT clients over websocket must connect to the Websocket port, not the MQTT port"
-            }
-            0x16 => "the client started a TLS handshake, but this port does not use TLS",
-            _ => "the first packet should be a CONNECT",
-        };
-        if !error_text.is_empty() {
-            return Err(MqttError(Reason::PROTOCOL_ERROR, error_text));
+        if self.stage == Stage::New && bytes[0] != packet::CONNECT {
+            let text = match bytes[0] {
+                b'G' => {
+                    "MQTT clients over websocket must connect to the Websocket port, not the MQTT \
+                     port"
+                }
+                0x16 => "the client started a TLS handshake, but this port does not use TLS",
+                _ => "the first packet should be a CONNECT",
+            };
+            return Err(MqttError(Reason::PROTOCOL_ERROR, text));
         }
+
         match packet::head(bytes)? {
             Some(head) if head.end > max_bytes => Err(publish::TOO_LARGE),
             head => Ok(head),
@@ -603,8 +612,11 @@ impl Device {
             self.settings.expiry_seconds =
                 seconds.min(connect::max_expiry_seconds(mqtt_options(context)));
         }
+
         // A normal disconnect discards the will.
-        self.will.take_if(|_| reason == Reason::SUCCESS);
+        if reason == Reason::SUCCESS {
+            self.will = None;
+        }
         // No failure: the client has sent `DISCONNECT`.
         CloseReason::ClientClosed
     }
@@ -626,12 +638,14 @@ impl Device {
             }
             _ => CloseReason::ProtocolViolation,
         };
+
         let uplink = context.requests.uplinks.by_account.get(&user.account());
-        let text =
-            match uplink.filter(|it| error.0 == Reason::UNAVAILABLE && !it.last_error.is_empty()) {
-                Some(uplink) => format!("{}: {}", error.1, uplink.last_error),
-                None => error.1.to_owned(),
-            };
+        let text = match uplink {
+            Some(uplink) if error.0 == Reason::UNAVAILABLE && !uplink.last_error.is_empty() => {
+                format!("{}: {}", error.1, uplink.last_error)
+            }
+            _ => error.1.to_owned(),
+        };
         user.endpoint.log_rate_limited(&text, context);
         if reason == CloseReason::ProtocolViolation {
             let failure = failures::from_mqtt_fault(&user.endpoint, error.1);
@@ -648,60 +662,65 @@ impl Device {
         context: &mut Context<'_>,
     ) {
         let error = self.rare.as_ref().and_then(|rare| rare.error);
-        let Device {
-            stage,
-            version,
-            packet_bytes_max,
-            ..
-        } = *self;
-        if let Some(reason) = error
-            .map(|it| it.0)
-            .or_else(|| reason_code(close_reason, context.status.is_lame_duck))
-        {
-            let text = error.map_or_else(|| close_reason.to_string(), |it| it.1.to_owned());
-            let mut properties = Vec::new();
-            if text.len() + 16 <= packet_bytes_max as usize {
-                properties::put(
-                    properties::REASON_STRING,
-                    Value::Bytes(text.as_bytes()),
-                    &mut properties,
-                );
-            }
-            send_packet(user, context, |out| match stage {
-                Stage::Connected if version == Version::V5 => {
-                    // This code is not valid in `DISCONNECT`, and clients check that.
-                    let reason = match reason {
-                        Reason::UNAVAILABLE => Reason::BUSY,
-                        reason => reason,
-                    };
-                    write::with_reason(write::DISCONNECT, reason, &properties, out)
-                }
-                Stage::Connected => {}
-                Stage::New if error.is_none() => {}
-                // Some codes are not valid in `CONNACK`.
-                _ => {
-                    let reason = match reason {
-                        Reason::TAKEN_OVER
-                        | Reason::SHUTTING_DOWN
-                        | Reason::ADMINISTRATIVE_ACTION => Reason::UNAVAILABLE,
-                        Reason::MAXIMUM_CONNECT_TIME => Reason::NOT_AUTHORIZED,
-                        reason => reason,
-                    };
-                    write::connack(version, false, reason, &properties, out);
-                }
-            });
+        if let Some(MqttError(reason, text)) = error {
+            self.send_close_reason(user, reason, text, context);
+        } else if let Some(reason) = reason_code(close_reason, context.status.is_lame_duck) {
+            self.send_close_reason(user, reason, &close_reason.to_string(), context);
         }
-        if stage >= Stage::Claiming {
+
+        if self.stage >= Stage::Claiming {
             self.leave_store(user, context);
         }
+    }
+
+    /// Sends `DISCONNECT` to a connected MQTT 5 client, or `CONNACK` to a client that awaits one.
+    fn send_close_reason(
+        &self,
+        user: &ConnectedUser,
+        reason: Reason,
+        text: &str,
+        context: &mut Context<'_>,
+    ) {
+        let mut properties = Vec::new();
+        if text.len() + 16 <= self.packet_bytes_max as usize {
+            let value = Value::Bytes(text.as_bytes());
+            properties::put(properties::REASON_STRING, value, &mut properties);
+        }
+
+        let has_error = self.rare.as_ref().is_some_and(|rare| rare.error.is_some());
+        send_packet(user, context, |out| match self.stage {
+            Stage::Connected if self.version == Version::V5 => {
+                // This code is not valid in `DISCONNECT`, and clients check that.
+                let reason = match reason {
+                    Reason::UNAVAILABLE => Reason::BUSY,
+                    reason => reason,
+                };
+                write::with_reason(write::DISCONNECT, reason, &properties, out)
+            }
+            Stage::Connected => {}
+            Stage::New if !has_error => {}
+            // Some codes are not valid in `CONNACK`.
+            _ => {
+                let reason = match reason {
+                    Reason::TAKEN_OVER | Reason::SHUTTING_DOWN | Reason::ADMINISTRATIVE_ACTION => {
+                        Reason::UNAVAILABLE
+                    }
+                    Reason::MAXIMUM_CONNECT_TIME => Reason::NOT_AUTHORIZED,
+                    reason => reason,
+                };
+                write::connack(self.version, false, reason, &properties, out);
+            }
+        });
     }
 }
 
 /// The reason code for a close. `None` if the client closed the connection, or is not reading.
 fn reason_code(close_reason: CloseReason, is_lame_duck: bool) -> Option<Reason> {
+    if close_reason.prevents_sending() {
+        return None;
+    }
     Some(match close_reason {
         CloseReason::ClientClosed | CloseReason::Reconfigured => return None,
-        _ if close_reason.prevents_sending() => return None,
         CloseReason::AuthenticationTimeout
         | CloseReason::AuthenticationFailure(_)
         | CloseReason::ProxyNotTrusted

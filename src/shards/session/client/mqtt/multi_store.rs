@@ -106,7 +106,7 @@ impl Device {
     pub(super) fn layout(&self) -> Layout {
         self.multi_store
             .as_ref()
-            .map_or(Layout::ONE, |it| it.layout)
+            .map_or(Layout::ONE, |state| state.layout)
     }
 
     fn multi_store(&mut self) -> &mut MultiStoreState {
@@ -117,7 +117,10 @@ impl Device {
 
     /// Switches to `layout`, discarding the state of the previous stores.
     pub(super) fn switch_layout(&mut self, layout: Layout) {
-        let has_old_ids = self.multi_store.as_ref().is_none_or(|it| it.has_old_ids);
+        let has_old_ids = self
+            .multi_store
+            .as_ref()
+            .is_none_or(|state| state.has_old_ids);
         self.multi_store = layout.is_spread().then(|| {
             Box::new(MultiStoreState {
                 layout,
@@ -130,12 +133,10 @@ impl Device {
     /// The store that sent the message with this identifier, as a set.
     #[inline]
     pub(super) fn sender_of(&self, id: u16) -> StoreSet {
-        let multi_store = self.multi_store.as_ref().filter(|it| !it.has_old_ids);
-        1 << multi_store.map_or(0, |it| it.layout.store_of_id(id))
+        let multi_store = self.multi_store.as_ref().filter(|state| !state.has_old_ids);
+        1 << multi_store.map_or(0, |state| state.layout.store_of_id(id))
     }
-}
 
-impl Device {
     /// Handles a grant from one of several stores. Only the first store lists the `subscriptions`.
     pub(super) fn handle_multi_store_grant(
         &mut self,
@@ -153,22 +154,25 @@ impl Device {
         let store_bit = 1 << index;
         let is_claiming = self.stage == Stage::Claiming;
         let started_without_store = self.cut_off_connect_time != 0;
+
         let multi_store = self.multi_store();
         let is_first_grant = multi_store.granted & store_bit == 0;
-        (multi_store.granted, multi_store.responded) = (
-            multi_store.granted | store_bit,
-            multi_store.responded | store_bit,
-        );
-        multi_store.caught_up |= if grant.lag == Lag::None { store_bit } else { 0 };
+        multi_store.granted |= store_bit;
+        multi_store.responded |= store_bit;
+        if grant.lag == Lag::None {
+            multi_store.caught_up |= store_bit;
+        }
         if index == 0 {
             multi_store.has_old_ids = grant.lag == Lag::Identifiers;
         }
+
         // Use only the first grant's list: a later one may include identifiers whose releases are
         // in flight.
         let mut accepted = if is_first_grant { grant.accepted } else { b"" };
         while let Some(id) = u16::read(&mut accepted) {
             multi_store.record_id(id, store_bit);
         }
+
         if !is_claiming {
             if multi_store.responded == multi_store.layout.all_stores() {
                 self.cut_off_connect_time = 0;
@@ -177,14 +181,14 @@ impl Device {
             self.resume_stores(user, context);
             return self.report_shared_filters(user, store_bit, context);
         }
+
         // The stamp changes whenever another connection holds the session.
         let stamp = grant.stamp;
         match &mut multi_store.joining {
             // Another connection has held the session since the first grant.
             Some(joining) if index == 0 && joining.join().stamp != stamp => return Err(STORE_LOST),
-            Some(joining) => {
-                joining.retained_scans += if is_first_grant { retained_scans } else { 0 }
-            }
+            Some(joining) if is_first_grant => joining.retained_scans += retained_scans,
+            Some(_) => {}
             None if started_without_store => {}
             None => {
                 multi_store.joining = Some(Box::new(JoinState {
@@ -208,7 +212,11 @@ impl Device {
         index: u8,
         context: &mut Context<'_>,
     ) -> Result<(), MqttError> {
-        let Some(multi_store) = self.multi_store.as_mut().filter(|it| it.joining.is_some()) else {
+        let Some(multi_store) = self
+            .multi_store
+            .as_mut()
+            .filter(|state| state.joining.is_some())
+        else {
             return Err(STORE_LOST);
         };
         multi_store.responded |= 1 << index;
@@ -225,21 +233,21 @@ impl Device {
         let all_stores = multi_store.layout.all_stores();
         if multi_store.responded != all_stores {
             return Ok(());
-        } else if multi_store.missing != 0 {
+        }
+        if multi_store.missing != 0 {
             self.restart_session_claim(user, context);
             return Ok(());
         }
+
         let joining = multi_store.joining.take();
         self.cut_off_connect_time = 0;
-        self.accept_device(
-            user,
-            joining.as_ref().is_some_and(|it| it.has_session),
-            context,
-        );
+        let has_session = joining.as_ref().is_some_and(|joining| joining.has_session);
+        self.accept_device(user, has_session, context);
         if let Some(joining) = joining {
             self.expect_retained_scans(user, joining.retained_scans, context);
             self.restore_filters(user, joining.join().subscriptions, context);
         }
+
         self.resume_stores(user, context);
         self.resume_if_throttled(user, context);
         self.report_shared_filters(user, all_stores, context)
@@ -282,14 +290,16 @@ impl Device {
 
     /// Asks each store to start sending once all stores before it have caught up.
     pub(super) fn resume_stores(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
-        let account = user.account();
-        let (token, Some(multi_store)) = (self.token, &mut self.multi_store) else {
+        let Some(multi_store) = &mut self.multi_store else {
             return;
         };
-        let may_send = |index: &u8| stores_below(*index) & !multi_store.caught_up == 0;
-        let due = store_indexes(multi_store.responded & !multi_store.resumed).filter(may_send);
-        let due: StoreSet = due.map(|index| 1 << index).sum();
+
+        let due: StoreSet = store_indexes(multi_store.responded & !multi_store.resumed)
+            .filter(|index| stores_below(*index) & !multi_store.caught_up == 0)
+            .map(|index| 1 << index)
+            .sum();
         multi_store.resumed |= due;
-        (context.requests.uplinks.schedule(account)).push(due, &Request::Resume { token });
+        let uplink = context.requests.uplinks.schedule(user.account());
+        uplink.push(due, &Request::Resume { token: self.token });
     }
 }

@@ -54,12 +54,14 @@ impl Client {
         else {
             return false;
         };
+
         let mut subject = Vec::new();
         if self.device().write_subject(&publish, &mut subject).is_err()
             || subject.starts_with(b"$JS.")
         {
             return false;
         }
+
         let attempt = PublishAttempt {
             subject: &subject,
             ..PublishAttempt::default()
@@ -107,19 +109,14 @@ impl Device {
                     .with_count(count.into());
                 user.endpoint.record_failure(failure, context);
             }
+
             let Some(id) = stored_id else { break };
-            self.send_to_store(
-                user,
-                StoreTarget::SenderOf(id),
-                &Request::Done { token, id },
-                context,
-            )?;
+            let request = Request::Done { token, id };
+            self.send_to_store(user, StoreTarget::SenderOf(id), &request, context)?;
         }
         Ok(())
     }
-}
 
-impl Device {
     #[inline]
     pub(super) fn handle_publish(
         &mut self,
@@ -142,9 +139,10 @@ impl Device {
         &mut self,
         user: &mut ConnectedUser,
         publish: Publish<'_>,
-        [subject, headers, tail]: &mut [Vec<u8>; 3],
+        scratch: &mut [Vec<u8>; 3],
         context: &mut Context<'_>,
     ) -> Result<(), MqttError> {
+        let [subject, headers, tail] = scratch;
         let Publish {
             qos,
             id,
@@ -160,6 +158,7 @@ impl Device {
         }
         user.member.published.count(payload.len());
         context.router.counters.published.count(payload.len());
+
         let response_kind = [
             ResponseKind::None,
             ResponseKind::Ack(Ack::Puback),
@@ -173,6 +172,7 @@ impl Device {
         {
             return self.respond_in_order(user, pending, context);
         }
+
         let subject = match user.map_and_authorize(subject, context) {
             Ok(subject) => subject,
             Err(PublishBlocked::DroppedByMapping) => {
@@ -183,6 +183,8 @@ impl Device {
                 return self.respond_in_order(user, rejection, context);
             }
         };
+
+        // Decide whether the session store must get the message.
         let mut needs_store =
             publish.is_retained || sparkplug::certificate_subject(&subject).is_some();
         let mut includes_store_id = publish.is_retained;
@@ -206,6 +208,8 @@ impl Device {
                 return Err(STORE_TIMEOUT);
             }
         }
+
+        // Write the headers, and check that the message still fits with them.
         let envelope = Envelope {
             qos,
             is_retained: publish.is_retained,
@@ -220,6 +224,7 @@ impl Device {
             properties: None,
         };
         envelope.write(properties, headers);
+
         let mut reserved_bytes = 0;
         if qos > 0 && needs_store {
             reserved_bytes = copies::reserved_bytes(envelope.store_id);
@@ -233,6 +238,8 @@ impl Device {
         }
         user.stamp(headers);
         context.router.charge(headers.len() / cost::HEADER_BYTES);
+
+        // A forbidden header rejects the message. A forbidden response topic only loses the reply.
         let reply = if properties.is_empty() {
             None
         } else if !user.allows_envelope(&subject, b"", headers, context) {
@@ -243,15 +250,19 @@ impl Device {
                 .filter(|reply| user.allows_envelope(&subject, reply, b"", context))
         };
         let reply = reply.as_deref().unwrap_or_default();
+
         if !is_exactly_once {
             let message = Message::write(&subject, reply, headers, payload, tail);
             user.route(&UniformBatch::single(message), None, context);
         }
         if qos == 0 && (!needs_store || cannot_retain(user, &subject, context)) {
             return Ok(());
-        } else if !needs_store {
+        }
+        if !needs_store {
             return self.respond_in_order(user, pending, context);
         }
+
+        // Send the message to the store. Its acknowledgement waits for the store's response.
         if publish.is_retained
             && let Some(with_publisher) =
                 with_publisher_header(user, headers, reserved_bytes + payload.len(), context)
@@ -271,13 +282,8 @@ impl Device {
             reply: Added(if is_exactly_once { reply } else { &[] }),
             requested_at,
         };
-        let store = self.send_and_await_response(
-            user,
-            StoreTarget::Topic(&subject),
-            &request,
-            pending,
-            context,
-        )?;
+        let target = StoreTarget::Topic(&subject);
+        let store = self.send_and_await_response(user, target, &request, pending, context)?;
         if is_exactly_once && let Some(spread) = &mut self.multi_store {
             spread.record_id(id, store);
         }
@@ -303,11 +309,10 @@ impl Device {
             return topic::to_subject(publish.topic, out);
         };
         if !(1..=MAX_TOPIC_ALIASES).contains(&alias) {
-            return Err(MqttError(
-                Reason::INVALID_ALIAS,
-                "a topic alias must be 1 to 32",
-            ));
+            let text = "a topic alias must be 1 to 32";
+            return Err(MqttError(Reason::INVALID_ALIAS, text));
         }
+
         let aliases = &mut self.rare().aliases;
         aliases.resize(aliases.len().max(alias as usize), Vec::new());
         let aliased_subject = &mut aliases[alias as usize - 1];
@@ -315,10 +320,8 @@ impl Device {
             topic::to_subject(publish.topic, out)?;
             aliased_subject.clone_from(out);
         } else if aliased_subject.is_empty() {
-            return Err(MqttError(
-                Reason::PROTOCOL_ERROR,
-                "the topic alias is unknown",
-            ));
+            let text = "the topic alias is unknown";
+            return Err(MqttError(Reason::PROTOCOL_ERROR, text));
         } else {
             out.extend_from_slice(aliased_subject);
         }
@@ -332,13 +335,10 @@ impl Device {
         }
         let is_new = self.rare().unreleased_ids.insert(id);
         if self.version == Version::V5 && self.rare().unreleased_ids.len() > MAX_PENDING.into() {
-            Err(MqttError(
-                Reason::RECEIVE_MAXIMUM_EXCEEDED,
-                "more than 1,024 messages are not released",
-            ))
-        } else {
-            Ok(is_new)
+            let text = "more than 1,024 messages are not released";
+            return Err(MqttError(Reason::RECEIVE_MAXIMUM_EXCEEDED, text));
         }
+        Ok(is_new)
     }
 
     /// The NATS reply subject for a message with a response topic.
@@ -349,11 +349,9 @@ impl Device {
         context: &mut Context<'_>,
     ) -> Option<Vec<u8>> {
         let mut response_subject = Vec::new();
-        topic::to_subject(
-            properties.bytes(kind::RESPONSE_TOPIC)?,
-            &mut response_subject,
-        )
-        .ok()?;
+        let response_topic = properties.bytes(kind::RESPONSE_TOPIC)?;
+        topic::to_subject(response_topic, &mut response_subject).ok()?;
+
         let Some(correlation) = properties.bytes(kind::CORRELATION_DATA) else {
             let is_reserved = is_reserved_reply(&response_subject)
                 || user.is_server_subject(&response_subject, context);
@@ -361,8 +359,12 @@ impl Device {
                 && response_subject.starts_with(trunkline_base::subject::INBOX_PREFIX);
             return (!is_reserved && !is_forbidden).then_some(response_subject);
         };
-        may_receive(user, &response_subject, b"", context).then_some(())?;
-        // Use a hash, because the token itself is secret.
+        if !may_receive(user, &response_subject, b"", context) {
+            return None;
+        }
+
+        // A reply subject has no field for correlation data, so responses come through an inbox.
+        // Its name uses a hash, because the token itself is secret.
         let inbox = format!("_INBOX.mqtt{:x}", client_id_hash(&self.token.to_le_bytes()));
         let pattern = format!("{inbox}.>");
         let slot = user.endpoint.id.slot;
@@ -397,13 +399,9 @@ impl Device {
             Ack::Pubrel => self.handle_pubrel(user, id, context),
             Ack::Pubrec if !reason.is_failure() && is_stored_id => {
                 outboxes.with_window(slot, |window, _, _| window.record_pubrec(id));
-                self.send_to_store(
-                    user,
-                    StoreTarget::SenderOf(id),
-                    &Request::Received { token, id },
-                    context,
-                )
-                .map(drop)
+                let request = Request::Received { token, id };
+                self.send_to_store(user, StoreTarget::SenderOf(id), &request, context)?;
+                Ok(())
             }
             Ack::Pubrec if !reason.is_failure() => {
                 outboxes.with_window(slot, |window, _, out| window.send_pubrel(id, out));
@@ -415,12 +413,8 @@ impl Device {
                 // Scanning eight in-flight entries costs one budget step.
                 context.router.charge(scanned.unwrap_or(0) / 8);
                 if is_stored_id {
-                    self.send_to_store(
-                        user,
-                        StoreTarget::SenderOf(id),
-                        &Request::Done { token, id },
-                        context,
-                    )?;
+                    let request = Request::Done { token, id };
+                    self.send_to_store(user, StoreTarget::SenderOf(id), &request, context)?;
                 }
                 self.drop_expired(user, context)
             }
@@ -441,19 +435,17 @@ impl Device {
         };
         let token = self.token;
         let pending = PendingResponse::ready(ResponseKind::Ack(Ack::Pubcomp), id, reason);
+
         if !self.is_persistent {
             return self.respond_in_order(user, pending, context);
         }
         // If no store holds the identifier, the first store responds (bit 0 of the set).
         let holders = StoreTarget::Stores(self.stores_holding(user, id, context)?.max(1));
-        (self.multi_store.iter_mut()).for_each(|spread| spread.free_id(id));
-        self.send_and_await_response(
-            user,
-            holders,
-            &Request::Release { token, id },
-            pending,
-            context,
-        )
-        .map(drop)
+        if let Some(multi_store) = &mut self.multi_store {
+            multi_store.free_id(id);
+        }
+        let request = Request::Release { token, id };
+        self.send_and_await_response(user, holders, &request, pending, context)?;
+        Ok(())
     }
 }

@@ -69,6 +69,11 @@ impl PendingResponse {
         }
     }
 
+    /// The entry for a request that no packet identifier belongs to.
+    pub(super) fn success(kind: ResponseKind) -> PendingResponse {
+        PendingResponse::ready(kind, 0, Reason::SUCCESS)
+    }
+
     /// Whether the connection cannot proceed without the session store's response.
     pub(super) fn is_awaited(&self) -> bool {
         self.awaited_stores != 0 && self.kind != ResponseKind::None
@@ -93,6 +98,7 @@ impl Device {
         {
             return Err(STORE_TIMEOUT);
         }
+
         let stores = match target {
             StoreTarget::Topic(subject) => uplink.stores_of(subject),
             StoreTarget::SenderOf(id) => self.sender_of(id),
@@ -115,6 +121,7 @@ impl Device {
     ) -> Result<StoreSet, MqttError> {
         let stores = self.send_to_store(user, target, request, context)?;
         debug_assert!(stores != 0, "a store answers");
+
         let pending = PendingResponse {
             awaited_stores: stores,
             ..pending
@@ -137,13 +144,11 @@ impl Device {
     ) -> Result<(), MqttError> {
         if self.pending.is_empty() {
             return self.send_response(user, pending, context);
-        } else if self.awaited_count == 0
-            && !context
-                .requests
-                .uplinks
-                .get_or_create(user.account())
-                .is_open()
-        {
+        }
+
+        // Nothing that the client awaits is pending, so do not wait behind an unavailable store.
+        let uplinks = &mut context.requests.uplinks;
+        if self.awaited_count == 0 && !uplinks.get_or_create(user.account()).is_open() {
             self.renew_claim(user, context)?;
             return self.send_response(user, pending, context);
         }
@@ -158,15 +163,10 @@ impl Device {
         user: &mut ConnectedUser,
         context: &mut Context<'_>,
     ) -> Result<(), MqttError> {
-        while let Some(next) = self
-            .pending
-            .front()
-            .copied()
-            .filter(|it| it.awaited_stores == 0)
-        {
-            self.pending.pop_front();
+        while let Some(next) = self.pending.pop_front_if(|next| next.awaited_stores == 0) {
             self.send_response(user, next, context)?;
         }
+
         let account = user.account();
         if self.pending.is_empty() {
             self.pending = VecDeque::new();
@@ -177,11 +177,12 @@ impl Device {
             // now instead of behind it.
             context.router.charge(self.pending.len() / 8);
             let entries = std::mem::take(&mut self.pending).into_iter();
-            let (waiting, ready): (VecDeque<_>, _) = entries.partition(|it| it.awaited_stores != 0);
+            let (waiting, ready): (VecDeque<_>, _) =
+                entries.partition(|entry| entry.awaited_stores != 0);
             self.pending = waiting;
-            ready
-                .into_iter()
-                .try_for_each(|it| self.send_response(user, it, context))?;
+            for response in ready {
+                self.send_response(user, response, context)?;
+            }
         }
         Ok(())
     }
@@ -190,18 +191,21 @@ impl Device {
     fn send_response(
         &mut self,
         user: &mut ConnectedUser,
-        PendingResponse {
-            kind, id, reason, ..
-        }: PendingResponse,
+        response: PendingResponse,
         context: &mut Context<'_>,
     ) -> Result<(), MqttError> {
+        let PendingResponse {
+            kind, id, reason, ..
+        } = response;
         let version = self.version;
         match kind {
             ResponseKind::None | ResponseKind::Joined | ResponseKind::CaughtUp => {}
             ResponseKind::Ack(ack) => {
                 if ack == Ack::Pubrec && reason.is_failure() {
                     self.rare().unreleased_ids.remove(&id);
-                    (self.multi_store.iter_mut()).for_each(|spread| spread.free_id(id));
+                    if let Some(multi_store) = &mut self.multi_store {
+                        multi_store.free_id(id);
+                    }
                 }
                 send_packet(user, context, |out| {
                     write::ack(version, ack, id, reason, out)
@@ -227,8 +231,8 @@ impl Device {
             }
             ResponseKind::FiltersAck(first_byte) => {
                 let codes = std::mem::take(&mut self.rare().reason_codes);
-                self.rare.take_if(|it| {
-                    it.unreleased_ids.is_empty() && it.aliases.is_empty() && !it.awaits_drain
+                self.rare.take_if(|rare| {
+                    rare.unreleased_ids.is_empty() && rare.aliases.is_empty() && !rare.awaits_drain
                 });
                 send_packet(user, context, |out| {
                     write::filters_ack(version, first_byte, id, &codes, out)
@@ -260,6 +264,7 @@ impl Device {
             if next.awaited_stores & store == 0 {
                 continue;
             }
+
             remaining -= 1;
             next.awaited_stores &= !store;
             self.awaited_count -=
@@ -267,6 +272,7 @@ impl Device {
             if !reason.is_failure() {
                 continue;
             }
+
             next.reason = reason;
             match next.kind {
                 // MQTT 5 reports the failure in the ack. MQTT 3.1.1 has no negative
@@ -285,6 +291,7 @@ impl Device {
                 _ => {}
             }
         }
+
         context.router.charge(index / 8);
         self.waiting_since = context.now;
         self.send_ready_responses(user, context)?;

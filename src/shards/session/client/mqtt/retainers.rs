@@ -28,12 +28,13 @@ pub(super) fn with_publisher_header(
     let name = user.profile.user();
     let is_header_safe_name =
         user.profile.token_user().is_none() && !name.contains(char::is_control);
-    directory
-        .configured_user(name)
-        .filter(|_| is_header_safe_name && name.trim() == name)?;
+    if !is_header_safe_name || name.trim() != name || directory.configured_user(name).is_none() {
+        return None;
+    }
+
     let value = realm_prefix(user, context) + name;
     let block = headers::with(block, RETAINED_BY, value.as_bytes());
-    Some(block).filter(|it| it.len() + other_bytes <= user.member.rules.payload_max)
+    (block.len() + other_bytes <= user.member.rules.payload_max).then_some(block)
 }
 
 /// Whether the publisher of a retained message was removed, or has lost its permission.
@@ -45,25 +46,27 @@ pub(super) fn is_publisher_revoked(
     let mut entries = headers::iter(content.headers);
     let value = entries.find(|(name, _)| *name == RETAINED_BY.as_bytes());
     let value = value.and_then(|(_, value)| std::str::from_utf8(value).ok());
-    let Some(name) = value.and_then(|it| it.strip_prefix(&realm_prefix(user, context))) else {
+    let Some(name) = value.and_then(|value| value.strip_prefix(&realm_prefix(user, context)))
+    else {
         return false;
     };
-    let subject = content
-        .subject
-        .strip_prefix(CERTIFICATES)
-        .unwrap_or(content.subject);
+
     let directory = context.settings.directory(user.endpoint.kind);
-    directory.configured_user(name).is_none_or(|(_, identity)| {
-        // A grant may be for a whole stream, whose subjects are not known here. So for a user with
-        // grants, only `publish.deny` counts.
-        identity
-            .permissions
-            .as_ref()
-            .is_some_and(|it| match it.grants() {
-                Some(_) => it.denies_publish(subject),
-                None => !it.may_publish(subject),
-            })
-    })
+    let Some((_, identity)) = directory.configured_user(name) else {
+        return true;
+    };
+    let Some(permissions) = &identity.permissions else {
+        return false;
+    };
+
+    // A grant may be for a whole stream, whose subjects are not known here. So for a user with
+    // grants, only `publish.deny` counts.
+    let subject = content.subject;
+    let subject = subject.strip_prefix(CERTIFICATES).unwrap_or(subject);
+    match permissions.grants() {
+        Some(_) => permissions.denies_publish(subject),
+        None => !permissions.may_publish(subject),
+    }
 }
 
 /// A hash that identifies the cluster and the account.

@@ -3,6 +3,7 @@
 //! positive response. The *agent* talks to the stores for all devices of an account on this shard.
 //! *Hot path* of QoS 1 and 2.
 
+use super::connect::decode_will;
 use super::cut_off::{
     ANNOUNCEMENT_DELAY, Rank, can_be_cut_off, id_entry, publish_will, wall_nanos,
 };
@@ -22,14 +23,10 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
 use trunkline_mqtt::StoreFailure;
 use trunkline_mqtt::layout::StoreSet;
-use trunkline_mqtt::records::{
-    self, Added, Claim, ConnectionEvent, Record, Request, SessionSettings, Will,
-};
-use trunkline_protocols::protocol::mqtt::delivery::Delivery;
-use trunkline_protocols::protocol::mqtt::delivery::QueueMode;
+use trunkline_mqtt::records::{self, Added, Claim, ConnectionEvent, Request, SessionSettings};
+use trunkline_protocols::protocol::mqtt::delivery::{Delivery, QueueMode};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
-use trunkline_protocols::protocol::mqtt::window::PushOutcome;
-use trunkline_protocols::protocol::mqtt::window::Window;
+use trunkline_protocols::protocol::mqtt::window::{PushOutcome, Window};
 use trunkline_protocols::protocol::mqtt::{MqttError, Reason, Version};
 use trunkline_routing::lanes::Pause;
 
@@ -69,10 +66,8 @@ impl Client {
     /// Whether this is a device that has requested its session in this account.
     #[inline]
     pub fn uses_uplink(&self, account: AccountId) -> bool {
-        self.device
-            .as_ref()
-            .is_some_and(|it| it.stage >= Stage::Claiming)
-            && self.user.account() == account
+        let stage = self.device.as_ref().map(|device| device.stage);
+        stage.is_some_and(|stage| stage >= Stage::Claiming) && self.user.account() == account
     }
 }
 
@@ -126,10 +121,9 @@ impl Device {
             && can_be_cut_off(account, context);
         if !waits_for_channel {
             return self.renew_claim(user, context);
-        } else if is_new
-            && self.cut_off_connect_time == 0
-            && self.is_served_without_store(user, context)
-        {
+        }
+
+        if is_new && self.cut_off_connect_time == 0 && self.is_served_without_store(user, context) {
             self.connect_without_store(user, context);
         }
         Ok(())
@@ -153,12 +147,8 @@ impl Device {
         user: &mut ConnectedUser,
         context: &mut Context<'_>,
     ) -> Result<(), MqttError> {
-        let generation = context
-            .requests
-            .uplinks
-            .get_or_create(user.account())
-            .generation;
-        if self.generation == generation {
+        let uplink = context.requests.uplinks.get_or_create(user.account());
+        if self.generation == uplink.generation {
             Ok(())
         } else {
             self.renew_claim_slow(user, context)
@@ -178,28 +168,38 @@ impl Device {
         } else {
             StoreSet::MAX
         };
-        let is_joining = (self.multi_store.as_ref()).is_some_and(|it| it.joining.is_some());
-        if self.retained_scans > 0
-            || self
-                .pending
-                .iter()
-                .any(|it| it.is_awaited() && it.awaited_stores & reset_stores != 0)
-            || is_joining && !is_same_layout
-        {
+
+        // Work that was in flight on a reset channel is lost.
+        let has_lost_request = self
+            .pending
+            .iter()
+            .any(|response| response.is_awaited() && response.awaited_stores & reset_stores != 0);
+        if self.retained_scans > 0 || has_lost_request || self.is_joining() && !is_same_layout {
             return Err(STORE_LOST);
-        } else if !is_same_layout {
+        }
+
+        if !is_same_layout {
             self.switch_layout(layout);
         }
-        (self.multi_store.iter_mut()).for_each(|spread| spread.reset_stores(reset_stores));
+        if let Some(multi_store) = &mut self.multi_store {
+            multi_store.reset_stores(reset_stores);
+        }
         // A retained QoS 0 message has no delivery guarantee, so release the responses queued
         // behind it.
-        self.pending
-            .iter_mut()
-            .for_each(|it| it.awaited_stores &= !reset_stores);
+        for response in &mut self.pending {
+            response.awaited_stores &= !reset_stores;
+        }
+
         self.claim_session(user, reset_stores & layout.all_stores(), context);
         self.send_ready_responses(user, context)?;
         self.resume_if_throttled(user, context);
         Ok(())
+    }
+
+    /// Whether the first of several stores has granted the session, and `CONNACK` is not sent yet.
+    fn is_joining(&self) -> bool {
+        let multi_store = self.multi_store.as_ref();
+        multi_store.is_some_and(|state| state.joining.is_some())
     }
 
     /// Claims the session at these stores. A new connection asks the first store, and the others
@@ -210,8 +210,7 @@ impl Device {
         mut stores: StoreSet,
         context: &mut Context<'_>,
     ) {
-        let is_joining = (self.multi_store.as_ref()).is_some_and(|it| it.joining.is_some());
-        if self.stage == Stage::Claiming && self.cut_off_connect_time == 0 && !is_joining {
+        if self.stage == Stage::Claiming && self.cut_off_connect_time == 0 && !self.is_joining() {
             // Bit 0 is the first store.
             stores &= 1;
         }
@@ -242,17 +241,16 @@ impl Device {
                 expiry_seconds: self.settings.expiry_seconds.max(self.is_tracked.into()),
                 ..self.settings
             },
-            will: self
-                .will
-                .as_deref()
-                .and_then(|mut bytes| Will::read(&mut bytes)),
+            will: decode_will(self.will.as_deref()),
             // The stores share the outbox, so each gets an equal part of its limit.
             outbox_bytes_max: (context.settings.outbox.pending / uplink.stores.len())
                 .try_into()
                 .unwrap_or(u32::MAX),
         };
-        let cut_off_connect_time = Added(self.cut_off_connect_time);
-        if let Some(joining) = self.multi_store.as_ref().and_then(|it| it.joining.as_ref()) {
+
+        if let Some(multi_store) = &self.multi_store
+            && let Some(joining) = &multi_store.joining
+        {
             let is_clean_start = !joining.has_session;
             let join = joining.join();
             let claim = Claim {
@@ -265,13 +263,12 @@ impl Device {
             uplink.push(stores & !1, &Request::Join { claim, join });
             stores &= 1;
         }
-        uplink.push(
-            stores,
-            &Request::Claim {
-                claim,
-                partitioned_since: cut_off_connect_time,
-            },
-        );
+
+        let request = Request::Claim {
+            claim,
+            partitioned_since: Added(self.cut_off_connect_time),
+        };
+        uplink.push(stores, &request);
     }
 
     /// Counts the messages that a closing connection loses as a member of a shared subscription
@@ -303,6 +300,8 @@ impl Device {
         if !uplink.outage.connections_by_id.is_empty() {
             uplink.outage.connections_by_id.remove(&id_entry(user));
         }
+
+        // The store never saw an unclaimed session, so a claim must precede its leave request.
         let mut notifies_store = true;
         if self.generation == UNCLAIMED {
             let has_will = self.will.is_some();
@@ -315,24 +314,21 @@ impl Device {
                 self.claim_session(user, all_stores, context);
             }
         }
-        let will = self
-            .will
-            .as_deref()
-            .filter(|_| self.stage == Stage::Connected);
-        let will = will.and_then(|mut bytes| Will::read(&mut bytes));
-        // A reload may have revoked the permission.
-        let permissions = user
-            .granted
-            .as_deref()
-            .map(|permissions| permissions.permissions());
-        let will =
-            will.filter(|will| permissions.is_none_or(|it| it.may_write(will.content.subject)));
+
+        // A reload may have revoked the permission for the will.
+        let will = decode_will(self.will.as_deref()).filter(|will| {
+            let subject = will.content.subject;
+            let granted = user.granted.as_deref();
+            self.stage == Stage::Connected
+                && granted.is_none_or(|granted| granted.permissions().may_write(subject))
+        });
         if !notifies_store {
             if let Some(will) = will {
                 publish_will(user.account(), will.content, context);
             }
             return;
         }
+
         let requested_at = Added(wall_nanos(context));
         let uplink = context.requests.uplinks.schedule(user.account());
         uplink.send_leave(&Request::Leave {
@@ -354,7 +350,9 @@ impl Device {
         context: &mut Context<'_>,
     ) {
         self.retained_scans += count;
-        (0..count).for_each(|_| pause_live_deliveries(user, context));
+        for _ in 0..count {
+            pause_live_deliveries(user, context);
+        }
     }
 
     pub(super) fn finish_retained_scan(
@@ -402,20 +400,22 @@ impl Device {
         let is_cut_off = uplink.outage.is_cut_off;
         let may_start_without_store =
             is_store_remote && (is_cut_off || uplink.may_become_cut_off());
+
         if self.is_taken_over {
             return Err(log_takeover(user, context));
-        } else if self.stage == Stage::Claiming && self.cut_off_connect_time != 0 {
-            match self.waiting_since.after(ANNOUNCEMENT_DELAY) {
-                at if at > context.now => self.check_at = at,
-                _ => {
-                    self.accept_device(user, false, context);
-                    // With several stores, some may have granted the session in the meantime.
-                    if self.multi_store.is_some() {
-                        self.renew_claim(user, context)?;
-                        self.resume_stores(user, context);
-                    }
-                    self.resume_if_throttled(user, context);
+        }
+        if self.stage == Stage::Claiming && self.cut_off_connect_time != 0 {
+            let accept_at = self.waiting_since.after(ANNOUNCEMENT_DELAY);
+            if accept_at > context.now {
+                self.check_at = accept_at;
+            } else {
+                self.accept_device(user, false, context);
+                // With several stores, some may have granted the session in the meantime.
+                if self.multi_store.is_some() {
+                    self.renew_claim(user, context)?;
+                    self.resume_stores(user, context);
                 }
+                self.resume_if_throttled(user, context);
             }
         } else if self.stage == Stage::Claiming || self.awaited_count > 0 {
             // The store sends in order, so any traffic from it means progress towards our response.
@@ -429,6 +429,7 @@ impl Device {
                 return Err(STORE_TIMEOUT);
             }
         }
+
         if self.catch_up_at <= context.now {
             self.catch_up_at = MonoTime::NEVER;
             self.catch_up(user, context)?;
@@ -453,18 +454,22 @@ impl Device {
             self.schedule_check(user, DRAIN_POLL_INTERVAL, context);
             return Ok(());
         }
-        let token = self.token;
-        let in_flight_max = Added(0);
-        self.send_to_store(
-            user,
-            StoreTarget::ALL,
-            &Request::Drained {
-                token,
-                in_flight_max,
-            },
-            context,
-        )
-        .map(drop)
+        self.send_drained(user, 0, context)
+    }
+
+    /// Lets the stores send more. An `in_flight_max` of 0 keeps their limit.
+    fn send_drained(
+        &mut self,
+        user: &mut ConnectedUser,
+        in_flight_max: u16,
+        context: &mut Context<'_>,
+    ) -> Result<(), MqttError> {
+        let request = Request::Drained {
+            token: self.token,
+            in_flight_max: Added(in_flight_max),
+        };
+        self.send_to_store(user, StoreTarget::ALL, &request, context)?;
+        Ok(())
     }
 
     /// Applies `max_ack_pending` after a reload.
@@ -478,24 +483,14 @@ impl Device {
         if self.stage != Stage::Connected || self.settings.in_flight_max == max {
             return Ok(());
         }
+
         self.settings.in_flight_max = max;
         let outboxes = &mut context.router.outboxes;
         outboxes.with_window(slot, |window, _, out| window.set_in_flight_max(max, out));
         if self.generation == UNCLAIMED {
             return Ok(());
         }
-        let token = self.token;
-        let in_flight_max = Added(max);
-        let sent = self.send_to_store(
-            user,
-            StoreTarget::ALL,
-            &Request::Drained {
-                token,
-                in_flight_max,
-            },
-            context,
-        );
-        sent.map(drop)
+        self.send_drained(user, max, context)
             .map_err(|error| self.fail(user, error, context))
     }
 
@@ -506,10 +501,8 @@ impl Device {
     ) {
         if self.is_throttled && !self.must_wait(user, context) {
             self.is_throttled = false;
-            context
-                .router
-                .outboxes
-                .pause(as_sender(user, context), Pause::Unthrottled);
+            let sender = as_sender(user, context);
+            context.router.outboxes.pause(sender, Pause::Unthrottled);
         }
     }
 
@@ -528,6 +521,7 @@ impl Device {
             self.renew_claim(user, context)
                 .map_err(|error| self.fail(user, error, context))?;
         }
+
         let result = match event {
             ConnectionEvent::Granted {
                 store_id,
@@ -546,32 +540,32 @@ impl Device {
                 }
                 let outboxes = &mut context.router.outboxes;
                 outboxes.with_window(slot, |window, _, _| window.set_store_id(store_id));
+
                 if self.stage == Stage::Connected && self.is_persistent && !has_session {
-                    return Err(self.fail(
-                        user,
-                        MqttError(Reason::UNAVAILABLE, SESSION_LOST),
-                        context,
-                    ));
-                }
-                match grant.0.filter(|_| self.multi_store.is_some()) {
-                    Some(grant) => self.handle_multi_store_grant(
+                    Err(MqttError(Reason::UNAVAILABLE, SESSION_LOST))
+                } else if self.multi_store.is_some()
+                    && let Some(grant) = grant.0
+                {
+                    let session = GrantedSession {
+                        has_session,
+                        retained_scans,
+                    };
+                    self.handle_multi_store_grant(
                         user,
                         store_index,
                         grant,
-                        GrantedSession {
-                            has_session,
-                            retained_scans,
-                        },
+                        session,
                         subscriptions,
                         context,
-                    ),
-                    None => self.handle_single_store_grant(
+                    )
+                } else {
+                    self.handle_single_store_grant(
                         user,
                         has_session,
                         retained_scans,
                         subscriptions,
                         context,
-                    ),
+                    )
                 }
             }
             ConnectionEvent::Missing { .. } => {
@@ -603,10 +597,8 @@ impl Device {
             }
             ConnectionEvent::Deliver { delivery, .. } => self.deliver(user, &delivery, context),
             ConnectionEvent::Release { id, .. } => {
-                context
-                    .router
-                    .outboxes
-                    .with_window(slot, |window, _, out| window.send_pubrel(id, out));
+                let outboxes = &mut context.router.outboxes;
+                outboxes.with_window(slot, |window, _, out| window.send_pubrel(id, out));
                 Ok(())
             }
             ConnectionEvent::Mark { .. } => self.await_drain(user, context),
@@ -681,6 +673,7 @@ impl Device {
             age_seconds: stored.age_seconds,
             properties: stored.properties,
         };
+
         let is_withheld = stored.is_retained
             && (stored.qos == 2 && mqtt_options(context).rejects_qos2
                 || is_publisher_revoked(user, &content, context));
@@ -693,6 +686,9 @@ impl Device {
         } else {
             Some(PushOutcome::Undeliverable)
         };
+
+        let token = self.token;
+        let id = stored.id;
         match outcome {
             Some(PushOutcome::Accepted) => {
                 router.outboxes.count_delivery(slot, content.payload.len());
@@ -701,34 +697,19 @@ impl Device {
             Some(PushOutcome::Undeliverable) => {
                 router.counters.dropped_unfit += u64::from(is_allowed);
                 if stored.qos > 0 {
-                    let token = self.token;
                     // The client may hold the identifier of the first delivery until it is
                     // released.
                     let request = if stored.qos == 2 && stored.is_duplicate {
-                        Request::Received {
-                            token,
-                            id: stored.id,
-                        }
+                        Request::Received { token, id }
                     } else {
-                        Request::Done {
-                            token,
-                            id: stored.id,
-                        }
+                        Request::Done { token, id }
                     };
-                    return self
-                        .send_to_store(user, StoreTarget::SenderOf(stored.id), &request, context)
-                        .map(drop);
+                    self.send_to_store(user, StoreTarget::SenderOf(id), &request, context)?;
                 }
             }
             Some(PushOutcome::Received) => {
-                let token = self.token;
-                let request = Request::Received {
-                    token,
-                    id: stored.id,
-                };
-                return self
-                    .send_to_store(user, StoreTarget::SenderOf(stored.id), &request, context)
-                    .map(drop);
+                let request = Request::Received { token, id };
+                self.send_to_store(user, StoreTarget::SenderOf(id), &request, context)?;
             }
             Some(PushOutcome::Skipped) if stored.is_timed_resend => {
                 let failure = StoreFailure::Unacknowledged.to_failure(content.subject);

@@ -59,15 +59,12 @@ impl Device {
         user: &mut ConnectedUser,
         context: &mut Context<'_>,
     ) -> Result<(), MqttError> {
-        if !context
-            .requests
-            .uplinks
-            .get_or_create(user.account())
-            .is_open()
-        {
+        let uplink = context.requests.uplinks.get_or_create(user.account());
+        if !uplink.is_open() {
             // The grant on the next channel reschedules this.
             return Ok(());
         }
+
         let filters = self.filters.take_missing_retained();
         // Request QoS 0 for a tracked session. With a higher QoS, the session store would give it a
         // queue.
@@ -78,15 +75,9 @@ impl Device {
                 options: entry.options.granted(max_qos).0,
                 ..entry.subscription()
             };
-            let pending = PendingResponse::ready(ResponseKind::CaughtUp, 0, Reason::SUCCESS);
-            self.request_subscription(
-                user,
-                StoreTarget::ALL,
-                subscription,
-                true,
-                pending,
-                context,
-            )?;
+            let pending = PendingResponse::success(ResponseKind::CaughtUp);
+            let target = StoreTarget::ALL;
+            self.request_subscription(user, target, subscription, true, pending, context)?;
         }
         Ok(())
     }
@@ -125,6 +116,7 @@ impl Device {
             // that is in its log.
             subscription.options = options.granted(0).0;
         }
+
         let request = Request::Subscribe {
             token: self.token,
             subscription,
@@ -157,6 +149,7 @@ impl Device {
         let Some(entry) = entry.filter(|entry| entry.queue_mode == QueueMode::None) else {
             return Ok(());
         };
+
         let subscription = Subscription {
             group,
             pattern,
@@ -165,15 +158,9 @@ impl Device {
         };
         let added = self.add_filter(user, subscription, context);
         added.map_err(|reason| MqttError(reason, "a shared subscription cannot be renewed"))?;
-        let pending = PendingResponse::ready(ResponseKind::Joined, 0, Reason::SUCCESS);
-        self.request_subscription(
-            user,
-            StoreTarget::ALL,
-            subscription,
-            false,
-            pending,
-            context,
-        )
+        let pending = PendingResponse::success(ResponseKind::Joined);
+        let target = StoreTarget::ALL;
+        self.request_subscription(user, target, subscription, false, pending, context)
     }
 
     /// Reports the shared subscriptions without a queue to these session stores. Repeated on each
@@ -185,12 +172,13 @@ impl Device {
         context: &mut Context<'_>,
     ) -> Result<(), MqttError> {
         // A space in the name separates the pattern from the group of a shared subscription.
-        let is_unqueued =
-            |entry: &&Filter| entry.queue_mode == QueueMode::None && entry.name.contains(&b' ');
-        let unqueued = self.filters.iter().filter(is_unqueued);
-        let unqueued: Vec<_> = unqueued
+        let unqueued: Vec<_> = self
+            .filters
+            .iter()
+            .filter(|entry| entry.queue_mode == QueueMode::None && entry.name.contains(&b' '))
             .map(|entry| to_bytes(&entry.subscription()))
             .collect();
+
         for bytes in unqueued {
             context.router.charge(cost::LOOKUP);
             let entry =
@@ -202,15 +190,9 @@ impl Device {
                 // The session store would give the subscription a queue without being asked.
                 self.join_queue(user, entry.group, entry.pattern, context)?;
             } else {
-                let pending = PendingResponse::ready(ResponseKind::None, 0, Reason::SUCCESS);
-                self.request_subscription(
-                    user,
-                    StoreTarget::Stores(stores),
-                    entry,
-                    false,
-                    pending,
-                    context,
-                )?;
+                let pending = PendingResponse::success(ResponseKind::None);
+                let target = StoreTarget::Stores(stores);
+                self.request_subscription(user, target, entry, false, pending, context)?;
             }
         }
         Ok(())
@@ -227,22 +209,18 @@ impl Device {
         let Some(index) = self.filters.iter().position(|entry| entry.number == number) else {
             return Ok(());
         };
+
         let token = self.token;
         let entry = self.filters.remove(user, index, context);
         if self.multi_store.is_some() {
             let Subscription { group, pattern, .. } = entry.subscription();
-            let no_response = PendingResponse::ready(ResponseKind::None, 0, Reason::SUCCESS);
-            self.send_and_await_response(
-                user,
-                StoreTarget::ALL,
-                &Request::Unsubscribe {
-                    token,
-                    group,
-                    pattern,
-                },
-                no_response,
-                context,
-            )?;
+            let request = Request::Unsubscribe {
+                token,
+                group,
+                pattern,
+            };
+            let pending = PendingResponse::success(ResponseKind::None);
+            self.send_and_await_response(user, StoreTarget::ALL, &request, pending, context)?;
         }
         Ok(())
     }
@@ -271,9 +249,7 @@ impl Device {
         let is_persistent = self.is_persistent;
         self.filters.add(user, subscription, is_persistent, context)
     }
-}
 
-impl Device {
     pub(super) fn handle_subscribe(
         &mut self,
         user: &mut ConnectedUser,
@@ -288,11 +264,21 @@ impl Device {
         for (filter, options) in filters {
             self.subscribe_one(user, filter, options, identifier, context)?;
         }
-        self.respond_in_order(
-            user,
-            PendingResponse::ready(ResponseKind::FiltersAck(write::SUBACK), id, Reason::SUCCESS),
-            context,
-        )
+
+        let kind = ResponseKind::FiltersAck(write::SUBACK);
+        let pending = PendingResponse::ready(kind, id, Reason::SUCCESS);
+        self.respond_in_order(user, pending, context)
+    }
+
+    /// Adds one filter's reason code to the next `SUBACK` or `UNSUBACK`.
+    fn respond_to_filter(
+        &mut self,
+        user: &mut ConnectedUser,
+        reason: Reason,
+        context: &mut Context<'_>,
+    ) -> Result<(), MqttError> {
+        let pending = PendingResponse::ready(ResponseKind::FilterCode, 0, reason);
+        self.respond_in_order(user, pending, context)
     }
 
     fn subscribe_one(
@@ -314,34 +300,28 @@ impl Device {
                 failures::rejected_subscription("invalid_subject", "invalid topic filter");
             user.endpoint
                 .record_failure(failure.with_message(filter_text, b""), context);
-            return self.respond_in_order(
-                user,
-                PendingResponse::ready(ResponseKind::FilterCode, 0, Reason::INVALID_FILTER),
-                context,
-            );
+            return self.respond_to_filter(user, Reason::INVALID_FILTER, context);
         };
+
         if !group.is_empty() && requested.is_no_local() {
-            return Err(MqttError(
-                Reason::PROTOCOL_ERROR,
-                "a shared subscription cannot be \"no local\"",
-            ));
-        } else if self.is_bridge && group.is_empty() {
+            let text = "a shared subscription cannot be \"no local\"";
+            return Err(MqttError(Reason::PROTOCOL_ERROR, text));
+        }
+        if self.is_bridge && group.is_empty() {
             requested.0 |= SubscriptionOptions::BRIDGE_DEFAULTS;
         }
-        let mut options = requested.granted(if mqtt_options(context).downgrades_qos2 {
-            1
-        } else {
-            2
-        });
+        let downgrades_qos2 = mqtt_options(context).downgrades_qos2;
+        let mut options = requested.granted(if downgrades_qos2 { 1 } else { 2 });
+
         let existing = self.filters.get(group, &pattern);
-        let (had_queue, needs_retained) = existing.map_or((false, false), |entry| {
-            (entry.queue_mode != QueueMode::None, entry.needs_retained)
-        });
+        let had_queue = existing.is_some_and(|entry| entry.queue_mode != QueueMode::None);
+        let needs_retained = existing.is_some_and(|entry| entry.needs_retained);
         let suspended_number = existing.and_then(|entry| entry.suspended_number);
         let is_without_store = !had_queue && self.is_served_without_store(user, context);
         if !is_without_store && self.wants_queue(user, group, &pattern, options.qos(), context) {
             options.0 |= SubscriptionOptions::QUEUED;
         }
+
         let subscription = Subscription {
             group,
             pattern: &pattern,
@@ -350,48 +330,37 @@ impl Device {
         };
         let (number, is_new) = match self.add_filter(user, subscription, context) {
             Ok(added) => added,
-            Err(reason) => {
-                return self.respond_in_order(
-                    user,
-                    PendingResponse::ready(ResponseKind::FilterCode, 0, reason),
-                    context,
-                );
-            }
+            Err(reason) => return self.respond_to_filter(user, reason, context),
         };
+
         let wants_retained = group.is_empty() && requested.wants_retained(is_new);
         if is_without_store {
             if wants_retained || needs_retained {
                 self.filters.mark_needs_retained(group, &pattern);
             }
-            let granted =
-                PendingResponse::ready(ResponseKind::FilterCode, 0, Reason(options.qos()));
-            return self.respond_in_order(user, granted, context);
+            return self.respond_to_filter(user, Reason(options.qos()), context);
         }
+
         // A repeated `SUBSCRIBE` must not resume the filter before the first one has been answered.
-        let is_suspended = (is_new && !group.is_empty())
-            .then_some(number)
-            .or(suspended_number)
-            .is_some_and(|it| self.filters.suspend(user, group, &pattern, it, context));
-        let pending = PendingResponse::ready(
-            ResponseKind::Subscribed {
-                number,
-                wants_retained,
-                is_suspended,
-            },
-            0,
-            Reason(options.qos()),
-        );
+        let first_number = if is_new && !group.is_empty() {
+            Some(number)
+        } else {
+            suspended_number
+        };
+        let is_suspended = first_number
+            .is_some_and(|first| self.filters.suspend(user, group, &pattern, first, context));
+
+        let kind = ResponseKind::Subscribed {
+            number,
+            wants_retained,
+            is_suspended,
+        };
+        let pending = PendingResponse::ready(kind, 0, Reason(options.qos()));
         if !wants_retained && !self.is_tracked && !options.requests_queue() && group.is_empty() {
             return self.respond_in_order(user, pending, context);
         }
-        self.request_subscription(
-            user,
-            StoreTarget::ALL,
-            subscription,
-            wants_retained,
-            pending,
-            context,
-        )
+        let target = StoreTarget::ALL;
+        self.request_subscription(user, target, subscription, wants_retained, pending, context)
     }
 
     /// Whether a filter must ask for a queue. With QoS 1 or 2, a persistent session has one anyway.
@@ -403,35 +372,28 @@ impl Device {
         qos: u8,
         context: &mut Context<'_>,
     ) -> bool {
-        let account = user.account();
-        let settings = context.settings;
-        let awaits_invitation = self.awaits_invitation(group, context);
-        if qos == 0 || awaits_invitation {
+        if qos == 0 || self.awaits_invitation(group, context) {
             // A member keeps its queue, which may hold messages for it.
-            let existing = self
-                .filters
-                .get(group, pattern)
-                .filter(|_| !group.is_empty());
+            let existing = self.filters.get(group, pattern);
             return self.can_queue
+                && !group.is_empty()
                 && existing.is_some_and(|entry| entry.queue_mode != QueueMode::None);
-        } else if self.is_tracked {
+        }
+        if self.is_tracked {
             return !self.is_persistent;
         }
+
+        let account = user.account();
+        let name = context.settings.accounts.name(account);
+        if !self.can_queue || !context.settings.options.shares_mqtt_session_store(name) {
+            return false;
+        }
+
         // The other members may be NATS clients, which cannot use a queue. If they are devices with
         // a queue, the session store reports that.
-        let mut may_have_nats_members = || {
-            let scope = Scope::published(account);
-            let is_open_to_nats = !group.is_empty() && topic::queue_group(group, pattern) == group;
-            is_open_to_nats
-                && context
-                    .router
-                    .interest
-                    .has_group_interest(scope, pattern, group)
-        };
-        let name = settings.accounts.name(account);
-        self.can_queue
-            && settings.options.shares_mqtt_session_store(name)
-            && !may_have_nats_members()
+        let is_open_to_nats = !group.is_empty() && topic::queue_group(group, pattern) == group;
+        let interest = &mut context.router.interest;
+        !(is_open_to_nats && interest.has_group_interest(Scope::published(account), pattern, group))
     }
 
     pub(super) fn handle_unsubscribe(
@@ -445,52 +407,37 @@ impl Device {
         for (text, _) in filters {
             context.router.charge(cost::LOOKUP + text.len());
             let Some(topic::Filter { group, pattern }) = topic::to_filter(text) else {
-                self.respond_in_order(
-                    user,
-                    PendingResponse::ready(ResponseKind::FilterCode, 0, Reason::INVALID_FILTER),
-                    context,
-                )?;
+                self.respond_to_filter(user, Reason::INVALID_FILTER, context)?;
                 continue;
             };
+
             let index = self.filters.index_of(group, &pattern);
             let token = self.token;
             let removed = index.map(|position| self.filters.remove(user, position, context));
-            let had_queue = removed.is_some_and(|it| it.queue_mode != QueueMode::None);
-            let pending = PendingResponse::ready(
-                ResponseKind::FilterCode,
-                0,
-                index.map_or(Reason::NO_SUBSCRIPTION, |_| Reason::SUCCESS),
-            );
+            let had_queue = removed.is_some_and(|filter| filter.queue_mode != QueueMode::None);
+            let reason = index.map_or(Reason::NO_SUBSCRIPTION, |_| Reason::SUCCESS);
+            let pending = PendingResponse::ready(ResponseKind::FilterCode, 0, reason);
             let request = Request::Unsubscribe {
                 token,
                 group,
                 pattern: &pattern,
             };
+
             let is_tracked = self.is_tracked || !group.is_empty();
             if is_tracked && !self.is_served_without_store(user, context) {
                 self.send_and_await_response(user, StoreTarget::ALL, &request, pending, context)?;
                 continue;
-            } else if had_queue {
-                let no_response = PendingResponse::ready(ResponseKind::None, 0, Reason::SUCCESS);
-                self.send_and_await_response(
-                    user,
-                    StoreTarget::ALL,
-                    &request,
-                    no_response,
-                    context,
-                )?;
+            }
+            if had_queue {
+                let silent = PendingResponse::success(ResponseKind::None);
+                self.send_and_await_response(user, StoreTarget::ALL, &request, silent, context)?;
             }
             self.respond_in_order(user, pending, context)?;
         }
-        self.respond_in_order(
-            user,
-            PendingResponse::ready(
-                ResponseKind::FiltersAck(write::UNSUBACK),
-                id,
-                Reason::SUCCESS,
-            ),
-            context,
-        )
+
+        let kind = ResponseKind::FiltersAck(write::UNSUBACK);
+        let pending = PendingResponse::ready(kind, id, Reason::SUCCESS);
+        self.respond_in_order(user, pending, context)
     }
 
     /// Pauses deliveries until `resume_after_suback`. With several session stores, stored messages

@@ -190,7 +190,9 @@ impl Uplink {
     /// Sends a connection's final request to all stores, and again on later channels until it is
     /// confirmed.
     pub(super) fn send_leave(&mut self, request: &Request<'_>) {
-        (self.stores.iter_mut()).for_each(|store| store.send_leave(request));
+        for store in &mut self.stores {
+            store.send_leave(request);
+        }
     }
 
     /// Whether all stores have responded on their channels.
@@ -211,27 +213,26 @@ impl Uplink {
         if target.bytes_since_heartbeats + target.unconfirmed_bytes() < HEARTBEAT_INTERVAL_BYTES {
             return Vec::new();
         }
-        let others = (self.stores.iter().zip(0..))
-            .filter(|(it, store_index)| it.is_open && *store_index != index);
-        let heartbeat = |it: &StoreChannel| {
-            (
-                it.subject.clone(),
-                it.channel.control_frame(FrameKind::Heartbeat),
-            )
-        };
-        others.map(|(store, _)| heartbeat(store)).collect()
+
+        let mut heartbeats = Vec::new();
+        for (store, store_index) in self.stores.iter().zip(0..) {
+            if store.is_open && store_index != index {
+                let frame = store.channel.control_frame(FrameKind::Heartbeat);
+                heartbeats.push((store.subject.clone(), frame));
+            }
+        }
+        heartbeats
     }
 
     /// Counts a large frame as a sign of life from all stores. On a slow link, their responses
     /// queue behind such frames.
     pub(super) fn credit_large_frame(&mut self, now: MonoTime) {
         let max_frames = MAX_LARGE_FRAMES_PER_STORE * self.stores.len();
-        for store in self
-            .stores
-            .iter_mut()
-            .filter(|it| it.credited_frames < max_frames)
-        {
-            (store.received_at, store.credited_frames) = (now, store.credited_frames + 1);
+        for store in &mut self.stores {
+            if store.credited_frames < max_frames {
+                store.received_at = now;
+                store.credited_frames += 1;
+            }
         }
     }
 
@@ -262,11 +263,12 @@ impl Uplink {
         store.leave_requests_seen = 0;
         store.backoff = Duration::ZERO;
         store.next_tick_at = MonoTime::ZERO;
+
         for (_, bytes) in std::mem::take(&mut store.leave_requests) {
-            store.send_leave(
-                &Request::read(&mut &bytes[..]).expect("this agent encoded the request"),
-            );
+            let request = Request::read(&mut &bytes[..]).expect("this agent encoded the request");
+            store.send_leave(&request);
         }
+
         if index == 0 {
             self.lease.end();
         }
@@ -281,6 +283,7 @@ impl Uplink {
                 self.reset(index);
             }
         }
+
         self.generation += 1;
         let agent_id = self.agent_id();
         let generation = self.generation;
@@ -290,6 +293,7 @@ impl Uplink {
         });
         let old_stores = std::mem::replace(&mut self.stores, new.collect());
         let old_layout = std::mem::replace(&mut self.layout, layout);
+
         let bytes = old_stores.iter().map(StoreChannel::unconfirmed_bytes).sum();
         for (store, index) in old_stores.into_iter().zip(0..) {
             self.migrate_requests(store, old_layout, index);
@@ -304,18 +308,21 @@ impl Uplink {
             _ => unreachable!("only farewells are kept"),
         };
         let departed_tokens: BTreeSet<u64> = store.leave_requests.iter().map(token_of).collect();
+
         let layout = self.layout;
         // Every old store got its own copy of a claim or leave request. The added stores get the
         // copy that was queued for the will's store, because only that copy records whether the
         // will was published.
         let successor_stores = |will: Option<&[u8]>| {
-            let extra_stores = if will.map_or(0, |it| old_layout.store_of(it)) == index {
-                !stores_below(old_layout.count) | will.map_or(0, |it| 1 << layout.store_of(it))
+            let extra_stores = if will.map_or(0, |subject| old_layout.store_of(subject)) == index {
+                !stores_below(old_layout.count)
+                    | will.map_or(0, |subject| 1 << layout.store_of(subject))
             } else {
                 0
             };
             (extra_stores | 1 << index) & layout.all_stores()
         };
+
         let mut unsent = store.channel.into_unsent();
         while let Some(mut bytes) = unsent.next_record() {
             let request = Request::read(&mut bytes).expect("this agent encoded the request");
@@ -328,31 +335,26 @@ impl Uplink {
                     requested_at,
                     ..
                 } if Envelope::read(content.headers).qos == 0 => {
-                    self.push(
-                        self.stores_of(content.subject),
-                        &Request::Retain {
-                            content,
-                            requested_at,
-                        },
-                    );
+                    let retain = Request::Retain {
+                        content,
+                        requested_at,
+                    };
+                    self.push(self.stores_of(content.subject), &retain);
                 }
                 // A connection that came and went while the server was cut off.
                 Request::Claim {
                     claim,
                     partitioned_since,
                 } if partitioned_since.0 != 0 && departed_tokens.contains(&claim.token) => {
-                    self.push(
-                        successor_stores(claim.will.map(|it| it.content.subject)),
-                        &request,
-                    );
+                    let stores = successor_stores(claim.will.map(|will| will.content.subject));
+                    self.push(stores, &request);
                 }
                 Request::Leave { will, .. } => {
                     // A leave request that cancels a will does not say which store held that will.
                     let new_stores = !stores_below(old_layout.count) & layout.all_stores();
                     let cancel_stores = will.map_or(new_stores, |_| 0);
-                    for successor in store_indexes(
-                        successor_stores(will.map(|it| it.content.subject)) | cancel_stores,
-                    ) {
+                    let stores = successor_stores(will.map(|will| will.content.subject));
+                    for successor in store_indexes(stores | cancel_stores) {
                         self.store(successor).send_leave(&request);
                     }
                 }
@@ -407,9 +409,8 @@ impl Uplink {
         router.charge(self.lease.meter.take());
         match interested_queues {
             QueueMatch::Persistent => true,
-            _ if self.outage.is_cut_off => false,
-            QueueMatch::Transient => true,
-            QueueMatch::None => !self.has_lease(account, router),
+            QueueMatch::Transient => !self.outage.is_cut_off,
+            QueueMatch::None => !self.outage.is_cut_off && !self.has_lease(account, router),
         }
     }
 
