@@ -54,9 +54,12 @@ fn rooms_of_one_level_do_not_use_each_other() {
 
 #[test]
 fn each_crate_has_its_own_order() {
-    let text = "use crate::account::Accounts;\nuse crate::room::Claim;\n";
+    let text = "use crate::account::Accounts;\nuse crate::free_space::Claim;\n";
     assert_found(&arrows_of("src/routing/interest/mod.rs", text), &[]);
-    assert_found(&arrows_of("src/jetstream/interest.rs", text), &["`room`"]);
+    assert_found(
+        &arrows_of("src/jetstream/interest.rs", text),
+        &["`free_space`"],
+    );
     assert_found(&arrows_of("src/stan/interest.rs", text), &[]);
 }
 
