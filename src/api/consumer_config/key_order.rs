@@ -104,7 +104,7 @@ impl KeyRule {
 }
 
 /// Builds the error for an invalid per-key ordering setting.
-pub fn key_order_error(cause: impl Display) -> ApiError {
+fn key_order_error(cause: impl Display) -> ApiError {
     CONSUMER_KEY_ORDER_INVALID.with(format_args!("{ORDER_KEY} {cause}"))
 }
 

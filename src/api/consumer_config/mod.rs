@@ -19,7 +19,7 @@ pub use checks::parse_sampling;
 pub use checks::{check, check_work_queue, is_reserved_destination};
 pub use dead_letters::{DEAD_LETTER_KEY, dead_letter_subject, raw_dead_letter_subject};
 pub use defaults::fill_defaults;
-pub use key_order::{KeyRule, ORDER_KEY, key_order_error};
+pub use key_order::{KeyRule, ORDER_KEY};
 pub use redelivery::Redelivery;
 pub use update::{is_same, update};
 

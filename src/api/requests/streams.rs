@@ -222,10 +222,6 @@ pub struct Cluster {
     /// The stream and its mirrors, if it has any.
     #[serde(skip)]
     pub alternates: Vec<Alternate>,
-    /// The name of a server in the cluster whose release supports neither `trunkline.order_by` nor
-    /// `trunkline.consistent_reads`.
-    #[serde(skip)]
-    pub earlier_release: Option<String>,
 }
 
 impl Cluster {

@@ -183,7 +183,6 @@ impl RestoredContent {
         let seconds = stream.time.wall / 1_000_000_000;
         let created = Time::since_epoch(stream.time.wall);
         while let Some((_, BackupConsumer { config, state })) = self.consumers.pop_first() {
-            stream.check_key_order(&config)?;
             let state = state.to_state(stream.state().last, &config, seconds);
             Definitions::new(stream, &mut None).add_restored(config, created, state.as_ref());
             if stream.log.meter.has_reached(slice_end) {

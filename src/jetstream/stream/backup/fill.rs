@@ -411,7 +411,6 @@ impl FillTarget<'_> {
             config.num_replicas = 0;
         }
         check_consumer(stream, &name, &mut config, bytes)?;
-        stream.check_key_order(&config)?;
 
         let seconds = stream.time.wall / 1_000_000_000;
         let mut state = progress.to_state(stream.state().last, &config, seconds);

@@ -328,7 +328,6 @@ impl<'a> ConsumerRequests<'a> {
         if self.is_consumer_limit_reached(new) {
             return Err(errors::MAXIMUM_CONSUMERS_LIMIT);
         }
-        self.core.check_key_order(new)?;
         self.core.check_disk(new)?;
         self.core.check_growth(0, BASE_BYTES + new.memory_bytes())?;
 

@@ -4,7 +4,7 @@
 use super::{Core, Role};
 use crate::api::ConsumerInfo;
 use crate::config::Retention;
-use crate::consumer::config::{ConfigContext, ConsumerConfig, KeyRule, key_order_error};
+use crate::consumer::config::{ConfigContext, ConsumerConfig};
 use crate::consumer::{Consumer, ConsumerContext, Moment, Output, ParentStream};
 use crate::errors::ApiError;
 use crate::stream::saved::listed_consumers;
@@ -56,20 +56,6 @@ impl Core {
             max_ack_pending: self.server.limits.max_ack_pending,
             max_request_batch: self.server.limits.max_request_batch,
         }
-    }
-
-    /// Rejects a new consumer with per-key ordering while any server in the cluster could not run
-    /// it.
-    pub(in crate::stream) fn check_key_order(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
-        if let Some(cluster) = &self.cluster
-            && let Some(server) = &cluster.earlier_release
-            && KeyRule::from_config(new).is_some()
-        {
-            return Err(key_order_error(format_args!(
-                "needs all servers upgraded, and {server:?} runs an earlier release"
-            )));
-        }
-        Ok(())
     }
 
     /// Returns the replica count that determines a consumer's tier. If the account has no tier for
