@@ -169,7 +169,7 @@ impl Stream {
         let rewound_text = "may have lost progress to damage, and will redeliver some messages";
         let damage = &self.core.damage;
         let offline = damage.offline_consumers.iter();
-        let rewound = damage.set_back.iter();
+        let rewound = damage.rewound_consumers.iter();
         offline
             .map(move |name| (&**name, offline_text))
             .chain(rewound.map(move |name| (&**name, rewound_text)))

@@ -445,7 +445,7 @@ fn restore_consumer(
     core.consumers.insert(consumer, definition.created);
     core.consumers.start(name);
     if was_rewound {
-        core.damage.set_back.push(name.to_owned());
+        core.damage.rewound_consumers.push(name.to_owned());
     }
     if progress_doubt.is_some() {
         // Write a full state, so that later deltas do not follow a gap.

@@ -40,7 +40,7 @@ pub(in crate::stream) struct Damage {
     pub(in crate::stream) remains: BTreeMap<Box<[u8]>, SavedState>,
     /// The consumers that were rewound at startup.
     #[serde(skip)]
-    pub(in crate::stream) set_back: Vec<String>,
+    pub(in crate::stream) rewound_consumers: Vec<String>,
 }
 
 impl Damage {
