@@ -41,8 +41,8 @@ struct Destination<'a> {
     /// The requester's reply subject, after mappings. `None` if the response is dropped, in which
     /// case only a trace records the crossing.
     subject: Option<&'a [u8]>,
-    /// The subject that replaces the response's own reply subject.
-    reverse_reply: Option<&'a [u8]>,
+    /// The response's reply subject in that account, or an empty one.
+    reply: &'a [u8],
 }
 
 impl Services {
@@ -158,9 +158,11 @@ impl Services {
         let measurement = pending.measurement.take();
 
         // A response may itself expect a reply, which crosses in the opposite direction. If too
-        // many responses are pending, the response is still delivered, but gets no such mapping.
+        // many responses are pending, the response is delivered without a reply subject. An ack
+        // subject stays as it is, because acks have an import of their own.
+        let is_delivery = is_ack(message.reply());
         let mut reverse_reply = None;
-        if message.reply_len > 0 && !is_ack(message.reply()) {
+        if message.reply_len > 0 && !is_delivery {
             let reverse = pending.reversed(message.reply());
             reverse_reply = self.register_reply(router, reverse);
         }
@@ -179,7 +181,11 @@ impl Services {
             importer,
             export,
             subject: subject.as_deref(),
-            reverse_reply: reverse_reply.as_deref(),
+            reply: if is_delivery {
+                message.reply()
+            } else {
+                reverse_reply.as_deref().unwrap_or_default()
+            },
         };
         if self.deliver_response(router, &destination, message, shared, import_path) {
             self.end_or_extend_wait(exporter, kind, message, router.now());
@@ -227,8 +233,8 @@ impl Services {
         let mut tail = Vec::new();
         let mut response = *message;
         let new_headers = crossing.headers(message.headers(), None);
-        if destination.reverse_reply.is_some() || new_headers.is_some() {
-            let reply = destination.reverse_reply.unwrap_or_default();
+        let reply = destination.reply;
+        if reply != message.reply() || new_headers.is_some() {
             let headers = new_headers.as_deref().unwrap_or_else(|| message.headers());
             let payload = message.payload();
             response = Message::write(message.subject, reply, headers, payload, &mut tail);

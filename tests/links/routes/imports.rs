@@ -64,6 +64,16 @@ fn an_imported_consumer_answers_alone(launch: Launch) {
     pull_and_confirm(&mut server.client_of("both"), "S");
 }
 
+fn a_traced_message_can_be_acknowledged_through_an_import(launch: Launch) {
+    let server = StoringServer::start(launch.config_line(ACCOUNTS));
+    let mut store = with_consumer(&server, "store", "S");
+    let ack = store.request("jobs", &["Nats-Trace-Dest: events"], b"job");
+    assert_eq!(ack.json()["seq"], 1);
+
+    pull_and_confirm(&mut server.client_of("both"), "S");
+    assert_eq!(store.consumer("S", "C")["ack_floor"]["stream_seq"], 1);
+}
+
 fn an_own_consumer_answers_alone_beside_an_import(launch: Launch) {
     let server = StoringServer::start(launch.config_line(ACCOUNTS));
     let mut client = with_consumer(&server, "both", "OWN");
@@ -160,6 +170,7 @@ fn a_pull_through_two_imports_gets_its_messages(launch: Launch) {
 
 on_both_servers!(
     an_imported_consumer_answers_alone,
+    a_traced_message_can_be_acknowledged_through_an_import,
     an_own_consumer_answers_alone_beside_an_import,
     a_consumer_that_is_nowhere_has_no_responder,
     a_part_of_the_api_that_is_not_imported_has_no_responder,
