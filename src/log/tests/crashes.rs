@@ -189,6 +189,30 @@ fn a_damaged_head_does_not_make_the_batch_before_it_look_torn() {
     assert_eq!(damaged, files);
 }
 
+/// The damaged header makes the opening start over, after it has set the other file aside.
+#[test]
+fn a_quarantined_file_is_reported_although_the_opening_starts_over() {
+    let mut run = Harness::new(1);
+    for (bytes_max, batches) in [(1000, 30), (1 << 20, 3)] {
+        run.log.set_segment_bytes_max(bytes_max);
+        for _ in 0..batches {
+            run.store_random();
+            run.write_batch(&mut [0; 3]);
+        }
+    }
+    run.disk.kill();
+    let foreign = run.log.segments.open().number();
+    let newest = FileNumber(foreign.0 + 1);
+    let content = run.disk.content(foreign).expect("a file").to_vec();
+    run.disk.put(newest, Some(content));
+    run.disk.put(foreign, Some(vec![7; 1024]));
+    run.disk.flip_bit_at(newest, 0);
+
+    run.recover_after_damage();
+    assert_eq!(run.disk.quarantine, [foreign]);
+    assert_eq!(run.report.quarantined, [foreign]);
+}
+
 /// Even if another program wrote records with valid checksums, the log opens and accepts messages.
 #[test]
 fn no_number_in_a_record_does_harm() {

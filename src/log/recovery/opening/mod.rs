@@ -402,9 +402,19 @@ impl LogOpener {
         *self = LogOpener {
             may_use_checkpoint: self.may_use_checkpoint,
             index_progress: self.index_progress.fresh(),
+            report: self.lasting_report(),
             ..LogOpener::new(directory, files, self.first_seq, self.seed)
         };
         OpenStep::More
+    }
+
+    /// The report with which a repeated opening starts. That finds all damage again, except the
+    /// files that have left the directory.
+    fn lasting_report(&self) -> DamageReport {
+        DamageReport {
+            quarantined: self.report.quarantined.clone(),
+            ..DamageReport::default()
+        }
     }
 
     fn submit(&mut self, file: FileNumber, kind: FileOpKind) {

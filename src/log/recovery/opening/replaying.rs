@@ -110,10 +110,8 @@ impl LogOpener {
     /// Starts over because a headerless file turned out to be a segment. Its predecessor was read
     /// as the last segment, in which a damaged batch looks torn.
     fn start_over_before(&mut self, headerless_end: FileNumber) -> OpenStep {
-        let quarantined = std::mem::take(&mut self.report.quarantined);
         let step = self.restart_without_checkpoint();
         self.headerless_end = headerless_end;
-        self.report.quarantined = quarantined;
         step
     }
 

@@ -328,6 +328,7 @@ impl LogOpener {
             first_seq: self.first_seq,
             is_durable,
             index_progress: self.index_progress.fresh(),
+            report: self.lasting_report(),
             ..reopened.without_checkpoint()
         };
         OpenStep::More
