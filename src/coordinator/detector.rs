@@ -102,9 +102,18 @@ impl FailureDetector {
         let peer = Peer::named(&heartbeat.name);
         let now = context.time.now;
         let existing = self.peers.get(&peer);
-        let is_duplicate = existing.is_some_and(|existing| {
-            existing.is_reachable && existing.heartbeat.boot != heartbeat.boot
-        });
+        let is_new_process =
+            existing.is_none_or(|existing| existing.heartbeat.boot != heartbeat.boot);
+        if is_new_process && !Heartbeat::is_from_supported_release(bytes) {
+            context.outbox.log_once(&format!(
+                "Server {:?} runs a release before 0.7, and is excluded from JetStream until it \
+                 is upgraded",
+                heartbeat.name
+            ));
+            return None;
+        }
+
+        let is_duplicate = is_new_process && existing.is_some_and(|existing| existing.is_reachable);
         if peer == context.known_peers.me || is_duplicate {
             // After a power loss, a server's new heartbeats may arrive before its old links are
             // closed.

@@ -11,7 +11,7 @@ use trunkline_base::clock::MonoTime;
 use trunkline_consensus::Members;
 use trunkline_jetstream::api::ApiCounts;
 use trunkline_jetstream::cluster::HEARTBEAT_INTERVAL;
-use trunkline_jetstream::cluster::messages::StreamUsage;
+use trunkline_jetstream::cluster::messages::{self, StreamUsage};
 
 /// The status that a server sends to all others, four times per second. In the field comments, "it"
 /// is the sender.
@@ -84,6 +84,20 @@ pub(super) struct Heartbeat {
     pub(super) clock: ClockReading,
 }
 
+impl Heartbeat {
+    /// Whether an encoded heartbeat is from a release that can share a cluster with this one. Those
+    /// before 0.7 send no ballot, and lack other fields whose defaults would be taken for facts.
+    pub(super) fn is_from_supported_release(bytes: &[u8]) -> bool {
+        #[derive(Deserialize)]
+        struct Required {
+            #[serde(rename = "ballot")]
+            _ballot: Ballot,
+        }
+
+        messages::decode::<Required>(bytes).is_some()
+    }
+}
+
 /// The last entry of a copy of the catalog. A greater position is a newer copy. It is sent and
 /// stored as an array.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -152,5 +166,20 @@ impl HeartbeatTimer {
 
     pub(super) fn deadline(&self) -> MonoTime {
         self.due_at.unwrap_or(MonoTime::ZERO)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_heartbeat_without_a_ballot_is_from_an_unsupported_release() {
+        let current = messages::encode(&Heartbeat::default());
+        assert!(Heartbeat::is_from_supported_release(&current));
+
+        let earlier = br#"{"name":"a","boot":1,"member":2}"#;
+        assert!(messages::decode::<Heartbeat>(earlier).is_some());
+        assert!(!Heartbeat::is_from_supported_release(earlier));
     }
 }
