@@ -35,8 +35,8 @@ impl Replay {
             added
                 .map_err(|_| with_path(io::Error::other("it is encrypted with a different key")))?;
         }
-        // Startup has removed the sentinels of earlier runs.
 
+        // Startup has removed the sentinels of earlier runs.
         let wals = names.iter().map(|name| (name.run, name.wal_id));
         for (run, wal) in wals.collect::<BTreeSet<_>>() {
             if run >= self.directory.run()

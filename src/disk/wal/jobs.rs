@@ -94,8 +94,10 @@ impl WalJobRequest {
                 .inspect_err(|error| disk.log_error(&path_of(root, *name), error)),
             WalJob::Remove(name) => {
                 let path = path_of(root, *name);
-                if name.is_early_log()
-                    && let Some(wal_file) = self.file
+
+                // Take the handle in any case: the unlink frees no blocks of an open file.
+                if let Some(wal_file) = self.file
+                    && name.is_early_log()
                 {
                     // Zero the early log (the part of the WAL that is written without fsync) before
                     // removing it. The kernel may have written a message to disk that has since
