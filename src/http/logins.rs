@@ -4,9 +4,9 @@
 //! verified only once. Once authenticated, a session never moves to another connection.
 //!
 //! An nkey login takes two requests. The first sends just `Nkey`, and gets a 401 with the nonce of
-//! a new session. The second sends that nonce with its signature, on the same connection and
-//! within the authentication timeout. Its header is then reusable on that connection, for one
-//! request at a time.
+//! a new session. The second sends that nonce with its signature, from the same address and
+//! within the authentication timeout. Its header is then reusable on the second request's
+//! connection, for one request at a time.
 
 use super::HttpClient;
 use super::response::Failure;
