@@ -74,7 +74,7 @@ impl Deferral {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AckRoute {
     /// The batch shares a write of the WAL with other streams, and reaches its segment later
-    /// (docs/decisions/0034).
+    /// (docs/decisions/0034). A `Written` batch takes this route until the early log is usable.
     Wal,
     /// Like `Wal`, and the batch is first copied to the early log (docs/decisions/0051). If the
     /// early log rejects it, it waits for the WAL after all.

@@ -9,8 +9,8 @@
 //!
 //! ```text
 //!             a publisher is frequent              a publisher slows down
+//! Measuring ───────────────────────────► Sharing ─────────────────────────► Resting
 //!     ▲───────── after two seconds ─────────┘                                  │
-//!     ▲─────────── after a second ──────────┘                                  │
 //!     └─────────────────────────────── after a backoff ────────────────────────┘
 //! ```
 //!
