@@ -46,8 +46,33 @@ pub enum EdgeDetail {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EdgeCursor {
     slot: u32,
-    /// If the last page ended within the link in `slot`: that link, and its next subscription.
-    resume_at: Option<(ClientNumber, RemoteSubscription)>,
+    /// Set if the last page ended within the link in `slot`.
+    resume_at: Option<ResumePoint>,
+}
+
+/// The first subscription of a link that did not fit on a page.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ResumePoint {
+    link: ClientNumber,
+    subscription: RemoteSubscription,
+}
+
+impl EdgeCursor {
+    /// Where to start listing the subscriptions of `link`, in `account` or in all accounts.
+    fn start_in(&self, link: &OpenLink, account: Option<AccountId>) -> AnnouncedPattern<'_> {
+        match &self.resume_at {
+            Some(point) if point.link == link.number => AnnouncedPattern {
+                account: point.subscription.account,
+                pattern: &point.subscription.pattern,
+                queue: &point.subscription.queue,
+            },
+            _ => AnnouncedPattern {
+                account: account.unwrap_or_default(),
+                pattern: b"",
+                queue: b"",
+            },
+        }
+    }
 }
 
 /// A link, and some of its subscriptions.
@@ -112,10 +137,10 @@ impl EdgeRecord {
         &mut self,
         route: &Route,
         first: AnnouncedPattern<'_>,
-        filter: (Option<AccountId>, EdgeDetail),
+        account: Option<AccountId>,
+        detail: EdgeDetail,
         cost: &mut usize,
     ) -> Option<RemoteSubscription> {
-        let (account, detail) = filter;
         let is_match = |entry: &AnnouncedPattern<'_>| account.is_none_or(|id| id == entry.account);
         for entry in route.subscriptions_from(first).take_while(is_match) {
             let owned = || RemoteSubscription {
@@ -126,6 +151,7 @@ impl EdgeRecord {
             if *cost >= MAX_PAGE_COST {
                 return Some(owned());
             }
+
             let interest = self.accounts.entry(entry.account).or_default();
             interest.count += 1;
             interest.groups += usize::from(!entry.queue.is_empty());
@@ -146,6 +172,7 @@ impl StatsView<'_> {
         if filter.family == LinkFamily::Leafs {
             return self.edges_among(links.edges_from(first), from, filter);
         }
+
         // Find the few gateways without scanning the many leaf nodes.
         let gateways = links.gateways().filter(|link| link.id.slot >= first);
         let mut gateways: Vec<&OpenLink> = gateways.collect();
@@ -171,15 +198,14 @@ impl StatsView<'_> {
                 });
                 break;
             }
-            let Some(route) = self
-                .connections
-                .sessions
-                .route(link.id)
-                .filter(|_| filter.matches(link))
-            else {
-                cost += SKIPPED_LINK_COST;
-                continue;
+            let route = match self.connections.sessions.route(link.id) {
+                Some(route) if filter.matches(link) => route,
+                _ => {
+                    cost += SKIPPED_LINK_COST;
+                    continue;
+                }
             };
+
             let mut record = EdgeRecord {
                 link: route.record(&self.common.router),
                 accounts: BTreeMap::new(),
@@ -187,46 +213,53 @@ impl StatsView<'_> {
             cost += RECORD_COST;
             if filter.detail != EdgeDetail::None {
                 let account = account_of(link).or(filter.account);
-                let resume_at = from.resume_at.as_ref().filter(|(it, _)| *it == link.number);
-                let first = resume_at.map(|(_, first)| first);
-                let first = AnnouncedPattern {
-                    account: first.map(|it| it.account).or(account).unwrap_or_default(),
-                    pattern: first.map_or(b"", |it| &it.pattern),
-                    queue: first.map_or(b"", |it| &it.queue),
-                };
-                let next_subscription =
-                    record.add_subscriptions(route, first, (account, filter.detail), &mut cost);
-                next = next_subscription.map(|next_subscription| EdgeCursor {
+                let first = from.start_in(link, account);
+                let rest =
+                    record.add_subscriptions(route, first, account, filter.detail, &mut cost);
+                next = rest.map(|subscription| EdgeCursor {
                     slot,
-                    resume_at: Some((link.number, next_subscription)),
+                    resume_at: Some(ResumePoint {
+                        link: link.number,
+                        subscription,
+                    }),
                 });
+
+                // An announced account has an entry even if it has no subscriptions.
                 let announced = link.edge.iter().flat_map(|edge| &edge.announced_accounts);
-                for announced_account in announced
-                    .filter(|announced_account| account.is_none_or(|id| id == **announced_account))
-                {
-                    record.accounts.entry(*announced_account).or_default();
+                for id in announced.filter(|id| account.is_none_or(|account| account == **id)) {
+                    record.accounts.entry(*id).or_default();
                     cost += 1;
                 }
             }
+
             edges.push(record);
             if next.is_some() {
                 break;
             }
         }
-        let departed = self.recently_departed_links(filter.family);
-        let is_match = |record: &&RouteRecord| {
-            let pinned = record.info.share.pinned_account();
-            let accounts = &self.common.settings.accounts;
-            let account = pinned.and_then(|name| accounts.find_by_name(name.as_bytes()));
-            // Links that have just moved away are only reported on the last page.
-            next.is_none() && filter.matches_link(record.info.link.number, account)
+
+        // Links that have just moved away are only reported on the last page.
+        let departed = match next {
+            Some(_) => Vec::new(),
+            None => self.departed_edges(filter),
         };
-        let departed = departed.filter(is_match).cloned().collect();
         StatsPage::Edges {
             edges,
             departed,
             next,
         }
+    }
+
+    fn departed_edges(&self, filter: &EdgeFilter) -> Vec<RouteRecord> {
+        let accounts = &self.common.settings.accounts;
+        let matching = self
+            .recently_departed_links(filter.family)
+            .filter(|record| {
+                let pinned = record.info.share.pinned_account();
+                let account = pinned.and_then(|name| accounts.find_by_name(name.as_bytes()));
+                filter.matches_link(record.info.link.number, account)
+            });
+        matching.cloned().collect()
     }
 }
 

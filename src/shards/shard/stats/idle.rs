@@ -62,14 +62,9 @@ impl Shard {
             _ => None,
         };
 
+        let accounts = &self.common.settings.accounts;
         let mut account_counts = None;
-        if self
-            .common
-            .settings
-            .accounts
-            .iter()
-            .nth(ACCOUNTS_MAX)
-            .is_none()
+        if accounts.iter().nth(ACCOUNTS_MAX).is_none()
             && let StatsPage::Accounts { counts, .. } = view.account_counts(0)
         {
             account_counts = Some(counts);

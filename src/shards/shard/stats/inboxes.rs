@@ -20,8 +20,8 @@ pub struct Inboxes {
 
 /// Strips the last token from a subject. Returns `None` if it has fewer than three tokens.
 fn parent_prefix(subject: &[u8]) -> Option<&[u8]> {
-    let parent_prefix = &subject[..memchr::memrchr(b'.', subject)?];
-    parent_prefix.contains(&b'.').then_some(parent_prefix)
+    let prefix = &subject[..memchr::memrchr(b'.', subject)?];
+    prefix.contains(&b'.').then_some(prefix)
 }
 
 fn ends_in_wildcard(pattern: &[u8]) -> bool {
@@ -31,12 +31,9 @@ fn ends_in_wildcard(pattern: &[u8]) -> bool {
 impl Inboxes {
     /// The inboxes of a consumer.
     pub fn for_consumer<'a>(subjects: impl Iterator<Item = &'a [u8]> + Clone) -> Inboxes {
+        let prefixes = subjects.clone().filter_map(parent_prefix);
         Inboxes {
-            prefixes: subjects
-                .clone()
-                .filter_map(parent_prefix)
-                .map(Box::from)
-                .collect(),
+            prefixes: prefixes.map(Box::from).collect(),
             subjects: subjects.map(Box::from).collect(),
         }
     }
@@ -62,7 +59,7 @@ impl Inboxes {
     }
 
     fn has_parent_of(&self, subject: &[u8]) -> bool {
-        parent_prefix(subject).is_some_and(|parent_prefix| self.prefixes.contains(parent_prefix))
+        parent_prefix(subject).is_some_and(|prefix| self.prefixes.contains(prefix))
     }
 }
 
@@ -72,14 +69,16 @@ impl StatsView<'_> {
     pub(super) fn consumers_of_client(
         &self,
         account: AccountId,
-        [stream, after]: &[Box<str>; 2],
+        cursor: &[Box<str>; 2],
         inboxes: &Inboxes,
     ) -> StatsPage {
+        let [stream, after] = cursor;
         let mut found = Vec::new();
         let mut scanned = 0;
         let Some(jetstream) = self.jetstream_of(account) else {
             return StatsPage::ConsumersOfClient { found, next: None };
         };
+
         for (name, _) in jetstream.stream_names_from(stream) {
             let mut last = if name == &**stream { &**after } else { "" };
             let consumers = jetstream.running_consumers(name, last);
@@ -90,7 +89,10 @@ impl StatsView<'_> {
                     is_match |= inboxes.contains(inbox);
                     scanned += 1;
                 });
-                found.extend(is_match.then(|| [name.to_owned(), consumer.to_owned()]));
+                if is_match {
+                    found.push([name.to_owned(), consumer.to_owned()]);
+                }
+
                 last = consumer;
                 scanned += 1;
                 if scanned >= MONITOR_CONNECTIONS_PER_TURN {
@@ -98,6 +100,8 @@ impl StatsView<'_> {
                     break;
                 }
             }
+
+            // A stream counts too, so that many without consumers also end the page.
             scanned += 1;
             if is_truncated || scanned > MONITOR_CONNECTIONS_PER_TURN {
                 let next = Some([name.into(), last.into()]);

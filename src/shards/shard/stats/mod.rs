@@ -326,6 +326,22 @@ pub struct ConnectionFilter {
     pub sort_key: SortKey,
 }
 
+impl ConnectionFilter {
+    /// Whether all conditions but the one on the account hold.
+    fn matches_identity(&self, client: ClientView<'_>) -> bool {
+        let user = self.user.as_deref();
+        let mqtt_client = self.mqtt_client.as_deref();
+
+        self.number.is_none_or(|number| number == client.number())
+            && user.is_none_or(|user| user == client.user())
+            && mqtt_client.is_none_or(|id| client.mqtt_client() == Some(id))
+            && self.search_text.as_deref().is_none_or(|text| {
+                let names = [client.name(), client.user()];
+                matches_search(text, client.number(), &names, client.address())
+            })
+    }
+}
+
 /// The sort key for connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SortKey {
@@ -389,19 +405,16 @@ pub struct SubscriptionFilter {
 impl SubscriptionFilter {
     /// Whether the conditions on the pattern and the queue group hold.
     pub fn matches(&self, pattern: &[u8], queue: &[u8]) -> bool {
-        let check = |expected: &Option<Box<[u8]>>, relation: &dyn Fn(&[u8]) -> bool| {
-            expected.as_ref().is_none_or(|expected| relation(expected))
-        };
-        check(&self.subject, &|subject| pattern_matches(pattern, subject))
-            && check(&self.subset_of, &|outer| covers(outer, pattern))
-            && check(&self.overlapping, &|other| {
-                intersection(other, pattern).is_some()
-            })
-            && check(&self.queue, &|expected| expected == queue)
-            && self
-                .inboxes
-                .as_ref()
-                .is_none_or(|inboxes| inboxes.matches_subscription(pattern))
+        let subject = self.subject.as_deref();
+        let subset_of = self.subset_of.as_deref();
+        let overlapping = self.overlapping.as_deref();
+        let inboxes = self.inboxes.as_ref();
+
+        subject.is_none_or(|subject| pattern_matches(pattern, subject))
+            && subset_of.is_none_or(|outer| covers(outer, pattern))
+            && overlapping.is_none_or(|other| intersection(other, pattern).is_some())
+            && self.queue.as_deref().is_none_or(|name| name == queue)
+            && inboxes.is_none_or(|inboxes| inboxes.matches_subscription(pattern))
     }
 
     /// Number of bytes read to compare a subscription's `pattern` with the filter.
@@ -448,32 +461,14 @@ impl<'a> StatsView<'a> {
     }
 
     fn respond(&self, query: &StatsQuery) -> StatsPage {
+        let coordinator = self.shard.coordinator();
         match query {
             StatsQuery::Counts => StatsPage::Counts(Box::new(self.counts())),
             StatsQuery::ConnectionTotals { from } => self.connection_totals(*from),
             StatsQuery::Accounts { from } => self.account_counts(*from),
             StatsQuery::Connections { from, filter } => self.ranked_connections(*from, filter),
-            StatsQuery::Records { keys } => {
-                let ids = keys.iter().take(MONITOR_RECORDS_PER_TURN);
-                let slots = &self.connections.sessions;
-                let open = ids.filter(|id| slots.is_current(**id));
-                let clients = open.filter_map(|id| slots.client_or_leaf_in(id.slot));
-                let records = clients.map(|client| client.snapshot(&self.common.router.outboxes));
-                StatsPage::Records(records.collect())
-            }
-            StatsQuery::Closed { from } => {
-                let first = self.connections.history.closed.first_seq_from(*from);
-                let (connections, next) = self
-                    .connections
-                    .history
-                    .closed
-                    .page(first, MONITOR_CONNECTIONS_PER_TURN as usize);
-                StatsPage::Closed {
-                    connections,
-                    first,
-                    next,
-                }
-            }
+            StatsQuery::Records { keys } => self.connection_records(keys),
+            StatsQuery::Closed { from } => self.closed_connections(*from),
             StatsQuery::Subscriptions {
                 from,
                 filter,
@@ -493,16 +488,15 @@ impl<'a> StatsView<'a> {
                 StatsPage::SlowConsumers(self.shard.slow_consumers().cloned().collect())
             }
             StatsQuery::Failures { after, now } => {
-                let rows = self.common.requests.failures.recent(after.as_deref(), *now);
-                let rows = rows.map(|(key, row)| (key.clone(), row));
-                StatsPage::Failures(rows.take(MONITOR_FAILURES_PER_PAGE).collect())
+                let recent = self.common.requests.failures.recent(after.as_deref(), *now);
+                let page = recent.take(MONITOR_FAILURES_PER_PAGE);
+                StatsPage::Failures(page.map(|(key, row)| (key.clone(), row)).collect())
             }
             StatsQuery::StreamTotals { from } => self.stream_totals(*from),
             StatsQuery::Streams { from, listing } => self.streams(from, *listing),
             StatsQuery::UnservedStreams { after } => self.unserved_streams(after),
             StatsQuery::Stream { account, name } => self.stream(*account, name),
             StatsQuery::MetaGroup => {
-                let coordinator = self.shard.coordinator();
                 let report = coordinator.map(|coordinator| coordinator.report(self.common.now));
                 StatsPage::MetaGroup(report.map(Box::new))
             }
@@ -528,16 +522,12 @@ impl<'a> StatsView<'a> {
                 inboxes,
             } => self.consumers_of_client(*account, after, inboxes),
             StatsQuery::StoredSubjects { account, keys } => self.stored_subjects(*account, keys),
-            StatsQuery::DeadLetterSubjects { from } => StatsPage::DeadLetterSubjects(
-                self.shard
-                    .coordinator()
-                    .map(|coordinator| coordinator.dead_letter_subjects(from))
-                    .unwrap_or_default(),
-            ),
+            StatsQuery::DeadLetterSubjects { from } => {
+                let page = coordinator.map(|coordinator| coordinator.dead_letter_subjects(from));
+                StatsPage::DeadLetterSubjects(page.unwrap_or_default())
+            }
             StatsQuery::UsageInCluster { account, requests } => StatsPage::UsageInCluster(
-                self.shard
-                    .coordinator()
-                    .map(|coordinator| coordinator.account_usage(account, *requests)),
+                coordinator.map(|coordinator| coordinator.account_usage(account, *requests)),
             ),
             StatsQuery::StreamingCounts { account } => self.streaming_counts(*account),
             StatsQuery::StreamingClients { account, after } => {
@@ -548,18 +538,41 @@ impl<'a> StatsView<'a> {
 
     fn counts(&self) -> Counts {
         let lanes = &self.common.router.lanes;
-        let lane = |peer| LaneDepth {
+        let depths = lanes.peers().map(|peer| LaneDepth {
             peer,
             arrived: lanes.queued_from(peer),
             waiting: lanes.backlog_len_for(peer),
-        };
+        });
+
         Counts {
             snapshot: self.shard.snapshot(),
-            lanes: lanes.peers().map(lane).collect(),
+            lanes: depths.collect(),
             lane_times: self.shard.lane_times,
             in_lame_duck: self.shard.jobs.lame_duck.is_some(),
             limiters: Arc::clone(&self.common.settings.limiters),
             failures: self.common.requests.failures.totals().clone(),
+        }
+    }
+
+    fn connection_records(&self, ids: &[ConnectionId]) -> StatsPage {
+        let sessions = &self.connections.sessions;
+        let records = ids
+            .iter()
+            .take(MONITOR_RECORDS_PER_TURN)
+            .filter(|id| sessions.is_current(**id))
+            .filter_map(|id| sessions.client_or_leaf_in(id.slot))
+            .map(|client| client.snapshot(&self.common.router.outboxes));
+        StatsPage::Records(records.collect())
+    }
+
+    fn closed_connections(&self, from: u64) -> StatsPage {
+        let closed = &self.connections.history.closed;
+        let first = closed.first_seq_from(from);
+        let (connections, next) = closed.page(first, MONITOR_CONNECTIONS_PER_TURN as usize);
+        StatsPage::Closed {
+            connections,
+            first,
+            next,
         }
     }
 
@@ -569,6 +582,7 @@ impl<'a> StatsView<'a> {
         for client in clients {
             let slot = client.id().slot;
             let pending = self.common.router.outboxes.pending(slot);
+
             let sums = by_account.entry(client.account()).or_default();
             sums.connections += 1;
             sums.subscriptions += client.subscription_count() as u64;
@@ -577,6 +591,7 @@ impl<'a> StatsView<'a> {
             sums.sent.add(self.common.router.outboxes.traffic(slot));
             sums.pending[PENDING_BUCKETS.partition_point(|step| *step < pending)] += 1;
         }
+
         StatsPage::ConnectionTotals {
             sums: by_account,
             ended: self.connections.history.closed.next_seq(),
@@ -586,20 +601,20 @@ impl<'a> StatsView<'a> {
 
     fn account_counts(&self, from: u32) -> StatsPage {
         let accounts = &self.common.settings.accounts;
-        let accounts = accounts.iter_from(AccountId(from));
-        let ids = accounts.map(|(account, _)| account);
-        let counts = ids
+        let counts: Vec<AccountCounts> = accounts
+            .iter_from(AccountId(from))
             .take(MONITOR_ACCOUNTS_PER_TURN)
-            .map(|account| AccountCounts {
+            .map(|(account, _)| AccountCounts {
                 account,
                 subscriptions: self.shard.subscription_count_of(account),
                 closed_traffic: self.connections.history.closed_traffic.get(account),
                 link_traffic: [LinkFamily::Routes, LinkFamily::Leafs, LinkFamily::Gateways]
                     .map(|family| self.common.router.links.traffic_for(account, family)),
-            });
-        let counts: Vec<AccountCounts> = counts.collect();
-        let is_full = counts.len() == MONITOR_ACCOUNTS_PER_TURN;
-        let last = counts.last().filter(|_| is_full);
+            })
+            .collect();
+
+        // Only a full page can be followed by another.
+        let last = counts.get(MONITOR_ACCOUNTS_PER_TURN - 1);
         let next = last.and_then(|last| last.account.0.checked_add(1));
         StatsPage::Accounts {
             counts,
@@ -613,27 +628,12 @@ impl<'a> StatsView<'a> {
         let mut ranked = Vec::new();
         let (clients, next) = self.clients_from(from, SessionTable::client_or_leaf_in);
         for client in clients {
-            if filter
-                .account
-                .is_some_and(|account| account != client.account())
-            {
+            if filter.account.is_some_and(|id| id != client.account()) {
                 continue;
             }
+
             account_total += 1;
-            let matches_number = filter.number.is_none_or(|number| number == client.number());
-            let matches_user = filter
-                .user
-                .as_deref()
-                .is_none_or(|user| user == client.user());
-            let matches_text = filter.search_text.as_deref().is_none_or(|text| {
-                let names = [client.name(), client.user()];
-                matches_search(text, client.number(), &names, client.address())
-            });
-            let matches_mqtt_id = filter
-                .mqtt_client
-                .as_deref()
-                .is_none_or(|id| client.mqtt_client() == Some(id));
-            if matches_number && matches_user && matches_text && matches_mqtt_id {
+            if filter.matches_identity(client) {
                 ranked.push(RankedConnection {
                     id: client.id(),
                     number: client.number(),
@@ -641,6 +641,7 @@ impl<'a> StatsView<'a> {
                 });
             }
         }
+
         StatsPage::Connections {
             ranked,
             account_total,
@@ -678,6 +679,8 @@ impl<'a> StatsView<'a> {
         (clients, (end < bound).then_some(end))
     }
 
+    /// Counts the matching subscriptions of one page, and lists up to `take` of them after the
+    /// first `skip`. The page ends early if comparing or listing them has cost too much.
     fn subscriptions(
         &self,
         from: SubscriptionId,
@@ -690,6 +693,7 @@ impl<'a> StatsView<'a> {
         let end = from
             .saturating_add(MONITOR_SUBSCRIPTIONS_PER_TURN)
             .min(bound);
+
         let mut matching = 0;
         let mut bytes = 0;
         let mut compared_bytes = 0;
@@ -704,10 +708,12 @@ impl<'a> StatsView<'a> {
             if !self.matches_filter(id, slot, filter) {
                 continue;
             }
+
             matching += 1;
             if matching <= skip || matching - skip > take {
                 continue;
             }
+
             found.push(id);
             bytes += interest.text_bytes(id);
             if found.len() == MONITOR_SUBSCRIPTION_RECORDS || bytes >= MONITOR_SUBSCRIPTION_BYTES {
@@ -715,6 +721,7 @@ impl<'a> StatsView<'a> {
                 break;
             }
         }
+
         StatsPage::Subscriptions {
             matching,
             records: self.subscription_records(found),
@@ -723,24 +730,18 @@ impl<'a> StatsView<'a> {
     }
 
     fn matches_filter(&self, id: SubscriptionId, slot: Slot, filter: &SubscriptionFilter) -> bool {
-        let interest = &self.common.router.interest;
-        let is_in_account = |owner: ClientView<'_>| {
-            let account = filter.account;
-            account.is_none_or(|account| account == owner.account())
+        let slots = filter.slots.as_ref();
+        if slots.is_some_and(|slots| !slots.contains(&slot)) {
+            return false;
+        }
+        let Some(owner) = self.connections.sessions.client_in(slot) else {
+            return false;
         };
-        filter
-            .slots
-            .as_ref()
-            .is_none_or(|slots| slots.contains(&slot))
-            && self
-                .connections
-                .sessions
-                .client_in(slot)
-                .is_some_and(is_in_account)
-            && filter.matches(
-                interest.pattern_of_subscription(id).1,
-                interest.queue_of(id),
-            )
+
+        let interest = &self.common.router.interest;
+        let (_, pattern) = interest.pattern_of_subscription(id);
+        filter.account.is_none_or(|id| id == owner.account())
+            && filter.matches(pattern, interest.queue_of(id))
     }
 }
 

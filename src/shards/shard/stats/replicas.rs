@@ -8,32 +8,29 @@ impl StatsView<'_> {
     /// page.
     pub(super) fn replicas(&self, from: &StreamCursor) -> StatsPage {
         let mut replicas = Vec::new();
-        let mut next = None;
         let mut remaining = MONITOR_STREAMS_PER_TURN;
         for (account, jetstream) in self.storage.accounts_from(from.account) {
             if remaining == 0 {
                 let after = String::new();
-                next = Some(StreamCursor { account, after });
-                break;
+                let next = Some(StreamCursor { account, after });
+                return StatsPage::Replicas { replicas, next };
             }
-            let after = if account == from.account {
-                &*from.after
-            } else {
-                ""
-            };
+
+            let after = from.after_in(account);
             let found = jetstream.replicas_after(after, remaining, self.moment(jetstream));
             // If the page is now full, the next one continues after this replica.
-            let last = found.last().filter(|_| found.len() == remaining);
-            next = last.map(|last| StreamCursor {
+            let next = found.get(remaining - 1).map(|last| StreamCursor {
                 account,
                 after: last.stream.clone(),
             });
+
             remaining -= found.len().max(1);
             replicas.extend(found.into_iter().map(|replica| (account, replica)));
             if next.is_some() {
-                break;
+                return StatsPage::Replicas { replicas, next };
             }
         }
+        let next = None;
         StatsPage::Replicas { replicas, next }
     }
 }

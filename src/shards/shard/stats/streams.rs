@@ -39,6 +39,17 @@ pub struct StreamCursor {
     pub after: String,
 }
 
+impl StreamCursor {
+    /// The name after which the streams of `account` are still to be listed.
+    pub(super) fn after_in(&self, account: AccountId) -> &str {
+        if account == self.account {
+            &self.after
+        } else {
+            ""
+        }
+    }
+}
+
 /// Some streams of one account. If they span several pages, only the first has `requests` and
 /// `unhealthy`.
 #[derive(Clone, Debug, Default)]
@@ -110,7 +121,7 @@ impl StatsView<'_> {
     /// survives the account's removal.
     fn has_jetstream(&self, account: AccountId) -> bool {
         let account = self.common.settings.accounts.get(account);
-        account.is_some_and(|it| it.jetstream.is_some())
+        account.is_some_and(|account| account.jetstream.is_some())
     }
 
     pub(super) fn stream_totals(&self, from: AccountId) -> StatsPage {
@@ -135,11 +146,7 @@ impl StatsView<'_> {
         let mut accounts = Vec::new();
         let mut cost = 0;
         for (account, jetstream) in self.storage.accounts_from(from.account) {
-            let after = if account == from.account {
-                from.after.as_str()
-            } else {
-                ""
-            };
+            let after = from.after_in(account);
             if cost >= PAGE_COST_MAX {
                 let after = String::new();
                 let next = Some(StreamCursor { account, after });
@@ -221,16 +228,16 @@ impl StatsView<'_> {
         let page: Vec<_> = waiting.take(MONITOR_ACCOUNTS_PER_TURN).collect();
         let next = page
             .get(MONITOR_ACCOUNTS_PER_TURN - 1)
-            .map(|it| it.0.into());
+            .map(|(account, _)| (*account).into());
 
         let mut accounts = Vec::new();
         for (account, streams) in page {
             // In operator mode, an account is only loaded when its first client connects.
             let may_load_later = settings.options.trust().is_some()
                 && settings.accounts.find_by_name(account.as_bytes()).is_none();
-            let streams = streams.iter().filter(|it| it.has_files());
-            let names = streams.map(|it| &it.directory.stream);
-            if let Some(first) = names.clone().min().filter(|_| !may_load_later) {
+            let with_files = streams.iter().filter(|stream| stream.has_files());
+            let names = with_files.map(|stream| &stream.directory.stream);
+            if !may_load_later && let Some(first) = names.clone().min() {
                 accounts.push(UnservedStreams {
                     account: account.to_owned(),
                     count: names.count() as u64,
@@ -249,42 +256,33 @@ impl StatsView<'_> {
     }
 
     pub(super) fn consumers(&self, account: AccountId, stream: &str, after: &str) -> StatsPage {
-        let consumers = self
-            .jetstream_of(account)
-            .map_or_else(Vec::new, |jetstream| {
-                jetstream.consumers_after(
-                    stream,
-                    after,
-                    MONITOR_CONSUMERS_PER_TURN,
-                    self.moment(jetstream),
-                )
-            });
-        StatsPage::Consumers(consumers)
+        let Some(jetstream) = self.jetstream_of(account) else {
+            return StatsPage::Consumers(Vec::new());
+        };
+
+        let moment = self.moment(jetstream);
+        let page = jetstream.consumers_after(stream, after, MONITOR_CONSUMERS_PER_TURN, moment);
+        StatsPage::Consumers(page)
     }
 
     pub(super) fn all_consumers(&self, account: AccountId, stream: &str, after: &str) -> StatsPage {
         let mut consumers = Vec::new();
         let mut next = None;
-        let jetstream = self.jetstream_of(account);
-        let streams = jetstream.into_iter().flat_map(|jetstream| {
-            jetstream
-                .stream_names_from(stream)
-                .map(move |found| (jetstream, found))
-        });
-        for (scanned, (jetstream, (name, has_consumers))) in streams.enumerate() {
+        let Some(jetstream) = self.jetstream_of(account) else {
+            return StatsPage::AllConsumers { consumers, next };
+        };
+
+        let moment = self.moment(jetstream);
+        for (scanned, (name, has_consumers)) in jetstream.stream_names_from(stream).enumerate() {
             if scanned == MONITOR_RECORDS_PER_TURN {
                 next = Some([name.into(), Box::default()]);
                 break;
             }
+
             if has_consumers {
                 let after = if name == stream { after } else { "" };
                 let remaining = MONITOR_CONSUMERS_PER_TURN - consumers.len();
-                consumers.extend(jetstream.consumers_after(
-                    name,
-                    after,
-                    remaining,
-                    self.moment(jetstream),
-                ));
+                consumers.extend(jetstream.consumers_after(name, after, remaining, moment));
             }
             if let Some(last) = consumers.get(MONITOR_CONSUMERS_PER_TURN - 1) {
                 next = Some([name.into(), last.name.as_str().into()]);
@@ -295,20 +293,19 @@ impl StatsView<'_> {
     }
 
     pub(super) fn in_flight(&self, account: AccountId, stream: &str, name: &str) -> StatsPage {
-        let jetstream = self.jetstream_of(account);
-        StatsPage::InFlight(jetstream.and_then(|it| it.in_flight(stream, name, self.moment(it))))
+        let in_flight = self
+            .jetstream_of(account)
+            .and_then(|jetstream| jetstream.in_flight(stream, name, self.moment(jetstream)));
+        StatsPage::InFlight(in_flight)
     }
 
     pub(super) fn stored_subjects(&self, account: AccountId, pairs: &[[String; 2]]) -> StatsPage {
         let jetstream = self.jetstream_of(account);
-        let stored = |[stream, subject]: &[String; 2]| jetstream?.stored_subject(stream, subject);
-        StatsPage::StoredSubjects(
-            pairs
-                .iter()
-                .take(MONITOR_STREAMS_PER_TURN)
-                .map(stored)
-                .collect(),
-        )
+        let stored = pairs
+            .iter()
+            .take(MONITOR_STREAMS_PER_TURN)
+            .map(|[stream, subject]| jetstream?.stored_subject(stream, subject));
+        StatsPage::StoredSubjects(stored.collect())
     }
 
     pub(super) fn streaming_counts(&self, account: AccountId) -> StatsPage {
@@ -317,12 +314,9 @@ impl StatsView<'_> {
     }
 
     pub(super) fn streaming_clients(&self, account: AccountId, after: &str) -> StatsPage {
-        let clients = |jetstream: &JetStreamAccount| {
-            find_adapter(jetstream).map_or_else(Vec::new, |it| {
-                it.clients_after(after, MONITOR_RECORDS_PER_TURN)
-            })
-        };
-        StatsPage::StreamingClients(self.jetstream_of(account).map_or_else(Vec::new, clients))
+        let adapter = self.jetstream_of(account).and_then(find_adapter);
+        let clients = adapter.map(|adapter| adapter.clients_after(after, MONITOR_RECORDS_PER_TURN));
+        StatsPage::StreamingClients(clients.unwrap_or_default())
     }
 
     pub(super) fn jetstream_of(&self, account: AccountId) -> Option<&JetStreamAccount> {

@@ -52,20 +52,22 @@ impl SubjectLevel {
 }
 
 impl StatsView<'_> {
-    pub(super) fn subjects(&self, from: SubscriptionId, below: &SubjectLevel) -> StatsPage {
+    pub(super) fn subjects(&self, from: SubscriptionId, level: &SubjectLevel) -> StatsPage {
         let interest = &self.common.router.interest;
         let bound = interest.subscription_bound();
         let end = from.saturating_add(MONITOR_SUBJECTS_PER_TURN).min(bound);
-        let mut branches: BTreeMap<&[u8], (usize, usize)> = BTreeMap::new();
+
+        let mut branches: BTreeMap<&[u8], Branch> = BTreeMap::new();
         let mut exact = Vec::new();
         let mut exact_count = 0;
         for (id, slot) in interest.subscriptions_in(from..end) {
             let (account, subject) = interest.pattern_of_subscription(id);
-            let is_other_account = below.account.is_some_and(|expected| expected != account);
+            let is_other_account = level.account.is_some_and(|expected| expected != account);
             if is_other_account || self.connections.sessions.client_in(slot).is_none() {
                 continue;
             }
-            match below.locate(subject) {
+
+            match level.locate(subject) {
                 RelativePosition::Elsewhere => {}
                 RelativePosition::Exact => {
                     exact_count += 1;
@@ -74,21 +76,19 @@ impl StatsView<'_> {
                     }
                 }
                 RelativePosition::Under(token, has_more_tokens) => {
-                    let (ending_here, below) = branches.entry(token).or_default();
-                    *ending_here += usize::from(!has_more_tokens);
-                    *below += usize::from(has_more_tokens);
+                    let branch = branches.entry(token).or_insert_with(|| Branch {
+                        token: token.into(),
+                        ending_here: 0,
+                        below: 0,
+                    });
+                    branch.ending_here += usize::from(!has_more_tokens);
+                    branch.below += usize::from(has_more_tokens);
                 }
             }
         }
-        let branches = branches.into_iter();
+
         StatsPage::Subjects {
-            branches: branches
-                .map(|(token, (ending_here, below))| Branch {
-                    token: token.into(),
-                    ending_here,
-                    below,
-                })
-                .collect(),
+            branches: branches.into_values().collect(),
             exact: self.subscription_records(exact),
             exact_count,
             next: (end < bound).then_some(end),
