@@ -67,16 +67,14 @@ impl ConnectedUser {
         {
             context.router.charge(account.mappings.cost(&subject));
             let draw = &mut |bound| context.router.random_below(bound);
-            match account
-                .mappings
-                .find(&subject)
-                .map(|it| it.map(&subject, draw))
-            {
+            let mapping = account.mappings.find(&subject);
+            match mapping.map(|mapping| mapping.map(&subject, draw)) {
                 Some(Mapped::To(mapped)) if is_publishable(&mapped) => subject = Cow::Owned(mapped),
                 Some(_) => return Err(PublishBlocked::DroppedByMapping),
                 None => {}
             }
         }
+
         let is_allowed = if self.has_grants() {
             self.allows_envelope(&subject, b"", b"", context)
         } else {
@@ -91,6 +89,7 @@ impl ConnectedUser {
         {
             return Ok(subject);
         }
+
         let text = format!("Publish Violation - Subject {}", quoted(&subject));
         self.endpoint.log_rate_limited(&text, context);
         self.endpoint
@@ -131,7 +130,10 @@ impl ConnectedUser {
         };
         if !uniform.iter_single().any(has_mqtt_headers) {
             return false;
-        } else if uniform.count > 1 {
+        }
+
+        // The headers can differ between messages, so each one is published on its own.
+        if uniform.count > 1 {
             for (single, count) in uniform.iter_single().zip(1..) {
                 self.publish_with_header_checks(&single, None, context);
                 if context.router.defer_rest(uniform, count) {
@@ -140,11 +142,14 @@ impl ConnectedUser {
             }
             return true;
         }
+
         let message = &uniform.first;
         let reply = message.reply();
         let headers = message.headers();
         let payload = message.payload();
         context.router.charge(headers.len() / cost::HEADER_BYTES);
+
+        // A message with session store or publisher IDs starts over with those zeroed.
         if let Some(headers) = envelope::clear_ids(headers) {
             context
                 .router
@@ -152,31 +157,46 @@ impl ConnectedUser {
             let mut tail = Vec::new();
             let message = Message::write(message.subject, reply, &headers, payload, &mut tail);
             self.publish_with_header_checks(&UniformBatch::single(message), None, context);
-        } else if !envelope::requests_storage(headers)
+            return true;
+        }
+
+        let subject = message.subject;
+        if !envelope::requests_storage(headers)
             || self.may_request_trace(uniform)
             || NOT_FOR_STORE
                 .iter()
-                .any(|it| message.subject.starts_with(it))
+                .any(|prefix| subject.starts_with(prefix))
         {
             return false;
-        } else if is_reserved_reply(reply) {
-            self.endpoint
-                .send_error(&ErrorReply::ReplyReserved(reply), context);
-        } else if let Ok(subject) = self.map_and_authorize(message.subject, context) {
-            if !self.allows_envelope(&subject, reply, headers, context) {
-                self.endpoint
-                    .send_error(&ErrorReply::PublishRejected(&subject), context);
-                return true;
-            }
-            let content = Content {
-                subject: &subject,
-                headers,
-                payload,
-            };
-            let inbox = self.qualified_reply(reply, context);
-            self.send_to_session_store(inbox.as_deref().unwrap_or(reply), content, context);
         }
+
+        self.authorize_and_store(message, context);
         true
+    }
+
+    /// Sends a message that requests storage to the session store, if the user may publish it.
+    #[inline]
+    fn authorize_and_store(&mut self, message: &Message<'_>, context: &mut Context<'_>) {
+        let reply = message.reply();
+        if is_reserved_reply(reply) {
+            let error = ErrorReply::ReplyReserved(reply);
+            return self.endpoint.send_error(&error, context);
+        }
+        let Ok(subject) = self.map_and_authorize(message.subject, context) else {
+            return;
+        };
+        if !self.allows_envelope(&subject, reply, message.headers(), context) {
+            let error = ErrorReply::PublishRejected(&subject);
+            return self.endpoint.send_error(&error, context);
+        }
+
+        let content = Content {
+            subject: &subject,
+            headers: message.headers(),
+            payload: message.payload(),
+        };
+        let inbox = self.qualified_reply(reply, context);
+        self.send_to_session_store(inbox.as_deref().unwrap_or(reply), content, context);
     }
 
     fn send_to_session_store(&self, reply: &[u8], content: Content<'_>, context: &mut Context<'_>) {
@@ -186,6 +206,7 @@ impl ConnectedUser {
         if self.profile.options.verbose {
             self.endpoint.send(reply::OK, context);
         }
+
         let uplink = context.requests.uplinks.schedule(self.account());
         let requested_at =
             uplink.time_if_waiting(content.subject, context.status.wall.at(context.now));
@@ -201,6 +222,7 @@ impl ConnectedUser {
                 .endpoint
                 .log_rate_limited("The MQTT session store is not accepting messages", context);
         }
+
         uplink.push(
             uplink.stores_of(content.subject),
             &Request::Inject {

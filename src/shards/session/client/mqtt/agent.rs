@@ -35,8 +35,9 @@ use trunkline_routing::lanes::Pause;
 use trunkline_routing::router::{Origin, Publisher, Router, Sender, Unwatched};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum and maximum of the exponential backoff between attempts to open a channel.
-const OPEN_BACKOFF: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(250)];
+/// Bounds of the exponential backoff between attempts to open a channel.
+const OPEN_BACKOFF_MIN: Duration = Duration::from_millis(2);
+const OPEN_BACKOFF_MAX: Duration = Duration::from_millis(250);
 const CREATE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Idle timeout of an agent without connections.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -105,28 +106,21 @@ impl Agent {
         context.router.outboxes.open_sink(id.slot);
         let agent_id = random_id(context.router);
         let now = context.now;
-        context
-            .requests
-            .uplinks
-            .get_or_create(account)
-            .store(0)
-            .channel
-            .agent = agent_id;
-        let mut subscriptions = Subscriptions::new();
-        let subjects = [
+        let uplink = context.requests.uplinks.get_or_create(account);
+        uplink.store(0).channel.agent = agent_id;
+
+        let mut subjects = vec![
             (FRAMES_SID, agent_subject(agent_id)),
             (RESPONSES_SID, api_reply_subject(agent_id)),
         ];
-        let notices = cut_off::can_be_cut_off(account, context).then(|| {
-            [
-                (NOTICES_SID, cut_off::notices_subject(account, context)),
-                (
-                    DIRECT_NOTICES_SID,
-                    cut_off::direct_notices_subject(agent_id),
-                ),
-            ]
-        });
-        for (key, subject) in subjects.into_iter().chain(notices.into_iter().flatten()) {
+        if cut_off::can_be_cut_off(account, context) {
+            let direct_subject = cut_off::direct_notices_subject(agent_id);
+            subjects.push((NOTICES_SID, cut_off::notices_subject(account, context)));
+            subjects.push((DIRECT_NOTICES_SID, direct_subject));
+        }
+
+        let mut subscriptions = Subscriptions::new();
+        for (key, subject) in subjects {
             let sid = key.to_string();
             let subscribe = Subscribe {
                 subject: subject.as_bytes(),
@@ -136,6 +130,7 @@ impl Agent {
             let added = subscriptions.add(account, id.slot, subscribe, context.router);
             added.expect("no limit applies to a literal subject");
         }
+
         Agent {
             endpoint: Endpoint::internal(id, now),
             account,
@@ -154,15 +149,14 @@ impl Agent {
     pub fn send(&mut self, context: &mut Context<'_>) {
         let uplink = context.requests.uplinks.get_or_create(self.account);
         if !uplink.is_congested() {
-            let outboxes = &mut context.router.outboxes;
-            uplink
-                .throttled
-                .drain(..)
-                .for_each(|sender| outboxes.pause(sender, Pause::Unthrottled));
+            for sender in uplink.throttled.drain(..) {
+                context.router.outboxes.pause(sender, Pause::Unthrottled);
+            }
         }
         if uplink.lease.owes_confirmation() {
             uplink.renew_lease(context.now);
         }
+
         let is_cut_off = uplink.outage.is_cut_off;
         for index in store_indexes(uplink.layout.all_stores()) {
             let store = self.uplink(context).store(index);
@@ -183,12 +177,14 @@ impl Agent {
     fn flush(&mut self, index: u8, kind: FrameKind, context: &mut Context<'_>) {
         let has_peers = context.settings.options.has_peers();
         let uplink = context.requests.uplinks.get_or_create(self.account);
+
         // A long flush to one store is interleaved with heartbeats to the others.
         let heartbeats = if has_peers {
             uplink.heartbeats_for_other_stores(index)
         } else {
             Vec::new()
         };
+
         let store = uplink.store(index);
         let account = self.account;
         let store_subject = store.subject.as_bytes();
@@ -218,6 +214,7 @@ impl Agent {
         store
             .channel
             .flush(kind, context.settings.payload_max, send);
+
         if !has_subscriber {
             self.reset(index, context);
         }
@@ -226,16 +223,14 @@ impl Agent {
     /// Publishes a control frame, which carries no channel data. Returns whether the session store
     /// appears to be subscribed.
     fn send_control_frame(&self, index: u8, frame: &[u8], context: &mut Context<'_>) -> bool {
-        let store = context
-            .requests
-            .uplinks
-            .get_or_create(self.account)
-            .store(index);
+        let uplink = context.requests.uplinks.get_or_create(self.account);
+        let store = uplink.store(index);
         if store.subject.is_empty() {
             let name = context.settings.accounts.name(self.account);
             store.subject =
                 indexed_store_subject(context.settings.options.mqtt_domain(name), index);
         }
+
         publish_privately(
             self.account,
             store.subject.as_bytes(),
@@ -269,10 +264,12 @@ impl Agent {
         context.requests.changed.push(self.endpoint.id);
     }
 
+    /// Sends one request to open a store's channel, and schedules the next with a backoff.
     fn try_to_open(&mut self, index: u8, context: &mut Context<'_>) {
         if index == 0 {
             self.request_more_stores(context);
         }
+
         let now = context.now;
         let uplink = self.uplink(context);
         let layout = uplink.layout;
@@ -280,10 +277,12 @@ impl Agent {
         // Only the first store knows whether the account still has the others.
         let may_create = index == 0 || uplink.store(0).is_open;
         let lacks_filters = index == 0 && !uplink.lease.has_filters();
+
         let store = uplink.store(index);
-        store.backoff = (store.backoff * 2).clamp(OPEN_BACKOFF[0], OPEN_BACKOFF[1]);
+        store.backoff = (store.backoff * 2).clamp(OPEN_BACKOFF_MIN, OPEN_BACKOFF_MAX);
         store.next_tick_at = now.after(store.backoff);
-        let is_backoff_maxed = store.backoff == OPEN_BACKOFF[1];
+        let is_backoff_maxed = store.backoff == OPEN_BACKOFF_MAX;
+
         let frame = if layout.is_spread() {
             store
                 .channel
@@ -292,17 +291,17 @@ impl Agent {
             store.channel.control_frame(FrameKind::Open)
         };
         let has_subscriber = self.send_control_frame(index, &frame, context);
+
+        // A store that is absent or stays silent may have no stream yet.
         let store = self.uplink(context).store(index);
         if may_create && store.may_create_at <= now && (!has_subscriber || is_backoff_maxed) {
             store.may_create_at = now.after(CREATE_RETRY_INTERVAL);
             self.create_stream(index, &api_reply_subject(agent_id), context);
         }
+
         if is_backoff_maxed && lacks_filters && cut_off::can_be_cut_off(self.account, context) {
-            cut_off::announce(
-                self.account,
-                &Notice::LacksFilters { agent: agent_id },
-                context,
-            );
+            let notice = Notice::LacksFilters { agent: agent_id };
+            cut_off::announce(self.account, &notice, context);
         }
     }
 
@@ -311,6 +310,7 @@ impl Agent {
         if last_error.is_empty() {
             NO_RESPONSE_REASON.clone_into(last_error);
         }
+
         let options = &context.settings.options;
         let stream = stream_name(index);
         let subject = match options.mqtt_domain(context.settings.accounts.name(self.account)) {
@@ -319,6 +319,7 @@ impl Agent {
         };
         let config = indexed_stream_config(index, options.mqtt_replicas());
         let body = config.to_string();
+
         let mut tail = Vec::new();
         let request = Message::write(
             subject.as_bytes(),
@@ -332,16 +333,19 @@ impl Agent {
             .publish_as_server(context.router, self.account, &request);
     }
 
+    /// Handles JetStream's response to the request to create a store's stream.
     fn handle_api_response(&self, payload: &[u8], context: &mut Context<'_>) {
         let response: Value = serde_json::from_slice(payload).unwrap_or_default();
-        let error = Some(&response["error"]).filter(|error| error["err_code"] != NAME_IN_USE);
-        let description = error
-            .and_then(|error| error["description"].as_str())
-            .unwrap_or_default();
+        let error = &response["error"];
+        let description = if error["err_code"] == NAME_IN_USE {
+            ""
+        } else {
+            error["description"].as_str().unwrap_or_default()
+        };
+
         let uplink = context.requests.uplinks.schedule(self.account);
         uplink.last_error = format!("{description:.200}");
-        let is_rejection =
-            !description.is_empty() && response["error"]["err_code"] != NOT_AVAILABLE;
+        let is_rejection = !description.is_empty() && error["err_code"] != NOT_AVAILABLE;
         uplink.create_rejections = if is_rejection && !uplink.is_open() {
             uplink.create_rejections.saturating_add(1)
         } else {
@@ -350,6 +354,7 @@ impl Agent {
         if uplink.is_stream_rejected() {
             uplink.notify_cursor.get_or_insert(Slot(0));
         }
+
         if !description.is_empty() {
             let account = context.settings.accounts.name(self.account);
             let text = format!(
@@ -365,9 +370,10 @@ impl Agent {
         let index = store_of_generation(frame.generation);
         let uplink = context.requests.uplinks.schedule(self.account);
         let store = uplink.stores.get_mut(usize::from(index));
-        let Some(store) = store.filter(|it| it.channel.generation == frame.generation) else {
+        let Some(store) = store.filter(|store| store.channel.generation == frame.generation) else {
             return;
         };
+
         store.silence = Duration::ZERO;
         store.leave_requests_seen = 0;
         if uplink.outage.is_cut_off {
@@ -376,17 +382,21 @@ impl Agent {
         if frame.is_large() {
             uplink.credit_large_frame(context.now);
         }
+
         if frame.kind == FrameKind::Layout {
             return self.handle_layout(frame.record(), context);
-        } else if index == 0 && !frame.is_empty() && !uplink.lease.is_offered() {
+        }
+        if index == 0 && !frame.is_empty() && !uplink.lease.is_offered() {
             // Cleared again if this frame contains the store's welcome (its first event, which
             // offers a lease).
             uplink.outage.has_old_store = true;
         }
+
         let store = uplink.store(index);
         if frame.kind == FrameKind::Reset || !store.channel.receive(frame) {
             return self.reset(index, context);
         }
+
         store.has_events = true;
         store.received_at = context.now;
         store.credited_frames = 0;
@@ -395,8 +405,10 @@ impl Agent {
             .leave_requests
             .partition_point(|(end, _)| *end <= confirmed);
         store.leave_requests.drain(..confirmed_count);
+
         if !std::mem::replace(&mut store.is_open, true) {
-            // The store sends its welcome in response to the first heartbeat.
+            // The channel has just opened. The store sends its welcome in response to the first
+            // heartbeat.
             store.next_tick_at = context.now;
             let name = context.settings.accounts.name(self.account);
             if !context.settings.options.can_lose_mqtt_session_store(name) {
@@ -417,13 +429,13 @@ impl Agent {
     #[cold]
     fn handle_layout(&mut self, layout: Option<Layout>, context: &mut Context<'_>) {
         let uplink = self.uplink(context);
-        let is_new_layout = |it: &Layout| it.is_valid() && *it != uplink.layout;
-        let Some(layout) = layout
-            .filter(is_new_layout)
-            .filter(|_| !uplink.stores[0].is_open)
-        else {
+        let Some(layout) = layout else {
             return;
         };
+        if !layout.is_valid() || layout == uplink.layout || uplink.stores[0].is_open {
+            return;
+        }
+
         let bytes = uplink.change_layout(layout);
         uplink.outage.is_cut_off = false;
         uplink.outage.has_old_store = false;
@@ -431,6 +443,7 @@ impl Agent {
             .router
             .charge(usize::try_from(bytes).unwrap_or(usize::MAX) / cost::COPIED_BYTES_PER_STEP);
         self.tick_soon(context);
+
         if (1..layout.count).contains(&configured_store_count(context)) {
             let text = format!(
                 "Account {:?} keeps its {} MQTT session stores: session_stores cannot be lowered",
@@ -510,16 +523,15 @@ impl Role for Agent {
                 context.router.charge(
                     cost::STORE_MESSAGE + message.payload.len() / cost::COPIED_BYTES_PER_STEP,
                 );
-                match Frame::read(message.payload) {
-                    _ if message.key == RESPONSES_SID => {
-                        self.handle_api_response(message.payload, context)
-                    }
-                    _ if message.sender.origin() == Origin::Client => {}
-                    _ if matches!(message.key, NOTICES_SID | DIRECT_NOTICES_SID) => {
-                        cut_off::handle_notice(self.account, message.payload, context)
-                    }
-                    Some(frame) => self.handle_store_frame(&frame, context),
-                    None => {}
+
+                if message.key == RESPONSES_SID {
+                    self.handle_api_response(message.payload, context);
+                } else if message.sender.origin() == Origin::Client {
+                    // Notices and frames are only accepted from servers.
+                } else if matches!(message.key, NOTICES_SID | DIRECT_NOTICES_SID) {
+                    cut_off::handle_notice(self.account, message.payload, context);
+                } else if let Some(frame) = Frame::read(message.payload) {
+                    self.handle_store_frame(&frame, context);
                 }
             }
             context.router.outboxes.finish_reading(slot, batch);
@@ -535,6 +547,8 @@ impl Role for Agent {
         let now = context.now;
         let is_store_remote = cut_off::can_be_cut_off(self.account, context);
         let uplink = context.requests.uplinks.get_or_create(self.account);
+
+        // An agent ends once it has been idle for long enough.
         let keeps_filters = is_store_remote && uplink.lease.has_filters();
         let idle_timeout = if keeps_filters {
             REMOTE_STORE_IDLE_TIMEOUT
@@ -552,6 +566,7 @@ impl Role for Agent {
             // No failure: the agent has no MQTT clients and no work.
             return Err(CloseReason::ClientClosed);
         }
+
         // A pause of this server does not count as silence from the session store.
         let ticked_at = std::mem::replace(&mut self.ticked_at, now);
         for store in &mut uplink.stores {
@@ -559,24 +574,16 @@ impl Role for Agent {
                 .since(ticked_at.max(store.received_at))
                 .min(HEARTBEAT_INTERVAL);
         }
-        let timeout = context
-            .settings
-            .options
-            .mqtt
-            .as_ref()
-            .map(Mqtt::session_store_timeout);
+
+        let mqtt = context.settings.options.mqtt.as_ref();
+        let timeout = mqtt.map(Mqtt::session_store_timeout).unwrap_or_default();
         for index in store_indexes(uplink.layout.all_stores()) {
-            self.tick_store(index, timeout.unwrap_or_default(), context);
+            self.tick_store(index, timeout, context);
         }
-        let deadlines = self
-            .uplink(context)
-            .stores
-            .iter()
-            .map(|store| store.next_tick_at);
-        self.next_tick_at = deadlines
-            .min()
-            .expect("an uplink has at least one store")
-            .max(now);
+
+        let stores = &self.uplink(context).stores;
+        let earliest = stores.iter().map(|store| store.next_tick_at).min();
+        self.next_tick_at = earliest.expect("an uplink has at least one store").max(now);
         Ok(())
     }
 
