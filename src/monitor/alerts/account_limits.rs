@@ -126,8 +126,11 @@ pub(crate) fn usage_percents<'a>(
             (Limit::Files, usage.file_bytes),
             (Limit::Memory, usage.memory_bytes),
         ] {
-            let used = limit.value_for(account).and_then(|max| percent(used, max));
-            rows.extend(used.map(|used| (account, limit, used)));
+            if let Some(max) = limit.value_for(account)
+                && let Some(used_percent) = percent(used, max)
+            {
+                rows.push((account, limit, used_percent));
+            }
         }
     }
     rows
@@ -137,25 +140,19 @@ pub(crate) fn usage_percents<'a>(
 /// use exactly its quota of streams, consumers or leaf nodes, so those limits raise an alert only
 /// when an attempt to exceed them is rejected.
 pub(super) fn alerts(context: &MonitorContext, snapshot: &Snapshot) -> Vec<Alert> {
-    let alerts = usage_percents(context, snapshot).into_iter();
-    let alerts = alerts.filter_map(|(account, limit, used_percent)| {
-        let (alert, resource) = match limit {
-            Limit::Connections => (
-                near_limit_alert("max_connections", Some(used_percent))?,
-                "max_connections",
-            ),
-            Limit::Files => (
-                near_limit_alert("account_full", Some(used_percent))?,
-                "The file storage",
-            ),
-            Limit::Memory => (
-                near_limit_alert("account_full", Some(used_percent))?,
-                "The memory storage",
-            ),
-            _ => return None,
+    let mut alerts = Vec::new();
+    for (account, limit, used_percent) in usage_percents(context, snapshot) {
+        let (kind, resource) = match limit {
+            Limit::Connections => ("max_connections", "max_connections"),
+            Limit::Files => ("account_full", "The file storage"),
+            Limit::Memory => ("account_full", "The memory storage"),
+            _ => continue,
         };
-        let about = format!("{resource} of account {}", account.display_name());
-        Some(alert.about(about).for_stream(&account.name, "", ""))
-    });
-    alerts.collect()
+
+        if let Some(alert) = near_limit_alert(kind, Some(used_percent)) {
+            let about = format!("{resource} of account {}", account.display_name());
+            alerts.push(alert.about(about).for_stream(&account.name, "", ""));
+        }
+    }
+    alerts
 }

@@ -38,6 +38,7 @@ impl Headroom {
             (limit(config.max_msgs), "max_msgs"),
             (max_msgs_by_bytes, "max_bytes"),
         ];
+
         let lag = consumer.num_pending + consumer.num_ack_pending as u64;
         let remaining = |(max, key): (Option<u64>, _)| Some((max?.saturating_sub(lag), key));
         consumer.config.is_durable().then(|| Headroom {
@@ -52,8 +53,9 @@ impl Headroom {
 pub(super) fn growth_alert(trend: &VecDeque<[u32; 2]>, headroom: Headroom) -> Option<Alert> {
     // Going back from the newest sample, count the consecutive steps in which the backlog grew.
     let pairs = trend.iter().rev().zip(trend.iter().rev().skip(1));
-    let rises = pairs.take_while(|(later, earlier)| later[0] > earlier[0] && later[1] > earlier[1]);
-    let rises = rises.count();
+    let rises = pairs
+        .take_while(|(later, earlier)| later[0] > earlier[0] && later[1] > earlier[1])
+        .count();
     let [start_time, start_backlog] = trend.iter().rev().nth(rises)?;
     let [end_time, backlog] = trend.back()?;
     let seconds = end_time - start_time;
@@ -61,6 +63,8 @@ pub(super) fn growth_alert(trend: &VecDeque<[u32; 2]>, headroom: Headroom) -> Op
     if rises < RISES_MIN || growth < GROWTH_MIN {
         return None;
     }
+
+    // Estimate when the backlog will hit a limit, at its current rate of growth.
     let by_size = headroom.messages.map(|(remaining, key)| {
         let seconds = remaining.saturating_mul(seconds.into()) / u64::from(growth);
         (Duration::from_secs(seconds), key)
@@ -73,6 +77,7 @@ pub(super) fn growth_alert(trend: &VecDeque<[u32; 2]>, headroom: Headroom) -> Op
     {
         return None;
     }
+
     let outlook = match nearest_limit {
         Some((remaining, key)) => format!("may reach the stream's {key} in {}", uptime(remaining)),
         None => "only the account and the store limit it".to_owned(),

@@ -115,16 +115,17 @@ fn candidates_by_shard(
     if subjects.is_empty() {
         return by_shard;
     }
+
     let mut patterns = Patterns::default();
     let meter = Meter::default();
-    for (index, info) in (0..)
-        .zip(counted)
-        .filter(|(_, info)| info.state.messages > 0)
-    {
-        for pattern in &info.config.subjects {
-            patterns.insert(pattern.as_bytes(), index);
+    for (index, info) in (0..).zip(counted) {
+        if info.state.messages > 0 {
+            for pattern in &info.config.subjects {
+                patterns.insert(pattern.as_bytes(), index);
+            }
         }
     }
+
     for subject in subjects {
         let Some(&index) = patterns.matching(subject.as_bytes(), &meter).first() else {
             continue;

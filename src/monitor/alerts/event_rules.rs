@@ -22,7 +22,9 @@ pub(super) fn alerts(table: &EventTable, since_epoch: Duration) -> Vec<Alert> {
     let age = |event: &Event| since_epoch.saturating_sub(duration(event.end_time().nanos()));
     let mut groups: BTreeMap<[&str; 3], Vec<&Event>> = BTreeMap::new();
     for event in table.all() {
-        if let Some(kind) = alert_kind(event).filter(|_| age(event) < RECENT_LOSS_WINDOW) {
+        if age(event) < RECENT_LOSS_WINDOW
+            && let Some(kind) = alert_kind(event)
+        {
             let key = [kind, &event.account, &event.stream];
             groups.entry(key).or_default().push(event);
         }
@@ -34,6 +36,7 @@ pub(super) fn alerts(table: &EventTable, since_epoch: Duration) -> Vec<Alert> {
         let lost = events
             .iter()
             .fold(0, |sum, event| event.lost_work().saturating_add(sum));
+
         let is_single_consumer = events.iter().all(|event| event.consumer == latest.consumer);
         let consumer = if is_single_consumer {
             &*latest.consumer
@@ -45,6 +48,7 @@ pub(super) fn alerts(table: &EventTable, since_epoch: Duration) -> Vec<Alert> {
         } else {
             format!("had a consumer that {}", describe_action(latest.action))
         };
+
         let text = format!(
             "{description} {} ago, and has {} {} in the last day",
             uptime(age(latest)),
@@ -55,6 +59,7 @@ pub(super) fn alerts(table: &EventTable, since_epoch: Duration) -> Vec<Alert> {
             },
             pluralize(lost, "unfinished message"),
         );
+
         let alert = Alert {
             lost: Some(lost),
             last_loss: format!("{}-{}", latest.id, latest.count),
@@ -67,8 +72,11 @@ pub(super) fn alerts(table: &EventTable, since_epoch: Duration) -> Vec<Alert> {
 }
 
 fn alert_kind(event: &Event) -> Option<&'static str> {
+    if event.intended || event.lost_work() == 0 {
+        return None;
+    }
+
     match event.action {
-        _ if event.intended || event.lost_work() == 0 => None,
         Action::Discarded => None,
         // The ledger of an interest stream already reports the messages that were discarded with
         // the consumer.

@@ -124,8 +124,10 @@ pub(super) fn alerts(
 
     let persistent = groups.values().filter(|merged| {
         let failure = &merged.failure;
+        if !failure.reason.is_expected {
+            return is_persistent(merged);
+        }
         match attempt_of(failure.reason) {
-            _ if !failure.reason.is_expected => is_persistent(merged),
             Some(attempt) => is_persistent(merged) && is_failing(&failure.scope, attempt),
             None => is_repeatedly_not_found(merged),
         }
@@ -166,14 +168,14 @@ pub(super) fn login_alerts(
         }
     }
 
-    let exceeds_threshold = |merged: &&RecentFailure| {
+    let widespread = groups.values().filter(|merged| {
+        let attempts = attempts_since(merged.first_at);
         if merged.failure.reason.is_expected {
-            is_nearly_all(merged.failure.count, attempts_since(merged.first_at))
+            is_nearly_all(merged.failure.count, attempts)
         } else {
-            is_most(merged.failure.count, attempts_since(merged.first_at))
+            is_most(merged.failure.count, attempts)
         }
-    };
-    let widespread = groups.values().filter(exceeds_threshold);
+    });
     widespread
         .filter_map(|merged| alert(merged, server_name, now))
         .collect()
@@ -184,7 +186,12 @@ fn alert(merged: &RecentFailure, server_name: &str, now: MonoTime) -> Option<Ale
     let scope = &merged.failure.scope;
     let quiet_for = now.since(merged.last_at);
     let outcome = failure.reason.outcome;
+    let is_lost_work = matches!(outcome, Outcome::Dropped | Outcome::Abandoned);
     let has_cleared = quiet_for >= CLEAR_AFTER;
+    if has_cleared && !is_lost_work && !has_lasting_effect(outcome) {
+        return None;
+    }
+
     let (verb, noun) = match outcome {
         Outcome::RejectedPublish => ("rejected", "publishes"),
         Outcome::RejectedRequest => ("rejected", "requests"),
@@ -196,29 +203,31 @@ fn alert(merged: &RecentFailure, server_name: &str, now: MonoTime) -> Option<Ale
         Outcome::Abandoned => ("given up on", "messages"),
         Outcome::Resent => ("repeated", "messages"),
     };
-    let frequency = match rate(merged, now) {
-        _ if has_cleared || has_lasting_effect(outcome) => {
-            format!("most recently {} ago", uptime(quiet_for))
-        }
-        rate @ 1.0.. => format!("{rate:.0} per second"),
-        rate => format!("{:.0} per minute", (rate * 60.0).max(1.0)),
+    let rate = rate(merged, now);
+    let frequency = if has_cleared || has_lasting_effect(outcome) {
+        format!("most recently {} ago", uptime(quiet_for))
+    } else if rate >= 1.0 {
+        format!("{rate:.0} per second")
+    } else {
+        format!("{:.0} per minute", (rate * 60.0).max(1.0))
     };
     let count = failure.count;
     let reason_text = &failure.text;
     let text = format!(
         "has {verb} {count} {noun} in the last {RECENT_MINUTES} minutes, {frequency}: {reason_text}"
     );
+
     let alert = match outcome {
         Outcome::Dropped if has_cleared => Alert::warning("dropped", text),
         Outcome::Dropped => Alert::critical("dropped", text),
         Outcome::Abandoned if has_cleared => Alert::warning("given_up", text),
         Outcome::Abandoned => Alert::critical("given_up", text),
-        _ if has_cleared && !has_lasting_effect(outcome) => return None,
         Outcome::Resent => Alert::warning("redelivering", text),
         Outcome::Disconnected => Alert::warning("disconnected", text),
         Outcome::RejectedPublish if !scope.stream.is_empty() => Alert::critical("refused", text),
         _ => Alert::warning("refused", text),
     };
+
     let alert = Alert {
         level: if failure.reason.is_expected {
             Level::Warning
@@ -244,14 +253,13 @@ pub(super) fn rejected_pulls(rows: &[RecentFailure], now: MonoTime) -> BTreeMap<
             && !failure.scope.consumer.is_empty()
             && now.since(row.last_at) < PULL_RETRY_WINDOW
     });
-    let by_consumer = pull_rejections.map(|RecentFailure { failure, .. }| {
+    let mut by_consumer = BTreeMap::new();
+    for RecentFailure { failure, .. } in pull_rejections {
         let scope = &failure.scope;
-        (
-            [&*scope.consumer, &scope.stream, &scope.account],
-            &*failure.text,
-        )
-    });
-    by_consumer.collect()
+        let key = [&*scope.consumer, &scope.stream, &scope.account];
+        by_consumer.insert(key, &*failure.text);
+    }
+    by_consumer
 }
 
 /// Joins the external names of a reason's outcome and of the reason itself, as in

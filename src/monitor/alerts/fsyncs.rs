@@ -16,7 +16,8 @@ pub struct WriteLatency {
     /// Oldest first.
     samples: VecDeque<Sample>,
     /// The cumulative number and duration of writes, as of the last sample.
-    last_totals: (u64, Duration),
+    write_count: u64,
+    write_time: Duration,
     /// Since when data has been waiting to be written without any write completing. `None` if no
     /// data is waiting.
     waiting_since: Option<MonoTime>,
@@ -41,18 +42,26 @@ impl WriteLatency {
     /// Records a sample. `longest` is the longest write that has completed since the previous call.
     pub(super) fn record(&mut self, stats: &StoreMetrics, longest: Duration, now: MonoTime) {
         let histogram = &stats.commit_batches;
-        let totals = (histogram.counts().iter().sum::<u64>(), histogram.sum());
-        let previous = std::mem::replace(&mut self.last_totals, totals);
-        let stalled_since = self.waiting_since.filter(|_| totals.0 == previous.0);
-        self.waiting_since = (stats.waiting_bytes > 0).then(|| stalled_since.unwrap_or(now));
+        let write_count: u64 = histogram.counts().iter().sum();
+        let write_time = histogram.sum();
+
+        // A write that completes ends the wait.
+        if write_count != self.write_count {
+            self.waiting_since = None;
+        }
+        let waiting_since = self.waiting_since.unwrap_or(now);
+        self.waiting_since = (stats.waiting_bytes > 0).then_some(waiting_since);
+
         if self.samples.len() == RECENT_SAMPLES {
             self.samples.pop_front();
         }
         self.samples.push_back(Sample {
-            writes: totals.0 - previous.0,
-            total_time: totals.1.saturating_sub(previous.1),
-            longest: longest.max(now.since(stalled_since.unwrap_or(now))),
+            writes: write_count - self.write_count,
+            total_time: write_time.saturating_sub(self.write_time),
+            longest: longest.max(now.since(waiting_since)),
         });
+        self.write_count = write_count;
+        self.write_time = write_time;
     }
 
     fn longest(&self) -> Duration {

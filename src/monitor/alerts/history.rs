@@ -68,6 +68,7 @@ pub(super) async fn record(context: &MonitorContext) -> Result<(), Rejection> {
                 .record(&store.snapshot(), longest, now);
         }
     }
+
     if let Some(meta) = context.meta_report().await? {
         let mut history = context.alert_state.history.borrow_mut();
         history.record_down_servers(&meta, context.clock());
@@ -80,11 +81,8 @@ pub async fn record_servers(context: &MonitorContext) -> Result<(), Rejection> {
     let history = &context.alert_state.history;
     let ids = &context.server_state.mesh.server_ids;
     if history.borrow().server_ids != *ids {
-        let names = context
-            .links()
-            .await?
-            .into_iter()
-            .map(|link| link.info.server_name.clone());
+        let links = context.links().await?;
+        let names = links.iter().map(|link| link.info.server_name.clone());
         let mut history = history.borrow_mut();
         history.update_servers(names.collect(), context.clock());
         history.server_ids.clone_from(ids);
@@ -208,16 +206,14 @@ impl History {
 
     fn record_drops(&mut self, shards: &[ShardCounts], now: MonoTime) {
         let mut sums: BTreeMap<_, u64> = BTreeMap::new();
-        for (count, name, text) in shards.iter().flat_map(|shard| {
-            drop_counters(
-                &shard.counts.snapshot.routed,
-                shard.counts.snapshot.services,
-            )
-        }) {
-            *sums
-                .entry((Reason::new(Outcome::Dropped, name), text))
-                .or_default() += count;
+        for shard in shards {
+            let snapshot = &shard.counts.snapshot;
+            for (count, name, text) in drop_counters(&snapshot.routed, snapshot.services) {
+                let reason = Reason::new(Outcome::Dropped, name);
+                *sums.entry((reason, text)).or_default() += count;
+            }
         }
+
         for ((reason, text), sum) in sums {
             let delta = sum.saturating_sub(self.drops.totals().get(&reason).copied().unwrap_or(0));
             if delta > 0 {
@@ -246,24 +242,19 @@ impl History {
     /// The samples of the last `seconds` seconds, oldest first.
     pub fn last_seconds(&self, seconds: u64) -> impl Iterator<Item = Sample> {
         let count = usize::try_from(seconds.div_ceil(STEP_SECONDS)).unwrap_or(usize::MAX);
-        self.samples
-            .iter()
-            .skip(self.samples.len().saturating_sub(count))
-            .copied()
+        let first = self.samples.len().saturating_sub(count);
+        self.samples.range(first..).copied()
     }
 
     /// The numbers of slow consumers closed, and of messages dropped for them, in the recent
     /// window.
     pub(super) fn recent_slow_counts(&self, shards: &[ShardCounts]) -> [u64; 2] {
-        let earlier = self
-            .samples
-            .len()
-            .checked_sub(RECENT_SAMPLES)
-            .map_or([0; 2], |at| self.samples[at].1);
-        let now = slow_counts(shards);
+        let start = self.samples.iter().nth_back(RECENT_SAMPLES - 1);
+        let [closed_before, dropped_before] = start.map_or([0; 2], |sample| sample.1);
+        let [closed, dropped] = slow_counts(shards);
         [
-            now[0].saturating_sub(earlier[0]),
-            now[1].saturating_sub(earlier[1]),
+            closed.saturating_sub(closed_before),
+            dropped.saturating_sub(dropped_before),
         ]
     }
 
@@ -272,11 +263,10 @@ impl History {
     fn update_servers(&mut self, names: BTreeSet<String>, now: MonoTime) {
         self.departed
             .retain(|(at, _)| now.since(*at) < MISSING_RETENTION);
-        self.departed.extend(
-            self.server_names
-                .difference(&names)
-                .map(|name| (now, name.clone())),
-        );
+        for name in self.server_names.difference(&names) {
+            self.departed.push_back((now, name.clone()));
+        }
+
         for name in names.difference(&self.server_names) {
             let index = self
                 .departed
@@ -295,11 +285,11 @@ impl History {
         meta: &CatalogReport,
         now: MonoTime,
     ) -> Vec<(String, MonoTime)> {
-        let since = |name: &String| self.down_since.get(name).copied().unwrap_or(now);
-        let down = meta.servers.iter().filter(|server| !server.is_up);
-        let down: Vec<_> = down
-            .map(|server| (server.name.clone(), since(&server.name)))
-            .collect();
+        let mut down = Vec::new();
+        for server in meta.servers.iter().filter(|server| !server.is_up) {
+            let since = self.down_since.get(&server.name).copied().unwrap_or(now);
+            down.push((server.name.clone(), since));
+        }
         self.down_since = down.iter().cloned().collect();
         down
     }

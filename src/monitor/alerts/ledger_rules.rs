@@ -16,13 +16,12 @@ const CRITICAL_FOR: Duration = Duration::from_secs(3600);
 
 /// The alerts for a consumer's losses in the last day, one per kind.
 pub(crate) fn consumer_alerts(stream: &StreamInfo, info: &ConsumerInfo) -> Vec<Alert> {
-    let lost = info
-        .ledger
-        .iter()
-        .flat_map(|ledger| recent(stream, &ledger.lost));
+    let ledgers = info.ledger.iter();
+    let losses = ledgers.flat_map(|ledger| recent(stream, &ledger.lost));
+
     let mut alerts = Vec::new();
     let mut dropped = Vec::new();
-    for lost in lost.filter(|lost| lost.unfinished() > 0) {
+    for lost in losses.filter(|lost| lost.unfinished() > 0) {
         let lost = &LostTo {
             recent: lost.unfinished(),
             ..*lost
@@ -45,25 +44,22 @@ pub(crate) fn consumer_alerts(stream: &StreamInfo, info: &ConsumerInfo) -> Vec<A
             _ => dropped.push(*lost),
         }
     }
-    alerts.extend(
-        removal_alert("dropped", stream, &dropped).map(|alert| Alert {
-            failure: "dropped.removed_before_ack".to_owned(),
-            ..alert
-        }),
-    );
+
+    // The other limits share one alert.
+    if let Some(mut alert) = removal_alert("dropped", stream, &dropped) {
+        alert.failure = "dropped.removed_before_ack".to_owned();
+        alerts.push(alert);
+    }
     alerts
 }
 
 /// The alerts for messages that a stream has skipped while copying from an origin (the stream that
 /// it mirrors or sources), and for lost messages that none of its consumers has counted.
 pub(crate) fn stream_alerts(stream: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<Alert> {
-    let lost = stream
-        .ledger
-        .iter()
-        .flat_map(|ledger| recent(stream, &ledger.lost));
     let mut alerts = Vec::new();
     let mut uncounted = Vec::new();
-    for lost in lost {
+    let ledgers = stream.ledger.iter();
+    for lost in ledgers.flat_map(|ledger| recent(stream, &ledger.lost)) {
         if lost.cause == Cause::Origin {
             let text = format!(
                 "has skipped up to {}, {}: its origin had removed them before they were copied, or \
@@ -83,8 +79,11 @@ pub(crate) fn stream_alerts(stream: &StreamInfo, consumers: &[ConsumerInfo]) -> 
         let is_queue = stream.config.retention == Retention::WorkQueue;
         let counted = consumer_losses.filter(|other| is_queue && other.cause == lost.cause);
         let recent = (lost.recent).saturating_sub(counted.map(|other| other.recent).sum());
-        uncounted.extend((recent > 0).then_some(LostTo { recent, ..*lost }));
+        if recent > 0 {
+            uncounted.push(LostTo { recent, ..*lost });
+        }
     }
+
     alerts.extend(removal_alert("dropped", stream, &uncounted));
     alerts
 }
@@ -128,6 +127,7 @@ fn removal_alert(kind: &'static str, stream: &StreamInfo, losses: &[LostTo]) -> 
         recent: losses.iter().map(|lost| lost.recent).sum(),
         ..*losses.iter().max_by_key(|lost| lost.last_at)?
     };
+
     let limits: Vec<String> = losses
         .iter()
         .map(|lost| describe_limit(stream, lost.cause))

@@ -23,43 +23,45 @@ use trunkline_routing::links::RouteFailure;
 const DUPLICATE_NAME_RETENTION: Duration = Duration::from_secs(40);
 
 pub(super) async fn link_alerts(context: &MonitorContext) -> Result<Vec<Alert>, Rejection> {
-    let mesh = &context.server_state.mesh;
+    let state = &context.server_state;
+    let mesh = &state.mesh;
     let now = context.clock();
-    let server_name = &context.server_state.info.server_name;
+    let server_name = &state.info.server_name;
+
     record_servers(context).await?;
     let mut alerts = duplicate_name_alerts(context);
-    let has_duplicate_name = alerts.iter().any(|item| item.server == *server_name);
+    let has_duplicate_name = alerts.iter().any(|alert| alert.server == *server_name);
+
     let meta = context.meta_report().await?;
+    let history = &context.alert_state.history;
     let missing = match &meta {
-        Some(meta) => context
-            .alert_state
-            .history
-            .borrow_mut()
-            .record_down_servers(meta, now),
-        None => context.alert_state.history.borrow().departed(now),
+        Some(meta) => history.borrow_mut().record_down_servers(meta, now),
+        None => history.borrow().departed(now),
     };
     let stranded = meta
         .as_ref()
         .map_or(&[][..], |report| &report.stranded_streams);
     alerts.extend(missing_server_alerts(context, missing, stranded).await?);
+
     if let Some(meta) = &meta {
         alerts.extend(meta_group_alerts(meta, server_name));
         // A server that is locked out because of its name cannot know whether the others have a
         // leader.
-        alerts.extend(leaderless_alert(meta).filter(|_| !has_duplicate_name));
+        if !has_duplicate_name {
+            alerts.extend(leaderless_alert(meta));
+        }
     }
-    let state = &context.server_state;
+
     if state.options.jetstream.is_some() && state.capacity.domain.matches_hub.load(Relaxed) {
         let text = "has the JetStream domain of its hub, but streams of its own. Give it another \
                     domain, or move its streams to the hub and turn its JetStream off";
         alerts.push(Alert::critical("shared_domain", text).about(format!("Server {server_name}")));
     }
+
     let route_failures = mesh.route_failures.iter();
-    alerts.extend(
-        route_failures
-            .filter(|item| !item.is_duplicate_name)
-            .map(route_alert),
-    );
+    for failure in route_failures.filter(|failure| !failure.is_duplicate_name) {
+        alerts.push(route_alert(failure));
+    }
     if mesh.links_missing > 0 {
         let text = format!(
             "lacks {} to other servers",
@@ -67,6 +69,15 @@ pub(super) async fn link_alerts(context: &MonitorContext) -> Result<Vec<Alert>, 
         );
         alerts.push(Alert::warning("route_down", text).about(format!("Server {server_name}")));
     }
+
+    alerts.extend(edge_alerts(context));
+    Ok(alerts)
+}
+
+/// Alerts for the configured leaf node and gateway links that are down.
+fn edge_alerts(context: &MonitorContext) -> Vec<Alert> {
+    let server_name = &context.server_state.info.server_name;
+    let mut alerts = Vec::new();
     for (kind, link_type, dials) in [
         ("leaf_down", "leaf", dials::remotes(context)),
         ("gateway_down", "gateway", dials::gateways(context)),
@@ -78,14 +89,11 @@ pub(super) async fn link_alerts(context: &MonitorContext) -> Result<Vec<Alert>, 
             } else {
                 dial.name
             };
-            alerts.push(
-                Alert::critical(kind, text.trim_end_matches(": ")).about(format!(
-                    "The {link_type} link from {server_name} to {target}"
-                )),
-            );
+            let about = format!("The {link_type} link from {server_name} to {target}");
+            alerts.push(Alert::critical(kind, text.trim_end_matches(": ")).about(about));
         }
     }
-    Ok(alerts)
+    alerts
 }
 
 fn route_alert(failure: &RouteFailure) -> Alert {
@@ -118,6 +126,7 @@ fn duplicate_name_alerts(context: &MonitorContext) -> Vec<Alert> {
             addresses.extend(local_address.map(|address| address.to_string()));
         }
     }
+
     let alerts = names.into_iter().map(|(name, addresses)| {
         let text = format!(
             "is used by the servers at {}. Give each server its own server_name",
@@ -142,21 +151,20 @@ async fn missing_server_alerts(
     if missing.is_empty() {
         return Ok(Vec::new());
     }
+
     let state = &context.server_state;
     let links = context.links().await?;
     let alerts = missing.into_iter().map(|(name, noticed_at)| {
-        let departure = state
-            .mesh
-            .departures
-            .iter()
-            .find(|entry| entry.name == name);
-        let mut reason = match departure {
-            _ if links.iter().any(|link| link.info.server_name == name) => {
-                "its routes are open, but its JetStream is not responding".to_owned()
-            }
-            Some(departure) => departure.reason.to_owned(),
-            None => format!("{} has no route to it", state.info.server_name),
+        let mut departures = state.mesh.departures.iter();
+        let departure = departures.find(|departure| departure.name == name);
+        let mut reason = if links.iter().any(|link| link.info.server_name == name) {
+            "its routes are open, but its JetStream is not responding".to_owned()
+        } else if let Some(departure) = departure {
+            departure.reason.to_owned()
+        } else {
+            format!("{} has no route to it", state.info.server_name)
         };
+
         let mut route_failures = state.mesh.route_failures.iter();
         if let Some(failure) = route_failures.find(|entry| entry.departed.as_ref() == Some(&name)) {
             reason = format!(
@@ -164,14 +172,15 @@ async fn missing_server_alerts(
                 failure.address, failure.reason
             );
         }
-        let offline = match stranded
+
+        let streams = stranded
             .iter()
-            .filter(|entry| entry.servers.contains(&name))
-            .count()
-        {
+            .filter(|stream| stream.servers.contains(&name));
+        let offline = match streams.count() {
             0 => String::new(),
             count => format!(", with {} offline", pluralize(count as u64, "stream")),
         };
+
         let since = departure.map_or(noticed_at, |entry| entry.at.min(noticed_at));
         Alert {
             about: format!("Server {name}"),
@@ -224,6 +233,7 @@ pub fn meta_group_alerts(meta: &CatalogReport, server_name: &str) -> Vec<Alert> 
         };
         alerts.push(alert.for_stream(&left_out.account, &left_out.stream, ""));
     }
+
     if meta.was_rescued {
         let text = format!(
             "has continued from the metadata of {server_name}, without a majority. Streams that were \
@@ -233,13 +243,8 @@ pub fn meta_group_alerts(meta: &CatalogReport, server_name: &str) -> Vec<Alert> 
         alerts.push(Alert::critical("catalog_rescued", text).about("The cluster"));
     }
     for leaderless in &meta.leaderless_streams {
-        alerts.push(
-            Alert::critical("stream_waits", &leaderless.reason).for_stream(
-                &leaderless.account,
-                &leaderless.stream,
-                "",
-            ),
-        );
+        let alert = Alert::critical("stream_waits", &leaderless.reason);
+        alerts.push(alert.for_stream(&leaderless.account, &leaderless.stream, ""));
     }
     for (account, stream) in &meta.forked_streams {
         let text = format!(
@@ -248,6 +253,7 @@ pub fn meta_group_alerts(meta: &CatalogReport, server_name: &str) -> Vec<Alert> 
         );
         alerts.push(Alert::critical("replica_forked", text).for_stream(account, stream, ""));
     }
+
     if let Some(stuck_for) = meta.disk_stuck_for {
         let text = format!(
             "cannot store messages: its disk has not completed a write for {}s",
@@ -266,8 +272,11 @@ pub fn meta_group_alerts(meta: &CatalogReport, server_name: &str) -> Vec<Alert> 
 }
 
 pub fn leaderless_alert(meta: &CatalogReport) -> Option<Alert> {
+    if !meta.cluster.leader.is_empty() {
+        return None;
+    }
+
     let text = match &meta.awaited_servers {
-        _ if !meta.cluster.leader.is_empty() => return None,
         Some(absent_servers) => format!("is not formed yet: it is waiting for {absent_servers}"),
         None => "has no leader: streams and consumers cannot be created or changed".to_owned(),
     };

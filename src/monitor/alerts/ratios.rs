@@ -193,8 +193,11 @@ fn overtaken(stream: &StreamInfo, info: &ConsumerInfo, removed: &CauseCounts) ->
     let is_intended = is_enabled(&config.metadata, EXPECTED_LOSSES_KEY)
         || config.name.starts_with("KV_")
         || config.max_msgs_per_subject == 1;
+    if is_intended || !info.config.is_durable() {
+        return 0;
+    }
+
     match config.retention {
-        _ if is_intended || !info.config.is_durable() => 0,
         Retention::Limits => removed.get(Cause::Ttl) + removed.get(Cause::MaxMsgsPerSubject),
         Retention::Interest | Retention::WorkQueue => removed.get(Cause::Rollup),
     }

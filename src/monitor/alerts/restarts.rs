@@ -152,53 +152,49 @@ impl Restarts {
         snapshot_at: MonoTime,
         now: MonoTime,
     ) {
-        let in_progress = self
+        let in_progress: BTreeMap<&str, _> = self
             .servers
             .iter()
-            .filter(|(_, item)| item.is_in_progress(now));
-        let in_progress: BTreeMap<&str, _> =
-            in_progress.map(|(name, item)| (&**name, item)).collect();
-        let latest = in_progress.iter().max_by_key(|(_, item)| item.changed_at());
-        let joining = joining.filter(|_| now.since(MonoTime::ZERO) < ELECTION_TIME);
+            .filter(|(_, restart)| restart.is_in_progress(now))
+            .map(|(name, restart)| (&**name, restart))
+            .collect();
+        let latest = in_progress
+            .iter()
+            .max_by_key(|(_, restart)| restart.changed_at());
+        let has_just_started = now.since(MonoTime::ZERO) < ELECTION_TIME;
+
         let text = match (latest, joining) {
-            (
-                Some((
-                    name,
-                    Restart {
-                        returned_at: None, ..
-                    },
-                )),
-                _,
-            ) => {
+            (Some((name, restart)), _) if restart.returned_at.is_none() => {
                 format!("is waiting for server {name}, which was stopped on purpose")
             }
             (Some((name, _)), _) => {
                 format!("is recovering after a planned restart of server {name}")
             }
-            (None, Some(server_name)) => {
+            (None, Some(server_name)) if has_just_started => {
                 format!("is being joined by server {server_name}, which has just started")
             }
-            (None, None) => return,
+            (None, _) => return,
         };
 
-        let changed_at = latest.map_or(MonoTime::ZERO, |(_, item)| item.changed_at());
-        let is_planned = |name: &str| joining.is_some() || in_progress.contains_key(name);
-        let is_explained = |item: &&mut Alert| {
-            let seen_at = if item.stream.is_empty() {
+        let changed_at = latest.map_or(MonoTime::ZERO, |(_, restart)| restart.changed_at());
+        let is_joining = has_just_started && joining.is_some();
+        let is_planned = |name: &str| is_joining || in_progress.contains_key(name);
+        let is_explained = |alert: &&mut Alert| {
+            let seen_at = if alert.stream.is_empty() {
                 now
             } else {
                 snapshot_at
             };
             let is_electing = seen_at.since(changed_at) < ELECTION_TIME;
-            match item.kind {
+            match alert.kind {
                 "lame_duck" => true,
-                "server_missing" | "replica_behind" => is_planned(&item.server),
+                "server_missing" | "replica_behind" => is_planned(&alert.server),
                 "replica_missing" | "stream_offline" => {
-                    !item.cause.is_empty() && is_planned(&item.cause)
+                    !alert.cause.is_empty() && is_planned(&alert.cause)
                 }
-                "route_down" if !item.cause.is_empty() => is_planned(&item.cause),
+                "route_down" if !alert.cause.is_empty() => is_planned(&alert.cause),
                 "route_down" | "no_leader" => is_electing,
-                _ => item.unavailable.is_some_and(|[first, last]| {
+                _ => alert.unavailable.is_some_and(|[first, last]| {
                     first >= self.series_started_at
                         && in_progress
                             .values()
@@ -206,13 +202,14 @@ impl Restarts {
                 }),
             }
         };
+
         // The number of suppressed `stream_offline` alerts, or `None` if no alert at all was
         // suppressed.
         let mut offline_streams = None;
-        for item in alerts.iter_mut().filter(is_explained) {
-            item.level = Level::Notice;
-            RESTART.clone_into(&mut item.cause);
-            *offline_streams.get_or_insert(0) += u64::from(item.kind == "stream_offline");
+        for alert in alerts.iter_mut().filter(is_explained) {
+            alert.level = Level::Notice;
+            RESTART.clone_into(&mut alert.cause);
+            *offline_streams.get_or_insert(0) += u64::from(alert.kind == "stream_offline");
         }
 
         let summary = match offline_streams {

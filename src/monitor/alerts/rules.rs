@@ -102,27 +102,25 @@ pub struct Alert {
 
 impl Alert {
     pub(super) fn warning(kind: &'static str, text: impl Into<String>) -> Alert {
-        let [about, account, stream, consumer] = Default::default();
-        let [cause, server, reason, overtaken, failure] = Default::default();
         Alert {
             level: Level::Warning,
             kind,
-            about,
-            account,
-            stream,
-            consumer,
+            about: String::new(),
+            account: String::new(),
+            stream: String::new(),
+            consumer: String::new(),
             text: text.into(),
-            cause,
-            server,
+            cause: String::new(),
+            server: String::new(),
             started_at: None,
             started_before: false,
             active_at: None,
             since: None,
-            reason,
+            reason: String::new(),
             cid: None,
             sequence: None,
-            overtaken,
-            failure,
+            overtaken: String::new(),
+            failure: String::new(),
             wider_reason: None,
             reached: None,
             lost: None,
@@ -147,11 +145,10 @@ impl Alert {
     }
 
     pub(crate) fn for_stream(self, account: &str, stream: &str, consumer: &str) -> Alert {
-        let [account, stream, consumer] = [account, stream, consumer].map(str::to_owned);
         Alert {
-            account,
-            stream,
-            consumer,
+            account: account.to_owned(),
+            stream: stream.to_owned(),
+            consumer: consumer.to_owned(),
             ..self
         }
     }
@@ -229,35 +226,24 @@ pub async fn evaluate(
     let attempts_since =
         |first| attempts.saturating_sub(history.borrow().connection_total_at(first));
     // The login alerts cover the rejections of all clients, and so replace the per-client alerts.
-    failure_alerts.extend(failures::login_alerts(
-        &recent_failures,
-        attempts_since,
-        server_name,
-        now,
-    ));
+    let login_alerts = failures::login_alerts(&recent_failures, attempts_since, server_name, now);
+    failure_alerts.extend(login_alerts);
     alerts.extend(prefer_ledgers(snapshot, failure_alerts));
-    let stream_alerts = snapshot
-        .streams
-        .iter()
-        .filter_map(|row| row.data.trouble.as_ref());
-    let consumer_alerts = snapshot
-        .consumers
-        .iter()
-        .filter_map(|row| row.data.trouble.as_ref());
-    alerts.extend(
-        stream_alerts
-            .filter(|alert| alert.consumer.is_empty())
-            .chain(consumer_alerts)
-            // Skip cached failure alerts, which were just recomputed.
-            .filter(|alert| alert.failure.is_empty())
-            .cloned(),
-    );
+
+    // Skip the rows' cached failure alerts, which were just recomputed, and the alerts that streams
+    // only show for their consumers.
+    let stream_alerts = snapshot.streams.iter().flat_map(|row| &row.data.trouble);
+    let consumer_alerts = snapshot.consumers.iter().flat_map(|row| &row.data.trouble);
+    let row_alerts = stream_alerts
+        .filter(|alert| alert.consumer.is_empty())
+        .chain(consumer_alerts)
+        .filter(|alert| alert.failure.is_empty());
+    alerts.extend(row_alerts.cloned());
+
     suppress_restart_alerts(context, snapshot, &mut alerts);
-    context
-        .alert_state
-        .silences
-        .borrow()
-        .apply(&mut alerts, context.unix_seconds());
+    let silences = context.alert_state.silences.borrow();
+    silences.apply(&mut alerts, context.unix_seconds());
+    drop(silences);
     clear_hidden_causes(&mut alerts);
 
     alerts.sort_cold_by_key(|alert| (alert.level, alert.key()));
@@ -276,6 +262,7 @@ fn clear_hidden_causes(alerts: &mut [Alert]) {
         .map(|alert| (alert.server.clone(), alert.silenced_until.is_some()))
         .collect();
     is_silenced.insert(RESTART.to_owned(), false);
+
     for alert in alerts {
         let cause_is_silenced = is_silenced.get(&alert.cause);
         if cause_is_silenced
@@ -303,17 +290,16 @@ fn prefer_ledgers(snapshot: &Snapshot, failure_alerts: Vec<Alert>) -> Vec<Alert>
         .into_iter()
         .map(|alert| (alert.failure_key(), alert))
         .collect();
+
     let mut alerts = snapshot.alerts.clone();
     for alert in alerts.iter_mut().filter(|alert| alert.lost.is_some()) {
         alert.sequence = failure_alerts
             .remove(&alert.failure_key())
             .and_then(|duplicate| duplicate.sequence);
     }
-    alerts.extend(
-        failure_alerts
-            .into_values()
-            .filter(|alert| !snapshot.is_covered_by_ledger(alert)),
-    );
+
+    let others = failure_alerts.into_values();
+    alerts.extend(others.filter(|alert| !snapshot.is_covered_by_ledger(alert)));
     alerts
 }
 
@@ -322,38 +308,10 @@ async fn server_alerts(
     shards: &[ShardCounts],
 ) -> Result<Vec<Alert>, Rejection> {
     let state = &context.server_state;
-    let mut alerts = Vec::new();
-    let server = format!("Server {}", state.info.server_name);
-    if let Some(options) = &state.options.jetstream {
-        if options.has_empty_key && options.keys.key.is_none() {
-            let text = "has an empty encryption key, so its store is not encrypted";
-            alerts.push(Alert::warning("not_encrypted", text).about(&server));
-        }
-        let totals = context.collector.scan().await?.stream_totals().await?;
-        for (kind, used, limit) in [
-            ("file", totals.storage, options.file_store_limit()),
-            ("memory", totals.memory, options.memory_store_limit()),
-        ] {
-            alerts.extend(
-                near_limit_alert("store_full", percent(used, limit)).map(|alert| {
-                    alert.about(format!("The {kind} store of {}", state.info.server_name))
-                }),
-            );
-        }
-        for (key, used, limit) in [
-            ("max_index", totals.index_bytes, options.index_limit()),
-            (
-                "max_asset_memory",
-                totals.asset_bytes,
-                options.asset_memory_limit(),
-            ),
-        ] {
-            let alert = near_limit_alert("budget_full", percent(used, without_reserve(limit)));
-            alerts.extend(
-                alert.map(|alert| alert.about(format!("{key} of {}", state.info.server_name))),
-            );
-        }
-    }
+    let server_name = &state.info.server_name;
+    let server = format!("Server {server_name}");
+    let mut alerts = store_alerts(context).await?;
+
     if let Some(at) = state.reload_rejected_at {
         let text = "rejected a reload, and is running with its previous configuration: \
                     see its log for the reason";
@@ -363,40 +321,30 @@ async fn server_alerts(
         });
     }
     if let Some((directory, reason)) = disk_error(context) {
-        alerts.push(
-            Alert::critical("disk", reason)
-                .for_stream(&directory.account, &directory.stream, "")
-                .about(&server),
-        );
+        let alert = Alert::critical("disk", reason).about(&server);
+        alerts.push(alert.for_stream(&directory.account, &directory.stream, ""));
     }
     let stall_alert = context.alert_state.history.borrow().write_latency.alert();
     alerts.extend(stall_alert.map(|alert| alert.about(&server)));
     if shards.iter().any(|shard| shard.counts.in_lame_duck) {
-        alerts.push(
-            Alert::notice(
-                "lame_duck",
-                "is in lame duck mode, and is disconnecting its clients",
-            )
-            .about(&server),
-        );
+        let text = "is in lame duck mode, and is disconnecting its clients";
+        alerts.push(Alert::notice("lame_duck", text).about(&server));
     }
+
     let connections = shards
         .iter()
         .map(|shard| shard.counts.snapshot.connections as u64)
         .sum();
     let used = percent(connections, state.options.max_connections);
-    alerts.extend(
-        near_limit_alert("max_connections", used)
-            .map(|alert| alert.about(format!("max_connections of {}", state.info.server_name))),
-    );
-    let [closed, dropped] = context
-        .alert_state
-        .history
-        .borrow()
-        .recent_slow_counts(shards);
+    if let Some(alert) = near_limit_alert("max_connections", used) {
+        alerts.push(alert.about(format!("max_connections of {server_name}")));
+    }
+
+    let history = &context.alert_state.history;
+    let [closed, dropped] = history.borrow().recent_slow_counts(shards);
     let window_text = format!("in the last {RECENT_MINUTES} minutes");
     let for_server = |alert: Alert| Alert {
-        server: state.info.server_name.clone(),
+        server: server_name.clone(),
         ..alert.about(&server)
     };
     if closed > 0 {
@@ -416,6 +364,42 @@ async fn server_alerts(
             pluralize(dropped, "message")
         );
         alerts.push(for_server(Alert::warning("slow_drops", text)));
+    }
+    Ok(alerts)
+}
+
+/// The alerts for the store's encryption, and for its limits and memory budgets.
+async fn store_alerts(context: &MonitorContext) -> Result<Vec<Alert>, Rejection> {
+    let server_name = &context.server_state.info.server_name;
+    let mut alerts = Vec::new();
+    let Some(options) = &context.server_state.options.jetstream else {
+        return Ok(alerts);
+    };
+
+    if options.has_empty_key && options.keys.key.is_none() {
+        let text = "has an empty encryption key, so its store is not encrypted";
+        alerts.push(Alert::warning("not_encrypted", text).about(format!("Server {server_name}")));
+    }
+
+    let totals = context.collector.scan().await?.stream_totals().await?;
+    for (kind, used, limit) in [
+        ("file", totals.storage, options.file_store_limit()),
+        ("memory", totals.memory, options.memory_store_limit()),
+    ] {
+        if let Some(alert) = near_limit_alert("store_full", percent(used, limit)) {
+            alerts.push(alert.about(format!("The {kind} store of {server_name}")));
+        }
+    }
+
+    let asset_limit = options.asset_memory_limit();
+    for (key, used, limit) in [
+        ("max_index", totals.index_bytes, options.index_limit()),
+        ("max_asset_memory", totals.asset_bytes, asset_limit),
+    ] {
+        let used = percent(used, without_reserve(limit));
+        if let Some(alert) = near_limit_alert("budget_full", used) {
+            alerts.push(alert.about(format!("{key} of {server_name}")));
+        }
     }
     Ok(alerts)
 }

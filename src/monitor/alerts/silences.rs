@@ -257,6 +257,7 @@ impl Silences {
                 (None, Author::User(name)) => server_hash(name),
             },
         };
+
         if self.merge(silence.clone()) {
             Ok(silence)
         } else {
@@ -302,12 +303,12 @@ impl Silences {
     pub fn remove_expired(&mut self, now: u64) {
         let mut has_removed = false;
         self.accounts.retain(|_, silences| {
-            has_removed |= silences
-                .extract_if(.., |_, silence| silence.kept_until <= now)
-                .count()
-                > 0;
+            let count = silences.len();
+            silences.retain(|_, silence| silence.kept_until > now);
+            has_removed |= silences.len() < count;
             !silences.is_empty()
         });
+
         if has_removed {
             self.counts = Counts::default();
             for silence in self.accounts.values().flat_map(BTreeMap::values) {
@@ -370,9 +371,11 @@ impl Silences {
     }
 
     fn active_silence(&self, alert: &Alert, now: u64) -> Option<&Silence> {
-        self.active_entry(alert, now).filter(
-            |entry| matches!(entry.covers, Covers::Level(max_level) if alert.level >= max_level),
-        )
+        let silence = self.active_entry(alert, now)?;
+        match silence.covers {
+            Covers::Level(max_level) if alert.level >= max_level => Some(silence),
+            _ => None,
+        }
     }
 
     /// Whether an alert is dismissed or silenced.

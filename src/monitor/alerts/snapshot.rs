@@ -26,6 +26,7 @@ use trunkline_base::failures::FailureScope;
 use trunkline_jetstream::api::{ConsumerInfo, SourceInfo, StreamInfo};
 use trunkline_jetstream::config::{Retention, Storage};
 use trunkline_jetstream::consumer::config::dead_letter_subject;
+use trunkline_jetstream::host::Unhealthy;
 use trunkline_jetstream::json::Time;
 use trunkline_jetstream::ledger::Attempt;
 
@@ -174,12 +175,10 @@ impl Stream {
     fn row(account: &str, info: &StreamInfo) -> Row<Stream> {
         let config = &info.config;
         let state = &info.state;
-        let subjects: Vec<String> = config
-            .subjects
-            .iter()
-            .take(SUBJECTS_SHOWN_MAX)
-            .cloned()
-            .collect();
+        let cluster = info.cluster.as_ref();
+        let shown_count = config.subjects.len().min(SUBJECTS_SHOWN_MAX);
+        let (subjects, further_subjects) = config.subjects.split_at(shown_count);
+
         Row {
             key: row_key(account, &config.name, ""),
             search_text: format!("{} {account} {}", config.name, subjects.join(" ")).to_lowercase(),
@@ -187,13 +186,8 @@ impl Stream {
                 account: account.to_owned(),
                 name: config.name.clone(),
                 created: info.created,
-                subjects,
-                further_subjects: config
-                    .subjects
-                    .iter()
-                    .skip(SUBJECTS_SHOWN_MAX)
-                    .cloned()
-                    .collect(),
+                subjects: subjects.to_vec(),
+                further_subjects: further_subjects.to_vec(),
                 origins: local_origins(info)
                     .map(|source| source.name.clone())
                     .collect(),
@@ -208,15 +202,8 @@ impl Stream {
                 consumers: state.consumer_count,
                 lag: 0,
                 replicas: config.num_replicas.max(1),
-                leader: info
-                    .cluster
-                    .as_ref()
-                    .map(|cluster| cluster.leader.clone())
-                    .unwrap_or_default(),
-                leader_since: info
-                    .cluster
-                    .as_ref()
-                    .and_then(|cluster| cluster.leader_since),
+                leader: cluster.map_or_else(String::new, |cluster| cluster.leader.clone()),
+                leader_since: cluster.and_then(|cluster| cluster.leader_since),
                 ratios: StreamRatios::new(info),
                 first_unclaimed: None,
                 trouble: None,
@@ -265,29 +252,33 @@ pub async fn get_or_refresh(
     let is_due = last
         .taken_at
         .is_none_or(|at| context.clock().since(at) >= last.ttl(freshness));
-    if is_due && context.server_state.options.jetstream.is_some() {
-        let mut snapshot = build(context).await?;
-        snapshot.update_trends(&last, context);
-        let recent_failures = failures::recent(context).await?;
-        let now = context.clock();
-        snapshot.mark_rejected_pulls(&failures::rejected_pulls(&recent_failures, now));
-        let server_name = &context.server_state.info.server_name;
-        let discard_alerts = event_rules::alerts(&context.events(), context.since_epoch());
-        snapshot.alerts.extend(discard_alerts);
-        snapshot.attach_losses_to_rows(context);
-        snapshot.add_ratio_alerts();
-        let is_failing = |scope: &FailureScope, attempt| snapshot.is_failing(scope, attempt);
-        snapshot.attach_failures_to_rows(failures::alerts(
-            &recent_failures,
-            is_failing,
-            server_name,
-            now,
-        ));
-        *last = Rc::new(snapshot);
+    if !is_due || context.server_state.options.jetstream.is_none() {
+        return Ok(Rc::clone(&last));
     }
+
+    let mut snapshot = build(context).await?;
+    snapshot.update_stream_rates(&last, context.clock());
+    snapshot.update_consumer_trends(&last, context);
+
+    // The order matters, because most steps only fill rows that have no alert yet.
+    let recent_failures = failures::recent(context).await?;
+    let now = context.clock();
+    snapshot.mark_rejected_pulls(&failures::rejected_pulls(&recent_failures, now));
+    let discard_alerts = event_rules::alerts(&context.events(), context.since_epoch());
+    snapshot.alerts.extend(discard_alerts);
+    snapshot.attach_losses_to_rows(context);
+    snapshot.add_ratio_alerts();
+
+    let server_name = &context.server_state.info.server_name;
+    let is_failing = |scope: &FailureScope, attempt| snapshot.is_failing(scope, attempt);
+    let failure_alerts = failures::alerts(&recent_failures, is_failing, server_name, now);
+    snapshot.attach_failures_to_rows(failure_alerts);
+
+    *last = Rc::new(snapshot);
     Ok(Rc::clone(&last))
 }
 
+/// Scans the shards, and builds the rows with the alerts that need no history.
 async fn build(context: &MonitorContext) -> Result<Snapshot, Rejection> {
     let scan = context.collector.scan().await?;
     let mut snapshot = Snapshot::default();
@@ -297,22 +288,25 @@ async fn build(context: &MonitorContext) -> Result<Snapshot, Rejection> {
     } else {
         BTreeSet::new()
     };
+
     for (id, found) in scan.streams().await? {
         let account = context.account_name(id);
         let mut consumers = scan.all_consumers(id, &found).await?;
         let mut unhealthy: HashMap<_, _> = found.unhealthy.iter().cloned().collect();
-        let owned_streams = found
+        let owned_streams: Vec<&StreamInfo> = found
             .streams
             .iter()
-            .filter(|info| is_counted_here(context, info));
-        let owned_streams: Vec<&StreamInfo> = owned_streams.collect();
-        let remote_subjects = cluster_subjects.range((account.to_owned(), String::new())..);
-        let remote_subjects =
-            remote_subjects.map_while(|(owner, subject)| (owner == account).then_some(&**subject));
+            .filter(|info| is_counted_here(context, info))
+            .collect();
+
+        // In a cluster, the consumers of other servers also send dead letters to these streams.
+        let remote_subjects = cluster_subjects
+            .range((account.to_owned(), String::new())..)
+            .map_while(|(owner, subject)| (owner == account).then_some(&**subject));
         let local_subjects = consumers
             .values()
             .flatten()
-            .filter_map(|item| dead_letter_subject(&item.config));
+            .filter_map(|consumer| dead_letter_subject(&consumer.config));
         let subjects = local_subjects.chain(remote_subjects).collect();
         let mut letters = dead_letters::count(
             &scan,
@@ -324,98 +318,61 @@ async fn build(context: &MonitorContext) -> Result<Snapshot, Rejection> {
             &consumers,
         )
         .await?;
-        let account_first_rows = (snapshot.streams.len(), snapshot.consumers.len());
+
+        let first_stream = snapshot.streams.len();
+        let first_consumer = snapshot.consumers.len();
         for info in owned_streams {
             let name = &info.config.name;
-            let mut row = Stream::row(account, info);
-            let stream_consumers = consumers.remove(name).unwrap_or_default();
-            let reason = unhealthy.remove(name);
-            let reason = reason.map(|reason| stream_rules::unhealthy(&reason, server, Some(info)));
-            let found = stream_rules::stream_alerts(info, reason, &stream_consumers);
-            let found = found
-                .into_iter()
-                .map(|item| item.for_stream(account, name, ""));
-            let found: Vec<Alert> = found.filter(|item| !context.is_dismissed(item)).collect();
-            let alert = found.first().cloned();
-            snapshot
-                .alerts
-                .extend(lost_work_alerts(account, info, &stream_consumers));
-            row.data.first_unclaimed = stream_rules::first_unclaimed(info, &stream_consumers);
-            for item in stream_consumers.iter().filter(|item| {
-                item.ledger
-                    .as_ref()
-                    .is_some_and(|entry| !entry.lost.is_empty())
-            }) {
-                snapshot
-                    .consumers_with_losses
-                    .insert(row_key(account, name, &item.name));
-            }
-            let stream_consumers = stream_consumers.iter().filter(|info| !info.config.direct);
-            let mut stream_consumers: Vec<_> = stream_consumers
-                .map(|item| Consumer::row(account, info, item))
-                .collect();
-            if alert.as_ref().is_some_and(|item| item.kind == "no_leader") {
-                stream_consumers
-                    .iter_mut()
-                    .for_each(|item| item.data.trouble.clone_from(&alert));
-            }
-            // Also show the stream's alert on the consumer that it names as overtaken.
-            for alert in &found {
-                for item in stream_consumers
-                    .iter_mut()
-                    .filter(|item| item.data.name == alert.overtaken)
-                {
-                    item.data.trouble.get_or_insert_with(|| alert.clone());
-                }
-            }
+            let consumers = consumers.remove(name).unwrap_or_default();
+            snapshot.add_stream(context, account, info, &consumers, unhealthy.remove(name));
+
             let letters = letters.remove(name).unwrap_or_default();
-            let dead_letter_alerts = stream_rules::dead_letter_alert(info, &letters)
-                .map(|found| found.for_stream(account, name, ""));
-            snapshot.alerts.extend(found.into_iter().skip(1));
-            snapshot.alerts.extend(dead_letter_alerts);
+            if let Some(alert) = stream_rules::dead_letter_alert(info, &letters) {
+                snapshot.alerts.push(alert.for_stream(account, name, ""));
+            }
             snapshot.dead_letters.extend(letters);
-            row.data.lag = stream_consumers
-                .iter()
-                .map(|item| item.data.lag())
-                .max()
-                .unwrap_or(0);
-            row.data.trouble = alert;
-            snapshot.streams.push(row);
-            snapshot.consumers.extend(stream_consumers);
         }
+
         // Make the account's rows searchable by its tag too.
         let tag = context.account_tag(id);
         if tag != account {
-            let streams = snapshot.streams[account_first_rows.0..]
-                .iter_mut()
-                .map(|row| &mut row.search_text);
-            let consumers = snapshot.consumers[account_first_rows.1..]
-                .iter_mut()
-                .map(|row| &mut row.search_text);
-            streams
-                .chain(consumers)
-                .for_each(|text| *text += &format!(" {}", tag.to_lowercase()));
+            add_search_term(&mut snapshot.streams[first_stream..], tag);
+            add_search_term(&mut snapshot.consumers[first_consumer..], tag);
         }
-        let remaining_alerts = unhealthy.iter().map(|(name, reason)| {
+
+        // The unhealthy streams that are left have no row on this server.
+        for (name, reason) in &unhealthy {
             let info = found.streams.iter().find(|info| info.config.name == *name);
-            stream_rules::unhealthy(reason, server, info).for_stream(account, name, "")
-        });
-        snapshot.alerts.extend(remaining_alerts);
-        if let Some(first) = found.streams.first().filter(|_| found.is_unserved) {
+            let alert = stream_rules::unhealthy(reason, server, info);
+            snapshot.alerts.push(alert.for_stream(account, name, ""));
+        }
+        if found.is_unserved
+            && let Some(first) = found.streams.first()
+        {
             let alert = stream_rules::unserved_alert(found.streams.len() as u64, server);
-            snapshot
-                .alerts
-                .push(alert.for_stream(account, &first.config.name, ""));
+            let name = &first.config.name;
+            snapshot.alerts.push(alert.for_stream(account, name, ""));
         }
     }
-    for item in scan.unserved_streams().await? {
-        let alert = stream_rules::unserved_alert(item.count, server);
-        snapshot
-            .alerts
-            .push(alert.for_stream(&item.account, &item.first_name, ""));
+
+    for unserved in scan.unserved_streams().await? {
+        let alert = stream_rules::unserved_alert(unserved.count, server).for_stream(
+            &unserved.account,
+            &unserved.first_name,
+            "",
+        );
+        snapshot.alerts.push(alert);
     }
+
     snapshot.taken_at = Some(context.clock());
     Ok(snapshot)
+}
+
+fn add_search_term<T>(rows: &mut [Row<T>], term: &str) {
+    let suffix = format!(" {}", term.to_lowercase());
+    for row in rows {
+        row.search_text += &suffix;
+    }
 }
 
 /// The alerts for work that a stream and its consumers have lost.
@@ -436,12 +393,12 @@ fn lost_work_alerts(account: &str, info: &StreamInfo, consumers: &[ConsumerInfo]
 /// does.
 fn is_counted_here(context: &MonitorContext, info: &StreamInfo) -> bool {
     let state = &context.server_state;
-    let server_name = &context.server_state.info.server_name;
-    match info
-        .cluster
-        .as_ref()
-        .filter(|_| state.options.is_replicated())
-    {
+    let server_name = &state.info.server_name;
+    if !state.options.is_replicated() {
+        return true;
+    }
+
+    match &info.cluster {
         Some(cluster) if cluster.leader.is_empty() => cluster
             .replicas
             .iter()
@@ -452,6 +409,63 @@ fn is_counted_here(context: &MonitorContext, info: &StreamInfo) -> bool {
 }
 
 impl Snapshot {
+    /// Adds the rows of a stream and its consumers. The stream's row shows its most severe alert,
+    /// and its other alerts go to the list.
+    fn add_stream(
+        &mut self,
+        context: &MonitorContext,
+        account: &str,
+        info: &StreamInfo,
+        consumers: &[ConsumerInfo],
+        unhealthy: Option<Unhealthy>,
+    ) {
+        let name = &info.config.name;
+        let server = &context.server_state.info.server_name;
+        let unhealthy =
+            unhealthy.map(|reason| stream_rules::unhealthy(&reason, server, Some(info)));
+        let alerts: Vec<Alert> = stream_rules::stream_alerts(info, unhealthy, consumers)
+            .into_iter()
+            .map(|alert| alert.for_stream(account, name, ""))
+            .filter(|alert| !context.is_dismissed(alert))
+            .collect();
+
+        let mut stream = Stream::row(account, info);
+        stream.data.first_unclaimed = stream_rules::first_unclaimed(info, consumers);
+        stream.data.trouble = alerts.first().cloned();
+        let is_leaderless = alerts
+            .first()
+            .is_some_and(|alert| alert.kind == "no_leader");
+
+        for consumer in consumers {
+            if let Some(ledger) = &consumer.ledger
+                && !ledger.lost.is_empty()
+            {
+                let key = row_key(account, name, &consumer.name);
+                self.consumers_with_losses.insert(key);
+            }
+            if consumer.config.direct {
+                continue;
+            }
+
+            // A stream's alert also shows on all its consumers if it has no leader, and on the
+            // consumer that it names as overtaken.
+            let mut row = Consumer::row(account, info, consumer);
+            if is_leaderless {
+                row.data.trouble.clone_from(&stream.data.trouble);
+            } else if row.data.trouble.is_none() {
+                let overtaken = alerts.iter().find(|alert| alert.overtaken == consumer.name);
+                row.data.trouble = overtaken.cloned();
+            }
+            stream.data.lag = stream.data.lag.max(row.data.lag());
+            self.consumers.push(row);
+        }
+
+        self.streams.push(stream);
+        self.alerts
+            .extend(lost_work_alerts(account, info, consumers));
+        self.alerts.extend(alerts.into_iter().skip(1));
+    }
+
     fn ttl(&self, freshness: Freshness) -> Duration {
         let asset_count =
             u32::try_from(self.streams.len() + self.consumers.len()).unwrap_or(u32::MAX);
@@ -466,10 +480,8 @@ impl Snapshot {
     /// Replaces a consumer's "no client" alert if it does have clients, but rejects their pulls.
     fn mark_rejected_pulls(&mut self, rejected: &BTreeMap<[&str; 3], &str>) {
         for consumer in self.consumers.iter_mut().map(|row| &mut row.data) {
-            if consumer
-                .trouble
-                .as_ref()
-                .is_some_and(|alert| alert.kind == "no_client")
+            if let Some(alert) = &consumer.trouble
+                && alert.kind == "no_client"
                 && let Some(reason) =
                     rejected.get(&[&*consumer.name, &consumer.stream, &consumer.account])
             {
@@ -516,7 +528,7 @@ impl Snapshot {
             if let Some(loss) = losses.remove(key)
                 && row_alert
                     .as_ref()
-                    .is_none_or(|current| loss.level < current.level)
+                    .is_none_or(|shown| loss.level < shown.level)
             {
                 self.alerts.extend(row_alert.replace(loss));
             }
@@ -526,18 +538,12 @@ impl Snapshot {
     /// Whether an alert derived from failures should be left to the ledger, which knows which
     /// losses were intended, requested, dismissed, or undone by a late ack.
     pub(super) fn is_covered_by_ledger(&self, alert: &Alert) -> bool {
-        let Alert {
-            account,
-            stream,
-            consumer,
-            failure,
-            ..
-        } = alert;
-        failure == "dropped.removed_before_ack"
-            || failure == "given_up.max_deliver"
-                && self
-                    .consumers_with_losses
-                    .contains(&row_key(account, stream, consumer))
+        let key = || row_key(&alert.account, &alert.stream, &alert.consumer);
+        match alert.failure.as_str() {
+            "dropped.removed_before_ack" => true,
+            "given_up.max_deliver" => self.consumers_with_losses.contains(&key()),
+            _ => false,
+        }
     }
 
     /// Whether nearly all attempts of this kind fail in the stream that `scope` names.
@@ -577,6 +583,8 @@ impl Snapshot {
     /// gets the most severe alert of its consumers and dead letters.
     fn attach_failures_to_rows(&mut self, mut failures: Vec<Alert>) {
         failures.retain(|alert| !self.is_covered_by_ledger(alert));
+
+        // The most severe alert sorts last, because the last entry for a key wins.
         failures.sort_cold_by_key(|alert| Reverse(alert.level));
         let key = |alert: &Alert| row_key(&alert.account, &alert.stream, &alert.consumer);
         let mut failures: HashMap<_, _> = failures
@@ -586,6 +594,7 @@ impl Snapshot {
         for Row { key, data, .. } in &mut self.consumers {
             data.trouble = data.trouble.take().or_else(|| failures.remove(key));
         }
+
         let consumer_alerts = self
             .consumers
             .iter()
@@ -597,49 +606,51 @@ impl Snapshot {
         let mut fallbacks: Vec<&Alert> = consumer_alerts.chain(dead_letter_alerts).collect();
         fallbacks.sort_cold_by_key(|alert| alert.level);
         // Reverse the order, because the last entry for a key wins.
-        let fallbacks = fallbacks.into_iter().rev();
         let fallbacks: HashMap<_, _> = fallbacks
+            .into_iter()
+            .rev()
             .map(|alert| ([&*alert.account, &*alert.stream], alert))
             .collect();
+
         for Row { key, data, .. } in &mut self.streams {
-            let fallback = fallbacks
-                .get(&[&*data.account, &*data.name])
-                .copied()
-                .cloned();
-            data.trouble = data
-                .trouble
-                .take()
-                .or_else(|| failures.remove(key))
-                .or(fallback);
+            if data.trouble.is_none() {
+                let fallback = fallbacks.get(&[&*data.account, &*data.name]).copied();
+                data.trouble = failures.remove(key).or_else(|| fallback.cloned());
+            }
         }
     }
 
-    /// Carries the trends over from the previous snapshot, and computes the rates since then.
-    fn update_trends(&mut self, previous: &Snapshot, context: &MonitorContext) {
-        let now = context.clock();
+    /// Computes the streams' rates since the previous snapshot, and reports unclaimed jobs.
+    fn update_stream_rates(&mut self, previous: &Snapshot, now: MonoTime) {
         let elapsed_millis = previous.taken_at.map_or(0, |at| now.since(at).as_millis());
         let previous_rows = by_key(&previous.streams);
         for Row { key, data, .. } in &mut self.streams {
             let last = previous_rows.get(&**key);
             data.ratios.carry_over(last.map(|entry| &entry.ratios), now);
+
             // A stream and its consumers are not sampled atomically, so require the same result
             // twice in a row.
             if let Some(sequence) = data.first_unclaimed
                 && last.is_some_and(|last| last.first_unclaimed == Some(sequence))
                 && data.trouble.is_none()
             {
-                data.trouble = Some(stream_rules::unclaimed_alert(sequence).for_stream(
-                    &data.account,
-                    &data.name,
-                    "",
-                ));
+                let alert = stream_rules::unclaimed_alert(sequence);
+                data.trouble = Some(alert.for_stream(&data.account, &data.name, ""));
             }
-            let new = last.and_then(|last| data.last_seq.checked_sub(last.last_seq));
-            let rate = new
-                .filter(|_| elapsed_millis > 0)
-                .map(|new| (u128::from(new) * 1000).div_ceil(elapsed_millis));
-            data.rate = rate.and_then(|rate| rate.try_into().ok());
+
+            if elapsed_millis > 0
+                && let Some(last) = last
+                && let Some(new) = data.last_seq.checked_sub(last.last_seq)
+            {
+                let rate = (u128::from(new) * 1000).div_ceil(elapsed_millis);
+                data.rate = rate.try_into().ok();
+            }
         }
+    }
+
+    /// Carries the consumers' trends over from the previous snapshot, and reports growing backlogs.
+    fn update_consumer_trends(&mut self, previous: &Snapshot, context: &MonitorContext) {
+        let now = context.clock();
         let is_sample_due = previous
             .trend_sampled_at
             .is_none_or(|at| now.since(at) >= TREND_STEP);
@@ -648,17 +659,22 @@ impl Snapshot {
         } else {
             previous.trend_sampled_at
         };
+
         let to_u32 = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);
         let time = to_u32(context.unix_seconds());
         let previous_rows = by_key(&previous.consumers);
         for Row { key, data, .. } in &mut self.consumers {
             let last = previous_rows.get(&**key);
             data.ratios.carry_over(last.map(|entry| &entry.ratios), now);
-            let old = last.into_iter().flat_map(|entry| &entry.trend).copied();
-            let excess =
-                (old.clone().count() + usize::from(is_sample_due)).saturating_sub(TREND_POINTS);
-            let new = is_sample_due.then_some([time, to_u32(data.lag())]);
-            data.trend = old.skip(excess).chain(new).collect();
+
+            data.trend = last.map(|last| last.trend.clone()).unwrap_or_default();
+            if is_sample_due {
+                if data.trend.len() == TREND_POINTS {
+                    data.trend.pop_front();
+                }
+                data.trend.push_back([time, to_u32(data.lag())]);
+            }
+
             if let (None, Some(headroom)) = (&data.trouble, data.room) {
                 let growing = backlog::growth_alert(&data.trend, headroom);
                 data.trouble =

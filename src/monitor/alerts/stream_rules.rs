@@ -78,6 +78,7 @@ pub fn stream_alerts(
     if let Some(alert) = leaderless_alert(info).or(offline) {
         return [alert].into_iter().chain(lost(info)).collect();
     }
+
     if info.config.is_filling() {
         let text = if info.config.name == RECORD_NAME {
             "has the record of an unfinished migration"
@@ -92,13 +93,12 @@ pub fn stream_alerts(
         ];
         return alerts.into_iter().flatten().collect();
     }
+
     let losses_intended = is_enabled(&info.config.metadata, EXPECTED_LOSSES_KEY);
     let consumers = if losses_intended { &[] } else { consumers };
-    let durable = consumers
+    let age_alert = consumers
         .iter()
-        .filter(|consumer| consumer.config.is_durable());
-    let age_alert = durable
-        .into_iter()
+        .filter(|consumer| consumer.config.is_durable())
         .find_map(|consumer| max_age_alert(info, consumer));
     let alerts = [
         unhealthy,
@@ -152,6 +152,7 @@ fn lost(info: &StreamInfo) -> Option<Alert> {
         entry.is_recent(now_nanos) || lost.bytes > 0 && entry.cause == LossCause::Damage
     };
     let newest = losses.iter().rfind(is_shown)?;
+
     let cause = match newest.cause {
         LossCause::PowerCut => "power was lost before they were synced",
         LossCause::Damage if lost.bytes > 0 => "its files were damaged",
@@ -173,6 +174,7 @@ fn lost(info: &StreamInfo) -> Option<Alert> {
         })
         .map(|entry| entry.sequences.start())
         .min()?;
+
     let text = if newest.cause.is_unconfirmed() {
         format!("may have lost messages from sequence {first} on: {cause}")
     } else {
@@ -235,23 +237,27 @@ fn missing_replica_alert(info: &StreamInfo) -> Option<Alert> {
         .filter(|peer| peer.offline)
         .map(|peer| &*peer.name)
         .collect();
-    let text = || format!("is missing its replica on {}", names.join(", "));
-    names.first().map(|first| Alert {
+    let first = names.first()?;
+
+    let text = format!("is missing its replica on {}", names.join(", "));
+    Some(Alert {
         cause: (*first).to_owned(),
-        ..Alert::warning("replica_missing", text())
+        ..Alert::warning("replica_missing", text)
     })
 }
 
 /// The alert for a stream that has fewer servers than `num_replicas`, as after an evacuation
 /// without a spare server.
 fn unplaced_replica_alert(info: &StreamInfo) -> Option<Alert> {
-    let cluster = info.cluster.as_ref().filter(|it| !it.leader.is_empty())?;
+    let cluster = info.cluster.as_ref()?;
     let placed = cluster.replicas.len() + 1;
     let wanted = usize::try_from(info.config.num_replicas).ok()?;
-    (placed < wanted).then(|| {
-        let text = format!("has {placed} of its {wanted} replicas: no other server can take one");
-        Alert::warning("replica_missing", text)
-    })
+    if cluster.leader.is_empty() || placed >= wanted {
+        return None;
+    }
+
+    let text = format!("has {placed} of its {wanted} replicas: no other server can take one");
+    Some(Alert::warning("replica_missing", text))
 }
 
 /// The leader's alert for its most lagging replica. The leader stops sending to a replica that
@@ -273,22 +279,29 @@ fn lagging_replica_alert(info: &StreamInfo) -> Option<Alert> {
 /// The alert for a stream that is full or nearly so. A limits-based stream that discards old
 /// messages is meant to be at its limit.
 fn stream_full_alert(info: &StreamInfo) -> Option<Alert> {
-    let effect = match (info.config.discard, info.config.retention) {
-        _ if info.config.sealed => return None,
-        (Discard::New, _) => "rejects new messages",
-        (_, Retention::Limits) => return None,
-        _ if is_enabled(&info.config.metadata, EXPECTED_LOSSES_KEY) => return None,
-        _ => "drops unprocessed messages",
+    let config = &info.config;
+    let used = percent_full(info)?;
+    if config.sealed || used < NEAR_PERCENT {
+        return None;
+    }
+
+    let losses_intended = is_enabled(&config.metadata, EXPECTED_LOSSES_KEY);
+    let effect = if config.discard == Discard::New {
+        "rejects new messages"
+    } else if config.retention == Retention::Limits || losses_intended {
+        return None;
+    } else {
+        "drops unprocessed messages"
     };
-    Some(
-        match percent_full(info).filter(|used| *used >= NEAR_PERCENT)? {
-            FULL_PERCENT.. => Alert::critical("stream_full", format!("is full, and {effect}")),
-            used => Alert::warning(
-                "stream_full",
-                format!("is {used} % full; at its limit it {effect}"),
-            ),
-        },
-    )
+
+    if used >= FULL_PERCENT {
+        return Some(Alert::critical(
+            "stream_full",
+            format!("is full, and {effect}"),
+        ));
+    }
+    let text = format!("is {used} % full; at its limit it {effect}");
+    Some(Alert::warning("stream_full", text))
 }
 
 /// The alert for when the oldest message that a consumer needs is close to `max_age`.
@@ -336,22 +349,19 @@ pub(super) fn dead_letter_alert(info: &StreamInfo, letters: &[DeadLetters]) -> O
 fn size_limit_alert(info: &StreamInfo, consumers: &[ConsumerInfo]) -> Option<Alert> {
     let config = &info.config;
     let state = &info.state;
-    let is_dropping = config.discard != Discard::New
-        && !config.sealed
-        && percent_full(info) >= Some(NEAR_PERCENT);
-    let oldest_tenth_end = state
-        .first_seq
-        .saturating_add(state.last_seq.saturating_sub(state.first_seq) / 10);
-    let is_behind = |consumer: &&ConsumerInfo| {
+    if config.discard == Discard::New || config.sealed || percent_full(info) < Some(NEAR_PERCENT) {
+        return None;
+    }
+
+    let span = state.last_seq.saturating_sub(state.first_seq);
+    let oldest_tenth_end = state.first_seq.saturating_add(span / 10);
+    let behind = consumers.iter().find(|consumer| {
         consumer.config.is_durable()
             && consumer.num_pending > 0
             && consumer.last_delivered() <= oldest_tenth_end
-    };
-    let name = &consumers
-        .iter()
-        .find(is_behind)
-        .filter(|_| is_dropping)?
-        .name;
+    })?;
+
+    let name = &behind.name;
     let text =
         format!("is near its limit, where it drops messages that consumer {name} has not read");
     Some(Alert {
@@ -389,6 +399,7 @@ fn unmatched_filter_alert(stream: &StreamInfo, consumer: &ConsumerInfo) -> Optio
     if may_have_matches || filters.clone().count() * config.subjects.len() > COMPARISONS_MAX {
         return None;
     }
+
     let mut unmatched = filters.filter(|filter| !can_match(filter, config));
     let text = format!(
         "has the filter {}, which no subject of its stream can match",
@@ -400,18 +411,21 @@ fn unmatched_filter_alert(stream: &StreamInfo, consumer: &ConsumerInfo) -> Optio
 /// The alert for a `trunkline.order_by` pattern that can match no message.
 fn unmatched_order_alert(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Alert> {
     let pattern = &consumer.order_by.as_ref()?.pattern;
-    let overlaps = |filter: &str| intersection(pattern.as_bytes(), filter.as_bytes()).is_some();
-    let mut filters = consumer.config.filters().peekable();
-    let detail = if !pattern.contains('*') {
+    if !pattern.contains('*') {
         // Without a wildcard, the whole subject is the key.
         return None;
-    } else if filters.peek().is_some() && !filters.any(overlaps) {
+    }
+
+    let overlaps = |filter: &str| intersection(pattern.as_bytes(), filter.as_bytes()).is_some();
+    let mut filters = consumer.config.filters().peekable();
+    let detail = if filters.peek().is_some() && !filters.any(overlaps) {
         "none of its filters"
     } else if !has_foreign_subjects(&stream.config) && !can_match(pattern, &stream.config) {
         "no subject of its stream"
     } else {
         return None;
     };
+
     let text =
         format!("does not order messages: its {ORDER_KEY} is {pattern}, which matches {detail}");
     Some(metadata_alert(text))
@@ -447,6 +461,7 @@ pub(super) fn first_unclaimed(info: &StreamInfo, consumers: &[ConsumerInfo]) -> 
             .as_ref()
             .is_none_or(|entry| entry.lost.entries().iter().any(may_include_first))
     };
+
     let is_unclaimed = info.config.retention == Retention::WorkQueue
         && !info.config.allow_msg_schedules
         && state.messages > 0
@@ -468,15 +483,15 @@ pub(crate) fn consumer_alert(stream: &StreamInfo, info: &ConsumerInfo) -> Option
     let pending = info.num_pending;
     let unacked = info.num_ack_pending;
     let Some(stall) = &info.stall else {
-        let settings_alert = CONSUMER_EXTENSIONS
+        return CONSUMER_EXTENSIONS
             .warning(&info.config.metadata)
-            .map(metadata_alert);
-        return settings_alert
+            .map(metadata_alert)
             .or_else(|| unmatched_filter_alert(stream, info))
             .or_else(|| unmatched_order_alert(stream, info))
             .or_else(|| starts_ahead_alert(stream, info));
     };
-    let alert = match stall {
+
+    let mut alert = match stall {
         Stall::Paused => Alert::warning(
             "paused",
             format!("is paused, with {} left", messages(pending)),
@@ -490,28 +505,21 @@ pub(crate) fn consumer_alert(stream: &StreamInfo, info: &ConsumerInfo) -> Option
                 (true, "") => "subscriber".to_owned(),
                 (true, group) => format!("subscriber in the queue group {group}"),
             };
-            Alert::warning(
-                "no_client",
-                format!(
-                    "has no {detail}, with {} left",
-                    messages(pending + unacked as u64)
-                ),
-            )
+            let left = messages(pending + unacked as u64);
+            Alert::warning("no_client", format!("has no {detail}, with {left} left"))
         }
-        Stall::FlowControl => Alert::warning(
-            "flow_control",
-            format!(
-                "is getting no flow control responses, with {} left",
-                messages(pending)
-            ),
-        ),
-        Stall::AckPending => Alert::critical(
-            "max_ack_pending",
-            format!(
+        Stall::FlowControl => {
+            let left = messages(pending);
+            let text = format!("is getting no flow control responses, with {left} left");
+            Alert::warning("flow_control", text)
+        }
+        Stall::AckPending => {
+            let text = format!(
                 "has reached max_ack_pending: {} awaiting an ack, and {pending} not yet delivered",
                 messages(unacked as u64)
-            ),
-        ),
+            );
+            Alert::critical("max_ack_pending", text)
+        }
         Stall::Redelivering {
             deliveries,
             is_expected,
@@ -542,10 +550,9 @@ pub(crate) fn consumer_alert(stream: &StreamInfo, info: &ConsumerInfo) -> Option
             ),
         ),
     };
-    Some(Alert {
-        sequence: info
-            .first_pending
-            .filter(|_| info.stall != Some(Stall::Paused)),
-        ..alert
-    })
+
+    if *stall != Stall::Paused {
+        alert.sequence = info.first_pending;
+    }
+    Some(alert)
 }
