@@ -144,10 +144,8 @@ impl MonitorContext {
 
     /// Whether a user has dismissed the loss of messages that this alert reports.
     pub(super) fn is_dismissed(&self, alert: &Alert) -> bool {
-        self.alert_state
-            .silences
-            .borrow()
-            .is_dismissed(alert, self.unix_seconds())
+        let silences = self.alert_state.silences.borrow();
+        silences.is_dismissed(alert, self.unix_seconds())
     }
 
     /// The routes to other servers. No shard is queried if the server is not clustered.
@@ -163,6 +161,7 @@ impl MonitorContext {
         if self.server_state.options.leafnodes.is_none() {
             return Ok(Vec::new());
         }
+
         let scan = self.collector.scan().await?;
         let edges = scan.edges(EdgeFilter::all(LinkFamily::Leafs)).await?;
         Ok(edges.into_iter().map(|edge| edge.link).collect())
@@ -173,6 +172,7 @@ impl MonitorContext {
         if self.server_state.options.gateway.is_none() {
             return Ok(Vec::new());
         }
+
         let filter = EdgeFilter::all(LinkFamily::Gateways);
         let edges = self.collector.edges(filter, |_| Ok(())).await?;
         Ok(edges.into_iter().map(|edge| edge.link).collect())
@@ -181,12 +181,11 @@ impl MonitorContext {
     /// The number of leaf nodes in all accounts.
     pub fn leaf_count(&self) -> u64 {
         let state = &self.server_state;
-        // Without a `leafnodes` block there are none, so the accounts are not scanned.
-        let accounts = state
-            .options
-            .leafnodes
-            .iter()
-            .flat_map(|_| state.accounts.iter());
+        if state.options.leafnodes.is_none() {
+            return 0;
+        }
+
+        let accounts = state.accounts.iter();
         accounts
             .map(|(_, account)| u64::from(account.leafnodes()))
             .sum()
@@ -204,13 +203,11 @@ impl MonitorContext {
 
     /// The meta group's report, if JetStream is clustered. Otherwise no shard is queried.
     pub async fn meta_report(&self) -> Result<Option<CatalogReport>, Rejection> {
-        if self.server_state.options.is_replicated() {
-            Ok(Some(
-                self.collector.meta_report().await?.unwrap_or_default(),
-            ))
-        } else {
-            Ok(None)
+        if !self.server_state.options.is_replicated() {
+            return Ok(None);
         }
+        let report = self.collector.meta_report().await?;
+        Ok(Some(report.unwrap_or_default()))
     }
 
     /// The shards' counters. With JetStream, also the stream totals, the meta group's report as in
@@ -281,14 +278,12 @@ impl MonitorContext {
         let options = &self.server_state.options;
         let uses_default_system =
             options.system_account == AccountId::SYSTEM && !options.no_system_account;
-        let all = self
-            .server_state
-            .accounts
-            .iter()
-            .map(|(id, account)| (id, account.model()));
-        all.filter(move |(id, account)| {
-            !account.is_removed && (uses_default_system || *id != AccountId::SYSTEM)
-        })
+
+        let all = self.server_state.accounts.iter();
+        all.map(|(id, account)| (id, account.model()))
+            .filter(move |(id, account)| {
+                !account.is_removed && (uses_default_system || *id != AccountId::SYSTEM)
+            })
     }
 
     pub fn account_named(&self, name: &str) -> Option<(AccountId, &Account)> {
@@ -322,10 +317,11 @@ impl MonitorContext {
     /// Registers a browser that watches the dashboard. Returns `None` if there are too many.
     pub fn add_watcher(&self) -> Option<Watcher> {
         let count = self.watcher_count.get();
-        (count < WATCHERS_MAX).then(|| {
-            self.watcher_count.set(count + 1);
-            Watcher(Rc::clone(&self.watcher_count))
-        })
+        if count >= WATCHERS_MAX {
+            return None;
+        }
+        self.watcher_count.set(count + 1);
+        Some(Watcher(Rc::clone(&self.watcher_count)))
     }
 
     /// The path of the index page.

@@ -20,6 +20,7 @@ pub(super) fn negotiate(mut reply: Reply, headers: &HeaderMap) -> Reply {
     if reply.content_type != OPEN_METRICS {
         return reply;
     }
+
     let use_prometheus_text = prefers_prometheus_text(headers);
     let is_gzip = accepts_gzip(headers);
     let convert = move |text: Vec<u8>| {
@@ -43,6 +44,7 @@ pub(super) fn negotiate(mut reply: Reply, headers: &HeaderMap) -> Reply {
         reply.is_gzip = is_gzip;
         return reply;
     }
+
     reply.body = convert(reply.body);
     if is_gzip {
         let (body, applied_encoding) = Encoding::Gzip.apply(reply.body, usize::MAX);
@@ -109,6 +111,7 @@ fn to_prometheus_text(open_metrics: &str) -> String {
         if line == "# EOF" {
             break;
         }
+
         // A family's name depends on its type, which is declared on the line after its help text.
         let type_line = if line.starts_with("# HELP ") {
             lines.peek().copied().unwrap_or(line)
@@ -116,11 +119,12 @@ fn to_prometheus_text(open_metrics: &str) -> String {
             line
         };
         let is_counter = type_line.starts_with("# TYPE ") && type_line.ends_with(" counter");
+
         // "# HELP " and "# TYPE " have the same length.
         let (keyword, rest) = line.split_at_checked("# TYPE ".len()).unwrap_or((line, ""));
-        match rest.split_once(' ').filter(|_| is_counter) {
-            Some((name, rest)) => text.extend([keyword, name, "_total ", rest]),
-            None => text.push_str(line),
+        match rest.split_once(' ') {
+            Some((name, rest)) if is_counter => text.extend([keyword, name, "_total ", rest]),
+            _ => text.push_str(line),
         }
         text.push('\n');
     }

@@ -90,29 +90,32 @@ pub struct HealthError {
 /// `Continue` leaves the verdict to [`check_streams`].
 pub fn check_meta_group(report: &CatalogReport, scope: Scope<'_>) -> ControlFlow<Option<Failure>> {
     let code = StatusCode::SERVICE_UNAVAILABLE;
+
     // Check for a stalled disk first, because it would be the cause of any other failure.
-    if let Some(time) = report.disk_stuck_for.filter(|_| !scope.is_meta_only) {
+    if !scope.is_meta_only
+        && let Some(time) = report.disk_stuck_for
+    {
         let text = format!(
             "JetStream's disk has not completed a write for {}s",
             time.as_secs()
         );
         return ControlFlow::Break(Some(Failure::jetstream(code, "JETSTREAM", text, &[])));
     }
+
     // A server that is standing by, waiting for another server to found the cluster with, counts as
     // healthy. Otherwise Kubernetes would never replace the missing server's pod, which it does
     // only once the other pods are healthy.
     if report.is_standing_by && scope.account.is_empty() {
         return ControlFlow::Break(None);
     }
+
     let failure = meta_group_failure(report);
     if failure.is_some() || scope.is_meta_only {
         return ControlFlow::Break(failure);
     }
-    let mut accounts = report
-        .unplaced_streams
-        .iter()
-        .map(|(account, _)| account.as_str());
-    let Some(account) = accounts.find(|name| scope.covers_account(name)) else {
+
+    let mut unplaced = report.unplaced_streams.iter();
+    let Some((account, _)) = unplaced.find(|(account, _)| scope.covers_account(account)) else {
         return ControlFlow::Continue(());
     };
     let text = format!(
@@ -124,7 +127,7 @@ pub fn check_meta_group(report: &CatalogReport, scope: Scope<'_>) -> ControlFlow
 
 /// Finds an account that is still being restored, or else an unhealthy stream.
 pub fn check_streams(accounts: &[AccountHealth<'_>], scope: Scope<'_>) -> Option<Failure> {
-    if let Some(account) = accounts.iter().find(|it| it.is_restoring) {
+    if let Some(account) = accounts.iter().find(|account| account.is_restoring) {
         let text = format!(
             "JetStream is still loading the streams of account {}",
             go_quote(account.name)
@@ -132,7 +135,10 @@ pub fn check_streams(accounts: &[AccountHealth<'_>], scope: Scope<'_>) -> Option
         let code = StatusCode::SERVICE_UNAVAILABLE;
         return Some(Failure::jetstream(code, "ACCOUNT", text, &[account.name]));
     }
-    let mut in_scope = accounts.iter().filter(|it| scope.covers_account(it.name));
+
+    let mut in_scope = accounts
+        .iter()
+        .filter(|account| scope.covers_account(account.name));
     in_scope.find_map(|account| {
         let mut streams = account.unhealthy_failure.iter();
         let (stream, reason) = streams.find(|(name, _)| scope.covers_stream(name))?;
@@ -152,14 +158,20 @@ impl Scope<'_> {
 
 /// The failure, if this server's replica of the meta group is not current.
 fn meta_group_failure(report: &CatalogReport) -> Option<Failure> {
-    let text = match &report.group {
-        _ if report.cluster.leader.is_empty() => {
-            "JetStream has not established contact with a meta leader"
-        }
-        _ if report.is_current => return None,
-        Some(group) if group.is_catching_up => "JetStream is still recovering meta layer",
-        _ => "JetStream is not current with the meta leader",
+    let text = if report.cluster.leader.is_empty() {
+        "JetStream has not established contact with a meta leader"
+    } else if report.is_current {
+        return None;
+    } else if report
+        .group
+        .as_ref()
+        .is_some_and(|group| group.is_catching_up)
+    {
+        "JetStream is still recovering meta layer"
+    } else {
+        "JetStream is not current with the meta leader"
     };
+
     let text = match (&report.alert, &report.awaited_servers) {
         (Some(reason), _) => format!("{text}: {reason}"),
         (None, Some(absent_servers)) => {

@@ -51,6 +51,7 @@ pub(super) async fn serve_requests(
             Ok::<_, Infallible>(response.map(|body| TrackedBody { body, activity }))
         }
     });
+
     let connection = http2::Builder::new(LocalExecutor)
         .timer(TokioTimer::new())
         .max_concurrent_streams(MAX_CONCURRENT_REQUESTS)
@@ -58,6 +59,8 @@ pub(super) async fn serve_requests(
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
+
+    // Close the connection after a whole timeout without progress.
     loop {
         let last_count = activity.progress_count();
         let is_closed = timeout(WRITE_STALL_TIMEOUT, &mut connection).await.is_ok();
@@ -78,8 +81,7 @@ struct Activity {
 
 impl Activity {
     fn record_progress(&self) {
-        self.progress_count
-            .set(self.progress_count.get().wrapping_add(1));
+        self.progress_count.update(|count| count.wrapping_add(1));
     }
 
     fn progress_count(&self) -> u64 {
@@ -91,8 +93,7 @@ impl Activity {
     }
 
     fn start_render(&self) -> RenderGuard {
-        self.renders_in_progress
-            .set(self.renders_in_progress.get() + 1);
+        self.renders_in_progress.update(|count| count + 1);
         RenderGuard(self.clone())
     }
 }
@@ -102,9 +103,7 @@ struct RenderGuard(Activity);
 
 impl Drop for RenderGuard {
     fn drop(&mut self) {
-        self.0
-            .renders_in_progress
-            .set(self.0.renders_in_progress.get() - 1);
+        self.0.renders_in_progress.update(|count| count - 1);
         self.0.record_progress();
     }
 }

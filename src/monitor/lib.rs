@@ -137,6 +137,7 @@ impl Port {
             (Some(port), _, _) => (port, None),
             (None, Some(port), tls) => (port, tls.map(https).transpose()?),
         };
+
         let host = options.monitor_host();
         match listener::open(host, port) {
             Ok((socket, address)) => Ok(Some(Port {
@@ -193,12 +194,14 @@ pub fn start(
 ) -> Result<Starting, String> {
     let (stop_tx, stop) = oneshot::channel();
     let (started, started_rx) = oneshot::channel();
+
     let (socket, tls) = match port {
         Some(port) => (Some(port.socket), port.tls),
         None => (None, None),
     };
     let (tls_config_tx, tls) = tls.map(watch::channel).unzip();
     let port = socket.map(|socket| (socket, tls));
+
     let access = MonitorAccess {
         host: options.monitor_host().to_owned(),
         allowed_origins: options.monitor_origins.clone(),
@@ -277,6 +280,7 @@ impl Running {
                 ..ServerState::clone(server_state)
             });
         });
+
         if let (Some(https), Some(https_config)) = (&self.tls_config_tx, https_config) {
             https.send_replace(https_config?);
         }
@@ -317,10 +321,7 @@ impl Running {
     /// Records why the shards are no longer pinned, or with `None` that they are pinned again.
     pub fn set_unpinned_reason(&self, reason: Option<String>) {
         self.server_state.send_modify(|server_state| {
-            *server_state = Arc::new(ServerState {
-                unpinned_reason: reason,
-                ..ServerState::clone(server_state)
-            });
+            Arc::make_mut(server_state).unpinned_reason = reason;
         });
     }
 }

@@ -80,16 +80,14 @@ pub(super) fn strip_if_strict(
     query: &Query,
     page: Vec<u8>,
 ) -> Result<Vec<u8>, Rejection> {
-    let is_strict = context.server_state.options.strict_compatibility;
-    match TRUNKLINE_FIELDS
-        .iter()
-        .find(|(page_path, _)| is_strict && *page_path == path)
+    let fields = TRUNKLINE_FIELDS.iter().find(|(page, _)| *page == path);
+    if context.server_state.options.strict_compatibility
+        && let Some((_, field_paths)) = fields
+        && !query.boolean("trunkline")?
     {
-        Some((_, field_paths)) if !query.boolean("trunkline")? => {
-            Ok(remove_fields(field_paths, &page))
-        }
-        _ => Ok(page),
+        return Ok(remove_fields(field_paths, &page));
     }
+    Ok(page)
 }
 
 /// Removes the fields at `field_paths`. It works on lines and their indentation, because a page may
@@ -100,33 +98,36 @@ fn remove_fields(field_paths: &[&[&str]], page: &[u8]) -> Vec<u8> {
     let mut keys: Vec<&[u8]> = Vec::new();
     let mut indents: Vec<usize> = Vec::new();
     let mut removed_indent = None;
+
     for line in page.split(|byte| *byte == b'\n') {
         let text = line.trim_ascii_start();
         let indent = line.len() - text.len();
         let is_closing_bracket = matches!(text.first(), Some(b'}' | b']'));
+
         // Skip the remaining lines of a removed value, up to and including its closing bracket.
         if removed_indent.is_some_and(|at| indent > at || indent == at && is_closing_bracket) {
             continue;
         }
         removed_indent = None;
+
         indents.truncate(indents.partition_point(|depth| *depth < indent));
         keys.truncate(indents.len());
         if let Some(key) = parse_key(text) {
             keys.push(key);
             indents.push(indent);
-            if field_paths
-                .iter()
-                .any(|field_path| path_matches(field_path, &keys))
-            {
+            if field_paths.iter().any(|path| path_matches(path, &keys)) {
                 removed_indent = Some(indent);
                 continue;
             }
         }
+
         if is_closing_bracket {
             // If the last field was removed, the one before it must lose its comma.
             out.pop_if(|last| *last == b',');
         }
-        out.extend((!out.is_empty()).then_some(b'\n'));
+        if !out.is_empty() {
+            out.push(b'\n');
+        }
         out.extend_from_slice(line);
     }
     out

@@ -22,13 +22,18 @@ pub fn resolve(
     base: &str,
     find_page: impl Fn(&str) -> Option<&'static str>,
 ) -> PathMatch {
-    let Some(decoded) = percent_decode(path).filter(|_| path.starts_with('/')) else {
+    if !path.starts_with('/') {
+        return PathMatch::Invalid;
+    }
+    let Some(decoded) = percent_decode(path) else {
         return PathMatch::Invalid;
     };
+
     let clean = clean_path(path);
     if clean != path {
         return PathMatch::Redirect(percent_encode(&clean));
     }
+
     let relative = match base {
         "/" => Some(decoded.as_str()),
         base if decoded == base => Some("/"),
@@ -60,6 +65,7 @@ fn clean_path(path: &str) -> String {
             part => parts.push(part),
         }
     }
+
     let suffix = if path.ends_with('/') && !parts.is_empty() {
         "/"
     } else {
@@ -73,6 +79,7 @@ pub(super) fn percent_decode(text: &str) -> Option<String> {
     if !text.contains('%') {
         return Some(text.to_owned());
     }
+
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();
     while let Some(byte) = bytes.next() {

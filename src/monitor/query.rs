@@ -16,21 +16,23 @@ impl Query {
     pub fn parse(text: &str) -> Query {
         let pairs = text
             .split('&')
-            .filter(|pair| !pair.is_empty() && !pair.contains(';'));
-        let decoded = pairs.filter_map(|pair| {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            Some((decode(name)?, decode(value)?))
-        });
-        Query(decoded.collect())
+            .filter(|pair| !pair.is_empty() && !pair.contains(';'))
+            .filter_map(|pair| {
+                let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+                Some((decode(name)?, decode(value)?))
+            });
+        Query(pairs.collect())
     }
 
     /// Builds a query from already decoded parameters.
     pub fn from_arguments(arguments: &BTreeMap<&'static str, Vec<String>>) -> Query {
-        let pairs = arguments.iter().flat_map(|(name, values)| {
-            let pair = move |value: &String| ((*name).to_owned(), value.clone());
-            values.iter().map(pair)
-        });
-        Query(pairs.collect())
+        let mut pairs = Vec::new();
+        for (name, values) in arguments {
+            for value in values {
+                pairs.push(((*name).to_owned(), value.clone()));
+            }
+        }
+        Query(pairs)
     }
 
     /// Encodes the parameters as a query string.
@@ -80,21 +82,17 @@ impl Query {
     /// An unsigned integer parameter. Zero if it is absent.
     pub fn unsigned(&self, name: &str) -> Result<u64, Rejection> {
         let value = self.text(name);
-        let parsed = value.parse::<u64>();
-        match parsed {
+        let reason = match value.parse::<u64>() {
             // Unlike Rust, Go's `ParseUint` rejects a leading `+`.
-            Ok(number) if !value.starts_with('+') => Ok(number),
-            Err(_) if value.is_empty() => Ok(0),
-            other => {
-                let reason = other
-                    .err()
-                    .map_or("invalid syntax", |error| go_reason(error.kind()));
-                Err(Rejection::BadRequest(format!(
-                    "Error decoding uint64 for '{name}': strconv.ParseUint: parsing {}: {reason}",
-                    go_quote(value)
-                )))
-            }
-        }
+            Ok(_) if value.starts_with('+') => "invalid syntax",
+            Ok(number) => return Ok(number),
+            Err(_) if value.is_empty() => return Ok(0),
+            Err(error) => go_reason(error.kind()),
+        };
+        Err(Rejection::BadRequest(format!(
+            "Error decoding uint64 for '{name}': strconv.ParseUint: parsing {}: {reason}",
+            go_quote(value)
+        )))
     }
 
     /// Whether subscriptions are listed, and with how much detail.

@@ -64,14 +64,12 @@ pub struct PageRequests {
 /// Creates the channel for a port that serves only `routes`. `/` redirects to the first route.
 pub fn channel(routes: Vec<Route>, audience_of: AudienceOf) -> (RelayedPages, PageRequests) {
     let (sender, requests) = mpsc::channel(1);
-    (
-        RelayedPages(sender),
-        PageRequests {
-            requests,
-            routes,
-            audience_of,
-        },
-    )
+    let receiver = PageRequests {
+        requests,
+        routes,
+        audience_of,
+    };
+    (RelayedPages(sender), receiver)
 }
 
 impl RelayedPages {
@@ -121,22 +119,19 @@ async fn page(
 ) -> Result<Reply, Rejection> {
     let base = context.base_path.as_str();
     let is_root = uri.path().trim_end_matches('/') == base || uri.path() == "/";
-    if let Some((first, _)) = routes.first().filter(|_| is_root) {
+    if is_root && let Some((first, _)) = routes.first() {
         return Ok(Reply::redirect(&context.page_path(first)));
     }
-    match resolve(uri.path(), base, |path| pages::find(routes, path)) {
-        PathMatch::Page(path) => {
-            let mut query = Query::parse(uri.query().unwrap_or_default());
-            let audience = audience_of(path, &query);
-            if let Some(denial) = restrict(context, visitor, audience, &mut query) {
-                return Ok(denial);
-            }
-            pages::page(routes, path, context, &query).await
-        }
-        PathMatch::Redirect(_) | PathMatch::NotFound | PathMatch::Invalid => {
-            Err(Rejection::NotFound("404 page not found\n"))
-        }
+    let PathMatch::Page(path) = resolve(uri.path(), base, |path| pages::find(routes, path)) else {
+        return Err(Rejection::NotFound("404 page not found\n"));
+    };
+
+    let mut query = Query::parse(uri.query().unwrap_or_default());
+    let audience = audience_of(path, &query);
+    if let Some(denial) = restrict(context, visitor, audience, &mut query) {
+        return Ok(denial);
     }
+    pages::page(routes, path, context, &query).await
 }
 
 /// Limits `query` to what `visitor` may see. Returns the response if that is nothing. The console

@@ -176,6 +176,7 @@ impl ResponsesInFlight {
             in_flight_bytes > 0 && in_flight_bytes + size > max && size > SMALL_BYTES_MAX;
         let over_count_limit =
             size > SOCKET_BUFFER_BYTES && self.0.large_responses.get() >= LARGE_RESPONSES_MAX;
+
         if over_byte_limit || over_count_limit {
             let text = "too many pages are being read; try again".to_owned();
             return self.response(Rejection::Unavailable(text).into());
@@ -189,9 +190,11 @@ impl ResponsesInFlight {
             bytes: reply.held_bytes(),
             in_flight: self.clone(),
         };
+
         let body_stream = reply.chunks.map(ChunkedBody::start).or(reply.body_stream);
         let mut response = Response::new(ResponseBody::new(reply.body.into(), body_stream, guard));
         *response.status_mut() = reply.status;
+
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(reply.content_type));
         // Pages contain client-chosen names, so browsers must not sniff the content type.
@@ -209,6 +212,7 @@ impl ResponsesInFlight {
             );
             headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
         }
+
         if reply.is_gzip {
             headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         }

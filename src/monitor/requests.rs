@@ -51,6 +51,7 @@ impl Site {
             PathMatch::NotFound => Rejection::NotFound("404 page not found\n").into(),
             PathMatch::Invalid => Rejection::BadRequest("400 Bad Request".to_owned()).into(),
         };
+
         let is_unavailable = reply.status == StatusCode::SERVICE_UNAVAILABLE;
         let mut response = self.in_flight.send(reply);
         if is_unavailable && request.version() < Version::HTTP_2 {

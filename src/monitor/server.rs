@@ -98,9 +98,11 @@ async fn open_when_started(site: Rc<Site>, has_port: bool, started: oneshot::Rec
     let Ok(started) = started.await else {
         return;
     };
+
     let context = Rc::new(MonitorContext::new(started.server_state, &site));
     super::events::start(&context, started.history);
     site.open(Rc::clone(&context));
+
     // Record alerts only if something can display them. In a cluster, that may be another server's
     // console.
     if has_port || started.relayed.is_some() || context.server_state.options.cluster.is_some() {
@@ -122,6 +124,7 @@ async fn serve(
 ) -> io::Result<()> {
     let listener = TcpListener::from_std(socket.into())?;
     let connection_permits = ConnectionPermits::new(CONNECTIONS_MAX);
+
     loop {
         let next = async {
             // Accept before taking a permit, so that an idle connection is evicted only when a new
@@ -137,21 +140,21 @@ async fn serve(
         let Some((permit, accepted)) = or(next, stopped).await else {
             return Ok(());
         };
-        match accepted {
-            Ok((stream, _)) => {
-                let tls = tls.as_ref().map(|tls| Arc::clone(&tls.borrow()));
-                let site = Rc::clone(&site);
-                let tls = tls.map(TlsAcceptor::from);
-                tokio::task::spawn_local(async move {
-                    let evicted = permit.evicted();
-                    or(serve_connection_stream(stream, tls, site, &permit), evicted).await;
-                });
-            }
-            Err(_) => {
-                drop(permit);
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
-            }
-        }
+
+        let Ok((stream, _)) = accepted else {
+            drop(permit);
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
+            continue;
+        };
+
+        let tls = tls
+            .as_ref()
+            .map(|tls| TlsAcceptor::from(Arc::clone(&tls.borrow())));
+        let site = Rc::clone(&site);
+        tokio::task::spawn_local(async move {
+            let evicted = permit.evicted();
+            or(serve_connection_stream(stream, tls, site, &permit), evicted).await;
+        });
     }
 }
 
@@ -164,29 +167,28 @@ async fn serve_connection_stream(
     permit: &Rc<ConnectionPermit>,
 ) {
     let _ = stream.set_nodelay(true);
-    if tls.is_some()
-        && !matches!(
-            timeout(HEADER_TIMEOUT, starts_with_tls(&stream)).await,
-            Ok(Ok(true))
-        )
-    {
-        let _ = timeout(HEADER_TIMEOUT, reject_plain_http(stream)).await;
-        return;
+    if tls.is_some() {
+        let is_tls = timeout(HEADER_TIMEOUT, starts_with_tls(&stream)).await;
+        if !matches!(is_tls, Ok(Ok(true))) {
+            let _ = timeout(HEADER_TIMEOUT, reject_plain_http(stream)).await;
+            return;
+        }
     }
+
     let mut stream = TimeoutStream::new(stream);
     stream.set_write_timeout(Some(WRITE_STALL_TIMEOUT));
     let stream = Box::pin(stream);
-    match tls {
-        None => serve_requests(stream, site, permit).await,
-        Some(tls) => {
-            if let Ok(Ok(stream)) = timeout(HEADER_TIMEOUT, tls.accept(stream)).await {
-                if stream.get_ref().1.alpn_protocol() == Some(HTTP2) {
-                    http2::serve_requests(stream, site, permit).await;
-                } else {
-                    serve_requests(stream, site, permit).await;
-                }
-            }
-        }
+    let Some(tls) = tls else {
+        return serve_requests(stream, site, permit).await;
+    };
+
+    let Ok(Ok(stream)) = timeout(HEADER_TIMEOUT, tls.accept(stream)).await else {
+        return;
+    };
+    if stream.get_ref().1.alpn_protocol() == Some(HTTP2) {
+        http2::serve_requests(stream, site, permit).await;
+    } else {
+        serve_requests(stream, site, permit).await;
     }
 }
 
@@ -203,6 +205,7 @@ async fn reject_plain_http(mut stream: TcpStream) -> io::Result<()> {
     if !PLAIN_REQUESTS.contains(&&prefix) {
         return Ok(());
     }
+
     stream.write_all(PLAIN_HTTP_REJECTION).await?;
     stream.shutdown().await?;
     // Drain the input: closing a socket with unread bytes sends a reset, which may overtake the
@@ -220,6 +223,7 @@ async fn serve_requests(
 ) {
     let (reader, writer) = tokio::io::split(stream);
     let stream = tokio::io::join(EscapingReader::new(reader), writer);
+
     let service = service_fn(|request: Request<Incoming>| {
         let site = Rc::clone(&site);
         let request_guard = permit.start_request();
@@ -235,6 +239,7 @@ async fn serve_requests(
             Ok::<_, Infallible>(response)
         }
     });
+
     let _ = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)

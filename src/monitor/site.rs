@@ -71,6 +71,7 @@ impl Site {
     /// Renders the page at a path returned by [`pages::find`].
     pub(super) async fn page(&self, path: &'static str, query: &Query) -> Result<Reply, Rejection> {
         self.count_request(path);
+
         let context = self.context.borrow().clone();
         let context = match context {
             Some(context) => context,
@@ -85,7 +86,7 @@ impl Site {
     }
 
     async fn wait_for_start(&self) -> Option<Rc<MonitorContext>> {
-        let _place = self.startup_waiters.try_acquire().ok()?;
+        let _permit = self.startup_waiters.try_acquire().ok()?;
         let mut context = self.context.subscribe();
         let started = timeout(STARTUP_TIMEOUT, context.wait_for(Option::is_some)).await;
         started.ok()?.ok()?.clone()
@@ -98,6 +99,7 @@ impl Site {
         if path.starts_with("/dashboard/") || path.starts_with("/streaming") {
             return;
         }
+
         let path = match path {
             "/subscriptionsz" => "/subsz",
             path => path,

@@ -20,7 +20,7 @@ use trunkline_jetstream::host::PurgeProgress;
 use trunkline_routing::links::{LinkFamily, LinkKind};
 use trunkline_shards::session::session_move::{MoveError, MoveTarget};
 use trunkline_shards::shard::command::{Command, CommandResponse};
-use trunkline_shards::shard::stats::{EdgeDetail, EdgeFilter, EdgeRecord, SubscriptionFilter};
+use trunkline_shards::shard::stats::{EdgeDetail, EdgeFilter, SubscriptionFilter};
 
 /// A monitoring page that is also available in the system account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -177,19 +177,21 @@ impl MonitorContext {
             let found = scan.subscriptions(shard, &filter, 0, 0).await;
             count += found.map_err(error_text)?.1;
         }
+
         let leaf_links = EdgeFilter {
             account: filter.account,
             detail: EdgeDetail::Listed,
             ..EdgeFilter::all(LinkFamily::Leafs)
         };
         let leaf_links = scan.edges(leaf_links).await.map_err(error_text)?;
-        let spokes = leaf_links
-            .iter()
-            .filter(|entry| entry.link.info.kind() == LinkKind::Spoke);
-        let leaf_subscriptions = spokes.flat_map(EdgeRecord::subscriptions);
-        count += leaf_subscriptions
-            .filter(|entry| filter.matches(&entry.pattern, &entry.queue))
-            .count();
+        for leaf in &leaf_links {
+            if leaf.link.info.kind() == LinkKind::Spoke {
+                let all = leaf.subscriptions();
+                count += all
+                    .filter(|sub| filter.matches(&sub.pattern, &sub.queue))
+                    .count();
+            }
+        }
         Ok(count)
     }
 
@@ -226,23 +228,21 @@ impl MonitorContext {
     /// # Errors
     /// If a shard does not respond.
     pub async fn close_surplus(&self, account: AccountId, max: u32) -> Result<usize, String> {
-        let account_state = self.server_state.accounts.get(account);
-        let surplus = account_state.map_or([0; 2], |account_state| {
-            [
-                account_state.excess_clients(),
-                account_state.excess_leafnodes(),
-            ]
-        });
-        let [clients, leafs] = surplus.map(|count| count.min(max) as usize);
-        let list_command = Command::Newest(account, clients);
-        let closed = self
-            .close_newest(list_command, clients, Command::EnforceLimits)
+        let Some(state) = self.server_state.accounts.get(account) else {
+            return Ok(0);
+        };
+        let clients = state.excess_clients().min(max) as usize;
+        let leafs = state.excess_leafnodes().min(max) as usize;
+
+        let list = Command::Newest(account, clients);
+        let closed_clients = self
+            .close_newest(list, clients, Command::EnforceLimits)
             .await?;
-        let list_command = Command::NewestLeafs(account, leafs);
-        Ok(closed
-            + self
-                .close_newest(list_command, leafs, Command::EnforceLeafLimits)
-                .await?)
+        let list = Command::NewestLeafs(account, leafs);
+        let closed_leafs = self
+            .close_newest(list, leafs, Command::EnforceLeafLimits)
+            .await?;
+        Ok(closed_clients + closed_leafs)
     }
 
     /// Runs `list_command` on every shard, and closes the newest `count` of the connections that it
@@ -253,13 +253,18 @@ impl MonitorContext {
         count: usize,
         close: fn(ConnectionId) -> Command,
     ) -> Result<usize, String> {
+        if count == 0 {
+            return Ok(0);
+        }
+
         let mut newest = Vec::new();
-        for shard in self.collector.shards().filter(|_| count > 0) {
+        for shard in self.collector.shards() {
             let outcome = self.collector.run(shard, list_command.clone());
             if let CommandResponse::Clients(clients) = outcome.await.map_err(error_text)? {
                 newest.extend(clients.into_iter().map(|(number, id)| (number, id, shard)));
             }
         }
+
         newest.sort_cold_by_key(|(number, ..)| std::cmp::Reverse(*number));
         newest.truncate(count);
         for (_, id, shard) in &newest {

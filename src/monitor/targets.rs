@@ -52,6 +52,7 @@ impl<R> EscapingReader<R> {
                 }
                 _ => self.buffered.extend_from_slice(&[*byte]),
             }
+
             self.part = match (self.part, byte) {
                 (_, b'\n') => LinePart::Name,
                 (LinePart::Name, b' ') => LinePart::Target,
@@ -75,6 +76,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for EscapingReader<R> {
             ready!(Pin::new(&mut this.reader).poll_read(context, &mut chunk))?;
             this.escape(chunk.filled());
         }
+
         let length = buf.remaining().min(this.buffered.len());
         buf.put_slice(&this.buffered.split_to(length));
         Poll::Ready(Ok(()))

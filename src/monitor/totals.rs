@@ -76,21 +76,25 @@ impl Totals {
     fn add(&mut self, counts: &Counts) {
         let snapshot = &counts.snapshot;
         let counters = &snapshot.counters;
+
         self.connections += snapshot.connections as u64;
         self.total_connections += counters.connected - counters.connected_as_leafs;
         let subscriptions = (snapshot.subscriptions + snapshot.usage.remote_subscriptions) as u64;
         self.subscriptions += subscriptions;
+
         self.received.add(snapshot.routed.published);
         self.sent.add(snapshot.routed.delivered);
         self.all_received.add(snapshot.routed.published);
         self.all_received.add(snapshot.routed.from_links);
         self.all_sent.add(snapshot.routed.delivered);
         self.all_sent.add(snapshot.routed.to_links);
+
         let slow_clients = counters.slow_consumers_pending + counters.slow_consumers_deadline;
         self.slow_consumers.add(slow_clients, counters.slow_links);
         self.stale.add(counters.stale, counters.stale_links);
         self.pauses += counters.pauses;
         self.in_lame_duck |= counts.in_lame_duck;
+
         let index = &mut self.index;
         let usage = &snapshot.usage;
         index.subscriptions += subscriptions;
@@ -100,6 +104,7 @@ impl Totals {
         index.inserts += usage.inserts;
         index.removes += usage.removes;
         index.misses += usage.misses;
+
         // Estimate one lookup per published message, and one per run of consecutive messages that
         // arrived from another shard. This is an upper bound, because consecutive publishes may
         // also share a lookup.

@@ -188,12 +188,7 @@ impl History {
         let table = self.table.borrow();
         offers
             .into_iter()
-            .filter(|offer| {
-                offer
-                    .account
-                    .as_ref()
-                    .is_none_or(|account| self.keeps(account))
-            })
+            .filter(|offer| offer.account.as_ref().is_none_or(|name| self.keeps(name)))
             .filter_map(|offer| table.handle_offer(offer))
             .collect()
     }
@@ -203,8 +198,8 @@ impl History {
         let mut table = self.table.borrow_mut();
         let offers = requests
             .iter()
-            .flat_map(|request| table.handle_request(request));
-        let offers = offers.collect();
+            .flat_map(|request| table.handle_request(request))
+            .collect();
         self.unsent_notify.notify_one();
         offers
     }
@@ -232,14 +227,13 @@ impl MonitorContext {
     fn forget_removed_accounts(&self) {
         let history = &self.history;
         let state = &self.server_state;
-        history
-            .kept_accounts
-            .replace(if state.options.trust().is_some() {
-                KeptAccounts::AllExcept(Arc::clone(&state.deleted_accounts))
-            } else {
-                let names = self.accounts().map(|(_, account)| account.name.clone());
-                KeptAccounts::Configured(names.collect())
-            });
+        let kept_accounts = if state.options.trust().is_some() {
+            KeptAccounts::AllExcept(Arc::clone(&state.deleted_accounts))
+        } else {
+            let names = self.accounts().map(|(_, account)| account.name.clone());
+            KeptAccounts::Configured(names.collect())
+        };
+        history.kept_accounts.replace(kept_accounts);
 
         let mut table = history.table.borrow_mut();
         let removed = table.accounts().filter(|account| !history.keeps(account));

@@ -56,9 +56,10 @@ impl EventTable {
             return Vec::from_iter(accounts.map(|account| self.whole_range(Some(account))));
         };
 
-        let events = self.range(account, request.first..=request.last);
-        let mut events =
-            Vec::from_iter(events.map(|(version, event)| (*version, Arc::clone(event))));
+        let mut events: Vec<_> = self
+            .range(account, request.first..=request.last)
+            .map(|(version, event)| (*version, Arc::clone(event)))
+            .collect();
         if events.len() <= SENT_EVENTS_MAX || request.checksum == 0 {
             self.unsent.extend(events);
             return Vec::new();

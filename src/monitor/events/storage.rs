@@ -89,6 +89,7 @@ impl MonitorContext {
         if events.is_empty() && !needs_rewrite {
             return 0;
         }
+
         let is_append = !needs_rewrite && storage.file.accepts(stored_bytes(&events));
         if !is_append {
             events = Vec::from_iter(self.events().all().cloned());
@@ -96,14 +97,11 @@ impl MonitorContext {
 
         let bytes = stored_bytes(&events);
         let write = spawn_blocking(move || {
+            let file = &mut storage.file;
             let result = if is_append {
-                storage
-                    .file
-                    .append(bytes, |output| write_lines(&events, output))
+                file.append(bytes, |output| write_lines(&events, output))
             } else {
-                storage
-                    .file
-                    .rewrite(bytes, |output| write_lines(&events, output))
+                file.rewrite(bytes, |output| write_lines(&events, output))
             };
             (storage, result)
         });

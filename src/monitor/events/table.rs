@@ -385,9 +385,10 @@ impl EventTable {
 
     /// The events of a stream, or of the whole account if `stream` is empty, newest first.
     pub fn newest_first(&self, account: &str, stream: &str) -> Vec<&Arc<Event>> {
-        let events = self.account_events(account);
-        let mut events =
-            Vec::from_iter(events.filter(|entry| ["", &entry.stream].contains(&stream)));
+        let mut events: Vec<_> = self
+            .account_events(account)
+            .filter(|event| stream.is_empty() || event.stream == stream)
+            .collect();
         events.sort_cold_by(|a, b| (b.time, &b.id).cmp(&(a.time, &a.id)));
         events
     }
@@ -423,12 +424,8 @@ impl EventTable {
 
         let mut pending = unsaved.keys().chain(unsent.keys());
         assert!(pending.all(|version| versions.contains(version)));
-        assert_eq!(
-            *bytes,
-            self.partitions()
-                .map(|partition| partition.bytes)
-                .sum::<usize>()
-        );
+        let counted: usize = self.partitions().map(|partition| partition.bytes).sum();
+        assert_eq!(*bytes, counted);
         assert!(*bytes <= TOTAL_BYTES_MAX);
     }
 }

@@ -35,16 +35,13 @@ pub fn summary(event: &Event) -> String {
         Action::Discarded => return describe_discard(event),
         Action::MessagesLost => "Acknowledged messages were lost, or may have been".to_owned(),
     };
+
     if event.discarded > 0 {
-        format!(
-            "{description}, discarding {}",
-            unfinished_messages(event.discarded)
-        )
+        let discarded = unfinished_messages(event.discarded);
+        format!("{description}, discarding {discarded}")
     } else if event.unfinished > 0 {
-        format!(
-            "{description}, with {}",
-            unfinished_messages(event.unfinished)
-        )
+        let unfinished = unfinished_messages(event.unfinished);
+        format!("{description}, with {unfinished}")
     } else {
         description
     }
@@ -80,7 +77,7 @@ pub(crate) fn pluralize(count: u64, noun: &str) -> String {
 pub fn public_json(event: &Event, with_client: bool) -> Value {
     let mut row = json!(event);
     row["summary"] = summary(event).into();
-    if let Some(fields) = row.as_object_mut().filter(|_| !with_client) {
+    if !with_client && let Some(fields) = row.as_object_mut() {
         fields.remove("by");
     }
     row

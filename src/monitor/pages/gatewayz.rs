@@ -25,15 +25,22 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     let with_accounts = query.boolean("accs")?;
     let state = &context.server_state;
     let account_name = query.text("acc_name");
-    let account = state.accounts.find_by_name(account_name.as_bytes());
-    let account = account.filter(|_| !account_name.is_empty());
-    let detail = match subscriptions {
-        // Accounts are listed only if `acc_name` names an existing one, or if `accs` asks for all
-        // of them.
-        _ if account.is_none() && !(with_accounts && account_name.is_empty()) => EdgeDetail::None,
-        Subscriptions::None => EdgeDetail::Counted,
-        Subscriptions::Subjects | Subscriptions::Detail => EdgeDetail::Listed,
+    let account = match account_name {
+        "" => None,
+        name => state.accounts.find_by_name(name.as_bytes()),
     };
+
+    // Accounts are listed only if `acc_name` names an existing one, or if `accs` asks for all of
+    // them.
+    let lists_accounts = account.is_some() || with_accounts && account_name.is_empty();
+    let detail = if !lists_accounts {
+        EdgeDetail::None
+    } else if subscriptions == Subscriptions::None {
+        EdgeDetail::Counted
+    } else {
+        EdgeDetail::Listed
+    };
+
     let gateway_options = state.options.gateway.as_ref();
     let mut edges = Vec::new();
     if gateway_options.is_some() {
@@ -44,13 +51,14 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
         };
         edges = context.collector.scan().await?.edges(filter).await?;
     }
+
     // An empty `gw_name` selects all gateways.
     let is_requested = |name: &str| ["", name].contains(&query.text("gw_name"));
     let mut page = Gatewayz {
         server_id: &state.info.server_id,
         now: Time(context.now()),
-        name: gateway_options.map(|gateway_options| gateway_options.name.as_str()),
-        host: gateway_options.map(|gateway_options| listening_host(&gateway_options.host)),
+        name: gateway_options.map(|options| options.name.as_str()),
+        host: gateway_options.map(|options| listening_host(&options.host)),
         port: state.mesh.gateway_address.map(|address| address.port()),
         outbound_gateways: (gateway_options.is_none() || is_requested("")).then(BTreeMap::new),
         inbound_gateways: BTreeMap::new(),
@@ -58,12 +66,14 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     };
     page.gateways_down
         .retain(|gateway| !gateway.is_up && is_requested(gateway.name));
-    for edge in edges
-        .iter()
-        .filter(|edge| is_requested(remote_cluster(&edge.link)))
-    {
-        let entry = GatewayEntry::new(context, edge, subscriptions);
+
+    for edge in &edges {
         let name = remote_cluster(&edge.link);
+        if !is_requested(name) {
+            continue;
+        }
+
+        let entry = GatewayEntry::new(context, edge, subscriptions);
         if is_outbound(&edge.link) {
             page.outbound_gateways
                 .get_or_insert_default()
@@ -158,24 +168,26 @@ impl<'a> GatewayEntry<'a> {
     ) -> GatewayEntry<'a> {
         let info = &edge.link.info;
         let accounts = edge.accounts.iter().map(|(account, interest)| {
-            let subscriptions_if =
-                |format| interest.listed.iter().filter(move |_| requested == format);
-            let detail =
-                |subscription| SubscriptionDetail::from_gateway(info.link.number, subscription);
-            AccountEntry {
+            let listed = interest.listed.iter();
+            let mut entry = AccountEntry {
                 name: context.account_name(*account),
                 interest_mode: INTEREST_MODE,
                 interest_only_threshold: INTEREST_ONLY_THRESHOLD,
                 num_subs: Some(interest.count).filter(|count| *count > 0),
                 num_queue_subs: Some(interest.groups).filter(|count| *count > 0),
-                subscriptions_list: subscriptions_if(Subscriptions::Subjects)
-                    .map(|subscription| text(&subscription.pattern))
-                    .collect(),
-                subscriptions_list_detail: subscriptions_if(Subscriptions::Detail)
-                    .map(detail)
-                    .collect(),
+                subscriptions_list: Vec::new(),
+                subscriptions_list_detail: Vec::new(),
+            };
+            if requested == Subscriptions::Subjects {
+                entry.subscriptions_list = listed.map(|sub| text(&sub.pattern)).collect();
+            } else if requested == Subscriptions::Detail {
+                let details =
+                    listed.map(|sub| SubscriptionDetail::from_gateway(info.link.number, sub));
+                entry.subscriptions_list_detail = details.collect();
             }
+            entry
         });
+
         GatewayEntry {
             configured: info.is_configured && is_outbound(&edge.link),
             connection: Connection::new(context, &edge.link),

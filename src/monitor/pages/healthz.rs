@@ -28,11 +28,8 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
 pub(crate) fn startup_page(logger: &Logger, query: &Query) -> Result<Reply, Rejection> {
     let check = CheckOptions::parse(query)?;
     let failure = check_required_names(query).unwrap_or_else(|| not_ready("server"));
-    Ok(reply(log_and_build_health(
-        logger,
-        Some(failure),
-        check.with_details,
-    )))
+    let outcome = log_and_build_health(logger, Some(failure), check.with_details);
+    Ok(reply(outcome))
 }
 
 fn reply(outcome: (StatusCode, Health)) -> Reply {
@@ -119,11 +116,8 @@ async fn find_failure(
         Err(Rejection::Unavailable(text)) => return Ok(Some(not_ready(&text))),
         Err(_) => return Ok(Some(not_ready("server"))),
     };
-    if overview
-        .counts
-        .iter()
-        .any(|shard| shard.counts.in_lame_duck)
-    {
+    let mut shards = overview.counts.iter();
+    if shards.any(|shard| shard.counts.in_lame_duck) {
         return Ok(Some(not_ready("server")));
     }
 
@@ -194,11 +188,8 @@ fn check_mesh(context: &MonitorContext) -> Option<Failure> {
         ([], links) => format!("links to other servers are missing: {links}"),
         (routes, _) => format!("no server responds at {}", routes.join(", ")),
     };
-    Some(Failure::new(
-        StatusCode::SERVICE_UNAVAILABLE,
-        "CONNECTION",
-        text,
-    ))
+    let code = StatusCode::SERVICE_UNAVAILABLE;
+    Some(Failure::new(code, "CONNECTION", text))
 }
 
 /// Checks the meta group, if the server is clustered, and then the streams. `Break` carries the
@@ -305,25 +296,18 @@ fn log_and_build_health(
     let Some(failure) = failure else {
         return (StatusCode::OK, health);
     };
-    let Failure {
-        code,
-        status,
-        detail,
-    } = failure;
+
     let text = if with_details {
+        health.status = "error";
+        health.errors.push(failure.detail);
         "Healthcheck failed: 1 errors".to_owned()
     } else {
-        format!("Healthcheck failed: {}", go_quote(&detail.error))
+        health.status = failure.status;
+        health.error = failure.detail.error;
+        format!("Healthcheck failed: {}", go_quote(&health.error))
     };
     logger.log(Record::new(Level::Warn, text));
-    if with_details {
-        health.status = "error";
-        health.errors.push(detail);
-    } else {
-        health.status = status;
-        health.error = detail.error;
-    }
-    (code, health)
+    (failure.code, health)
 }
 
 #[derive(Debug, Serialize)]

@@ -42,10 +42,13 @@ const STREAMING_LINKS: &[(&str, &str)] = &[
 ];
 
 pub(super) fn page(context: &MonitorContext) -> Reply {
+    let mut pages = LINKS.to_vec();
+    if context.server_state.options.streaming.is_some() {
+        pages.extend(STREAMING_LINKS);
+    }
+
     let mut links = String::new();
-    let streaming = context.server_state.options.streaming.iter();
-    // The streaming links are listed only if NATS Streaming is configured.
-    for (title, path) in LINKS.iter().chain(streaming.flat_map(|_| STREAMING_LINKS)) {
+    for (title, path) in pages {
         let link = context.page_path(path);
         let _ = writeln!(
             links,
@@ -53,6 +56,7 @@ pub(super) fn page(context: &MonitorContext) -> Reply {
             escape_html(&link)
         );
     }
+
     let info = &context.server_state.info;
     let page = include_str!("index.html")
         .replace("{name}", &escape_html(&heading(info)))

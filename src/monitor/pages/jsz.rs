@@ -96,6 +96,7 @@ impl JszQuery {
         let config = query.boolean("config")?;
         let page = Some(query.page()?);
         let streams = streams || consumers;
+
         Ok(JszQuery {
             accounts: accounts || (streams && account.is_empty()),
             account,
@@ -182,14 +183,13 @@ fn ha_assets(totals: &StreamTotals) -> u64 {
 /// A stream's cluster info. Without a cluster, this server is reported as the leader.
 fn stream_cluster(context: &MonitorContext, stream: &StreamInfo) -> Cluster {
     let state = &context.server_state;
-    let cluster_info = stream
-        .cluster
-        .as_ref()
-        .filter(|_| state.options.is_replicated());
-    cluster_info.cloned().unwrap_or_else(|| Cluster {
-        leader: state.info.server_name.clone(),
-        ..Cluster::default()
-    })
+    match &stream.cluster {
+        Some(cluster) if state.options.is_replicated() => cluster.clone(),
+        _ => Cluster {
+            leader: state.info.server_name.clone(),
+            ..Cluster::default()
+        },
+    }
 }
 
 impl From<StreamTotals> for Stats {
@@ -372,6 +372,7 @@ impl<'a> Jsz<'a> {
         if request.leader_only && !is_leader {
             return Err(Rejection::NotLeader);
         }
+
         let mut page = Jsz {
             stats: Stats::default(),
             server_id: &context.server_state.info.server_id,
@@ -456,6 +457,7 @@ fn selected_accounts(
     if !request.accounts {
         return Vec::new();
     }
+
     let mut ids: Vec<AccountId> = accounts.keys().copied().collect();
     ids.sort_cold_by_key(|id| context.account_name(*id));
     match request.page {
@@ -482,17 +484,8 @@ impl<'a> AccountDetail<'a> {
         account_streams: AccountStreams,
         request: &JszQuery,
     ) -> Result<AccountDetail<'a>, Rejection> {
-        let limits = context.server_state.accounts.get(id);
-        let limits = limits.and_then(|account| account.jetstream);
-        // nats-server reports the account's limits in the `reserved_*` fields: the maximum integer
-        // if there is no limit, and 0 if the account's limits are tiered.
-        let reported_limit = |limit: Option<i64>| {
-            if limits.is_some_and(|entry| entry.is_tier) {
-                0
-            } else {
-                limit.unwrap_or(-1).cast_unsigned()
-            }
-        };
+        let account = context.server_state.accounts.get(id);
+
         let mut stats = Stats::from_accounts(std::iter::once(&account_streams));
         let name = context.account_name(id);
         if context.server_state.options.is_replicated()
@@ -502,46 +495,57 @@ impl<'a> AccountDetail<'a> {
             stats.storage = usage.storage;
             stats.api = usage.requests;
         }
+
         stats.accounts = 0;
         stats.api.level = 0;
-        stats.reserved_memory = reported_limit(limits.map(|limits| limits.max_memory));
-        stats.reserved_storage = reported_limit(limits.map(|limits| limits.max_storage));
-        let mut stream_detail = Vec::new();
-        if request.streams {
-            let mut consumers_by_stream = if request.consumers {
-                scan.all_consumers(id, &account_streams).await?
-            } else {
-                BTreeMap::new()
-            };
-            for stream in account_streams.streams {
-                let cluster = stream_cluster(context, &stream);
-                let is_leader = cluster.leader == context.server_state.info.server_name;
-                if request.stream_leader_only && !is_leader {
-                    continue;
-                }
-                let stream_name = &stream.config.name;
-                let consumers = if request.consumers && request.direct_consumers {
-                    scan.consumers(account_streams.shards[stream_name], id, stream_name)
-                        .await?
-                } else {
-                    consumers_by_stream.remove(stream_name).unwrap_or_default()
-                };
-                let alerts = if request.alerts {
-                    most_severe_alerts(context, name, &stream, &consumers)
-                } else {
-                    BTreeMap::new()
-                };
-                stream_detail.push(StreamDetail::new(
-                    name, stream, cluster, consumers, alerts, request,
-                ));
-            }
-        }
-        Ok(AccountDetail {
+
+        // nats-server reports the account's limits in the `reserved_*` fields: the maximum integer
+        // if there is no limit, and 0 if the account's limits are tiered.
+        let (max_memory, max_storage) = match account.and_then(|account| account.jetstream) {
+            Some(limits) if limits.is_tier => (0, 0),
+            Some(limits) => (limits.max_memory, limits.max_storage),
+            None => (-1, -1),
+        };
+        stats.reserved_memory = max_memory.cast_unsigned();
+        stats.reserved_storage = max_storage.cast_unsigned();
+
+        let mut detail = AccountDetail {
             name: context.account_tag(id),
             id: name,
             stats,
-            stream_detail,
-        })
+            stream_detail: Vec::new(),
+        };
+        if !request.streams {
+            return Ok(detail);
+        }
+
+        let mut consumers_by_stream = BTreeMap::new();
+        if request.consumers {
+            consumers_by_stream = scan.all_consumers(id, &account_streams).await?;
+        }
+        for stream in account_streams.streams {
+            let cluster = stream_cluster(context, &stream);
+            let is_leader = cluster.leader == context.server_state.info.server_name;
+            if request.stream_leader_only && !is_leader {
+                continue;
+            }
+
+            let stream_name = &stream.config.name;
+            let consumers = if request.consumers && request.direct_consumers {
+                scan.consumers(account_streams.shards[stream_name], id, stream_name)
+                    .await?
+            } else {
+                consumers_by_stream.remove(stream_name).unwrap_or_default()
+            };
+            let mut alerts = BTreeMap::new();
+            if request.alerts {
+                alerts = most_severe_alerts(context, name, &stream, &consumers);
+            }
+
+            let stream = StreamDetail::new(name, stream, cluster, consumers, alerts, request);
+            detail.stream_detail.push(stream);
+        }
+        Ok(detail)
     }
 }
 
@@ -645,18 +649,17 @@ fn most_severe_alerts(
 ) -> BTreeMap<String, Alert> {
     let silences = context.alert_state.silences.borrow();
     let most_severe = |consumer: &str, mut all: Vec<Alert>| {
-        all.retain(|entry| {
-            let labeled = entry
+        all.retain(|alert| {
+            let labeled = alert
                 .clone()
                 .for_stream(account, &stream.config.name, consumer);
             !silences.is_suppressed(&labeled, context.unix_seconds())
         });
         // The most severe level sorts first.
-        Some((
-            consumer.to_owned(),
-            all.into_iter().min_by_key(|entry| entry.level)?,
-        ))
+        let alert = all.into_iter().min_by_key(|alert| alert.level)?;
+        Some((consumer.to_owned(), alert))
     };
+
     let mut alerts = stream_alerts(stream, None, consumers);
     alerts.extend(ledger_rules::stream_alerts(stream, consumers));
     let mut by_consumer = BTreeMap::from_iter(most_severe("", alerts));
@@ -686,19 +689,27 @@ impl StreamDetail {
         } else {
             String::new()
         };
-        let (direct, consumers): (Vec<_>, Vec<_>) =
-            consumers.into_iter().partition(|entry| entry.config.direct);
-        let raft_groups = consumers.iter().filter(|_| !group.is_empty());
-        let raft_groups = raft_groups.map(|consumer| ConsumerGroup {
-            name: consumer.name.clone(),
-            raft_group: consumer_group_name(&group, &consumer.name),
-        });
-        let consumer_raft_groups = raft_groups.collect();
+        let (mut direct, consumers): (Vec<_>, Vec<_>) =
+            consumers.into_iter().partition(|info| info.config.direct);
+        if !request.direct_consumers {
+            direct.clear();
+        }
 
-        let with_ledgers = consumers.iter().filter(|_| request.ledger);
-        let ledgers =
-            with_ledgers.filter_map(|entry| Some((entry.name.clone(), entry.ledger.clone()?)));
-        let consumer_ledgers = ledgers.collect();
+        let mut consumer_raft_groups = Vec::new();
+        let mut consumer_ledgers = BTreeMap::new();
+        for consumer in &consumers {
+            if !group.is_empty() {
+                consumer_raft_groups.push(ConsumerGroup {
+                    name: consumer.name.clone(),
+                    raft_group: consumer_group_name(&group, &consumer.name),
+                });
+            }
+            if request.ledger
+                && let Some(ledger) = &consumer.ledger
+            {
+                consumer_ledgers.insert(consumer.name.clone(), ledger.clone());
+            }
+        }
 
         let stream = stream.for_client();
         let detail = |mut info: ConsumerInfo| {
@@ -708,7 +719,6 @@ impl StreamDetail {
                 with_config: request.config,
             }
         };
-        let direct = direct.into_iter().filter(|_| request.direct_consumers);
         StreamDetail {
             name: stream.config.name.clone(),
             created: stream.created,
@@ -716,13 +726,13 @@ impl StreamDetail {
             consumer_raft_groups,
             troubles: alerts,
             losses: LossesDetail::new(&stream.state.losses),
-            ledger: stream.ledger.filter(|_| request.ledger),
+            ledger: if request.ledger { stream.ledger } else { None },
             consumer_ledgers,
             cluster,
             config: request.config.then_some(stream.config),
             state: stream.state,
             consumer_detail: consumers.into_iter().map(detail).collect(),
-            direct_consumer_detail: direct.map(detail).collect(),
+            direct_consumer_detail: direct.into_iter().map(detail).collect(),
             mirror: stream.mirror,
             sources: stream.sources,
         }

@@ -10,25 +10,22 @@ use crate::query::Query;
 use crate::reply::{JSON, Rejection, Reply};
 use serde::Serialize;
 use std::collections::BTreeMap;
+use trunkline_jetstream::json::is_default;
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     let include_idle = query.boolean("all")?;
     let filter = query.text("queues");
+
     let mut queues: BTreeMap<String, Queue> = BTreeMap::new();
     for shard in context.collector.counts().await? {
         for lane in shard.counts.lanes {
-            let local = shard.shard;
-            let peer = lane.peer;
-            queues
-                .entry(format!("lane {peer} to {local}"))
-                .or_default()
-                .pending = lane.arrived;
-            queues
-                .entry(format!("lane {local} to {peer}"))
-                .or_default()
-                .in_progress = lane.waiting;
+            let incoming = format!("lane {} to {}", lane.peer, shard.shard);
+            queues.entry(incoming).or_default().pending = lane.arrived;
+            let outgoing = format!("lane {} to {}", shard.shard, lane.peer);
+            queues.entry(outgoing).or_default().in_progress = lane.waiting;
         }
     }
+
     queues.retain(|name, queue| {
         let is_busy = queue.pending > 0 || queue.in_progress > 0;
         (include_idle || is_busy) && name.contains(filter)
@@ -39,14 +36,6 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
 #[derive(Debug, Default, Serialize)]
 struct Queue {
     pending: usize,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     in_progress: usize,
-}
-
-#[allow(
-    clippy::trivially_copy_pass_by_ref,
-    reason = "serde passes a reference"
-)]
-fn is_zero(value: &usize) -> bool {
-    *value == 0
 }

@@ -19,20 +19,26 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     };
     let account_name = query.text("acc");
     let state = &context.server_state;
-    let account = state.accounts.find_by_name(account_name.as_bytes());
+    let account = match account_name {
+        "" => None,
+        name => state.accounts.find_by_name(name.as_bytes()),
+    };
+
     let mut edges = Vec::new();
     if state.options.leafnodes.is_some() && (account_name.is_empty() || account.is_some()) {
         let filter = EdgeFilter {
-            account: account.filter(|_| !account_name.is_empty()),
+            account,
             detail,
             ..EdgeFilter::all(LinkFamily::Leafs)
         };
         edges = context.collector.scan().await?.edges(filter).await?;
     }
+
     let mut remotes_down = dials::remotes(context);
     remotes_down.retain(|remote| {
         !remote.is_up && (account_name.is_empty() || remote.account == account_name)
     });
+
     let page = Leafz {
         server_id: &state.info.server_id,
         now: Time(context.now()),

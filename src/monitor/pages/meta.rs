@@ -1,6 +1,5 @@
-//! The JetStream meta group (called the *catalog* in this code) as shown by `meta_cluster` in
-//! `/jsz`, and by `meta` in `/varz` and the server statistics. Field names, order and omissions
-//! match nats-server's.
+//! The JetStream meta group as shown by `meta_cluster` in `/jsz`, and by `meta` in `/varz` and the
+//! server statistics. Field names, order and omissions match nats-server's.
 
 use serde::Serialize;
 use trunkline_jetstream::api::PeerInfo;

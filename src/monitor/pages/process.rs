@@ -14,7 +14,26 @@ pub(super) fn threads() -> Reply {
 }
 
 pub(super) async fn vars(context: &MonitorContext) -> Result<Reply, Rejection> {
-    let shards = context.collector.counts().await?;
+    let counts = context.collector.counts().await?;
+    let threads = &context.server_state.threads;
+    let shards = counts.iter().zip(threads).map(|(shard, thread)| Shard {
+        shard: shard.shard.0,
+        pinned: thread.is_pinned(),
+        waited_for_core_seconds: thread
+            .sched_stats()
+            .map(|stats| stats.wait_time.as_secs_f64()),
+        turns: shard.pump_stats.turns,
+        busy_seconds: shard.pump_stats.turn_times.sum().as_secs_f64(),
+        spins: shard.pump_stats.spins,
+        spins_paid: shard.pump_stats.useful_spins,
+        parks: shard.pump_stats.parks,
+        reads: shard.pump_stats.reads,
+        sends: shard.pump_stats.sends,
+        parcels: shard.counts.snapshot.counters.parcels,
+        patterns: shard.counts.snapshot.patterns,
+        cached_subjects: shard.counts.snapshot.cached_subjects,
+    });
+
     let page = Vars {
         // Show only the program's name. Its arguments may contain passwords.
         cmdline: [usage::program()],
@@ -25,27 +44,7 @@ pub(super) async fn vars(context: &MonitorContext) -> Result<Reply, Rejection> {
             locked: usage::status_bytes("VmLck:"),
         },
         processor_seconds: usage::cpu_time().as_secs_f64(),
-        shards: shards
-            .iter()
-            .zip(&context.server_state.threads)
-            .map(|(shard, thread)| Shard {
-                shard: shard.shard.0,
-                pinned: thread.is_pinned(),
-                waited_for_core_seconds: thread
-                    .sched_stats()
-                    .map(|sched_stats| sched_stats.wait_time.as_secs_f64()),
-                turns: shard.pump_stats.turns,
-                busy_seconds: shard.pump_stats.turn_times.sum().as_secs_f64(),
-                spins: shard.pump_stats.spins,
-                spins_paid: shard.pump_stats.useful_spins,
-                parks: shard.pump_stats.parks,
-                reads: shard.pump_stats.reads,
-                sends: shard.pump_stats.sends,
-                parcels: shard.counts.snapshot.counters.parcels,
-                patterns: shard.counts.snapshot.patterns,
-                cached_subjects: shard.counts.snapshot.cached_subjects,
-            })
-            .collect(),
+        shards: shards.collect(),
     };
     Ok(Reply::page(EXPVAR_JSON, pretty(&page)))
 }

@@ -23,20 +23,23 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
         "" => context.system_account(),
         name => name,
     };
+
     let mut reports = Vec::new();
     if account == context.system_account() {
         reports.push((meta.group, meta.cluster));
     } else if let Some((id, _)) = context.account_named(account) {
-        let replicas = context.collector.scan().await?.replicas().await?;
-        let replicas = replicas
-            .into_iter()
-            .filter(|(account_id, _)| *account_id == id);
-        reports.extend(replicas.map(|(_, replica)| (replica.group, replica.cluster)));
+        for (owner, replica) in context.collector.scan().await?.replicas().await? {
+            if owner == id {
+                reports.push((replica.group, replica.cluster));
+            }
+        }
     }
+
     let group_name = query.text("group");
     let mut page: BTreeMap<&str, BTreeMap<String, Group>> = BTreeMap::new();
     for (group, cluster) in reports {
-        if let Some(group) = group.filter(|group| group_name.is_empty() || group.name == group_name)
+        if let Some(group) = group
+            && (group_name.is_empty() || group.name == group_name)
         {
             let groups = page.entry(account).or_default();
             groups.insert(group.name.clone(), Group::new(group, cluster));

@@ -16,18 +16,18 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     let detail_level = query.subscriptions()?;
     let records = context.links().await?;
     let mut routez = Routez::new(context, &records);
-    if !matches!(detail_level, Subscriptions::None) {
+
+    if detail_level != Subscriptions::None {
         let scan = context.collector.scan().await?;
         for (route, record) in routez.routes.iter_mut().zip(&records) {
             let link = record.info.link;
             for subscription in scan.remote_subscriptions(link).await? {
-                match detail_level {
-                    Subscriptions::Detail => {
-                        let detail =
-                            SubscriptionDetail::from_route(context, link.number, &subscription);
-                        route.subscriptions_list_detail.push(detail);
-                    }
-                    _ => route.subscriptions_list.push(text(&subscription.pattern)),
+                if detail_level == Subscriptions::Detail {
+                    let detail =
+                        SubscriptionDetail::from_route(context, link.number, &subscription);
+                    route.subscriptions_list_detail.push(detail);
+                } else {
+                    route.subscriptions_list.push(text(&subscription.pattern));
                 }
             }
         }
@@ -112,10 +112,12 @@ impl<'a> RouteEntry<'a> {
         let info = &record.info;
         let now = context.server_state.clock.now();
         let ShardId(shard) = info.link.shard;
+
         // As in nats-server, a configured route counts as solicited even if the other side dialled
         // first.
         let configured = &context.server_state.mesh.configured_ids;
         let is_configured = info.is_configured || configured.contains(&info.server_id);
+
         RouteEntry {
             rid: info.link.number.0,
             remote_id: &info.server_id,

@@ -12,8 +12,8 @@ use futures_lite::future::try_zip;
 use serde::Serialize;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
+use trunkline_jetstream::json::is_default;
 use trunkline_os::machine::usage;
-use trunkline_routing::account::Account;
 use trunkline_routing::router::Traffic;
 use trunkline_shards::session::route::RouteRecord;
 
@@ -34,11 +34,11 @@ pub(crate) struct Statistics {
     slow_consumers: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     slow_consumer_stats: Option<ByKind>,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     stale_connections: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     stale_connection_stats: Option<ByKind>,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     stalled_clients: u64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     routes: Vec<RouteStatistics>,
@@ -87,13 +87,13 @@ impl GatewayStatistics {
         let name = remote_cluster(outbound);
         let mut received = Traffic::default();
         let mut inbound_connections = 0;
-        for inbound in links
-            .iter()
-            .filter(|link| !is_outbound(link) && remote_cluster(link) == name)
-        {
-            received.add(inbound.received);
-            inbound_connections += 1;
+        for link in links {
+            if !is_outbound(link) && remote_cluster(link) == name {
+                received.add(link.received);
+                inbound_connections += 1;
+            }
         }
+
         GatewayStatistics {
             gwid: outbound.info.link.number.0,
             name: name.to_owned(),
@@ -148,22 +148,14 @@ pub(crate) async fn statistics(context: &MonitorContext) -> Result<Statistics, R
 fn active_accounts(context: &MonitorContext, connections: u64) -> usize {
     let accounts = &context.server_state.accounts;
     let system = context.server_state.options.system_account;
-    let client_count = |account: &Account| u64::from(account.connections());
     let logged_in: u64 = accounts
         .iter()
-        .map(|(_, account)| client_count(account))
+        .map(|(_, account)| u64::from(account.connections()))
         .sum();
-    let is_active = |(id, account): &(AccountId, &Account)| {
+
+    let active = accounts.iter().filter(|(id, account)| {
         let has_pending_logins = *id == AccountId::GLOBAL && connections > logged_in;
         *id == system || has_pending_logins || account.is_in_use()
-    };
-    accounts.iter().filter(is_active).count()
-}
-
-#[allow(
-    clippy::trivially_copy_pass_by_ref,
-    reason = "serde passes a reference"
-)]
-fn is_zero(value: &u64) -> bool {
-    *value == 0
+    });
+    active.count()
 }

@@ -23,6 +23,7 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
             "invalid test subject, must be valid publish subject: {test_subject}"
         )));
     }
+
     let account_name = query.text("acc");
     let account = context.account_named(account_name).map(|(id, _)| id);
     let is_account_valid = account_name.is_empty() || account.is_some();
@@ -38,6 +39,7 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
             SublistStats::for_account(scan.subscription_count(account).await?)
         }
     };
+
     let mut subsz = Subsz {
         offset: page.offset,
         limit: page.limit,
@@ -46,8 +48,9 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     if !with_list || !is_account_valid {
         return Ok(Reply::page(JSON, pretty(&subsz)));
     }
+
+    // The list runs through the shards in order, so the offset counts across all of them.
     let filter = Arc::new(SubscriptionFilter {
-        slots: None,
         account,
         subject: (!test_subject.is_empty()).then(|| test_subject.as_bytes().into()),
         ..SubscriptionFilter::default()
@@ -65,6 +68,7 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
         subsz.total += match_count;
     }
     drop(scan);
+
     let details = records
         .iter()
         .map(|subscription| SubscriptionDetail::with_account(context, subscription));
@@ -145,17 +149,10 @@ impl<'a> SubscriptionDetail<'a> {
         let account = context.account_name(subscription.account);
         let subject = text(&subscription.pattern);
         let qgroup = text(&subscription.queue);
+        let sid = format!("R {account} {subject} {qgroup}");
         SubscriptionDetail {
-            account: "",
-            account_tag: "",
-            sid: format!("R {account} {subject} {qgroup}")
-                .trim_end()
-                .to_owned(),
-            subject,
-            qgroup,
-            msgs: 0,
-            max: None,
-            cid: link.0,
+            sid: sid.trim_end().to_owned(),
+            ..SubscriptionDetail::from_gateway(link, subscription)
         }
     }
 

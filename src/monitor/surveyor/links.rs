@@ -41,6 +41,7 @@ impl Collector {
         if self.links().await?.iter().any(is_missed) {
             flush_targets = self.start_flushes().await?;
         }
+
         // A link without a target yields `None`, which is less than any `Some`, so it counts as
         // flushed.
         let is_unflushed =
@@ -63,9 +64,7 @@ impl Collector {
         }
         Ok(flush_targets)
     }
-}
 
-impl Collector {
     /// The edges (leaf node or gateway links), oldest first. `check` is called on each record, and
     /// can abort the query.
     pub(crate) async fn edges(

@@ -92,14 +92,14 @@ impl Collector {
 
     /// Acquires the exclusive permit to run a scan.
     pub async fn scan(&self) -> Result<Scan<'_>, Rejection> {
-        match self.scan_lock.acquire().await {
-            Ok(permit) => Ok(Scan {
-                collector: self,
-                listed_bytes: Cell::new(0),
-                _permit: permit,
-            }),
-            Err(_) => Err(Rejection::Unavailable("the server is stopping".to_owned())),
-        }
+        let Ok(permit) = self.scan_lock.acquire().await else {
+            return Err(Rejection::Unavailable("the server is stopping".to_owned()));
+        };
+        Ok(Scan {
+            collector: self,
+            listed_bytes: Cell::new(0),
+            _permit: permit,
+        })
     }
 
     /// Runs a command on a shard.
@@ -143,19 +143,15 @@ impl Collector {
         shard: ShardId,
         directive: Directive,
     ) -> Result<(), Rejection> {
-        let mut unsent = Some(directive);
         let send_loop = async {
-            while let Some(directive) = unsent.take() {
-                unsent = self.doorbells.try_send(shard, directive);
-                if unsent.is_some() {
-                    sleep(MAILBOX_RETRY_DELAY).await;
-                }
+            let mut unsent = directive;
+            while let Some(rejected) = self.doorbells.try_send(shard, unsent) {
+                unsent = rejected;
+                sleep(MAILBOX_RETRY_DELAY).await;
             }
         };
-        match timeout(SHARD_TIMEOUT, send_loop).await {
-            Ok(()) => Ok(()),
-            Err(_) => Err(timeout_error(shard)),
-        }
+        let sent = timeout(SHARD_TIMEOUT, send_loop).await;
+        sent.map_err(|_| timeout_error(shard))
     }
 }
 
@@ -285,6 +281,7 @@ impl ClosedDuringScan {
             .account_page_seqs
             .get(page_index)
             .is_none_or(|next| close_seq < *next);
+
         let page_index = connection.id.slot.0 / MONITOR_CONNECTIONS_PER_TURN;
         let scanned_seq = self.slot_page_seqs.get(page_index as usize);
         !is_counted && !connection.is_leaf && scanned_seq.is_none_or(|next| close_seq < *next)
@@ -360,12 +357,10 @@ impl Scan<'_> {
 
         let query = StatsQuery::Closed { from };
         let mut responses = self.collector.query(shard, query).await?;
-        while let Some((
-            _,
-            StatsPage::Closed {
+        while let Some((_, page)) = responses.next().await?
+            && let StatsPage::Closed {
                 connections, first, ..
-            },
-        )) = responses.next().await?
+            } = page
         {
             for (close_seq, closed) in (first..).zip(connections) {
                 if closed_during_scan.is_missing(close_seq, &closed.record) {

@@ -51,8 +51,9 @@ impl Scan<'_> {
                 // Only a full page can be followed by another.
                 let last = clients.get(MONITOR_RECORDS_PER_TURN - 1);
                 let next = last.map(|last| last.id.as_str().into());
-                let flow = clients.into_iter().try_for_each(&mut visit);
-                cursor = next.filter(|_| flow.is_continue());
+                if clients.into_iter().try_for_each(&mut visit).is_continue() {
+                    cursor = next;
+                }
             }
         }
         Ok(())

@@ -98,7 +98,9 @@ impl Scan<'_> {
         // Merge the shards' entries into one per account, summing their counts.
         results.dedup_by(|later, earlier| {
             let is_same = later.account == earlier.account;
-            earlier.count += if is_same { later.count } else { 0 };
+            if is_same {
+                earlier.count += later.count;
+            }
             is_same
         });
         Ok(results)
@@ -130,10 +132,10 @@ impl Scan<'_> {
         let with_consumers = streams
             .streams
             .iter()
-            .filter(|info| info.state.consumer_count > 0);
-        let with_consumers =
-            with_consumers.map(|info| (&info.config.name, streams.shards[&info.config.name]));
+            .filter(|info| info.state.consumer_count > 0)
+            .map(|info| (&info.config.name, streams.shards[&info.config.name]));
         let shards: BTreeSet<ShardId> = with_consumers.clone().map(|(_, shard)| shard).collect();
+
         let query = StatsQuery::AllConsumers {
             account,
             stream: Box::default(),

@@ -67,7 +67,10 @@ impl Scan<'_> {
                 ..
             } = page
             {
-                branches.into_iter().for_each(|branch| level.add(branch));
+                for branch in branches {
+                    level.add(branch);
+                }
+
                 let capacity =
                     MONITOR_SUBSCRIBERS_PER_SUBJECT.saturating_sub(level.exact_matches.len());
                 level.exact_matches.extend(exact.into_iter().take(capacity));

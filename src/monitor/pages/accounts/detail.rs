@@ -9,6 +9,7 @@ use crate::totals::SublistStats;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::ops::Not;
 use std::time::{Duration, SystemTime};
 use trunkline_base::ids::AccountId;
 use trunkline_configuration::claims::unverified_claims;
@@ -25,7 +26,7 @@ const SECONDS_MAX: i64 = 221_845_392_000;
 pub(crate) struct AccountDetail<'a> {
     account_name: &'a str,
     update_time: Time,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "Not::not")]
     is_system: bool,
     expired: bool,
     complete: bool,
@@ -119,6 +120,7 @@ impl<'a> AccountDetail<'a> {
             let since = Duration::from_secs((*seconds).clamp(0, SECONDS_MAX).unsigned_abs());
             (key.as_str(), Time(SystemTime::UNIX_EPOCH + since))
         });
+
         AccountDetail {
             account_name: &account.name,
             update_time: Time(context.time_of_day(context.server_state.accounts_updated_at)),
@@ -177,6 +179,7 @@ fn imports<'a>(
         .imports
         .iter()
         .map(|import| ImportInfo::new(context, import));
+
     let services = server_state.accounts.system_services_of(id).into_iter();
     let services = services.map(|(subject, local_subject, share)| ImportInfo {
         subject: Cow::Owned(subject),
@@ -236,12 +239,4 @@ impl<'a> ImportInfo<'a> {
             tracking: false,
         }
     }
-}
-
-#[allow(
-    clippy::trivially_copy_pass_by_ref,
-    reason = "serde passes a reference"
-)]
-fn is_false(value: &bool) -> bool {
-    !*value
 }

@@ -24,6 +24,7 @@ pub(super) fn destinations(mapping: &Mapping) -> Vec<Destination<'_>> {
             clusters.push(cluster);
         }
     }
+
     let per_cluster = clusters
         .into_iter()
         .map(|cluster| cluster_destinations(mapping, cluster));
@@ -34,15 +35,17 @@ fn cluster_destinations<'a>(
     mapping: &'a Mapping,
     cluster: Option<&'a str>,
 ) -> Vec<Destination<'a>> {
-    let matching = mapping.destinations.iter();
-    let matching = matching.filter(|destination| destination.cluster.as_deref() == cluster);
-    let mut rows: Vec<Destination<'_>> = matching
+    let mut rows: Vec<Destination<'_>> = mapping
+        .destinations
+        .iter()
+        .filter(|destination| destination.cluster.as_deref() == cluster)
         .map(|destination| Destination {
             subject: destination.subject.clone(),
             weight: destination.weight,
             cluster,
         })
         .collect();
+
     let total_weight: u8 = rows.iter().map(|row| row.weight).sum();
     let drops_rest = mapping
         .destinations
@@ -57,6 +60,7 @@ fn cluster_destinations<'a>(
             cluster,
         });
     }
+
     rows.sort_cold_by_key(|row| row.weight);
     let mut cumulative = 0;
     for row in &mut rows {

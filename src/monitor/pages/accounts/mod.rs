@@ -27,6 +27,7 @@ pub(super) async fn accountz(context: &MonitorContext, query: &Query) -> Result<
         accounts: Vec::new(),
         account_detail: None,
     };
+
     let name = query.text("acc");
     if name.is_empty() {
         let names = context.accounts().map(|(_, account)| account.name.as_str());
@@ -196,9 +197,7 @@ impl<'a> AccountStat<'a> {
             slow_consumers: totals.closed.slow_consumers,
         }
     }
-}
 
-impl AccountStat<'_> {
     /// The total number of messages sent and received, for sorting.
     pub fn total_messages(&self) -> u64 {
         self.sent.all.msgs + self.received.all.msgs
@@ -217,9 +216,10 @@ impl From<Traffic> for MsgBytes {
 impl DataStats {
     fn new(client_traffic: Traffic, link_traffic: [Traffic; 3]) -> DataStats {
         let mut all = client_traffic;
-        link_traffic
-            .into_iter()
-            .for_each(|traffic| all.add(traffic));
+        for traffic in link_traffic {
+            all.add(traffic);
+        }
+
         DataStats {
             all: all.into(),
             gateways: link_traffic[LinkFamily::Gateways as usize].into(),

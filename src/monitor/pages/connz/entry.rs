@@ -8,8 +8,10 @@ use crate::go_json::{Time, rtt, text, uptime};
 use crate::pages::subsz::SubscriptionDetail;
 use crate::query::Subscriptions;
 use serde::Serialize;
+use std::ops::Not;
 use trunkline_base::clock::MonoTime;
 use trunkline_base::ids::AccountId;
+use trunkline_jetstream::json::is_default;
 use trunkline_protocols::wire::tls::peer::{PeerCertificate, hex};
 use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
 
@@ -47,10 +49,10 @@ pub(super) struct ConnectionEntry<'a> {
     out_msgs: u64,
     in_bytes: u64,
     out_bytes: u64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     stalls: u64,
     /// A Trunkline extension.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     dropped_msgs: u64,
     subscriptions: usize,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -65,7 +67,7 @@ pub(super) struct ConnectionEntry<'a> {
     tls_cipher_suite: &'static str,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     tls_peer_certs: Vec<PeerCert>,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "Not::not")]
     tls_first: bool,
     #[serde(skip_serializing_if = "str::is_empty")]
     authorized_user: Box<str>,
@@ -117,6 +119,7 @@ impl<'a> ConnectionEntry<'a> {
         let mut entry = ConnectionEntry::new(context, details, &closed.record, closed.stopped_at);
         entry.stop = Some(Time(context.time_of_day(closed.stopped_at)));
         entry.reason = closed.reason.to_string();
+
         // nats-server shows the issuer of a closed connection even without the `auth` parameter.
         entry.issuer_key = issuer_key(context, &closed.record);
         if let Some((user, _)) = &closed.record.token_user {
@@ -128,6 +131,7 @@ impl<'a> ConnectionEntry<'a> {
             // nats-server does not keep the name of `$G` for closed connections.
             entry.name_tag = "".into();
         }
+
         let subscriptions = &closed.subscriptions;
         match details.subscriptions {
             Subscriptions::None => {}
@@ -148,18 +152,8 @@ impl<'a> ConnectionEntry<'a> {
         record: &ConnectionRecord,
         now: MonoTime,
     ) -> ConnectionEntry<'a> {
-        let account = context.account_name(record.account);
-        let name_tag = context.account_tag(record.account);
-        let (user, account, name_tag) = match (details.auth, record.account) {
-            (false, _) => ("".into(), "", ""),
-            (true, AccountId::GLOBAL) => (record.user.clone(), "", name_tag),
-            (true, _) => (record.user.clone(), account, name_tag),
-        };
-        let token_user = record.token_user.as_ref().filter(|_| details.auth);
         let tls = record.tls.as_deref();
-        let peer_certs = tls.filter(|_| details.auth).map(|tls| tls.peer.as_slice());
-        let peer_certs = peer_certs.unwrap_or_default();
-        ConnectionEntry {
+        let mut entry = ConnectionEntry {
             cid: record.number.0,
             kind: if record.is_leaf { "Leafnode" } else { "Client" },
             protocol: if record.is_leaf { "" } else { record.protocol },
@@ -187,21 +181,39 @@ impl<'a> ConnectionEntry<'a> {
             version: record.version.clone(),
             tls_version: tls.map_or("", |tls| tls.version),
             tls_cipher_suite: tls.map_or("", |tls| tls.cipher_suite),
-            tls_peer_certs: peer_certs.iter().map(PeerCert::new).collect(),
+            tls_peer_certs: Vec::new(),
             tls_first: tls.is_some_and(|tls| tls.is_handshake_first),
-            authorized_user: user,
-            account,
+            authorized_user: "".into(),
+            account: "",
             subscriptions_list: Vec::new(),
             subscriptions_list_detail: Vec::new(),
-            jwt: token_user.map(|(_, text)| text.clone()).unwrap_or_default(),
-            issuer_key: if details.auth {
-                issuer_key(context, record)
-            } else {
-                "".into()
-            },
-            name_tag: name_tag.into(),
+            jwt: "".into(),
+            issuer_key: "".into(),
+            name_tag: "".into(),
             mqtt_client: record.mqtt_client().map(Into::into),
-            tags: token_user.map_or_else(Vec::new, |(user, _)| user.tags.clone()),
+            tags: Vec::new(),
+        };
+        if details.auth {
+            entry.add_identity(context, record);
+        }
+        entry
+    }
+
+    /// Fills in the fields that the `auth` parameter requests.
+    fn add_identity(&mut self, context: &'a MonitorContext, record: &ConnectionRecord) {
+        self.authorized_user.clone_from(&record.user);
+        self.issuer_key = issuer_key(context, record);
+        self.name_tag = context.account_tag(record.account).into();
+        if record.account != AccountId::GLOBAL {
+            self.account = context.account_name(record.account);
+        }
+
+        if let Some((user, jwt)) = &record.token_user {
+            self.jwt.clone_from(jwt);
+            self.tags.clone_from(&user.tags);
+        }
+        if let Some(tls) = &record.tls {
+            self.tls_peer_certs = tls.peer.iter().map(PeerCert::new).collect();
         }
     }
 }
@@ -239,20 +251,4 @@ fn subjects(subscriptions: &[SubscriptionRecord]) -> Vec<String> {
         .iter()
         .map(|subscription| text(&subscription.subject))
         .collect()
-}
-
-#[allow(
-    clippy::trivially_copy_pass_by_ref,
-    reason = "serde passes a reference"
-)]
-fn is_zero(value: &u64) -> bool {
-    *value == 0
-}
-
-#[allow(
-    clippy::trivially_copy_pass_by_ref,
-    reason = "serde passes a reference"
-)]
-fn is_false(value: &bool) -> bool {
-    !*value
 }

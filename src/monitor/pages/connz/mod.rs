@@ -57,16 +57,18 @@ pub async fn first_sorted(
     request.sort = Sort::parse(sort, request.state)?;
     request.details.auth = true;
     request.search_text = Some(query.text("search").trim().to_ascii_lowercase().into());
-    let account = match request
-        .account
-        .as_deref()
-        .map(|name| context.account_named(name))
-    {
-        Some(None) => return Ok((0, Vec::new())),
-        lookup => lookup.flatten().map(|(id, _)| id),
-    };
+
+    let mut account = None;
+    if let Some(name) = &request.account {
+        let Some((id, _)) = context.account_named(name) else {
+            return Ok((0, Vec::new()));
+        };
+        account = Some(id);
+    }
+
     let scan = context.collector.scan().await?;
-    let mut candidates = request.sorted(request.candidates(context, &scan, account).await?.0);
+    let (candidates, _) = request.candidates(context, &scan, account).await?;
+    let mut candidates = request.sorted(candidates);
     if inboxes.is_some() {
         let subscriptions = SubscriptionFilter {
             account,
@@ -76,27 +78,23 @@ pub async fn first_sorted(
         let numbers = subscribers(context, &scan, subscriptions).await?;
         candidates.retain(|candidate| numbers.contains(&candidate.number));
     }
+
     let total = candidates.len();
     if is_reversed {
         candidates.reverse();
     }
     candidates.truncate(count);
-    let is_descending = matches!(request.sort, Sort::By(_, Direction::Descending));
+
     // Invert the values of a descending sort, so that the returned keys always ascend in list
     // order.
-    let sort_keys: HashMap<u64, u64> = candidates
-        .iter()
-        .map(|candidate| {
-            (
-                candidate.number.0,
-                if is_descending {
-                    !candidate.sort_value
-                } else {
-                    candidate.sort_value
-                },
-            )
-        })
-        .collect();
+    let is_descending = matches!(request.sort, Sort::By(_, Direction::Descending));
+    let mut sort_keys: HashMap<u64, u64> = HashMap::new();
+    for candidate in &candidates {
+        let value = candidate.sort_value;
+        let key = if is_descending { !value } else { value };
+        sort_keys.insert(candidate.number.0, key);
+    }
+
     let entries = request.entries(context, &scan, candidates).await?;
     let keyed_entries = entries.iter().map(|entry| {
         let mut row = serde_json::json!(entry);
@@ -191,10 +189,12 @@ impl ConnzQuery {
         if number > 0 {
             page.limit = 1;
         }
+
         // Without an account, nats-server's HTTP page ignores this filter, whereas a `$SYS` request
         // is rejected.
-        let filter_subject = subject_filter(query).filter(|_| non_empty("acc").is_some());
-        let filter_subject = filter_subject.map(|filter| filter.as_bytes().into());
+        let account = non_empty("acc");
+        let filter_subject = account.and_then(|_| subject_filter(query));
+
         Ok(ConnzQuery {
             sort,
             details: IncludedDetails {
@@ -205,10 +205,10 @@ impl ConnzQuery {
             number: (number > 0).then_some(ClientNumber(number)),
             state,
             user: non_empty("user").map(Into::into),
-            account: non_empty("acc").map(str::to_owned),
+            account: account.map(str::to_owned),
             search_text: None,
             mqtt_client: non_empty("mqtt_client").map(Into::into),
-            filter_subject,
+            filter_subject: filter_subject.map(|filter| filter.as_bytes().into()),
         })
     }
 
@@ -222,18 +222,18 @@ impl ConnzQuery {
             limit: self.page.limit,
             connections: Some(Vec::new()),
         };
-        let account = match &self.account {
-            None => None,
-            Some(name) => match context.account_named(name) {
-                Some((id, _)) => Some(id),
-                None => {
-                    // nats-server returns early here, leaving these two fields empty.
-                    list.server_id = "";
-                    list.connections = None;
-                    return Ok(list);
-                }
-            },
-        };
+
+        let mut account = None;
+        if let Some(name) = &self.account {
+            let Some((id, _)) = context.account_named(name) else {
+                // nats-server returns early here, leaving these two fields empty.
+                list.server_id = "";
+                list.connections = None;
+                return Ok(list);
+            };
+            account = Some(id);
+        }
+
         let scan = context.collector.scan().await?;
         let (candidates, total) = self.candidates(context, &scan, account).await?;
         list.total = total;
@@ -254,6 +254,7 @@ impl ConnzQuery {
         let mut candidates = Vec::new();
         let mut total = 0;
         let now = context.server_state.clock.now();
+
         if self.state != StateFilter::Closed {
             let open = scan
                 .connections(ConnectionFilter {
@@ -275,15 +276,14 @@ impl ConnzQuery {
                 connection: OpenOrClosed::Open(shard, ranked),
             }));
         }
+
         if self.state != StateFilter::Open {
             let mut closed = scan.closed().await?;
             // Each shard keeps up to `max_closed_clients`, but that limit applies to the whole
             // server. So keep only the newest across all shards.
             closed.sort_unstable_by_key(|closed| closed.stopped_at);
-            let excess = closed
-                .len()
-                .saturating_sub(context.server_state.options.max_closed_clients);
-            closed.drain(..excess);
+            let closed_max = context.server_state.options.max_closed_clients;
+            closed.drain(..closed.len().saturating_sub(closed_max));
             closed.retain(|closed| account.is_none_or(|account| account == closed.record.account));
             total += closed.len();
             // A `cid` that matched an open connection is not searched among the closed ones.
@@ -306,31 +306,24 @@ impl ConnzQuery {
     }
 
     fn matches(&self, record: &ConnectionRecord) -> bool {
+        let mqtt_client = self.mqtt_client.as_deref();
+        let user = self.user.as_deref();
+        let search_text = self.search_text.as_deref();
+
         self.number.is_none_or(|number| number == record.number)
-            && self
-                .mqtt_client
-                .as_deref()
-                .is_none_or(|id| record.mqtt_client() == Some(id))
-            && self
-                .user
-                .as_deref()
-                .is_none_or(|user| user == &*record.user)
-            && self
-                .search_text
-                .as_deref()
-                .is_none_or(|text| record.matches_search(text))
+            && mqtt_client.is_none_or(|id| record.mqtt_client() == Some(id))
+            && user.is_none_or(|user| user == &*record.user)
+            && search_text.is_none_or(|text| record.matches_search(text))
     }
 
     fn closed_candidate(&self, closed: Arc<ClosedConnection>) -> Candidate {
-        let sort_key = match self.sort.sort_key() {
-            SortKey::StartedAt => closed
-                .stopped_at
-                .nanos()
-                .saturating_sub(closed.record.started_at.nanos()),
-            rank => rank.extract(&closed.record),
+        let started_at = closed.record.started_at.nanos();
+        let sort_value = match self.sort.sort_key() {
+            SortKey::StartedAt => closed.stopped_at.nanos().saturating_sub(started_at),
+            key => key.extract(&closed.record),
         };
         Candidate {
-            sort_value: sort_key,
+            sort_value,
             number: closed.record.number,
             connection: OpenOrClosed::Closed(closed),
         }
@@ -347,16 +340,12 @@ impl ConnzQuery {
                 (std::cmp::Reverse(candidate.sort_value), candidate.number.0)
             }),
             Sort::Stop => candidates.sort_by_key(|candidate| {
-                (
-                    std::cmp::Reverse(candidate.closed().map(|closed| closed.stopped_at)),
-                    candidate.number.0,
-                )
+                let stopped_at = candidate.closed().map(|closed| closed.stopped_at);
+                (std::cmp::Reverse(stopped_at), candidate.number.0)
             }),
             Sort::Reason => candidates.sort_by_cached_key(|candidate| {
-                (
-                    candidate.closed().map(|closed| closed.reason.to_string()),
-                    candidate.number.0,
-                )
+                let reason = candidate.closed().map(|closed| closed.reason.to_string());
+                (reason, candidate.number.0)
             }),
         }
         candidates
@@ -372,28 +361,26 @@ impl ConnzQuery {
         if self.details.subscriptions != Subscriptions::None {
             open.fetch_subscriptions(scan).await?;
         }
+
         let now = context.server_state.clock.now();
-        let entries = page
-            .into_iter()
-            .filter_map(|candidate| match candidate.connection {
-                OpenOrClosed::Open(..) => {
-                    // The connection may have closed in the meantime.
-                    let record = open.records.remove(&candidate.number.0)?;
-                    let subscriptions = open.subscriptions.remove(&candidate.number.0);
-                    let subscriptions = subscriptions.unwrap_or_default();
-                    Some(ConnectionEntry::open(
-                        context,
-                        self.details,
-                        &record,
-                        &subscriptions,
-                        now,
-                    ))
-                }
-                OpenOrClosed::Closed(closed) => {
-                    Some(ConnectionEntry::closed(context, self.details, &closed))
-                }
-            });
-        Ok(entries.collect())
+        let mut entries = Vec::new();
+        for candidate in page {
+            let number = candidate.number.0;
+            if let Some(closed) = candidate.closed() {
+                entries.push(ConnectionEntry::closed(context, self.details, closed));
+            } else if let Some(record) = open.records.remove(&number) {
+                // A connection that has closed in the meantime has no record, and is left out.
+                let listed = open.subscriptions.remove(&number).unwrap_or_default();
+                entries.push(ConnectionEntry::open(
+                    context,
+                    self.details,
+                    &record,
+                    &listed,
+                    now,
+                ));
+            }
+        }
+        Ok(entries)
     }
 }
 
@@ -411,16 +398,11 @@ async fn with_overlapping_subscriptions(
     };
     let mut numbers = subscribers(context, scan, subscription_filter).await?;
     if context.server_state.options.leafnodes.is_some() {
-        let leafs = leaf_subscriptions(scan, account, None).await?;
-        let overlaps = |subscription: &&SubscriptionRecord| {
-            intersection(pattern, &subscription.subject).is_some()
-        };
-        numbers.extend(
-            leafs
-                .iter()
-                .filter(overlaps)
-                .map(|subscription| subscription.client),
-        );
+        for subscription in leaf_subscriptions(scan, account, None).await? {
+            if intersection(pattern, &subscription.subject).is_some() {
+                numbers.insert(subscription.client);
+            }
+        }
     }
     Ok(numbers)
 }
@@ -455,21 +437,19 @@ async fn leaf_subscriptions(
     };
     let mut records = Vec::new();
     for leaf in scan.edges(filter).await? {
-        records.extend(leaf.subscriptions().map(|subscription| {
-            SubscriptionRecord {
+        for subscription in leaf.subscriptions() {
+            let sid = [&*subscription.pattern, b" ", &subscription.queue].concat();
+            records.push(SubscriptionRecord {
                 client: leaf.link.info.link.number,
                 account: subscription.account,
                 subject: subscription.pattern.clone(),
                 queue: subscription.queue.clone(),
-                sid: [&*subscription.pattern, b" ", &subscription.queue]
-                    .concat()
-                    .trim_ascii_end()
-                    .into(),
+                sid: sid.trim_ascii_end().into(),
                 delivered: 0,
                 imported: 0,
                 limit: None,
-            }
-        }));
+            });
+        }
     }
     Ok(records)
 }
@@ -490,6 +470,7 @@ impl OpenDetails {
                 by_shard.entry(*shard).or_default().push(ranked.id);
             }
         }
+
         let mut open = OpenDetails::default();
         for record in scan.records(&by_shard).await? {
             open.records.insert(record.number.0, record);
@@ -512,16 +493,13 @@ impl OpenDetails {
                 "these connections have {total} subscriptions, more than one page can list: use limit to request fewer"
             )));
         }
+
         let leafs = self.records.values().filter(|record| record.is_leaf);
         let leafs: HashSet<ClientNumber> = leafs.map(|record| record.number).collect();
         if !leafs.is_empty() {
-            for subscription in leaf_subscriptions(scan, None, Some(leafs)).await? {
-                self.subscriptions
-                    .entry(subscription.client.0)
-                    .or_default()
-                    .push(subscription);
-            }
+            self.add_subscriptions(leaf_subscriptions(scan, None, Some(leafs)).await?);
         }
+
         for (shard, slots) in std::mem::take(&mut self.slots_by_shard) {
             let filter = Arc::new(SubscriptionFilter {
                 slots: Some(slots),
@@ -530,14 +508,16 @@ impl OpenDetails {
             let (found, _) = scan
                 .subscriptions(shard, &filter, 0, SUBSCRIPTIONS_MAX)
                 .await?;
-            for subscription in found {
-                self.subscriptions
-                    .entry(subscription.client.0)
-                    .or_default()
-                    .push(subscription);
-            }
+            self.add_subscriptions(found);
         }
         Ok(())
+    }
+
+    fn add_subscriptions(&mut self, subscriptions: Vec<SubscriptionRecord>) {
+        for subscription in subscriptions {
+            let of_client = self.subscriptions.entry(subscription.client.0).or_default();
+            of_client.push(subscription);
+        }
     }
 }
 
@@ -565,7 +545,7 @@ impl StateFilter {
 
 impl Sort {
     fn parse(text: &str, state: StateFilter) -> Result<Sort, Rejection> {
-        let descending = |rank| Ok(Sort::By(rank, Direction::Descending));
+        let descending = |key| Ok(Sort::By(key, Direction::Descending));
         match text {
             // Connection numbers are assigned in start order.
             "" | "cid" | "start" => Ok(Sort::By(SortKey::Number, Direction::Ascending)),
@@ -594,7 +574,7 @@ impl Sort {
 
     fn sort_key(self) -> SortKey {
         match self {
-            Sort::By(rank, _) => rank,
+            Sort::By(key, _) => key,
             Sort::Stop | Sort::Reason => SortKey::Number,
         }
     }

@@ -4,18 +4,16 @@ use super::family::{Families, Value};
 use crate::context::MonitorContext;
 
 pub(super) fn add(families: &mut Families, context: &MonitorContext) {
-    let Some(status) = context
-        .server_state
-        .archive
-        .as_ref()
-        .map(|cell| cell.borrow())
-    else {
+    let Some(status) = &context.server_state.archive else {
         return;
     };
+    let status = status.borrow();
+
     let server = || ("server_name", context.server_state.info.server_name.clone());
     let help = "Age of the oldest change not yet archived";
     let lag = Value::Gauge(status.lag(context.clock()).as_secs_f64());
     families.add("trunkline_archive_lag_seconds", help, vec![server()], lag);
+
     for ((kind, http_status), stats) in &status.requests {
         for (name, help, value) in [
             (

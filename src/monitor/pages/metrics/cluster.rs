@@ -22,16 +22,14 @@ pub(super) fn add(families: &mut Families, state: &ServerState, links: &[RouteRe
         ),
     ] {
         let labels = vec![("server_id", state.info.server_id.clone())];
-        families.add(
-            &format!("trunkline_cluster_{name}"),
-            help,
-            labels,
-            gauge(value),
-        );
+        let name = format!("trunkline_cluster_{name}");
+        families.add(&name, help, labels, gauge(value));
     }
+
     for link in links {
         let received = link.received;
         let sent = link.sent;
+
         // Label by slot (the route's index in the pool, or its pinned account), because a link's
         // number changes on every reconnect.
         let slot = match &link.info.share.slot {
@@ -39,6 +37,7 @@ pub(super) fn add(families: &mut Families, state: &ServerState, links: &[RouteRe
             RouteSlot::Pinned(account) => format!("account:{account}"),
         };
         let labels = vec![("remote", link.info.server_name.clone()), ("slot", slot)];
+
         for (name, help, value) in [
             (
                 "messages_received",
@@ -81,12 +80,8 @@ pub(super) fn add(families: &mut Families, state: &ServerState, links: &[RouteRe
                 Value::Gauge(link.info.round_trip.as_secs_f64()),
             ),
         ] {
-            families.add(
-                &format!("trunkline_link_{name}"),
-                help,
-                labels.clone(),
-                value,
-            );
+            let name = format!("trunkline_link_{name}");
+            families.add(&name, help, labels.clone(), value);
         }
     }
 }

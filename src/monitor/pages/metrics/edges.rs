@@ -22,12 +22,14 @@ pub(super) async fn add(
 ) -> Result<(), Rejection> {
     let server_id = &context.server_state.info.server_id;
     add_leafs(families, server_id, &context.leafs().await?);
+
     let mut gateways = context.gateways().await?;
     // Outbound links first, so that they are the last to be cut off by the limit.
     gateways.sort_cold_by_key(|link| !is_outbound(link));
     for link in gateways.iter().take(LINKS_MAX) {
         add_gateway(families, context, link);
     }
+
     add_dials(families, context);
     Ok(())
 }
@@ -35,12 +37,9 @@ pub(super) async fn add(
 fn add_leafs(families: &mut Families, server_id: &str, links: &[RouteRecord]) {
     let total = Value::Gauge(as_float(links.len() as u64));
     let labels = vec![("server_id", server_id.to_owned())];
-    families.add(
-        "gnatsd_leafz_conn_nodes_total",
-        "nodes_total",
-        labels,
-        total,
-    );
+    let name = "gnatsd_leafz_conn_nodes_total";
+    families.add(name, "nodes_total", labels, total);
+
     // Two remotes may connect the same account to the same server. Their labels are equal, so sum
     // them.
     let mut by_labels: BTreeMap<_, Vec<&RouteRecord>> = BTreeMap::new();
@@ -50,6 +49,7 @@ fn add_leafs(families: &mut Families, server_id: &str, links: &[RouteRecord]) {
         let key = (account, truncate_name(&info.server_name), info.address);
         by_labels.entry(key).or_default().push(link);
     }
+
     for ((account, name, address), links) in by_labels.into_iter().take(LINKS_MAX) {
         let labels: Labels = vec![
             ("server_id", server_id.to_owned()),
@@ -59,6 +59,7 @@ fn add_leafs(families: &mut Families, server_id: &str, links: &[RouteRecord]) {
             ("port", address.port().to_string()),
             ("name", name.to_owned()),
         ];
+
         let sum = |field: fn(&RouteRecord) -> u64| as_float(links.iter().copied().map(field).sum());
         let round_trip = links.iter().map(|link| link.info.round_trip).max();
         for (key, value) in [
@@ -83,41 +84,34 @@ fn add_gateway(families: &mut Families, context: &MonitorContext, link: &RouteRe
     let state = &context.server_state;
     let info = &link.info;
     let now = context.clock();
+    let remote_name = truncate_name(remote_cluster(link));
     let labels: Labels = vec![
         ("gateway_name", state.info.topology.cluster.clone()),
         ("cid", info.link.number.0.to_string()),
-        (
-            "remote_gateway_name",
-            truncate_name(remote_cluster(link)).to_owned(),
-        ),
+        ("remote_gateway_name", remote_name.to_owned()),
         ("server_id", state.info.server_id.clone()),
     ];
+
     let unix_seconds = |at| {
         let since_epoch = context
             .time_of_day(at)
             .duration_since(SystemTime::UNIX_EPOCH);
         as_float(since_epoch.unwrap_or_default().as_secs())
     };
+    let seconds_since = |at| as_float(now.since(at).as_secs());
+    let is_configured = info.is_configured && is_outbound(link);
     let direction = if is_outbound(link) {
         "outbound"
     } else {
         "inbound"
     };
+
     for (key, value) in [
-        (
-            "configured",
-            f64::from(info.is_configured && is_outbound(link)),
-        ),
+        ("configured", f64::from(is_configured)),
         ("conn_start_time_seconds", unix_seconds(link.started_at)),
         ("conn_last_activity_seconds", unix_seconds(link.active_at)),
-        (
-            "conn_uptime_seconds",
-            as_float(now.since(link.started_at).as_secs()),
-        ),
-        (
-            "conn_idle_seconds",
-            as_float(now.since(link.active_at).as_secs()),
-        ),
+        ("conn_uptime_seconds", seconds_since(link.started_at)),
+        ("conn_idle_seconds", seconds_since(link.active_at)),
         ("conn_rtt", info.round_trip.as_secs_f64()),
         ("conn_pending_bytes", as_float(link.pending as u64)),
         ("conn_in_msgs", as_float(link.received.messages)),
@@ -138,12 +132,14 @@ fn add_dials(families: &mut Families, context: &MonitorContext) {
         // Remotes with the same labels share a series, which is up only if all of them are.
         *remotes.entry((remote.account, first_url)).or_insert(true) &= remote.is_up;
     }
+
     for ((account, url), is_up) in remotes {
         let labels = vec![("account", account.to_owned()), ("url", url.to_owned())];
         let help = "1 if the leaf remote is connected";
         let value = Value::Gauge(f64::from(is_up));
         families.add("trunkline_leaf_remote_up", help, labels, value);
     }
+
     for gateway in dials::gateways(context).iter().take(LINKS_MAX) {
         let labels = vec![("gateway", gateway.name.to_owned())];
         let value = Value::Gauge(f64::from(gateway.is_up));

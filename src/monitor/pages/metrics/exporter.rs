@@ -48,12 +48,8 @@ impl<'a> Exporter<'a> {
             let name = join_name(name, key);
             match value {
                 Json::Number(number) => {
-                    self.gauge(
-                        &name,
-                        key,
-                        self.labels(),
-                        number.as_f64().unwrap_or_default(),
-                    );
+                    let value = number.as_f64().unwrap_or_default();
+                    self.gauge(&name, key, self.labels(), value);
                 }
                 Json::String(text) if EXPORTED_STRING_FIELDS.contains(&key.as_str()) => {
                     if let Ok(timestamp) = text.parse::<Timestamp>() {
@@ -125,6 +121,7 @@ impl<'a> Exporter<'a> {
                 let name = format!("{PREFIX}_accstatz_{key}");
                 self.gauge(&name, key, labels, value.as_f64().unwrap_or_default());
             }
+
             let flags = flags_by_account
                 .get(&*text("acc"))
                 .copied()
@@ -163,6 +160,7 @@ impl<'a> Exporter<'a> {
             };
             let name = format!("{PREFIX}_{endpoint}_status");
             self.gauge(&name, "status", self.labels(), status);
+
             let mut labels = self.labels();
             labels.push(("value", text.to_owned()));
             self.gauge(&format!("{name}_value"), "status", labels, 1.0 - status);

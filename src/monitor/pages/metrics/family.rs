@@ -13,7 +13,13 @@ pub(super) type Labels = Vec<(&'static str, String)>;
 /// The labels of a sample: an optional prefix that is shared with other samples, such as a stream's
 /// labels, followed by its own.
 #[derive(Clone, Debug)]
-pub(super) struct SharedLabels(Arc<(Option<SharedLabels>, Labels)>);
+pub(super) struct SharedLabels(Arc<LabelNode>);
+
+#[derive(Debug)]
+struct LabelNode {
+    prefix: Option<SharedLabels>,
+    own: Labels,
+}
 
 /// Number of samples encoded per chunk, which yields up to half a megabyte.
 const SAMPLES_PER_CHUNK: usize = 1000;
@@ -99,6 +105,7 @@ impl Family {
         let mut text = String::new();
         registry.register_collector(Box::new(self));
         encode_registry(&mut text, &registry).expect("writing to a `String` cannot fail");
+
         if !with_header {
             let header = text
                 .split_inclusive('\n')
@@ -114,6 +121,7 @@ impl Collector for Family {
         let Some((_, first_value)) = self.samples.first() else {
             return Ok(());
         };
+
         let mut metric =
             encoder.encode_descriptor(&self.name, &self.help, None, first_value.kind())?;
         for (labels, value) in &self.samples {
@@ -135,24 +143,24 @@ impl Collector for Family {
 }
 
 impl SharedLabels {
-    pub(super) fn extended(&self, extra: Labels) -> SharedLabels {
-        SharedLabels(Arc::new((Some(self.clone()), extra)))
+    pub(super) fn extended(&self, own: Labels) -> SharedLabels {
+        let prefix = Some(self.clone());
+        SharedLabels(Arc::new(LabelNode { prefix, own }))
     }
 }
 
 impl From<Labels> for SharedLabels {
-    fn from(labels: Labels) -> SharedLabels {
-        SharedLabels(Arc::new((None, labels)))
+    fn from(own: Labels) -> SharedLabels {
+        SharedLabels(Arc::new(LabelNode { prefix: None, own }))
     }
 }
 
 impl EncodeLabelSet for SharedLabels {
     fn encode(&self, encoder: &mut LabelSetEncoder<'_>) -> Result<(), fmt::Error> {
-        let (first_value, own_labels) = &*self.0;
-        first_value
-            .iter()
-            .try_for_each(|labels| labels.encode(encoder))?;
-        own_labels.encode(encoder)
+        if let Some(prefix) = &self.0.prefix {
+            prefix.encode(encoder)?;
+        }
+        self.0.own.encode(encoder)
     }
 }
 

@@ -94,6 +94,7 @@ const CONSUMER_METRICS: &[(&str, &str, &str)] = &[
 pub(super) fn add(families: &mut Families, info: &ServerInfo, mut page: Jsz<'_>) {
     let mut streams = page.take_streams();
     let page = to_json(&page);
+
     // Without a cluster, no leader is reported, and this server counts as the leader.
     let is_leader_label = |json: &Json, group: &str| {
         json.get(group)
@@ -116,6 +117,7 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, mut page: Jsz<'_>)
     let total_consumers: usize = streams.iter().map(|(.., consumers)| consumers.len()).sum();
     let omitted_streams = streams.len().saturating_sub(STREAMS_MAX);
     let mut exported_consumers = 0;
+
     for (account, stream, consumers) in streams.into_iter().take(STREAMS_MAX) {
         let stream = &to_json(&stream);
         let mut stream_labels = vec![
@@ -130,16 +132,13 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, mut page: Jsz<'_>)
         }
         let labels = labels.extended(stream_labels);
         add_metrics(families, "stream", STREAM_METRICS, &labels, stream);
+
         if let Some(sequences) = stream.pointer("/losses/sequences").and_then(Json::as_f64) {
+            let name = "trunkline_stream_lost_sequences";
             let help = "Sequences in the stream's loss list";
-            let value = Value::Gauge(sequences);
-            families.add(
-                "trunkline_stream_lost_sequences",
-                help,
-                labels.clone(),
-                value,
-            );
+            families.add(name, help, labels.clone(), Value::Gauge(sequences));
         }
+
         let ledger_labels = SharedLabels::from(vec![
             ("server_name", info.server_name.clone()),
             ("account", account.to_owned()),
@@ -147,10 +146,8 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, mut page: Jsz<'_>)
         ]);
         ledger::add_stream(families, &ledger_labels, &stream["ledger"]);
 
-        for consumer in consumers
-            .into_iter()
-            .take(CONSUMERS_MAX - exported_consumers)
-        {
+        let remaining = CONSUMERS_MAX - exported_consumers;
+        for consumer in consumers.into_iter().take(remaining) {
             exported_consumers += 1;
             let json = &to_json(&consumer);
             let labels = labels.extended(vec![
@@ -166,13 +163,10 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, mut page: Jsz<'_>)
             ledger::add_consumer(families, &ledger_labels, &to_json(&consumer.ledger));
         }
     }
+
+    let omitted_consumers = total_consumers - exported_consumers;
     add_omitted(families, info, "stream", omitted_streams);
-    add_omitted(
-        families,
-        info,
-        "consumer",
-        total_consumers - exported_consumers,
-    );
+    add_omitted(families, info, "consumer", omitted_consumers);
 }
 
 pub(super) fn add_omitted(families: &mut Families, info: &ServerInfo, kind: &str, count: usize) {

@@ -103,11 +103,7 @@ fn add(
 
     for loss in ledger["lost"].as_array().into_iter().flatten() {
         let help = "Unprocessed messages lost; persists across restarts";
-        count(
-            "lost_messages",
-            help,
-            loss["cause"].as_str(),
-            &loss["messages"],
-        );
+        let cause = loss["cause"].as_str();
+        count("lost_messages", help, cause, &loss["messages"]);
     }
 }

@@ -48,13 +48,17 @@ const SLOW_CONSUMERS_MAX: usize = 16;
 const BUFFERED_BYTES_MAX: usize = 1 << 20;
 
 pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Rejection> {
+    let state = &context.server_state;
+    let server_id = &state.info.server_id;
     let shards = context.collector.counts().await?;
     let accounts = context.collector.scan().await?.accounts().await?;
     let slow_consumers = newest_slow_consumers(context, SLOW_CONSUMERS_MAX).await?;
     let connection_totals = accounts.total().open;
     let totals = Totals::from_shards(&shards);
     let mut families = Families::default();
-    let mut exporter = Exporter::new(&mut families, &context.server_state.info.server_id);
+
+    // The metrics that prometheus-nats-exporter derives from the monitoring pages.
+    let mut exporter = Exporter::new(&mut families, server_id);
     let health_query = streams_query(StreamListing::Health);
     let overview = context.overview(vec![health_query]).await?;
     let jetstream_varz = JetstreamVarz::new(context, &overview);
@@ -63,6 +67,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Rejection> {
     let links = context.links().await?;
     exporter.add_page("routez", &Routez::new(context, &links));
     exporter.add_connections(&connection_totals);
+
     let flags = context
         .accounts()
         .map(|(_, account)| (&*account.name, AccountFlags::new(context, account)));
@@ -74,64 +79,60 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Rejection> {
     );
     let streams_are_healthy = super::healthz::streams_are_healthy(context, &overview);
     exporter.add_health(!totals.in_lame_duck, streams_are_healthy);
+
     let streams = Jsz::new(context, &JszQuery::for_metrics()).await?;
-    jetstream::add(&mut families, &context.server_state.info, streams);
+    jetstream::add(&mut families, &state.info, streams);
     streaming::add(&mut families, context).await?;
     edges::add(&mut families, context).await?;
+
+    // Trunkline's own metrics.
     replicas::add(&mut families, context).await?;
     alerts::add(&mut families, context, &shards).await?;
     // Read the archive's status after the alerts, whose evaluation waits for the shards. That way,
     // a page with an archive alert also shows the lag behind it.
     archive::add(&mut families, context);
     expiries::add(&mut families, context);
-    own::add(
-        &mut families,
-        &context.server_state.info.server_id,
-        &shards,
-        &connection_totals,
-    );
-    own::add_release(&mut families, &context.server_state.info.trunkline);
-    own::add_driver(&mut families, context.server_state.io);
-    own::add_memory_limit(&mut families, context.server_state.options.memory);
-    own::add_threads(&mut families, &context.server_state.threads);
-    if context.server_state.route_address.is_some() {
-        cluster::add(&mut families, &context.server_state, &links);
+
+    own::add(&mut families, server_id, &shards, &connection_totals);
+    own::add_release(&mut families, &state.info.trunkline);
+    own::add_driver(&mut families, state.io);
+    own::add_memory_limit(&mut families, state.options.memory);
+    own::add_threads(&mut families, &state.threads);
+
+    if state.route_address.is_some() {
+        cluster::add(&mut families, state, &links);
     }
-    if context.server_state.options.is_replicated() {
+    if state.options.is_replicated() {
         for shard in &shards {
             let labels = vec![("shard", shard.shard.to_string())];
             replica_links::add(&mut families, &labels, &shard.counts.snapshot.replica_links);
         }
     }
-    own::add_log(
-        &mut families,
-        &context.server_state.info.server_id,
-        context.server_state.logger.lost_lines(),
-    );
-    if let Some(store) = &context.server_state.store {
-        let server_id = &context.server_state.info.server_id;
+
+    own::add_log(&mut families, server_id, state.logger.lost_lines());
+    if let Some(store) = &state.store {
         own::add_store(&mut families, server_id, &store.snapshot());
         let totals = overview.stream_totals();
         own::add_streams(&mut families, &overview.totals_by_shard);
-        let options = context.server_state.options.jetstream.as_ref();
+        let options = state.options.jetstream.as_ref();
         own::add_memory(&mut families, server_id, &totals, options);
         own::add_store_failures(&mut families, server_id, &totals);
     }
     for slow_consumer in &slow_consumers {
-        own::add_slow_consumer(
-            &mut families,
-            context.account_name(slow_consumer.account),
-            slow_consumer,
-        );
+        let account = context.account_name(slow_consumer.account);
+        own::add_slow_consumer(&mut families, account, slow_consumer);
     }
+
+    Ok(encode(families))
+}
+
+fn encode(families: Families) -> Reply {
     let held_bytes = families.bytes();
     if held_bytes <= BUFFERED_BYTES_MAX {
         let text: String = families.into_text().collect();
-        return Ok(Reply::page(OPEN_METRICS, text));
+        return Reply::page(OPEN_METRICS, text);
     }
+
     let rest = Box::new(families.into_text().map(String::into_bytes));
-    Ok(Reply::chunked(
-        OPEN_METRICS,
-        ChunkedBody { held_bytes, rest },
-    ))
+    Reply::chunked(OPEN_METRICS, ChunkedBody { held_bytes, rest })
 }

@@ -20,10 +20,13 @@ pub(super) fn add(
     connection_totals: &ConnectionTotals,
 ) {
     for shard in shards {
-        add_counts(families, shard);
+        add_gauges(families, shard);
+        add_counters(families, shard);
+        add_losses(families, shard);
         add_event_loop(families, shard);
         add_lanes(families, shard);
     }
+
     let bounds = PENDING_BUCKETS.iter().map(|bound| as_float(*bound as u64));
     families.add(
         "trunkline_pending_bytes",
@@ -102,15 +105,12 @@ pub(super) fn add_log(families: &mut Families, server_id: &str, lost_lines: u64)
 /// Adds the metrics of the file store.
 pub(super) fn add_store(families: &mut Families, server_id: &str, stats: &StoreMetrics) {
     let labels = || vec![("server_id", server_id.to_owned())];
-    let bounds = Histogram::bounds().map(|bound| bound.as_secs_f64());
+
     families.add(
         "trunkline_store_write_seconds",
         "Duration of stream writes, including the fsync",
         labels(),
-        Value::Histogram {
-            sum: stats.commit_batches.sum().as_secs_f64(),
-            buckets: buckets(bounds, stats.commit_batches.counts()),
-        },
+        duration_histogram(&stats.commit_batches),
     );
     families.add(
         "trunkline_store_write_bytes",
@@ -124,6 +124,7 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, stats: &StoreM
             ),
         },
     );
+
     families.add(
         "trunkline_store_waiting_bytes",
         "Bytes waiting to be written and fsynced",
@@ -136,6 +137,7 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, stats: &StoreM
         labels(),
         Value::Gauge(as_float(stats.wal_file_bytes)),
     );
+
     for (name, help, count) in [
         (
             "wal_rewritten_bytes",
@@ -215,12 +217,8 @@ pub(super) fn add_memory(
         ),
     ] {
         let name = format!("trunkline_store_{name}");
-        families.add(
-            &name,
-            help,
-            vec![("server_id", server_id.to_owned())],
-            value,
-        );
+        let labels = vec![("server_id", server_id.to_owned())];
+        families.add(&name, help, labels, value);
     }
 }
 
@@ -258,6 +256,7 @@ pub(super) fn add_store_failures(families: &mut Families, server_id: &str, total
         vec![server()],
         Value::Count(totals.unconfirmed_gets),
     );
+
     for (limit, count) in Limit::ALL.into_iter().zip(totals.rejected_at_limit) {
         families.add(
             "trunkline_store_limit_refusals",
@@ -294,11 +293,9 @@ pub(super) fn add_slow_consumer(families: &mut Families, account: &str, slow: &S
 const PENDING_BYTES: &str = "pending_bytes";
 const WRITE_DEADLINE: &str = "write_deadline";
 
-fn add_counts(families: &mut Families, shard: &ShardCounts) {
+fn add_gauges(families: &mut Families, shard: &ShardCounts) {
     let snapshot = &shard.counts.snapshot;
-    let routed = &snapshot.routed;
-    let counters = &snapshot.counters;
-    let interest_stats = &snapshot.usage;
+
     for (name, help, value) in [
         (
             "connections",
@@ -326,13 +323,16 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
             snapshot.cached_subjects as u64,
         ),
     ] {
-        families.add(
-            &shard_metric(name),
-            help,
-            shard_labels(shard),
-            Value::Gauge(as_float(value)),
-        );
+        let value = Value::Gauge(as_float(value));
+        families.add(&shard_metric(name), help, shard_labels(shard), value);
     }
+}
+
+fn add_counters(families: &mut Families, shard: &ShardCounts) {
+    let snapshot = &shard.counts.snapshot;
+    let routed = &snapshot.routed;
+    let counters = &snapshot.counters;
+
     for (name, help, value) in [
         (
             "connections_accepted",
@@ -407,28 +407,33 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
         (
             "cache_misses",
             "Subject lookups that missed the subscriber cache",
-            interest_stats.misses,
+            snapshot.usage.misses,
         ),
     ] {
-        families.add(
-            &shard_metric(name),
-            help,
-            shard_labels(shard),
-            Value::Count(value),
-        );
+        let value = Value::Count(value);
+        families.add(&shard_metric(name), help, shard_labels(shard), value);
     }
+}
+
+/// Adds the closed slow consumers and the undelivered messages, by reason.
+fn add_losses(families: &mut Families, shard: &ShardCounts) {
+    let snapshot = &shard.counts.snapshot;
+    let routed = &snapshot.routed;
+    let counters = &snapshot.counters;
+    let mut add = |name, help, reason: &str, count| {
+        let mut labels = shard_labels(shard);
+        labels.push(("reason", reason.to_owned()));
+        families.add(&shard_metric(name), help, labels, Value::Count(count));
+    };
+
     for (reason, value) in [
         (PENDING_BYTES, counters.slow_consumers_pending),
         (WRITE_DEADLINE, counters.slow_consumers_deadline),
     ] {
         let help = "Connections closed as slow consumers";
-        families.add(
-            &shard_metric("slow_consumers"),
-            help,
-            shard_labels_with(shard, "reason", reason),
-            Value::Count(value),
-        );
+        add("slow_consumers", help, reason, value);
     }
+
     for (reason, value) in [
         ("no_interest", routed.dropped_no_interest),
         ("interest_gone", routed.dropped_interest_gone),
@@ -440,24 +445,15 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
         ("lanes_full", snapshot.services.responses_congested),
     ] {
         let help = "Messages that reached no client";
-        families.add(
-            &shard_metric("messages_dropped"),
-            help,
-            shard_labels_with(shard, "reason", reason),
-            Value::Count(value),
-        );
+        add("messages_dropped", help, reason, value);
     }
+
     for (reason, value) in [
         ("closing", routed.rejected_closing),
         ("group", routed.rejected_by_group),
     ] {
         let help = "Deliveries not accepted; other subscribers may have got the message";
-        families.add(
-            &shard_metric("deliveries_refused"),
-            help,
-            shard_labels_with(shard, "reason", reason),
-            Value::Count(value),
-        );
+        add("deliveries_refused", help, reason, value);
     }
 }
 
@@ -484,13 +480,10 @@ fn add_event_loop(families: &mut Families, shard: &ShardCounts) {
         ("reads", "Number of socket reads", pump_stats.reads),
         ("sends", "Number of socket sends", pump_stats.sends),
     ] {
-        families.add(
-            &shard_metric(name),
-            help,
-            shard_labels(shard),
-            Value::Count(value),
-        );
+        let value = Value::Count(value);
+        families.add(&shard_metric(name), help, shard_labels(shard), value);
     }
+
     families.add(
         &shard_metric("busy_seconds"),
         "Time spent in non-idle event loop turns",
@@ -512,6 +505,7 @@ fn add_lanes(families: &mut Families, shard: &ShardCounts) {
         shard_labels(shard),
         duration_histogram(&shard.counts.lane_times),
     );
+
     for lane in &shard.counts.lanes {
         let local = shard.shard.to_string();
         let peer = lane.peer.to_string();
@@ -544,10 +538,4 @@ fn shard_metric(name: &str) -> String {
 
 fn shard_labels(shard: &ShardCounts) -> Labels {
     vec![("shard", shard.shard.to_string())]
-}
-
-fn shard_labels_with(shard: &ShardCounts, label: &'static str, value: &str) -> Labels {
-    let mut labels = shard_labels(shard);
-    labels.push((label, value.to_owned()));
-    labels
 }

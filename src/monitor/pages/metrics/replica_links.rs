@@ -50,14 +50,11 @@ pub(super) fn add(families: &mut Families, labels: &Labels, counts: &ReplicaLink
             counts.frames_routed,
         ),
     ];
+
     let gauges = gauges.map(|(name, help, value)| (name, help, Value::Gauge(as_float(value))));
     let counters = counters.map(|(name, help, value)| (name, help, Value::Count(value)));
     for (name, help, value) in gauges.into_iter().chain(counters) {
-        families.add(
-            &format!("trunkline_replica_{name}"),
-            help,
-            labels.clone(),
-            value,
-        );
+        let name = format!("trunkline_replica_{name}");
+        families.add(&name, help, labels.clone(), value);
     }
 }

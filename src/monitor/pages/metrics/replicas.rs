@@ -6,8 +6,9 @@ use super::jetstream::STREAMS_MAX;
 use crate::context::MonitorContext;
 use crate::reply::Rejection;
 use std::time::{Duration, UNIX_EPOCH};
+use trunkline_base::ids::AccountId;
 use trunkline_jetstream::api::PeerInfo;
-use trunkline_jetstream::cluster::report::ReplicaReport;
+use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
 
 pub(super) async fn add(
     families: &mut Families,
@@ -17,6 +18,20 @@ pub(super) async fn add(
         return Ok(());
     };
     let replicas = context.collector.scan().await?.replicas().await?;
+
+    add_counts(families, context, &meta, &replicas);
+    add_scrub_age(families, context, &replicas);
+    add_memory(families, context);
+    add_followers(families, context, &replicas);
+    Ok(())
+}
+
+fn add_counts(
+    families: &mut Families,
+    context: &MonitorContext,
+    meta: &CatalogReport,
+    replicas: &[(AccountId, ReplicaReport)],
+) {
     let info = &context.server_state.info;
     let count = |predicate: fn(&ReplicaReport) -> bool| {
         replicas
@@ -26,6 +41,7 @@ pub(super) async fn add(
     };
     let leader = &meta.cluster.leader;
     let servers = &meta.servers;
+
     for (name, help, value) in [
         (
             "meta_has_leader",
@@ -80,19 +96,29 @@ pub(super) async fn add(
         let value = Value::Gauge(as_float(value as u64));
         families.add(&format!("trunkline_{name}"), help, labels, value);
     }
-    let oldest_scrub = replicas
-        .iter()
-        .filter_map(|(_, report)| report.scrubbed_at)
-        .min();
-    let oldest_scrub =
-        oldest_scrub.map(|time| UNIX_EPOCH + Duration::from_nanos(time.nanos().unsigned_abs()));
-    let age = oldest_scrub.and_then(|oldest_scrub| context.now().duration_since(oldest_scrub).ok());
+}
+
+fn add_scrub_age(
+    families: &mut Families,
+    context: &MonitorContext,
+    replicas: &[(AccountId, ReplicaReport)],
+) {
+    let scrub_times = replicas.iter().filter_map(|(_, report)| report.scrubbed_at);
+    let age = scrub_times.min().and_then(|oldest| {
+        let oldest = UNIX_EPOCH + Duration::from_nanos(oldest.nanos().unsigned_abs());
+        context.now().duration_since(oldest).ok()
+    });
+
     families.add(
         "trunkline_scrub_oldest_pass_age_seconds",
         "Longest time that any replica on this server has gone without a complete scrub",
-        vec![("server_id", info.server_id.clone())],
+        vec![("server_id", context.server_state.info.server_id.clone())],
         Value::Gauge(as_float(age.unwrap_or_default().as_secs())),
     );
+}
+
+fn add_memory(families: &mut Families, context: &MonitorContext) {
+    let info = &context.server_state.info;
     let budget = &context.server_state.capacity.replication;
     for (name, help, bytes) in [
         ("bytes", "Memory used by replication", budget.used()),
@@ -102,6 +128,13 @@ pub(super) async fn add(
         let name = format!("trunkline_replica_memory_{name}");
         families.add(&name, help, labels, Value::Gauge(as_float(bytes)));
     }
+}
+
+fn add_followers(
+    families: &mut Families,
+    context: &MonitorContext,
+    replicas: &[(AccountId, ReplicaReport)],
+) {
     // Only the leader knows the followers' progress.
     let leader_replicas = replicas.iter().filter(|(_, report)| report.is_leader);
     for (account, replica) in leader_replicas.take(STREAMS_MAX) {
@@ -128,7 +161,6 @@ pub(super) async fn add(
             }
         }
     }
-    Ok(())
 }
 
 fn is_healthy_peer(peer: &PeerInfo) -> bool {

@@ -43,12 +43,15 @@ pub(super) async fn add(
     let Some(options) = &context.server_state.options.streaming else {
         return Ok(());
     };
+
     let snapshot = Snapshot::start(context, options).await?;
     let mut channels = snapshot.channels().await?;
     let page = Serverz::new(context, &snapshot, &channels).await?;
     let page = serde_json::to_value(page).unwrap_or_default();
     channels.truncate(CHANNELS_MAX);
-    (snapshot.list_subscriptions(&mut channels, SUBSCRIPTIONS_MAX)).await?;
+    snapshot
+        .list_subscriptions(&mut channels, SUBSCRIPTIONS_MAX)
+        .await?;
 
     let text = |field: &str| page[field].as_str().unwrap_or_default().to_owned();
     let mut labels = vec![("server_id", text("server_id"))];
@@ -56,6 +59,7 @@ pub(super) async fn add(
         let value = page[field].as_u64().unwrap_or_default();
         add_gauge(families, &format!("server_{name}"), help, &labels, value);
     }
+
     let help = "1 if this server serves the clients";
     let is_active = snapshot.is_active();
     add_gauge(families, "server_active", help, &labels, is_active.into());
@@ -63,6 +67,7 @@ pub(super) async fn add(
         .iter()
         .map(|(label, field)| (*label, text(field)));
     add_gauge(families, "server_info", "Always 1", &info.collect(), 1);
+
     labels.push(("server_role", text("role")));
     for channel in &channels {
         add_channel(families, labels.clone(), channel);
@@ -79,6 +84,7 @@ fn add_channel(families: &mut Families, mut labels: Labels, channel: &Channel) {
     ] {
         add_gauge(families, name, help, &labels, value);
     }
+
     let mut seen_labels = BTreeSet::new();
     for subscription in &channel.subscriptions {
         let (durable, group) = subscription.durable_and_group();
@@ -91,6 +97,7 @@ fn add_channel(families: &mut Families, mut labels: Labels, channel: &Channel) {
             ("is_offline", subscription.is_offline.to_string()),
             ("durable_name", durable.to_owned()),
         ]);
+
         // A client may reuse an inbox, but a page must not contain duplicate series.
         if !seen_labels.insert(labels.clone()) {
             continue;

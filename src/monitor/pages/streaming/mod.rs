@@ -73,21 +73,19 @@ pub(super) async fn clientsz(context: &MonitorContext, query: &Query) -> Result<
     let snapshot = Snapshot::start(context, options).await?;
     let id = query.text("client");
     let with_subscriptions = wants_subscriptions(query);
+
     if !id.is_empty() {
         return Ok(match snapshot.client(id, with_subscriptions).await? {
             Some(client) => json(&client),
             None => plain(StatusCode::NOT_FOUND, format!("Client {id} not found\n")),
         });
     }
+
     let page = parse_page(query);
     let clients = snapshot.clients(page, with_subscriptions).await?;
     let total = usize::try_from(snapshot.counts().clients).unwrap_or(usize::MAX);
-    let list = ListHeader::new(
-        PageHeader::new(context, options),
-        page,
-        clients.len(),
-        total,
-    );
+    let head = PageHeader::new(context, options);
+    let list = ListHeader::new(head, page, clients.len(), total);
     Ok(json(&Clientsz { list, clients }))
 }
 
@@ -97,6 +95,7 @@ pub(super) async fn channelsz(context: &MonitorContext, query: &Query) -> Result
     let mut channels = snapshot.channels().await?;
     let name = query.text("channel");
     let with_subscriptions = wants_subscriptions(query);
+
     if !name.is_empty() {
         channels.retain(|channel| channel.name == name);
         if with_subscriptions {
@@ -109,15 +108,13 @@ pub(super) async fn channelsz(context: &MonitorContext, query: &Query) -> Result
             None => plain(StatusCode::NOT_FOUND, format!("Channel {name} not found\n")),
         });
     }
+
     let page = parse_page(query);
     let total = channels.len();
     let mut channels = page.slice(channels);
-    let list = ListHeader::new(
-        PageHeader::new(context, options),
-        page,
-        channels.len(),
-        total,
-    );
+    let head = PageHeader::new(context, options);
+    let list = ListHeader::new(head, page, channels.len(), total);
+
     let mut names = Vec::new();
     if with_subscriptions {
         snapshot.list_all_subscriptions(&mut channels).await?
@@ -198,6 +195,7 @@ impl<'a> Serverz<'a> {
             (true, false) => ("CLUSTERED", "Follower", &*server.info.server_name),
         };
         let offline = snapshot.offline_durables(channels).await?;
+
         Ok(Serverz {
             cluster_id: &snapshot.options.cluster_id,
             server_id: &server.info.server_id,

@@ -136,6 +136,7 @@ impl<'a> Snapshot<'a> {
         else {
             return Ok(Vec::new());
         };
+
         let channels = account_streams.streams.iter().filter_map(|info| {
             Some(Channel {
                 name: channel_of(&info.config)?.to_owned(),
@@ -154,6 +155,7 @@ impl<'a> Snapshot<'a> {
             })
         });
         let mut channels: Vec<Channel> = channels.collect();
+
         // A copy of a channel's stream has the same metadata, so prefer the original.
         let is_copy = |channel: &Channel| channel.stream.name != stream_name(&channel.name);
         channels.sort_cold_by(|a, b| {
@@ -165,11 +167,9 @@ impl<'a> Snapshot<'a> {
     }
 
     pub(super) async fn offline_durables(&self, channels: &[Channel]) -> Result<u64, Rejection> {
+        let members = self.subscriptions_by_channel(channels, 0).await?;
         let mut count = 0;
-        for (channel, members) in channels
-            .iter()
-            .zip(self.subscriptions_by_channel(channels, 0).await?)
-        {
+        for (channel, members) in channels.iter().zip(members) {
             count += self.count_offline(channel, &members).await? as u64;
         }
         Ok(count)
@@ -202,19 +202,18 @@ impl<'a> Snapshot<'a> {
         max: usize,
     ) -> Result<(), Rejection> {
         let members = self.subscriptions_by_channel(channels, max).await?;
-        let mut remaining = max
-            - members
-                .iter()
-                .map(|entry| entry.subscriptions.len())
-                .sum::<usize>();
+        let online: usize = members.iter().map(|entry| entry.subscriptions.len()).sum();
+        let mut remaining = max - online;
+
         for (channel, members) in channels.iter_mut().zip(members) {
             let mut listed = members.subscriptions;
             if remaining > 0 || !listed.is_empty() {
                 let consumers = self.consumers(channel).await?;
                 let online = listed.len();
-                listed
-                    .iter_mut()
-                    .for_each(|entry| entry.fill_last_sent(&consumers));
+                for subscription in &mut listed {
+                    subscription.fill_last_sent(&consumers);
+                }
+
                 let offline = unused_durables(&consumers, &members.consumers_in_use);
                 listed.extend(offline.take(remaining).map(Subscription::offline));
                 remaining -= listed.len() - online;
@@ -259,6 +258,7 @@ impl<'a> Snapshot<'a> {
         let Some(adapter) = &self.adapter else {
             return Ok(Vec::new());
         };
+
         let mut clients = Vec::new();
         let mut skipped = 0;
         let mut listed = 0;
@@ -286,24 +286,24 @@ impl<'a> Snapshot<'a> {
         let mut undelivered: BTreeMap<&str, Vec<&mut Subscription>> = BTreeMap::new();
         for (channel, subscriptions) in clients
             .iter_mut()
-            .flat_map(|entry| &mut entry.subscriptions)
+            .flat_map(|client| &mut client.subscriptions)
         {
-            for subscription in subscriptions
-                .iter_mut()
-                .filter(|entry| entry.last_sent == 0)
-            {
-                undelivered.entry(channel).or_default().push(subscription);
+            for subscription in subscriptions {
+                if subscription.last_sent == 0 {
+                    undelivered.entry(channel).or_default().push(subscription);
+                }
             }
         }
+
         if undelivered.is_empty() {
             return Ok(());
         }
         for channel in self.channels().await? {
             if let Some(subscriptions) = undelivered.remove(&*channel.name) {
                 let consumers = self.consumers(&channel).await?;
-                subscriptions
-                    .into_iter()
-                    .for_each(|entry| entry.fill_last_sent(&consumers));
+                for subscription in subscriptions {
+                    subscription.fill_last_sent(&consumers);
+                }
             }
         }
         Ok(())
@@ -319,6 +319,7 @@ impl<'a> Snapshot<'a> {
         let Some(adapter) = &self.adapter else {
             return Ok(Vec::new());
         };
+
         let mut all: Vec<ChannelSubscriptions> = channels
             .iter()
             .map(|_| ChannelSubscriptions::default())
@@ -330,17 +331,19 @@ impl<'a> Snapshot<'a> {
                 else {
                     continue;
                 };
-                all[index].count += 1;
-                all[index].consumers_in_use.insert(report.consumer.clone());
+
+                let members = &mut all[index];
+                members.count += 1;
+                members.consumers_in_use.insert(report.consumer.clone());
                 if remaining > 0 {
                     remaining -= 1;
-                    all[index]
-                        .subscriptions
-                        .push(Subscription::from_report(&client.id, report));
+                    let subscription = Subscription::from_report(&client.id, report);
+                    members.subscriptions.push(subscription);
                 }
             }
             ControlFlow::Continue(())
         };
+
         if adapter.counts.subscriptions > 0 && !channels.is_empty() {
             self.scan.visit_clients(adapter, "", visit).await?;
         }
@@ -362,14 +365,12 @@ impl<'a> Snapshot<'a> {
     /// The channel's consumers, sorted by name.
     async fn consumers(&self, channel: &Channel) -> Result<Vec<ConsumerInfo>, Rejection> {
         let stream = &channel.stream;
-        match stream.consumers {
-            0 => Ok(Vec::new()),
-            _ => {
-                self.scan
-                    .consumers(stream.shard, stream.account, &stream.name)
-                    .await
-            }
+        if stream.consumers == 0 {
+            return Ok(Vec::new());
         }
+        self.scan
+            .consumers(stream.shard, stream.account, &stream.name)
+            .await
     }
 }
 
@@ -405,13 +406,15 @@ impl Client {
     fn new(report: ClientReport, with_subscriptions: bool) -> Client {
         let subs_count = report.subscriptions.len();
         let mut subscriptions: BTreeMap<String, Vec<Subscription>> = BTreeMap::new();
-        let listed = report.subscriptions.into_iter();
-        for subscription in listed.filter(|_| with_subscriptions) {
-            let channel_subscriptions = subscriptions
-                .entry(subscription.channel.clone())
-                .or_default();
-            channel_subscriptions.push(Subscription::from_report(&report.id, subscription));
+        if with_subscriptions {
+            for subscription in report.subscriptions {
+                let of_channel = subscriptions
+                    .entry(subscription.channel.clone())
+                    .or_default();
+                of_channel.push(Subscription::from_report(&report.id, subscription));
+            }
         }
+
         Client {
             id: report.id,
             hb_inbox: report.heartbeat_inbox,
@@ -438,8 +441,10 @@ impl Subscription {
 
     /// The durable name and the group, as the client gave them.
     pub(in crate::pages) fn durable_and_group(&self) -> (&str, &str) {
-        let parts = self.queue_name.split_once(':').filter(|_| self.is_durable);
-        parts.unwrap_or((&self.durable_name, &self.queue_name))
+        match self.queue_name.split_once(':') {
+            Some(parts) if self.is_durable => parts,
+            _ => (&self.durable_name, &self.queue_name),
+        }
     }
 
     fn from_report(client: &str, report: SubscriptionReport) -> Subscription {

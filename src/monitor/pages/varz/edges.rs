@@ -1,6 +1,6 @@
 //! The `leaf` and `gateway` sections of `/varz`. Each is empty if the feature is not configured.
 
-use super::{is_false, tls_timeout};
+use super::{is_default, tls_timeout};
 use crate::context::MonitorContext;
 use crate::dials;
 use crate::go_json::{Float, nanos};
@@ -15,9 +15,9 @@ struct ListenerFields<'a> {
     port: u16,
     auth_timeout: Float,
     tls_timeout: Float,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     tls_required: bool,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     tls_verify: bool,
 }
 
@@ -61,7 +61,7 @@ pub(super) struct Gateway<'a> {
     connect_retries: Option<u32>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     gateways: Vec<RemoteGateway<'a>>,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     reject_unknown: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     write_deadline: Option<u64>,
@@ -81,6 +81,7 @@ impl<'a> Leaf<'a> {
         let Some(config) = &context.server_state.options.leafnodes else {
             return Leaf::default();
         };
+
         let tls = config.tls.as_ref();
         let address = context.server_state.mesh.leaf_address;
         Leaf {
@@ -117,36 +118,37 @@ impl<'a> Gateway<'a> {
         let Some(config) = &context.server_state.options.gateway else {
             return Gateway::default();
         };
+
         let tls = config.tls.as_ref();
         let dial_targets = dials::gateways(context);
         let gateways = config.gateways.iter().map(|remote| {
             // Prefer the dialler's URLs, which include servers discovered from the other cluster.
-            let dial_target = dial_targets
+            let urls = match dial_targets
                 .iter()
-                .find(|target| target.name == remote.name);
-            let configured_urls = || remote.urls.iter().map(ToString::to_string).collect();
+                .find(|target| target.name == remote.name)
+            {
+                Some(target) => target.urls.to_vec(),
+                None => remote.urls.iter().map(ToString::to_string).collect(),
+            };
             RemoteGateway {
                 name: &remote.name,
                 tls_timeout: remote.tls.as_ref().map(|tls| tls_timeout(Some(tls))),
-                urls: dial_target
-                    .map_or_else(configured_urls, |dial_target| dial_target.urls.to_vec()),
+                urls,
             }
         });
+
+        let address = context.server_state.mesh.gateway_address;
         Gateway {
             name: &config.name,
-            port: context
-                .server_state
-                .mesh
-                .gateway_address
-                .map(|address| ListenerFields {
-                    host: listening_host(&config.host),
-                    port: address.port(),
-                    auth_timeout: Float(config.to_cluster_auth().auth_timeout().as_secs_f64()),
-                    tls_timeout: tls_timeout(tls),
-                    tls_required: tls.is_some(),
-                    // With TLS, a gateway always verifies its peer's certificate.
-                    tls_verify: tls.is_some(),
-                }),
+            port: address.map(|address| ListenerFields {
+                host: listening_host(&config.host),
+                port: address.port(),
+                auth_timeout: Float(config.to_cluster_auth().auth_timeout().as_secs_f64()),
+                tls_timeout: tls_timeout(tls),
+                tls_required: tls.is_some(),
+                // With TLS, a gateway always verifies its peer's certificate.
+                tls_verify: tls.is_some(),
+            }),
             advertise: config.advertise.as_ref().map(ToString::to_string),
             connect_retries: Some(config.connect_retries).filter(|retries| *retries > 0),
             gateways: gateways.collect(),

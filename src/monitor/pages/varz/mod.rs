@@ -21,6 +21,7 @@ use trunkline_configuration::claims::unverified_claims;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::config::listening_host;
 use trunkline_configuration::config::tls::Tls;
+use trunkline_jetstream::json::is_default;
 use trunkline_os::machine::usage;
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::tls::Acceptor;
@@ -49,9 +50,9 @@ struct Cluster<'a> {
     urls: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     tls_timeout: Option<Float>,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     tls_required: bool,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     tls_verify: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pool_size: Option<i32>,
@@ -68,6 +69,7 @@ impl<'a> Cluster<'a> {
                 ..Cluster::default()
             };
         };
+
         let tls = cluster.tls.as_ref();
         Cluster {
             name: &state.info.topology.cluster,
@@ -103,17 +105,17 @@ struct Websocket<'a> {
     handshake_timeout: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     auth_timeout: Option<Float>,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     no_tls: bool,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     tls_map: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     tls_pinned_certs: Vec<String>,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     same_origin: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     allowed_origins: Vec<String>,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     compression: bool,
 }
 
@@ -122,33 +124,26 @@ impl<'a> Websocket<'a> {
         let Some(websocket) = &options.websocket else {
             return Websocket::default();
         };
-        let pins = websocket
-            .tls
-            .as_ref()
-            .and_then(|tls| tls.pinned_certs.as_ref());
+
+        let tls = websocket.tls.as_ref();
+        let pins = tls.and_then(|tls| tls.pinned_certs.as_ref());
+        let advertise = websocket.advertise.as_ref();
+        let origins = websocket.allowed_origins.iter();
         let timeout = websocket.handshake_timeout;
         Websocket {
             host: listening_host(&websocket.host),
             port: info.websocket.as_ref().map(|(_, port)| *port),
-            advertise: websocket
-                .advertise
-                .as_ref()
-                .map(ToString::to_string)
-                .unwrap_or_default(),
+            advertise: advertise.map(ToString::to_string).unwrap_or_default(),
             no_auth_user: websocket.no_auth_user.as_deref().unwrap_or_default(),
             handshake_timeout: (!timeout.is_zero()).then(|| nanos(timeout)),
             auth_timeout: websocket
                 .auth_timeout
                 .map(|timeout| Float(timeout.as_secs_f64())),
             no_tls: websocket.no_tls,
-            tls_map: websocket.tls.as_ref().is_some_and(|tls| tls.map),
+            tls_map: tls.is_some_and(|tls| tls.map),
             tls_pinned_certs: pins.into_iter().flatten().map(|pin| hex(pin)).collect(),
             same_origin: websocket.same_origin,
-            allowed_origins: websocket
-                .allowed_origins
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
+            allowed_origins: origins.map(ToString::to_string).collect(),
             compression: websocket.compression,
         }
     }
@@ -181,18 +176,18 @@ pub(super) struct Varz<'a> {
     go: &'a str,
     host: &'a str,
     port: u16,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     auth_required: bool,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     tls_required: bool,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     tls_verify: bool,
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
     connect_urls: &'a [String],
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
     ws_connect_urls: &'a [String],
     max_connections: i64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     max_subscriptions: i64,
     ping_interval: u64,
     ping_max: u32,
@@ -268,6 +263,7 @@ impl<'a> Varz<'a> {
         let info = &server_state.info;
         let start = context.time_of_day(MonoTime::ZERO);
         let file = options.config_file.as_ref();
+
         Varz {
             server_id: &info.server_id,
             server_name: &info.server_name,
@@ -366,22 +362,6 @@ fn configured_port(port: Option<u16>) -> i32 {
 /// The TLS timeout in seconds. nats-server reports its default even without TLS.
 fn tls_timeout(tls: Option<&Tls>) -> Float {
     Float(tls.map_or(2.0, |tls| tls.timeout.as_secs_f64()))
-}
-
-#[allow(
-    clippy::trivially_copy_pass_by_ref,
-    reason = "serde passes a reference"
-)]
-fn is_false(value: &bool) -> bool {
-    !*value
-}
-
-#[allow(
-    clippy::trivially_copy_pass_by_ref,
-    reason = "serde passes a reference"
-)]
-fn is_zero(value: &i64) -> bool {
-    *value == 0
 }
 
 fn operator_tokens(context: &MonitorContext) -> &[String] {

@@ -1,6 +1,6 @@
 //! The `mqtt` section of `/varz`. Empty if there is no such listener.
 
-use super::{Float, hex, is_false, listening_host, nanos};
+use super::{Float, hex, is_default, listening_host, nanos, tls_timeout};
 use serde::Serialize;
 use trunkline_configuration::config::Options;
 use trunkline_protocols::protocol::info::ServerInfo;
@@ -15,7 +15,7 @@ pub(super) struct Mqtt<'a> {
     no_auth_user: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     auth_timeout: Option<Float>,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     tls_map: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     tls_timeout: Option<Float>,
@@ -36,6 +36,7 @@ impl<'a> Mqtt<'a> {
         let Some(config) = &options.mqtt else {
             return Mqtt::default();
         };
+
         let tls = config.tls.as_ref();
         let pins = tls.and_then(|tls| tls.pinned_certs.as_ref());
         Mqtt {
@@ -46,7 +47,7 @@ impl<'a> Mqtt<'a> {
                 .auth_timeout
                 .map(|timeout| Float(timeout.as_secs_f64())),
             tls_map: tls.is_some_and(|tls| tls.map),
-            tls_timeout: Some(Float(tls.map_or(2.0, |tls| tls.timeout.as_secs_f64()))),
+            tls_timeout: Some(tls_timeout(tls)),
             tls_pinned_certs: pins.into_iter().flatten().map(|pin| hex(pin)).collect(),
             js_domain: &config.js_domain,
             ack_wait: config.ack_wait.map(nanos),
