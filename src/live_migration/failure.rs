@@ -75,10 +75,10 @@ impl Failure {
         let code = error.err_code;
         let text = &error.description;
         Failure {
-            is_transient: TRANSIENT_ERRORS.iter().any(|it| it.err_code == code)
+            is_transient: TRANSIENT_ERRORS.iter().any(|error| error.err_code == code)
                 || TRANSIENT_ERROR_PREFIXES
                     .iter()
-                    .any(|it| text.starts_with(it)),
+                    .any(|prefix| text.starts_with(prefix)),
             is_blocker: false,
             code,
             text: format!("{text} ({code})"),

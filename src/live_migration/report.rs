@@ -85,6 +85,7 @@ impl Report {
             fields["account"] = account.as_str().into();
             text = format!("{account}: {text}");
         }
+
         if self.output.has_bar.replace(false) {
             redraw_last_line("");
         }
@@ -93,6 +94,7 @@ impl Report {
             fields["text"] = text.into();
             return (self.output.print)(&fields.to_string());
         }
+
         let escape = |ch: char| {
             if is_hidden(ch) {
                 ch.escape_default().to_string()
@@ -125,8 +127,7 @@ impl Report {
     /// Reports a fatal error, and returns the exit code.
     pub(crate) fn fail(&self, failure: &Failure) -> u8 {
         self.emit("error", format!("Error: {failure}"), json!({}));
-        // 1 if the migration is blocked, and 2 for any other failure.
-        2 - u8::from(failure.is_blocker)
+        if failure.is_blocker { 1 } else { 2 }
     }
 
     /// Updates this account's progress, and shows the total of all accounts.
@@ -134,6 +135,7 @@ impl Report {
         let output = &*self.output;
         let mut by_account = output.progress.borrow_mut();
         by_account.insert(self.account.clone(), *account_progress);
+
         let sum = |field: fn(&Progress) -> u64| by_account.values().map(field).sum();
         let progress = &Progress {
             streams: by_account.values().map(|entry| entry.streams).sum(),
@@ -142,6 +144,7 @@ impl Report {
             messages_per_second: sum(|entry| entry.messages_per_second),
             bytes_per_second: sum(|entry| entry.bytes_per_second),
         };
+
         let interval = Duration::from_secs(if output.is_json { 1 } else { 10 });
         let is_due = (output.progress_shown_at.get()).is_none_or(|at| at.elapsed() >= interval);
         let percent = percent_of(progress);
@@ -152,6 +155,7 @@ impl Report {
             format_bytes(progress.bytes_per_second),
             format_count(progress.lag),
         );
+
         if output.is_terminal {
             let is_done = |cell| cell < percent * BAR_CELLS / 100;
             let cells = (0..BAR_CELLS).map(|cell| if is_done(cell) { '#' } else { '-' });

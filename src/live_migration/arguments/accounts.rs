@@ -28,61 +28,63 @@ struct AccountEntries(BTreeMap<String, AccountEntry>);
 
 /// Reads the accounts, sorted by name. `from` and `to` are the defaults from the command line.
 pub(super) fn read(path: &str, from: &Context, to: Option<&Context>) -> Result<Vec<Account>> {
-    let entries: AccountEntries =
-        serde_json::from_str(&read_file(path).map_err(Failure::permanent)?).map_err(|error| {
-            let line = error.line();
-            let text = error.to_string();
-            // Other data errors of serde may quote a value, so replace them with a general hint.
-            let reason = match text.split(" at line ").next().unwrap_or_default() {
-                reason
-                    if reason.starts_with("unknown field") || reason.ends_with("comes twice") =>
-                {
-                    reason
-                }
-                reason if !error.is_data() => reason,
-                _ => r#"each account must be like "NAME": {"from": {"creds": "FILE"}, "to": {…}}"#,
-            };
-            Failure::permanent(format!("{path}:{line}: {reason}"))
-        })?;
-    if entries.0.is_empty() {
+    let text = read_file(path).map_err(Failure::permanent)?;
+    let AccountEntries(entries) =
+        serde_json::from_str(&text).map_err(|error| parse_failure(path, &error))?;
+    if entries.is_empty() {
         return Err(Failure::permanent(format!("{path} lists no accounts")));
     }
-    let to_account = |(name, entry): (String, AccountEntry)| {
-        let with_context = |failure: Failure| failure.context(format_args!("{path}: {name}"));
-        if !entry
-            .stream
-            .iter()
-            .chain(&entry.skip)
-            .all(|it| is_asset_name(it))
-        {
-            return Err(with_context(Failure::permanent(
+
+    let mut accounts = Vec::new();
+    for (name, entry) in entries {
+        let account = entry.into_account(&name, from, to);
+        accounts.push(account.map_err(|failure| failure.context(format_args!("{path}: {name}")))?);
+    }
+    Ok(accounts)
+}
+
+fn parse_failure(path: &str, error: &serde_json::Error) -> Failure {
+    let text = error.to_string();
+    let mut reason = text.split(" at line ").next().unwrap_or_default();
+
+    // Other data errors of serde may quote a value, so replace them with a general hint.
+    if error.is_data() && !reason.starts_with("unknown field") && !reason.ends_with("comes twice") {
+        reason = r#"each account must be like "NAME": {"from": {"creds": "FILE"}, "to": {…}}"#;
+    }
+    Failure::permanent(format!("{path}:{}: {reason}", error.line()))
+}
+
+impl AccountEntry {
+    fn into_account(self, name: &str, from: &Context, to: Option<&Context>) -> Result<Account> {
+        let mut streams = self.stream.iter().chain(&self.skip);
+        if !streams.all(|stream| is_asset_name(stream)) {
+            return Err(Failure::permanent(
                 "stream and skip must be names of streams",
-            )));
+            ));
         }
-        let endpoint =
-            |defaults: &Context, overrides| Endpoint::new(with_overrides(defaults, overrides)?);
-        let to = match (
-            to,
-            entry.to.contains_key("url") || entry.to.contains_key("context"),
-        ) {
-            (None, false) => None,
-            _ => Some(
-                endpoint(&to.cloned().unwrap_or_default(), &entry.to)
-                    .map_err(|it| with_context(it.context("to")))?,
-            ),
+
+        let endpoint = |side: &str, defaults: &Context, overrides| {
+            with_overrides(defaults, overrides)
+                .and_then(Endpoint::new)
+                .map_err(|failure| failure.context(side))
         };
+        let to = if to.is_some() || self.to.contains_key("url") || self.to.contains_key("context") {
+            Some(endpoint("to", &to.cloned().unwrap_or_default(), &self.to)?)
+        } else {
+            None
+        };
+
         Ok(Account {
-            from: endpoint(from, &entry.from).map_err(|it| with_context(it.context("from")))?,
+            name: Some(name.to_owned()),
+            from: endpoint("from", from, &self.from)?,
             to,
             selection: Selection {
-                streams: entry.stream,
-                skipped: entry.skip,
+                streams: self.stream,
+                skipped: self.skip,
                 drops_placement: false,
             },
-            name: Some(name),
         })
-    };
-    entries.0.into_iter().map(to_account).collect()
+    }
 }
 
 impl<'de> Deserialize<'de> for AccountEntries {

@@ -103,6 +103,7 @@ impl Arguments {
             .disable_help_flag(true);
         let matches = command.args(flags()).try_get_matches_from(args);
         let matches = matches.map_err(|error| usage_error(&error))?;
+
         let modes = [
             ("dry-run", Mode::DryRun),
             ("verify", Mode::Verify),
@@ -111,20 +112,21 @@ impl Arguments {
         ];
         let chosen = modes.iter().find(|(flag, _)| matches.get_flag(flag));
         let mode = chosen.map_or(Mode::Follow, |(_, mode)| *mode);
+
         let missing_side =
             |side| Failure::permanent(format!("give --{side} URL or --{side}-context NAME"));
         let from = settings(&matches, "from")?;
         let to = settings(&matches, "to")?;
         let names = |flag| matches.get_many(flag).into_iter().flatten().cloned();
         let endpoint = |side: &str, settings| {
-            Endpoint::new(settings).map_err(|it| it.context(format_args!("--{side}")))
+            Endpoint::new(settings).map_err(|failure| failure.context(format_args!("--{side}")))
         };
         let mut accounts = match matches.get_one::<String>("accounts") {
             Some(path) => accounts::read(path, &from.unwrap_or_default(), to.as_ref())?,
             None => vec![Account {
                 name: None,
                 from: endpoint("from", from.ok_or_else(|| missing_side("from"))?)?,
-                to: to.map(|it| endpoint("to", it)).transpose()?,
+                to: to.map(|to| endpoint("to", to)).transpose()?,
                 selection: Selection {
                     streams: names("stream").collect(),
                     skipped: names("skip").collect(),
@@ -132,7 +134,11 @@ impl Arguments {
                 },
             }],
         };
-        let accounts_with_target = accounts.iter().filter(|it| it.to.is_some()).count();
+
+        let accounts_with_target = accounts
+            .iter()
+            .filter(|account| account.to.is_some())
+            .count();
         if accounts_with_target < accounts.len()
             && (mode != Mode::Abort || accounts_with_target > 0)
         {
@@ -141,6 +147,7 @@ impl Arguments {
         for account in &mut accounts {
             account.selection.drops_placement = matches.get_flag("no-placement");
         }
+
         let duration = |flag| *matches.get_one(flag).expect("the flag has a default value");
         let positions = matches.get_many("source-position").into_iter().flatten();
         let renames = matches.get_many("rename-account").into_iter().flatten();
@@ -170,27 +177,29 @@ impl Selection {
     /// Whether any stream could be in both selections.
     pub(crate) fn overlaps(&self, other: &Selection) -> bool {
         let mut names = self.streams.iter().chain(&other.streams).peekable();
-        names.peek().is_none() || names.any(|it| self.selects(it) && other.selects(it))
+        names.peek().is_none() || names.any(|name| self.selects(name) && other.selects(name))
     }
 
     /// Whether this selection is a superset of `other`.
     pub(crate) fn covers(&self, other: &Selection) -> bool {
         let mut names = other.streams.iter().chain(&self.skipped);
         (self.streams.is_empty() || !other.streams.is_empty())
-            && names.all(|it| self.selects(it) || !other.selects(it))
+            && names.all(|name| self.selects(name) || !other.selects(name))
     }
 
     /// Returns the union of the two selections.
     pub(crate) fn union(&self, other: &Selection) -> Selection {
-        let is_selected = |it: &&String| self.selects(it) || other.selects(it);
-        let names = self.streams.iter().chain(&other.streams);
-        let both_name_streams = !self.streams.is_empty() && !other.streams.is_empty();
+        let is_selected = |name: &&String| self.selects(name) || other.selects(name);
+        let mut streams = BTreeSet::new();
+        if !self.streams.is_empty() && !other.streams.is_empty() {
+            streams = &self.streams | &other.streams;
+        }
         let skipped = self
             .skipped
             .union(&other.skipped)
-            .filter(|it| !is_selected(it));
+            .filter(|name| !is_selected(name));
         Selection {
-            streams: names.filter(|_| both_name_streams).cloned().collect(),
+            streams,
             skipped: skipped.cloned().collect(),
             drops_placement: self.drops_placement || other.drops_placement,
         }
@@ -224,6 +233,7 @@ fn usage_error(error: &clap::Error) -> Failure {
     } else if is_unknown && !argument.starts_with('-') {
         return Failure::permanent("an argument has no flag before it; see --help");
     }
+
     let text = error.to_string();
     let sentences = text.split("Usage:").next().unwrap_or_default();
     // Skip clap's "error:" prefix.
@@ -254,7 +264,9 @@ fn settings(matches: &ArgMatches, side: &str) -> Result<Option<Context>> {
         ("-js-domain", &mut settings.jetstream_domain),
         ("-inbox-prefix", &mut settings.inbox_prefix),
     ] {
-        value(flag).inspect(|value| setting.clone_from(value));
+        if let Some(value) = value(flag) {
+            setting.clone_from(value);
+        }
     }
     settings.tls_first |= matches.get_flag(&format!("{side}-tlsfirst"));
     Ok(Some(settings))
@@ -275,14 +287,19 @@ pub fn flags() -> Vec<Arg> {
     };
     let duration = |text: &str| parse_duration(text).ok_or("give a duration such as 30s");
     let rate = |text: &str| {
-        let bytes = parse_size(text).and_then(|it| u64::try_from(it).ok());
-        bytes.filter(|it| *it > 0).ok_or("give a size such as 20MB")
+        let bytes = parse_size(text).and_then(|size| u64::try_from(size).ok());
+        bytes
+            .filter(|bytes| *bytes > 0)
+            .ok_or("give a size such as 20MB")
     };
     let position = |text: &str| {
-        let (names, sequence) = text.rsplit_once('=').unwrap_or_default();
-        let sequence = sequence.parse::<u64>().ok().filter(|_| names.contains('/'));
-        let parsed = sequence.map(|it| (names.to_owned(), it));
-        parsed.ok_or("give STREAM/ORIGIN=SEQUENCE")
+        if let Some((names, sequence)) = text.rsplit_once('=')
+            && names.contains('/')
+            && let Ok(sequence) = sequence.parse::<u64>()
+        {
+            return Ok((names.to_owned(), sequence));
+        }
+        Err("give STREAM/ORIGIN=SEQUENCE")
     };
     let rename = |text: &str| match text.split_once('=') {
         Some((old, new)) if !old.is_empty() && !new.is_empty() => {
@@ -290,6 +307,7 @@ pub fn flags() -> Vec<Arg> {
         }
         _ => Err("give the two account names as OLD=NEW"),
     };
+
     let mut flags = vec![
         option(
             "from",
@@ -361,6 +379,7 @@ pub fn flags() -> Vec<Arg> {
         .default_value("1m"),
         switch("json", "Print one JSON object a line"),
     ];
+
     for (side, heading) in [("from", "The old side"), ("to", "The new side")] {
         let login =
             LOGIN_FLAGS.map(|(flag, value, help)| option(&format!("{side}-{flag}"), value, help));

@@ -100,6 +100,7 @@ impl Connection {
             closed: Notify::new(),
         });
         tokio::task::spawn_local(Rc::clone(&connection).serve(socket));
+
         connection.flush().await?;
         let server_error = connection.server_error.take();
         if !server_error.is_empty() {
@@ -169,7 +170,9 @@ impl Connection {
         self.handlers.borrow_mut().insert(sid, Box::new(handler));
         self.send(|out| {
             let _ = write!(out, "SUB {subject} {sid}\r\n");
-            let _ = max.map(|max| write!(out, "UNSUB {sid} {max}\r\n"));
+            if let Some(max) = max {
+                let _ = write!(out, "UNSUB {sid} {max}\r\n");
+            }
         });
         Subscription {
             connection: Rc::clone(self),
@@ -183,6 +186,7 @@ impl Connection {
         let (sender, mut pong) = oneshot::channel();
         self.pings.borrow_mut().push_back(sender);
         self.send(|out| out.extend_from_slice(b"PING\r\n"));
+
         let sent_at = Instant::now();
         while timeout(Duration::from_secs(1), &mut pong).await.is_err() {
             if self.last_progress_at.get().max(sent_at).elapsed() > IDLE_TIMEOUT {
@@ -265,6 +269,7 @@ impl Connection {
                 return Err(Failure::transient("the server closed the connection"));
             }
             self.last_progress_at.set(Instant::now());
+
             let mut consumed = 0;
             while let Some(length) = self.handle_operation(&incoming[consumed..]) {
                 consumed += length;
@@ -286,6 +291,7 @@ impl Connection {
             self.handle_control(line.trim_ascii_end());
             return Some(line.len());
         };
+
         // The 2 is for the CRLF after the payload.
         let body = &rest.get(..header.size.checked_add(2)?)?[..header.size];
         let (headers, payload) = body.split_at(header.header_len);
@@ -295,6 +301,7 @@ impl Connection {
             headers,
             payload,
         };
+
         match parse_u64(header.sid) {
             Some(INBOX_SID) => self.handle_reply(&delivery),
             sid => {
@@ -323,19 +330,19 @@ impl Connection {
         if line == b"PING" {
             self.send(|out| out.extend_from_slice(b"PONG\r\n"));
         } else if line == b"PONG" {
-            let ping = self.pings.borrow_mut().pop_front();
-            ping.map(|sender| sender.send(()));
+            if let Some(sender) = self.pings.borrow_mut().pop_front() {
+                let _ = sender.send(());
+            }
         } else if let Some(text) = line.strip_prefix(b"-ERR ") {
             let text = String::from_utf8_lossy(text).trim_matches('\'').to_owned();
             // A permission error names its subject. Fail the requests to that subject, and keep the
             // others.
             let mut requests = self.requests.borrow_mut();
-            for (id, (subject, sender)) in std::mem::take(&mut *requests) {
-                if text.contains(&format!("Publish to {subject:?}")) {
-                    drop(sender.send(Err(Failure::permanent(&text))))
-                } else {
-                    drop(requests.insert(id, (subject, sender)))
-                }
+            let denied = requests.extract_if(.., |_, (subject, _)| {
+                text.contains(&format!("Publish to {subject:?}"))
+            });
+            for (_, (_, sender)) in denied {
+                let _ = sender.send(Err(Failure::permanent(&text)));
             }
             self.server_error.replace(text);
         }

@@ -88,20 +88,22 @@ pub(crate) fn with_overrides(
 impl Endpoint {
     pub(crate) fn new(mut settings: Context) -> Result<Endpoint> {
         let mut needs_tls =
-            settings.tls_first || !(settings.ca.clone() + &settings.cert).is_empty();
+            settings.tls_first || !settings.ca.is_empty() || !settings.cert.is_empty();
         let mut addresses = Vec::new();
         let urls = std::mem::take(&mut settings.url);
+
         // Reject an unescaped comma in a password. Otherwise part of the password would be parsed
         // as a host, then printed and resolved.
         if urls
             .split(',')
             .skip(1)
-            .any(|it| it.contains('@') && !it.contains("://"))
+            .any(|url| url.contains('@') && !url.contains("://"))
         {
             return Err(Failure::permanent(
                 "write a comma in a password as %2C, and begin each URL with nats://",
             ));
         }
+
         for url in urls.split(',').map(str::trim) {
             let (scheme, rest) = url.split_once("://").unwrap_or(("nats", url));
             if !["nats", "tls"].contains(&scheme) {
@@ -110,6 +112,7 @@ impl Endpoint {
                 ));
             }
             needs_tls |= scheme == "tls";
+
             let (userinfo, host_port) = rest.rsplit_once('@').unwrap_or(("", rest));
             let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
             match userinfo.split_once(':') {
@@ -120,10 +123,12 @@ impl Endpoint {
                 None if userinfo.is_empty() => {}
                 None => settings.token = decoded(userinfo),
             }
+
             let address = Address::parse(host_port.trim_end_matches('/'));
             addresses
                 .push(address.ok_or_else(|| Failure::permanent("a URL needs HOST or HOST:PORT"))?);
         }
+
         // Report unusable credentials before anything is done.
         settings.login().map_err(Failure::permanent)?;
         let file = |field, setting| tls_file(field, setting).map_err(Failure::permanent);
@@ -135,6 +140,7 @@ impl Endpoint {
         if settings.cert.is_empty() != settings.key.is_empty() {
             return Err(Failure::permanent("give both a certificate and its key"));
         }
+
         let api_prefix = match (&*settings.jetstream_domain, &*settings.jetstream_api_prefix) {
             ("", "") => "$JS.API".to_owned(),
             ("", prefix) => prefix.trim_end_matches('.').to_owned(),
@@ -151,6 +157,7 @@ impl Endpoint {
                 )));
             }
         }
+
         Ok(Endpoint {
             addresses,
             api_prefix,

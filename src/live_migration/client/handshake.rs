@@ -51,7 +51,7 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 
 /// Whether `version` is at least `min_version`, given as major and minor number.
 pub(crate) fn is_at_least(version: &str, min_version: [u32; 2]) -> bool {
-    (version.split('.').map(|it| it.parse().unwrap_or(0))).ge(min_version)
+    (version.split('.').map(|number| number.parse().unwrap_or(0))).ge(min_version)
 }
 
 pub(super) async fn log_in(
@@ -63,12 +63,15 @@ pub(super) async fn log_in(
     let mut socket: Box<dyn Socket> = Box::new(tcp);
     if endpoint.is_tls_first() {
         let tls_result = start_tls(socket, endpoint, address).await;
-        socket = tls_result.map_err(|it| it.context("tlsfirst, which the server must have too"))?;
+        socket = tls_result
+            .map_err(|failure| failure.context("tlsfirst, which the server must have too"))?;
     }
+
     let line = read_line(&mut socket).await?;
     let info = line.strip_prefix("INFO ").map(serde_json::from_str);
     let info: ServerInfo = (info.and_then(std::result::Result::ok))
         .ok_or_else(|| Failure::permanent("not the client port of a NATS server"))?;
+
     let uses_tls = endpoint.needs_tls || info.tls_required;
     if uses_tls && !endpoint.is_tls_first() {
         if !info.tls_required && !info.tls_available {
@@ -76,6 +79,7 @@ pub(super) async fn log_in(
         }
         socket = start_tls(socket, endpoint, address).await?;
     }
+
     let mut connect = endpoint.auth_fields(&info.nonce)?;
     for flag in ["headers", "no_responders"] {
         connect[flag] = true.into();
@@ -90,6 +94,7 @@ pub(super) async fn log_in(
     let connect_command = format!("CONNECT {connect}\r\nPING\r\n");
     socket.write_all(connect_command.as_bytes()).await?;
     socket.flush().await?;
+
     loop {
         let line = read_line(&mut socket).await?;
         if let Some(rejection) = line.strip_prefix("-ERR ") {

@@ -38,9 +38,17 @@ pub(crate) struct Side {
     pub(crate) round_trip: Duration,
     /// Limits concurrent requests. Shared by all accounts of a run.
     request_permits: Rc<Semaphore>,
-    /// Per stream: the ephemeral consumers last seen, which are not migrated, and whether a
-    /// consumer list was ever incomplete.
-    ephemeral_consumers: RefCell<BTreeMap<String, (BTreeSet<String>, bool)>>,
+    /// Keyed by stream.
+    consumer_history: RefCell<BTreeMap<String, ConsumerHistory>>,
+}
+
+/// What earlier consumer lists of one stream have shown.
+#[derive(Clone, Default)]
+struct ConsumerHistory {
+    /// The ephemeral consumers last seen, which are not migrated.
+    ephemeral: BTreeSet<String>,
+    /// Whether a list was ever incomplete.
+    was_incomplete: bool,
 }
 
 /// Maximum number of in-flight requests to one side, not counting message gets.
@@ -73,7 +81,7 @@ impl Side {
             name,
             round_trip: sent_at.elapsed(),
             request_permits: Rc::clone(request_permits),
-            ephemeral_consumers: RefCell::default(),
+            consumer_history: RefCell::default(),
             server: connection.info.clone(),
             endpoint,
             addresses,
@@ -137,7 +145,10 @@ impl Side {
         };
         let connection = self.connection().await?;
         let reply = connection.request(&self.api_subject(request), b"", body.as_bytes());
-        let response = reply.payload().await.and_then(|it| parse_response(&it));
+        let response = reply
+            .payload()
+            .await
+            .and_then(|payload| parse_response(&payload));
         response.map_err(|failure| failure.context(self.name))
     }
 
@@ -145,6 +156,13 @@ impl Side {
     pub(crate) async fn execute(&self, request: &str, body: &Value) -> Result<()> {
         let response = self.request::<serde::de::IgnoredAny>(request, body).await;
         response.map(drop)
+    }
+
+    /// Deletes a stream. Succeeds if it does not exist.
+    pub(crate) async fn delete_stream(&self, name: &str) -> Result<()> {
+        let request = format!("STREAM.DELETE.{name}");
+        let deleted = self.execute(&request, &Value::Null).await;
+        none_if_not_found(deleted, &STREAM_NOT_FOUND).map(drop)
     }
 
     pub(crate) async fn stream_names(&self) -> Result<BTreeSet<String>> {
@@ -159,10 +177,8 @@ impl Side {
     }
 
     pub(crate) async fn stream(&self, name: &str) -> Result<Option<StreamInfo>> {
-        none_if_not_found(
-            self.stream_with(name, &Value::Null).await,
-            &STREAM_NOT_FOUND,
-        )
+        let info = self.stream_with(name, &Value::Null).await;
+        none_if_not_found(info, &STREAM_NOT_FOUND)
     }
 
     pub(crate) async fn stream_with(&self, name: &str, options: &Value) -> Result<StreamInfo> {
@@ -195,26 +211,29 @@ impl Side {
         &self,
         stream: &str,
     ) -> Result<(Vec<ConsumerInfo>, Vec<String>)> {
-        let cached = self.ephemeral_consumers.borrow().get(stream).cloned();
-        let (mut ephemeral, was_incomplete) = cached.unwrap_or_default();
-        let (mut all, mut unresponsive) = if was_incomplete {
+        let cached = self.consumer_history.borrow().get(stream).cloned();
+        let mut history = cached.unwrap_or_default();
+        let ephemeral = &mut history.ephemeral;
+        let (mut all, mut unresponsive) = if history.was_incomplete {
             // A consumer's server seems to be down, and a list request would wait for it every
             // time.
-            self.consumers_one_by_one(stream, &ephemeral).await?
+            self.consumers_one_by_one(stream, ephemeral).await?
         } else {
             self.list(&format!("CONSUMER.LIST.{stream}")).await?
         };
-        let was_incomplete = was_incomplete || !unresponsive.is_empty();
+
+        history.was_incomplete |= !unresponsive.is_empty();
         let listed: BTreeSet<&String> = unresponsive.iter().collect();
         ephemeral.retain(|name| listed.contains(name));
         unresponsive.retain(|name| !ephemeral.contains(name));
         ephemeral.extend(
             all.iter()
-                .filter(|it| !it.is_migrated())
-                .map(|it| it.name.clone()),
+                .filter(|consumer| !consumer.is_migrated())
+                .map(|consumer| consumer.name.clone()),
         );
-        (self.ephemeral_consumers.borrow_mut())
-            .insert(stream.to_owned(), (ephemeral, was_incomplete));
+        let mut histories = self.consumer_history.borrow_mut();
+        histories.insert(stream.to_owned(), history);
+
         all.sort_cold_by(|a, other| a.name.cmp(&other.name));
         all.dedup_by(|a, other| a.name == other.name);
         Ok((all, unresponsive))
@@ -229,19 +248,18 @@ impl Side {
             .list::<String>(&format!("CONSUMER.NAMES.{stream}"))
             .await?;
         let (mut unresponsive, to_query): (Vec<_>, Vec<_>) =
-            names.into_iter().partition(|it| skipped.contains(it));
+            names.into_iter().partition(|name| skipped.contains(name));
         let futures = to_query.iter().map(async |name| {
             let info = self
                 .request(&format!("CONSUMER.INFO.{stream}.{name}"), &Value::Null)
                 .await;
             none_if_not_found(info, &CONSUMER_NOT_FOUND)
         });
+
+        let infos = run_concurrently(DEFAULT_CONCURRENCY, futures).await;
+
         let mut all = Vec::new();
-        for (info, name) in run_concurrently(DEFAULT_CONCURRENCY, futures)
-            .await
-            .into_iter()
-            .zip(&to_query)
-        {
+        for (info, name) in infos.into_iter().zip(&to_query) {
             match info {
                 Ok(info) => all.extend(info),
                 Err(failure) if failure.is_transient => unresponsive.push(name.clone()),
@@ -278,7 +296,8 @@ impl Side {
         let response = self
             .request_unthrottled(&format!("STREAM.MSG.GET.{stream}"), body)
             .await;
-        Ok(none_if_not_found(response, &NO_MESSAGE_FOUND)?.map(|it: GetResponse| it.message))
+        Ok(none_if_not_found(response, &NO_MESSAGE_FOUND)?
+            .map(|response: GetResponse| response.message))
     }
 
     /// Returns the items of all pages, and the names of the streams or consumers that did not
@@ -295,6 +314,7 @@ impl Side {
             if total.replace(page.total) > Some(page.total) {
                 return Err(Failure::transient("a list changed while it was being read"));
             }
+
             items.extend(page.items.into_iter().flatten());
             missing.extend(page.missing.into_iter().flatten());
             let received = items.len() + missing.len();
@@ -308,7 +328,7 @@ impl Side {
 }
 
 fn has_leader(stream: &StreamInfo) -> bool {
-    (stream.cluster.as_ref()).is_none_or(|it| !it.leader.is_empty())
+    (stream.cluster.as_ref()).is_none_or(|cluster| !cluster.leader.is_empty())
 }
 
 pub(crate) fn parse_response<T: DeserializeOwned>(payload: &[u8]) -> Result<T> {
@@ -334,7 +354,9 @@ async fn dial(
     let mut failures = Vec::new();
     for address in all {
         let failure = match Connection::open(endpoint, &address).await {
-            Ok(connection) if first_info.is_none_or(|it| is_same_side(it, &connection.info)) => {
+            Ok(connection)
+                if first_info.is_none_or(|first| is_same_side(first, &connection.info)) =>
+            {
                 add_advertised_addresses(&mut addresses.borrow_mut(), &address, &connection.info);
                 return Ok(connection);
             }
@@ -348,8 +370,9 @@ async fn dial(
         failures.push(failure.context(&address));
         addresses.borrow_mut().rotate_left(1);
     }
+
     // If one server rejects the login, the servers that are down might still accept it.
-    let is_transient = first_info.is_some() && failures.iter().any(|it| it.is_transient);
+    let is_transient = first_info.is_some() && failures.iter().any(|failure| failure.is_transient);
     let mut failure = failures.swap_remove(0);
     failure.is_transient = is_transient;
     Err(failure)
@@ -362,11 +385,8 @@ fn is_same_side(first: &ServerInfo, other: &ServerInfo) -> bool {
 /// Adds the addresses that `server` advertises. As in other clients, the certificate of an
 /// advertised IP address must match the name that was dialled.
 fn add_advertised_addresses(addresses: &mut Vec<Address>, dialled: &Address, server: &ServerInfo) {
-    for mut new in server
-        .connect_urls
-        .iter()
-        .filter_map(|it| Address::parse(it))
-    {
+    let urls = server.connect_urls.iter();
+    for mut new in urls.filter_map(|url| Address::parse(url)) {
         if new.host.parse::<std::net::IpAddr>().is_ok() {
             new.tls_name.clone_from(&dialled.tls_name);
         }

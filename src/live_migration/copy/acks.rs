@@ -66,10 +66,10 @@ impl Acks {
 
     /// Drops the acks of a stream whose sequences may now refer to different messages.
     pub(crate) fn forget(&mut self, stream: &str) {
-        let previous = self
-            .streams
-            .insert(stream.to_owned(), StreamAcks::default());
-        self.entry_count = (self.entry_count).saturating_sub(previous.map_or(0, |it| it.entries()));
+        let fresh = StreamAcks::default();
+        if let Some(previous) = self.streams.insert(stream.to_owned(), fresh) {
+            self.entry_count = self.entry_count.saturating_sub(previous.entries());
+        }
     }
 
     pub(crate) fn get(&self, stream: &str) -> Option<&StreamAcks> {
@@ -84,7 +84,11 @@ impl Acks {
         payload: &[u8],
         now: impl Fn() -> u64,
     ) -> Option<()> {
-        let (address, numbers) = parse_ack(subject).filter(|_| self.entry_count < ENTRIES_MAX)?;
+        if self.entry_count >= ENTRIES_MAX {
+            return None;
+        }
+
+        let (address, numbers) = parse_ack(subject)?;
         let stream = self.streams.get_mut(str::from_utf8(address.stream).ok()?)?;
         let name = str::from_utf8(address.consumer).ok()?;
         let sequence = numbers.stream_sequence;
@@ -96,20 +100,18 @@ impl Acks {
             self.entry_count += 8;
         }
         let consumer_acks = stream.0.get_mut(name)?;
+
         let starts_with = |word: &&[u8]| payload.starts_with(word);
         if self.retains_payloads && !consumer_acks.is_done(sequence) {
             if [&b"+TERM"[..], b"-NAK", b"+WPI"].iter().any(starts_with) {
                 let ack_payload = payload[..payload.len().min(PAYLOAD_BYTES_MAX)].to_vec();
-                self.entry_count += usize::from(
-                    consumer_acks
-                        .answers
-                        .insert(sequence, ack_payload)
-                        .is_none(),
-                );
+                let replaced = consumer_acks.answers.insert(sequence, ack_payload);
+                self.entry_count += usize::from(replaced.is_none());
             } else {
                 consumer_acks.answers.remove(&sequence);
             }
         }
+
         if payload.is_empty()
             || [&b"+ACK"[..], b"+OK", b"+NXT", b"+TERM"]
                 .iter()
@@ -126,12 +128,9 @@ impl Acks {
             consumer_acks.delays.remove(&sequence);
             let until = now().saturating_add(parse_delay(payload.strip_prefix(b"-NAK")?)?);
             let deliveries = numbers.deliveries;
-            self.entry_count += usize::from(
-                consumer_acks
-                    .delays
-                    .insert(sequence, Delay { until, deliveries })
-                    .is_none(),
-            );
+            let delay = Delay { until, deliveries };
+            consumer_acks.delays.insert(sequence, delay);
+            self.entry_count += 1;
         }
         Some(())
     }
@@ -139,8 +138,8 @@ impl Acks {
     /// Takes the acks retained for a consumer since the last call.
     pub(crate) fn take_payloads(&mut self, stream: &str, consumer: &str) -> BTreeMap<u64, Vec<u8>> {
         let consumer_acks = self.streams.get_mut(stream);
-        let consumer_acks = consumer_acks.and_then(|it| it.0.get_mut(consumer));
-        let payloads = consumer_acks.map(|it| std::mem::take(&mut it.answers));
+        let consumer_acks = consumer_acks.and_then(|stream| stream.0.get_mut(consumer));
+        let payloads = consumer_acks.map(|acks| std::mem::take(&mut acks.answers));
         let payloads = payloads.unwrap_or_default();
         self.entry_count = self.entry_count.saturating_sub(payloads.len());
         payloads
@@ -153,7 +152,7 @@ impl Acks {
         };
         self.entry_count = self.entry_count.saturating_sub(stream.entries());
         stream.0.retain(|name, consumer_acks| {
-            let Ok(index) = consumers.binary_search_by(|it| it.name.cmp(name)) else {
+            let Ok(index) = consumers.binary_search_by(|consumer| consumer.name.cmp(name)) else {
                 return false;
             };
             let consumer = &consumers[index];
@@ -162,6 +161,7 @@ impl Acks {
             consumer_acks.done = consumer_acks.done.split_off(&(floor / 64));
             consumer_acks.delays = consumer_acks.delays.split_off(&floor);
             consumer_acks.deliveries = consumer.delivered.consumer_seq;
+
             // Compare ages rather than timestamps, because the two clocks may differ.
             let age = consumer.ts.nanos().saturating_sub(consumer.created.nanos());
             let age = u64::try_from(age)
@@ -212,7 +212,7 @@ impl StreamAcks {
 
     /// Number of messages that this run has seen acked or terminated, summed over all consumers.
     pub(crate) fn finished_count(&self) -> u64 {
-        self.0.values().map(|it| it.finished).sum()
+        self.0.values().map(|acks| acks.finished).sum()
     }
 
     pub(crate) fn get(&self, consumer: &str) -> Option<&ConsumerAcks> {
@@ -223,7 +223,7 @@ impl StreamAcks {
     pub(crate) fn truncated_to(&self, bytes_max: usize) -> StreamAcks {
         let mut trimmed = self.clone();
         while serde_json::to_vec(&trimmed).is_ok_and(|json| json.len() > bytes_max)
-            && let Some((name, _)) = trimmed.0.iter().max_by_key(|(_, it)| it.entries())
+            && let Some((name, _)) = trimmed.0.iter().max_by_key(|(_, acks)| acks.entries())
         {
             trimmed.0.remove(&name.clone());
         }

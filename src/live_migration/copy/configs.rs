@@ -48,8 +48,10 @@ pub(crate) fn fence_subject(stream: &str) -> String {
 
 pub(crate) fn fence_of(original: &StreamInfo) -> Option<Fence> {
     let config = &original.config.parsed;
-    let is_fenced = config.subjects == [fence_subject(&config.name)];
-    serde_json::from_str(config.metadata.get(FENCE_KEY).filter(|_| is_fenced)?).ok()
+    if config.subjects != [fence_subject(&config.name)] {
+        return None;
+    }
+    serde_json::from_str(config.metadata.get(FENCE_KEY)?).ok()
 }
 
 /// Whether clients can publish to the stream.
@@ -103,7 +105,9 @@ pub(crate) fn fenced_config(original: &StreamInfo, epoch: u64, data: FenceData) 
 pub(crate) fn unfenced_config(original: &StreamInfo) -> Value {
     let mut config = original.config.raw.clone();
     config["subjects"] = real_subjects(original).into();
-    (config["metadata"].as_object_mut()).map(|metadata| metadata.remove(FENCE_KEY));
+    if let Some(metadata) = config["metadata"].as_object_mut() {
+        metadata.remove(FENCE_KEY);
+    }
     config
 }
 
@@ -118,6 +122,7 @@ pub(crate) fn copy_config(original: &StreamInfo, sides: &Sides) -> StreamConfig 
     let mut config = strip_server_metadata(original.config.parsed.clone());
     config.subjects = real_subjects(original);
     (config.metadata).insert(FILLING_KEY.to_owned(), created(original).to_string());
+
     // A stream cannot be created with these settings.
     config.sealed = false;
     config.mirror_direct &= config.mirror.is_some();
@@ -125,9 +130,9 @@ pub(crate) fn copy_config(original: &StreamInfo, sides: &Sides) -> StreamConfig 
     if is_standalone {
         config.num_replicas = 1;
     }
-    config
-        .placement
-        .take_if(|_| is_standalone || sides.drops_placement);
+    if is_standalone || sides.drops_placement {
+        config.placement = None;
+    }
     config
 }
 

@@ -19,7 +19,7 @@ use trunkline_api::config::Retention;
 use trunkline_api::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use trunkline_api::json::Time;
 use trunkline_api::progress::{BackupProgress, PortablePending, PortableProgress, SequencePair};
-use trunkline_api::requests::{FillOrder, FillRecord};
+use trunkline_api::requests::FillOrder;
 
 /// A consumer's state as written to the copy.
 #[derive(Debug)]
@@ -79,16 +79,16 @@ impl StreamCopy {
         acks: &StreamAcks,
     ) -> Result<Vec<MovedConsumer>> {
         let mut clock = ClockOffset::default();
-        if consumers.iter().any(|it| it.num_ack_pending > 0) {
+        if consumers.iter().any(|info| info.num_ack_pending > 0) {
             clock =
                 ClockOffset::from_info(&sides.new.stream_with(self.name(), &Value::Null).await?);
         }
+
         let mut session = self.take_session(sides).await?;
         let mut results = Vec::new();
-        let names = consumers.iter().map(|it| it.name.clone()).collect();
-        session.write(&FillRecord::Control(Box::new(FillOrder::KeepConsumers(
-            names,
-        ))));
+        let names = consumers.iter().map(|info| info.name.clone()).collect();
+        session.write_order(FillOrder::KeepConsumers(names));
+
         for consumer in consumers {
             let acks = acks.get(&consumer.name);
             let start =
@@ -96,29 +96,32 @@ impl StreamCopy {
             let (progress, mut differences) =
                 reconstruct_progress(&mut session, consumer, start, acks, clock).await?;
             differences.superseded = count_superseded(&mut session, consumer).await?;
-            let is_unseen = |sequence: &u64| !acks.is_some_and(|it| it.is_done(*sequence));
+
+            let is_unseen = |sequence: &u64| !acks.is_some_and(|acks| acks.is_done(*sequence));
             let mut config = Box::new(consumer.config.parsed.clone());
             config.name.clone_from(&consumer.name);
             // Pausing the original for the migration raised its required API level.
             config.record_required_level();
-            session.write(&FillRecord::Control(Box::new(FillOrder::Consumer {
+            session.write_order(FillOrder::Consumer {
                 progress: BackupProgress::from_portable(&progress, &config),
                 config,
                 created: consumer.created,
-            })));
+            });
+
             results.push(MovedConsumer {
                 name: consumer.name.clone(),
                 created: consumer.created,
                 ack_pending: progress.pending.len() as u64,
                 pending: (progress.pending.into_iter())
-                    .filter(|it| is_unseen(&it.0))
-                    .map(|(sequence, it)| (sequence, it.deliveries))
+                    .filter(|(sequence, _)| is_unseen(sequence))
+                    .map(|(sequence, pending)| (sequence, pending.deliveries))
                     .collect(),
                 acks_each_message: consumer.config.parsed.ack_policy == AckPolicy::Explicit,
                 delivered: consumer.delivered.stream_seq,
                 differences,
             });
         }
+
         self.commit(session).await?;
         self.check_consumers(sides, consumers, &mut results).await?;
         Ok(results)
@@ -137,11 +140,12 @@ impl StreamCopy {
         let copies = sides.new.consumers(self.name()).await?;
         if !copies
             .iter()
-            .map(|it| &it.name)
-            .eq(consumers.iter().map(|it| &it.name))
+            .map(|info| &info.name)
+            .eq(consumers.iter().map(|info| &info.name))
         {
             return Err(Failure::transient("the copy lacks a consumer"));
         }
+
         for ((old, new), moved) in consumers.iter().zip(&copies).zip(moved) {
             let has_started = old.delivered.consumer_seq > 0;
             if has_started && new.delivered.stream_seq > old.delivered.stream_seq
@@ -181,16 +185,7 @@ impl StreamCopy {
             let start =
                 start::first_sequence(sides, &self.original, &mut session, consumer).await?;
             let first = start.max(consumer.ack_floor.stream_seq + 1);
-            let search = Search {
-                range: (first, consumer.delivered.stream_seq),
-                filters: consumer
-                    .config
-                    .parsed
-                    .filters()
-                    .map(str::to_owned)
-                    .collect(),
-                listed_max: 0,
-            };
+            let search = Search::new(consumer, first, consumer.delivered.stream_seq);
             let (_, without_ack) = search.run(&mut session, acks.get(&consumer.name)).await?;
             results.push(without_ack.saturating_sub(consumer.num_ack_pending));
         }
@@ -239,12 +234,10 @@ async fn count_superseded(session: &mut Session, consumer: &ConsumerInfo) -> Res
     if config.deliver_policy != DeliverPolicy::LastPerSubject {
         return Ok(0);
     }
-    let search = Search {
-        range: (consumer.delivered.stream_seq + 1, session.state.last_seq),
-        filters: config.filters().map(str::to_owned).collect(),
-        listed_max: 0,
-    };
-    Ok((search.run(session, None).await?.1).saturating_sub(consumer.num_pending))
+    let first = consumer.delivered.stream_seq + 1;
+    let search = Search::new(consumer, first, session.state.last_seq);
+    let (_, count) = search.run(session, None).await?;
+    Ok(count.saturating_sub(consumer.num_pending))
 }
 
 /// Reconstructs a consumer's state. `start` is the first sequence that it can have delivered, or 1.
@@ -257,15 +250,16 @@ async fn reconstruct_progress(
 ) -> Result<(PortableProgress, Differences)> {
     let config = &consumer.config.parsed;
     let ack_pending = consumer.num_ack_pending;
-    let [delivered, floor] = [consumer.delivered, consumer.ack_floor].map(|it| SequencePair {
-        consumer_sequence: it.consumer_seq,
-        stream_sequence: it.stream_seq,
+    let [delivered, floor] = [consumer.delivered, consumer.ack_floor].map(|pair| SequencePair {
+        consumer_sequence: pair.consumer_seq,
+        stream_sequence: pair.stream_seq,
     });
     let progress_at = |position| PortableProgress {
         delivered: position,
         floor: position,
         ..PortableProgress::default()
     };
+
     if delivered == SequencePair::default() {
         let before_start = SequencePair {
             consumer_sequence: 0,
@@ -278,20 +272,21 @@ async fn reconstruct_progress(
         // A mirror or source skips the messages that it already has.
         return Ok((progress_at(floor), Differences::default()));
     }
-    let acks = acks.filter(|_| config.ack_policy == AckPolicy::Explicit);
-    let mut search = Search {
-        range: (floor.stream_sequence + 1, delivered.stream_sequence),
-        filters: config.filters().map(str::to_owned).collect(),
-        listed_max: ack_pending.clamp(*PENDING_MAX.start(), *PENDING_MAX.end()),
+
+    // Only with explicit acks does an ack concern exactly one message.
+    let acks = if config.ack_policy == AckPolicy::Explicit {
+        acks
+    } else {
+        None
     };
-    if start > search.range.0 {
-        let from_floor = search.range.0;
-        search.range.0 = start;
-        if search.run(session, None).await?.1 < ack_pending {
-            // The old servers' clocks differ, so the consumer started earlier than estimated.
-            search.range.0 = from_floor;
-        }
+    let after_floor = floor.stream_sequence + 1;
+    let mut search = Search::new(consumer, start.max(after_floor), delivered.stream_sequence);
+    search.listed_max = ack_pending.clamp(*PENDING_MAX.start(), *PENDING_MAX.end());
+    if start > after_floor && search.run(session, None).await?.1 < ack_pending {
+        // The old servers' clocks differ, so the consumer started earlier than estimated.
+        search.first = after_floor;
     }
+
     let (mut pending, mut count) = search.run(session, acks).await?;
     let mut redeliveries = count.saturating_sub(ack_pending);
     if count < ack_pending && acks.is_some() {
@@ -300,6 +295,7 @@ async fn reconstruct_progress(
         (pending, count) = search.run(session, None).await?;
         redeliveries = count - count_with_acks;
     }
+
     let mut progress = PortableProgress {
         delivered,
         floor,
@@ -307,7 +303,9 @@ async fn reconstruct_progress(
     };
     // There are more pending messages than can be listed, so rewind the consumer to the last listed
     // one.
-    if let Some(last) = pending.last().filter(|_| count > pending.len() as u64) {
+    if count > pending.len() as u64
+        && let Some(last) = pending.last()
+    {
         progress.delivered.stream_sequence = *last;
         redeliveries +=
             (delivered.stream_sequence - last).saturating_sub(count - pending.len() as u64);
@@ -316,26 +314,28 @@ async fn reconstruct_progress(
         Some(first) => progress.floor.stream_sequence = first - 1,
         None => progress.floor = delivered,
     }
+
     let ack_wait = u64::try_from(config.ack_wait.0).unwrap_or(0);
     for (sequence, consumer_sequence) in pending.into_iter().zip(floor.consumer_sequence + 1..) {
-        let delay = acks.and_then(|it| it.delay(sequence));
+        let delay = acks.and_then(|acks| acks.delay(sequence));
         // Once the delay has expired, the message may have been redelivered to a worker.
-        let delayed = delay.filter(|it| it.until > wall_nanos());
+        let delayed = delay.filter(|delay| delay.until > wall_nanos());
         // Choose the delivery time so that the ack wait ends when the nak's delay does.
-        let delayed = delayed.map(|it| {
+        let delayed = delayed.map(|delay| {
             clock
-                .to_remote(it.until)
+                .to_remote(delay.until)
                 .saturating_sub(ack_wait)
                 .div_ceil(NANOS_PER_SECOND)
         });
         let entry = PortablePending {
             consumer_sequence,
-            deliveries: delay.map_or(1, |it| u32::try_from(it.deliveries).unwrap_or(1)),
+            deliveries: delay.map_or(1, |delay| u32::try_from(delay.deliveries).unwrap_or(1)),
             since_seconds: delayed
                 .unwrap_or_else(|| clock.to_remote(wall_nanos()) / NANOS_PER_SECOND),
         };
         progress.pending.insert(sequence, entry);
     }
+
     let differences = Differences {
         redeliveries,
         unmatched: ack_pending.saturating_sub(count),
@@ -346,27 +346,41 @@ async fn reconstruct_progress(
 
 /// A search of the copy for the messages that a consumer has delivered.
 struct Search {
-    range: (u64, u64),
+    first: u64,
+    last: u64,
     filters: Vec<String>,
     listed_max: u64,
 }
 
 impl Search {
+    /// A search from `first` to `last` that only counts the matches.
+    fn new(consumer: &ConsumerInfo, first: u64, last: u64) -> Search {
+        let filters = consumer.config.parsed.filters();
+        Search {
+            first,
+            last,
+            filters: filters.map(str::to_owned).collect(),
+            listed_max: 0,
+        }
+    }
+
     /// Returns the first `listed_max` unacked matches, and the total number of unacked matches.
     async fn run(
         &self,
         session: &mut Session,
         acks: Option<&ConsumerAcks>,
     ) -> Result<(Vec<u64>, u64)> {
-        let (mut next, last) = self.range;
+        let mut next = self.first;
         let mut unacked = Vec::new();
         let mut count = 0;
-        while next <= last {
-            let found = session.find(next, last, &self.filters).await?;
-            for sequence in found.ranges.iter().flat_map(|it| it.0..=it.1) {
-                if !acks.is_some_and(|it| it.is_done(sequence)) {
+        while next <= self.last {
+            let found = session.find(next, self.last, &self.filters).await?;
+            for sequence in found.ranges.iter().flat_map(|&(from, to)| from..=to) {
+                if !acks.is_some_and(|acks| acks.is_done(sequence)) {
                     count += 1;
-                    unacked.extend((count <= self.listed_max).then_some(sequence));
+                    if count <= self.listed_max {
+                        unacked.push(sequence);
+                    }
                 }
             }
             next = found.next;

@@ -95,6 +95,7 @@ impl StreamCopy {
         if self.is_verified() {
             return Ok(());
         }
+
         let _permit = sides.throttle.bulk.acquire().await;
         let last = self.state.last_seq;
         let started_at = Instant::now();
@@ -102,7 +103,7 @@ impl StreamCopy {
             && time_slice.is_none_or(|time_slice| started_at.elapsed() < time_slice)
         {
             let first = self.verified.last + 1;
-            let batch = read(&mut self.reader, sides, &self.original, (first, last)).await?;
+            let batch = read(&mut self.reader, sides, &self.original, first, last).await?;
             if self.compare(sides, first, last, &batch).await?.is_some() {
                 return self.handle_mismatch();
             }
@@ -123,11 +124,13 @@ impl StreamCopy {
         let mut expected = 1;
         let mut first = 1;
         while first <= last {
-            let batch = read(&mut self.reader, sides, &self.original, (first, last)).await?;
+            let batch = read(&mut self.reader, sides, &self.original, first, last).await?;
             if let Some(sequence) = self.compare(sides, first, last, &batch).await? {
                 return Ok(Some(Difference::Content(sequence)));
             }
-            for &MessageDigest(sequence, ..) in batch.digests.iter().filter(|it| it.0 <= last) {
+            for &MessageDigest(sequence, ..) in
+                batch.digests.iter().filter(|digest| digest.0 <= last)
+            {
                 if sequence > expected {
                     unserved.push(expected..sequence);
                 }
@@ -171,7 +174,7 @@ impl StreamCopy {
         let last = self.original.state.last_seq;
         let mut first = read_through + 1;
         while first <= last {
-            let batch = read(&mut self.reader, sides, &self.original, (first, last)).await?;
+            let batch = read(&mut self.reader, sides, &self.original, first, last).await?;
             served_count += batch.digests.partition_point(|digest| digest.0 <= last) as u64;
             first = batch.last + 1;
         }
@@ -235,7 +238,7 @@ impl StreamCopy {
         let range = DigestRange {
             first,
             last: batch.last.min(last),
-            digests: &batch.digests[..batch.digests.partition_point(|it| it.0 <= last)],
+            digests: &batch.digests[..batch.digests.partition_point(|digest| digest.0 <= last)],
             may_be_replaced: false,
         };
         range.first_difference(sides, self.name()).await
@@ -275,9 +278,9 @@ async fn read(
     reader: &mut Reader,
     sides: &Sides,
     original: &StreamInfo,
-    range: (u64, u64),
+    first: u64,
+    last: u64,
 ) -> Result<Batch> {
-    let (first, last) = range;
     // A bulk read, in which messages do not replace earlier ones.
     let batch = reader
         .read(sides, original, first, last, true, false)
@@ -314,16 +317,23 @@ impl DigestRange<'_> {
                     "the new side needs Trunkline 0.6 or later",
                 ));
             }
-            let (current, remaining) = rest.split_at(rest.partition_point(|it| it.0 < stored.next));
+
+            let (current, remaining) =
+                rest.split_at(rest.partition_point(|digest| digest.0 < stored.next));
             let mut expected = DigestShown::default();
-            current.iter().for_each(|it| expected.add(*it));
+            for digest in current {
+                expected.add(*digest);
+            }
             if (expected.messages, expected.sum) != (stored.messages, stored.sum) {
                 // The sums differ. Repeat the request, now for the digest of each message.
-                if !std::mem::replace(&mut wants_details, true) {
+                if !wants_details {
+                    wants_details = true;
                     continue;
                 }
                 for MessageDigest(sequence, time, hash) in current.iter().copied() {
-                    let found = stored.details.binary_search_by_key(&sequence, |it| it.0);
+                    let found = stored
+                        .details
+                        .binary_search_by_key(&sequence, |digest| digest.0);
                     let is_mismatch = match found.map(|index| stored.details[index]) {
                         // The copy keeps timestamps monotonic, so its timestamp may be later.
                         Ok(copy) => copy.2 != hash || copy.1 < time,

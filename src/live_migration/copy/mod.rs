@@ -23,10 +23,10 @@ mod session;
 mod start;
 
 use crate::client::{Side, StreamInfo};
-use crate::failure::{Failure, Result, none_if_not_found};
+use crate::failure::{Failure, Result};
 use content::DigestRange;
 use reader::Reader;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::cell::Cell;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
@@ -35,7 +35,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 use trunkline_api::config::StreamConfig;
 use trunkline_api::config::filling::{FILLED, FILLING_KEY};
-use trunkline_api::errors::{MIRROR_NOT_UPDATABLE, STREAM_INVALID_CONFIG, STREAM_NOT_FOUND};
+use trunkline_api::errors::{MIRROR_NOT_UPDATABLE, STREAM_INVALID_CONFIG};
 use trunkline_api::requests::{FillOrder, FillRecord, FillShown};
 use trunkline_log::Change;
 
@@ -53,8 +53,14 @@ pub(crate) struct Sides {
     pub(crate) new: Side,
     pub(crate) drops_placement: bool,
     pub(crate) throttle: Rc<Throttle>,
-    /// Messages and bytes that this run has copied.
-    pub(crate) copied: Cell<(u64, u64)>,
+    /// Totals for this run.
+    pub(crate) copied: Cell<Copied>,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Copied {
+    pub(crate) messages: u64,
+    pub(crate) bytes: u64,
 }
 
 /// Rate and memory limits shared by the copies of all accounts.
@@ -132,8 +138,11 @@ impl Sides {
     /// Accounts for a read, and sleeps as long as the rate limit requires.
     async fn record_and_throttle(&self, messages: u64, bytes: u64) {
         let throttle = &self.throttle;
-        let previous = self.copied.get();
-        self.copied.set((previous.0 + messages, previous.1 + bytes));
+        self.copied.update(|copied| Copied {
+            messages: copied.messages + messages,
+            bytes: copied.bytes + bytes,
+        });
+
         if let Some(rate) = throttle.rate.get() {
             let earliest = Instant::now() - self.max_burst();
             let cost = Duration::from_secs_f64(bytes as f64 / rate as f64);
@@ -163,12 +172,8 @@ impl Sides {
 
     pub(crate) async fn delete_copy(&self, name: &str) -> Result<()> {
         // Another run may have opened the copy.
-        if (self.new.stream(name).await?).is_some_and(|it| it.config.parsed.is_filling()) {
-            let deleted = self
-                .new
-                .execute(&format!("STREAM.DELETE.{name}"), &Value::Null)
-                .await;
-            none_if_not_found(deleted, &STREAM_NOT_FOUND)?;
+        if (self.new.stream(name).await?).is_some_and(|copy| copy.config.parsed.is_filling()) {
+            self.new.delete_stream(name).await?;
         }
         Ok(())
     }
@@ -234,6 +239,7 @@ impl StreamCopy {
             self.is_replaced = false;
             self.verified = Verified::new(&self.original);
         }
+
         let last = self.original.state.last_seq;
         match self.copy_to(sides, last, Some(sides.time_slice())).await {
             // The original may have removed the messages that are using up the space.
@@ -241,12 +247,14 @@ impl StreamCopy {
                 self.session = Some(self.take_session(sides).await?);
                 let previous = self.state.messages;
                 self.prove(sides).await?;
-                return (self.state.messages < previous)
-                    .then_some(false)
-                    .ok_or(failure);
+                if self.state.messages < previous {
+                    return Ok(false);
+                }
+                return Err(failure);
             }
             copied => copied?,
         }
+
         let has_surplus = self.state.messages > self.original.state.messages;
         if has_surplus && self.proved_at.elapsed() > PROOF_INTERVAL {
             self.prove(sides).await?;
@@ -284,17 +292,20 @@ impl StreamCopy {
                 return Ok(());
             }
         }
+
         let first = self.original.state.first_seq;
         let has_removed_prefix = self.state.messages > 0 && self.state.first_seq < first;
         if self.state.last_seq >= last && !has_removed_prefix {
             return Ok(());
         }
+
         // After a failure it is unknown which records arrived, so the session is dropped.
         let mut session = self.take_session(sides).await?;
         if !self.is_verified() {
             self.session = Some(session);
             return Err(Failure::transient("another run has written to the copy"));
         }
+
         let mut position = self.state.last_seq;
         if has_removed_prefix {
             session.write(&FillRecord::Change(Change::Remove(0, first - 1)));
@@ -302,6 +313,7 @@ impl StreamCopy {
         if position < last {
             self.check_history(sides).await?;
         }
+
         let is_bulk =
             last.saturating_sub(position.max(first)) > reader::GET_RANGE_MAX && allows_bulk;
         let _permit = if is_bulk {
@@ -309,6 +321,7 @@ impl StreamCopy {
         } else {
             None
         };
+
         let started_at = Instant::now();
         // With a per-subject limit, let each message evict older ones in the copy, as it did in the
         // original.
@@ -339,6 +352,7 @@ impl StreamCopy {
                 provenance.merge(batch.provenance);
                 position = batch.last;
             }
+
             self.commit(session).await?;
             let range = DigestRange {
                 first,
@@ -368,10 +382,7 @@ impl StreamCopy {
         }
         let mut session = self.take_session(sides).await?;
         for (key, position) in positions {
-            session.write(&FillRecord::Control(Box::new(FillOrder::Source {
-                key,
-                position,
-            })));
+            session.write_order(FillOrder::Source { key, position });
         }
         self.commit(session).await
     }
@@ -395,18 +406,16 @@ impl StreamCopy {
 
     /// Opens the copy to clients. New messages get sequences after `last`.
     pub(crate) async fn open(&self, sides: &Sides, last: u64) -> Result<()> {
-        let copy = if last > self.state.last_seq {
-            sides.new.stream(self.name()).await?
-        } else {
-            None
-        };
-        if copy.is_some_and(|it| {
-            it.config.parsed.is_filling() && it.state.last_seq >= self.state.last_seq
-        }) {
+        if last > self.state.last_seq
+            && let Some(copy) = sides.new.stream(self.name()).await?
+            && copy.config.parsed.is_filling()
+            && copy.state.last_seq >= self.state.last_seq
+        {
             let mut session = Session::start(&sides.new, self.name()).await?;
-            session.write(&FillRecord::Control(Box::new(FillOrder::Reserve { last })));
+            session.write_order(FillOrder::Reserve { last });
             session.finish().await?;
         }
+
         let mut config = configs::copy_config(&self.original, sides);
         config
             .metadata
@@ -435,6 +444,7 @@ impl StreamCopy {
                 "Trunkline lacks a setting: {reason}"
             )));
         }
+
         let verb = match sides.new.stream(&name).await? {
             None => Some("CREATE"),
             Some(copy) if !copy.config.parsed.is_filling() => {
@@ -443,7 +453,8 @@ impl StreamCopy {
                 ));
             }
             Some(copy) => {
-                let limits = [&copy.config.parsed, &desired].map(|it| it.max_msgs_per_subject);
+                let limits =
+                    [&copy.config.parsed, &desired].map(|config| config.max_msgs_per_subject);
                 let limit_was_raised = limits[0] > 0 && !(1..=limits[0]).contains(&limits[1]);
                 if limit_was_raised && !self.is_conservative {
                     return self.invalidate("the stream keeps more messages of a subject now");
@@ -451,16 +462,14 @@ impl StreamCopy {
                 (configs::strip_server_metadata(copy.config.parsed) != desired).then_some("UPDATE")
             }
         };
+
         if let Some(verb) = verb {
-            match sides
-                .new
-                .execute(&format!("STREAM.{verb}.{name}"), &json!(desired))
-                .await
-            {
-                Err(it)
+            let request = format!("STREAM.{verb}.{name}");
+            match sides.new.execute(&request, &json!(desired)).await {
+                Err(failure)
                     if verb == "UPDATE"
-                        && (it.is_api_error(&STREAM_INVALID_CONFIG)
-                            || it.is_api_error(&MIRROR_NOT_UPDATABLE)) =>
+                        && (failure.is_api_error(&STREAM_INVALID_CONFIG)
+                            || failure.is_api_error(&MIRROR_NOT_UPDATABLE)) =>
                 {
                     return self.invalidate(
                         "the stream's new configuration cannot be applied to the copy",
@@ -469,6 +478,7 @@ impl StreamCopy {
                 result => result?,
             }
         }
+
         self.applied_config = Some(desired);
         self.session = Some(self.take_session(sides).await?);
         Ok(())

@@ -12,7 +12,7 @@
 
 use super::Sides;
 use super::provenance::Provenance;
-use crate::client::{Connection, Delivery, StoredMessage, StreamInfo, Subscription};
+use crate::client::{Connection, Delivery, Sequences, StoredMessage, StreamInfo, Subscription};
 use crate::failure::{Failure, Result};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -54,7 +54,8 @@ pub(super) struct Batch {
 
 struct Consumer {
     /// The API subjects for pulling from the consumer and for deleting it.
-    api_subjects: [String; 2],
+    pull_subject: String,
+    delete_subject: String,
     inbox: String,
     subscription: Subscription,
     pull: Rc<(RefCell<Pull>, Notify)>,
@@ -68,8 +69,8 @@ struct Consumer {
 struct Pull {
     batch: Batch,
     requested: u64,
-    /// Stream and consumer sequence of the last delivery.
-    delivered: (u64, u64),
+    /// The sequences of the last delivery.
+    delivered: Sequences,
     /// Set when the pull has ended: `true` if it is intact, `false` if a delivery was lost.
     is_intact: Option<bool>,
 }
@@ -128,10 +129,8 @@ pub(crate) async fn measure_throughput(sides: &Sides, original: &StreamInfo) -> 
         messages += batch.messages;
     }
     let micros = u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-    Ok(
-        (messages * (state.bytes / state.messages.max(1))).saturating_mul(1_000_000)
-            / micros.max(1),
-    )
+    let bytes = messages * (state.bytes / state.messages.max(1));
+    Ok(bytes.saturating_mul(1_000_000) / micros.max(1))
 }
 
 impl Default for Reader {
@@ -167,8 +166,11 @@ impl Reader {
             replaces,
             ..Batch::default()
         };
+
         let started_at = Instant::now();
-        self.consumer.take_if(|_| !is_bulk);
+        if !is_bulk {
+            self.consumer = None;
+        }
         if is_bulk
             && last - first >= GET_RANGE_MAX
             && uses_consumer(original)
@@ -176,6 +178,7 @@ impl Reader {
         {
             batch = self.pull(sides, original, batch, count).await?;
         }
+
         if batch.messages == 0 {
             let max_gets = sides.throttle.gets_max;
             let weight = u32::try_from(bytes_per_message.div_ceil(GET_BYTES)).unwrap_or(max_gets);
@@ -192,22 +195,31 @@ impl Reader {
                 get_messages(sides, original, &mut batch, count.into(), last).await?;
             // The more messages this read found, the more gets the next one may send.
             self.gets_max = 4 + 16 * batch.messages.saturating_sub(1);
-            if let Some(sequence) = non_utf8_sequence.filter(|_| batch.messages == 0) {
+            if batch.messages == 0
+                && let Some(sequence) = non_utf8_sequence
+            {
                 batch = self
                     .pull_non_utf8_subject(sides, original, batch, sequence)
                     .await?;
             }
         }
+
         self.message_bytes = batch.records.len() as u64 / batch.messages.max(1);
-        // Adapt the window to the time that the read took. nats-server disconnects a client whose
-        // pending output it cannot write within 10 s.
-        let elapsed = started_at.elapsed();
-        let round_trip = sides.old.round_trip;
-        let next_batch_bytes = match elapsed {
-            _ if elapsed < 2 * round_trip => self.batch_bytes * 4,
-            _ if elapsed < Duration::from_millis(100).max(5 * round_trip) => self.batch_bytes * 2,
-            _ if elapsed < Duration::from_secs(1) + 5 * round_trip => self.batch_bytes,
-            _ => self.batch_bytes / 4,
+        self.adapt_window(&batch, started_at.elapsed(), sides.old.round_trip);
+        Ok(batch)
+    }
+
+    /// Adapts the window to the time that reading `batch` took. nats-server disconnects a client
+    /// whose pending output it cannot write within 10 s.
+    fn adapt_window(&mut self, batch: &Batch, elapsed: Duration, round_trip: Duration) {
+        let next_batch_bytes = if elapsed < 2 * round_trip {
+            self.batch_bytes * 4
+        } else if elapsed < Duration::from_millis(100).max(5 * round_trip) {
+            self.batch_bytes * 2
+        } else if elapsed < Duration::from_secs(1) + 5 * round_trip {
+            self.batch_bytes
+        } else {
+            self.batch_bytes / 4
         };
         let max_bytes = if round_trip < LOW_LATENCY_RTT {
             LOW_LATENCY_BATCH_BYTES_MAX
@@ -219,7 +231,6 @@ impl Reader {
         self.batch_bytes = next_batch_bytes
             .min(growth_cap)
             .clamp(*BATCH_BYTES.start(), max_bytes);
-        Ok(batch)
     }
 
     /// Reads a message whose subject is not UTF-8, which the JSON response to a get cannot
@@ -250,11 +261,11 @@ impl Reader {
         batch: Batch,
         count: u64,
     ) -> Result<Batch> {
-        let is_usable = |it: &Consumer| {
-            it.used_at.elapsed() < IDLE_TIMEOUT
-                && it.server == original.leader()
-                && it.pull.0.borrow().delivered.0 == batch.last
-                && it.subscription.connection.check_open().is_ok()
+        let is_usable = |consumer: &Consumer| {
+            consumer.used_at.elapsed() < IDLE_TIMEOUT
+                && consumer.server == original.leader()
+                && consumer.pull.0.borrow().delivered.stream_seq == batch.last
+                && consumer.subscription.connection.check_open().is_ok()
         };
         let mut consumer = match self.consumer.take().filter(is_usable) {
             Some(consumer) => consumer,
@@ -266,6 +277,7 @@ impl Reader {
                 created => created?,
             },
         };
+
         let batch = consumer.pull(batch, count).await?;
         self.consumer = Some(consumer);
         Ok(batch)
@@ -292,6 +304,7 @@ async fn get_messages(
         }
         batch.add_stored(&message)?;
     }
+
     if batch.last == end {
         return Ok(None);
     }
@@ -300,7 +313,7 @@ async fn get_messages(
     } else {
         None
     };
-    match next.filter(|it| it.seq <= last) {
+    match next.filter(|message| message.seq <= last) {
         Some(message) if !is_subject_intact(sides, name, &message).await? => Ok(Some(message.seq)),
         Some(message) => batch.add_stored(&message).map(|()| None),
         None => {
@@ -327,7 +340,7 @@ async fn is_subject_intact(sides: &Sides, stream: &str, message: &StoredMessage)
         .old
         .message(stream, message.seq, Some(&message.subject))
         .await?;
-    if by_subject.is_some_and(|it| it.seq == message.seq) {
+    if by_subject.is_some_and(|found| found.seq == message.seq) {
         return Ok(true);
     }
     match sides.old.message(stream, message.seq, None).await? {
@@ -357,8 +370,12 @@ impl Batch {
 
     #[inline]
     fn add(&mut self, sequence: u64, time: u64, delivery: &Delivery<'_>) -> Option<()> {
+        if sequence <= self.last {
+            return None;
+        }
+
         let message = NewMessage {
-            subject: Subject::new(delivery.subject).filter(|_| sequence > self.last)?,
+            subject: Subject::new(delivery.subject)?,
             headers: delivery.headers,
             payload: delivery.payload,
             time,
@@ -376,7 +393,8 @@ impl Batch {
             self.provenance.record_gap(sequence - 1);
         }
         self.provenance.record(sequence, delivery.headers);
-        (self.last, self.messages) = (sequence, self.messages + 1);
+        self.last = sequence;
+        self.messages += 1;
         Some(())
     }
 }
@@ -412,11 +430,13 @@ impl Consumer {
         if original.config.parsed.consumer_limits.inactive_threshold.0 == 0 {
             config["inactive_threshold"] = (2 * IDLE_TIMEOUT.as_secs() * 1_000_000_000).into();
         }
+
         let body = json!({ "stream_name": stream, "config": config });
         let request = format!("CONSUMER.CREATE.{stream}.{name}");
         let created: Value = sides.old.request(&request, &body).await?;
+
         let pull = Rc::new((RefCell::new(Pull::default()), Notify::new()));
-        pull.0.borrow_mut().delivered = (position, 0);
+        pull.0.borrow_mut().delivered.stream_seq = position;
         let inbox = connection.new_inbox();
         let shared = Rc::clone(&pull);
         let on_delivery = move |_: &Connection, delivery: &Delivery<'_>| {
@@ -425,19 +445,24 @@ impl Consumer {
                 shared.1.notify_one();
             }
         };
-        let requests =
-            ["MSG.NEXT", "DELETE"].map(|verb| format!("CONSUMER.{verb}.{stream}.{name}"));
+
+        let server = match created["cluster"]["leader"].as_str() {
+            Some(server) if !original.leader().is_empty() => server,
+            _ => original.leader(),
+        };
+        let api_subject = |verb| {
+            sides
+                .old
+                .api_subject(&format!("CONSUMER.{verb}.{stream}.{name}"))
+        };
         Ok(Consumer {
-            api_subjects: requests.map(|it| sides.old.api_subject(&it)),
+            pull_subject: api_subject("MSG.NEXT"),
+            delete_subject: api_subject("DELETE"),
             subscription: connection.subscribe(&inbox, None, on_delivery),
             inbox,
             pull,
             batch_max: created["config"]["max_batch"].as_u64().unwrap_or(u64::MAX),
-            server: created["cluster"]["leader"]
-                .as_str()
-                .filter(|_| !original.leader().is_empty())
-                .unwrap_or_else(|| original.leader())
-                .to_owned(),
+            server: server.to_owned(),
             used_at: Instant::now(),
         })
     }
@@ -452,15 +477,13 @@ impl Consumer {
             delivered: previous.delivered,
             is_intact: None,
         });
+
         let bytes_max =
             BATCH_BYTES.end() + BATCH_BYTES.end() / 2 + connection.info.max_payload as u64;
         let body = json!({ "batch": requested, "max_bytes": bytes_max, "no_wait": true });
-        connection.publish(
-            &self.api_subjects[0],
-            &self.inbox,
-            b"",
-            body.to_string().as_bytes(),
-        );
+        let body = body.to_string();
+        connection.publish(&self.pull_subject, &self.inbox, b"", body.as_bytes());
+
         loop {
             let previous = pull.borrow().batch.messages;
             let waited = connection
@@ -482,7 +505,7 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        (self.subscription.connection).publish(&self.api_subjects[1], &self.inbox, b"", b"");
+        (self.subscription.connection).publish(&self.delete_subject, &self.inbox, b"", b"");
     }
 }
 
@@ -492,14 +515,17 @@ impl Pull {
     fn handle_delivery(&mut self, delivery: &Delivery<'_>) -> bool {
         // A status message has no reply subject. Whatever the status, gets can continue from here.
         self.is_intact = parse_ack(delivery.reply).map_or(Some(true), |(_, numbers)| {
-            let sequence = numbers.stream_sequence;
+            let stream_seq = numbers.stream_sequence;
             let consumer_seq = numbers.consumer_sequence;
-            if consumer_seq != self.delivered.1 + 1 {
+            if consumer_seq != self.delivered.consumer_seq + 1 {
                 return Some(false);
-            } else if self.batch.add(sequence, numbers.time, delivery).is_none() {
+            } else if self.batch.add(stream_seq, numbers.time, delivery).is_none() {
                 return Some(true);
             }
-            self.delivered = (sequence, consumer_seq);
+            self.delivered = Sequences {
+                consumer_seq,
+                stream_seq,
+            };
             (self.batch.messages == self.requested).then_some(true)
         });
         self.is_intact.is_some()

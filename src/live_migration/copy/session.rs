@@ -62,6 +62,11 @@ impl Session {
         record.write(&mut self.records);
     }
 
+    /// Buffers a control record.
+    pub(super) fn write_order(&mut self, order: FillOrder) {
+        self.write(&FillRecord::Control(Box::new(order)));
+    }
+
     /// Sends the buffered records, then `records`. Waits only if too many chunks are in flight.
     pub(super) async fn send(&mut self, records: &[u8]) -> Result<()> {
         let buffered = std::mem::take(&mut self.records);
@@ -94,11 +99,11 @@ impl Session {
         filters: &[String],
     ) -> Result<FoundMessages> {
         let filters = filters.to_vec();
-        self.write(&FillRecord::Control(Box::new(FillOrder::Find {
+        self.write_order(FillOrder::Find {
             first,
             last,
             filters,
-        })));
+        });
         self.finish().await?;
         let found = self.state.found.take();
         found.ok_or_else(|| Failure::permanent("the new side did not respond to a search"))
@@ -151,9 +156,11 @@ pub(crate) async fn probe(new: &Side, template: &StreamConfig) -> Result<Probe> 
     let mut config = internal_config(PROBE_NAME, template.storage, template.num_replicas.max(1));
     config.placement.clone_from(&template.placement);
     let delete_request = format!("STREAM.DELETE.{PROBE_NAME}");
+
     if (new.stream(PROBE_NAME).await?).is_some_and(|existing| existing.config.parsed.is_filling()) {
         new.execute(&delete_request, &Value::Null).await?;
     }
+
     let create_request = format!("STREAM.CREATE.{PROBE_NAME}");
     let stream = new.request(&create_request, &json!(config)).await?;
     let capacity = async {

@@ -26,9 +26,12 @@ pub(super) async fn first_sequence(
     let config = &consumer.config.parsed;
     let has_delivered_nothing = consumer.delivered == Sequences::default();
     let lacks_floor = consumer.num_ack_pending > 0 && consumer.ack_floor == Sequences::default();
+    if !has_delivered_nothing && !lacks_floor {
+        return Ok(1);
+    }
+
     let filters: Vec<String> = config.filters().map(str::to_owned).collect();
     let start = match (config.deliver_policy, config.opt_start_time) {
-        _ if !has_delivered_nothing && !lacks_floor => 1,
         (DeliverPolicy::New, _) => first_sequence_since(sides, original, consumer.created).await?,
         (DeliverPolicy::Last, _) => {
             let end = first_sequence_since(sides, original, consumer.created).await?;
@@ -45,6 +48,8 @@ pub(super) async fn first_sequence(
         }
         _ => 1,
     };
+
+    // Reject a start that leaves fewer messages than the consumer has pending.
     if has_delivered_nothing && start > 1 {
         let last = session.state.last_seq;
         if count_matches(session, start, last, &filters).await?.count < consumer.num_pending {
@@ -59,11 +64,8 @@ async fn first_sequence_since(sides: &Sides, original: &StreamInfo, time: Time) 
     let mut range = 1..original.state.last_seq + 1;
     while !range.is_empty() {
         let middle = range.start.midpoint(range.end);
-        match sides
-            .old
-            .message(original.name(), middle, Some(">"))
-            .await?
-        {
+        let message = sides.old.message(original.name(), middle, Some(">"));
+        match message.await? {
             Some(message) if message.time < time => range.start = message.seq + 1,
             _ => range.end = middle,
         }

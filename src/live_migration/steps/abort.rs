@@ -37,58 +37,61 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
     let find_all = async || -> Result<Option<Vec<AbortTargets>>> {
         let targets = for_accounts(accounts, find_targets).await;
         Ok(targets
-            .map_err(|it| it.context(UNREACHABLE_ADVICE))?
+            .map_err(|failure| failure.context(UNREACHABLE_ADVICE))?
             .into_iter()
             .collect())
     };
     let Some(targets) = find_all().await? else {
         return Ok(false);
     };
+
     for_accounts(accounts, async |migration| {
         runs::claim(migration, &[], &[]).await
     })
     .await?;
-    let max_epoch = targets.iter().map(|it| it.max_epoch).max().unwrap_or(0);
+    let max_epoch = targets
+        .iter()
+        .map(|targets| targets.max_epoch)
+        .max()
+        .unwrap_or(0);
     // Do not create a record if there is none, because then no cut-over is in progress.
     let lock = CutOverLock::acquire(accounts, |_| Vec::new(), max_epoch, Phase::Undoing).await?;
+
     // A cut-over may have opened the copies before this run acquired the record.
     let Some(targets) = find_all().await? else {
         lock.end(false).await?;
         return Ok(false);
     };
-    let pairs = || accounts.iter().zip(&targets);
-    let deleted =
-        pairs().flat_map(|(migration, it)| it.copies.iter().map(move |name| (migration, name)));
-    let futures = deleted.map(|(migration, name)| {
+
+    let copies = accounts
+        .iter()
+        .zip(&targets)
+        .flat_map(|(migration, targets)| targets.copies.iter().map(move |name| (migration, name)));
+    let deletions = copies.map(|(migration, name)| {
         retry_with_warning(&migration.report, "waiting", async move || {
             migration.sides.delete_copy(name).await
         })
     });
-    let deleted = try_all(futures)
+    let deleted = try_all(deletions)
         .await
-        .map_err(|it| it.context(UNREACHABLE_ADVICE))?
-        .len();
-    let sides = pairs().map(|(migration, it)| {
-        (
-            &migration.sides.old,
-            it.originals.clone(),
-            &migration.report,
-        )
-    });
+        .map_err(|failure| failure.context(UNREACHABLE_ADVICE))?;
+
+    let sides = accounts
+        .iter()
+        .zip(targets)
+        .map(|(migration, targets)| (&migration.sides.old, targets.originals, &migration.report));
     let summary = restore_accounts(sides.collect(), lock.epoch).await;
+
     if summary.failed == 0 {
         lock.end(true).await?;
     }
-    Ok(report_result(report, summary, deleted))
+    Ok(report_result(report, summary, deleted.len()))
 }
 
 /// Finds the streams to restore and the copies to delete. Returns `None` if a copy is already open.
 async fn find_targets(migration: &Migration) -> Result<Option<AbortTargets>> {
-    let originals = selected_streams(&migration.sides.old, &migration.selection).await?;
-    let mut max_epoch = 0;
     let sides = &migration.sides;
-    let mut copies = Vec::new();
-    let mut is_too_late = false;
+    let originals = selected_streams(&sides.old, &migration.selection).await?;
     let mut names: BTreeSet<_> = unfinished_copies(migration).await?.into_iter().collect();
     names.retain(|name| migration.selection.selects(name));
     names.extend(originals.iter().cloned());
@@ -97,13 +100,15 @@ async fn find_targets(migration: &Migration) -> Result<Option<AbortTargets>> {
             Ok((sides.old.stream(name).await?, sides.new.stream(name).await?))
         })
     });
+
+    let mut max_epoch = 0;
+    let mut copies = Vec::new();
+    let mut is_too_late = false;
     for (original, copy) in try_all(pairs).await? {
-        max_epoch = max_epoch.max(
-            original
-                .as_ref()
-                .and_then(configs::fence_of)
-                .map_or(0, |it| it.epoch),
-        );
+        if let Some(fence) = original.as_ref().and_then(configs::fence_of) {
+            max_epoch = max_epoch.max(fence.epoch);
+        }
+
         let Some(copy) = copy else { continue };
         let name = copy.name();
         let is_filling = copy.config.parsed.is_filling();
@@ -130,6 +135,7 @@ async fn find_targets(migration: &Migration) -> Result<Option<AbortTargets>> {
             }
         }
     }
+
     let found = AbortTargets {
         originals,
         copies,
@@ -147,7 +153,7 @@ pub(super) async fn run_without_new_side<'a>(
     let futures = accounts.map(async |(old, selection, report)| {
         let names = selected_streams(old, selection)
             .await
-            .map_err(|it| report.with_account(it))?;
+            .map_err(|failure| report.with_account(failure))?;
         Ok((old, names, report))
     });
     let summary = restore_accounts(try_all(futures).await?, u64::MAX).await;
@@ -162,7 +168,10 @@ async fn restore_accounts(
     let futures = accounts.iter().map(async |(old, names, report)| {
         // The rollback continues without the streams that do not respond.
         let listed = old.streams().await.unwrap_or_default();
-        let mut unselected: BTreeMap<_, _> = listed.iter().map(|it| (it.name(), it)).collect();
+        let mut unselected: BTreeMap<_, _> = listed
+            .iter()
+            .map(|stream| (stream.name(), stream))
+            .collect();
         let originals = names.iter().map(|name| Original {
             old,
             name,
@@ -173,13 +182,11 @@ async fn restore_accounts(
             report,
         });
         let originals: Vec<_> = originals.collect();
+
         for (name, stream) in unselected {
-            if configs::fence_of(stream).is_some_and(|it| it.last_seq.is_none()) {
-                report.emit_for_stream(
-                    "note",
-                    name,
-                    "stays fenced, because this run did not select it",
-                );
+            if configs::fence_of(stream).is_some_and(|fence| fence.last_seq.is_none()) {
+                let text = "stays fenced, because this run did not select it";
+                report.emit_for_stream("note", name, text);
             }
         }
         originals
@@ -192,11 +199,9 @@ async fn restore_accounts(
 }
 
 async fn selected_streams(old: &Side, selection: &Selection) -> Result<Vec<String>> {
-    let names = retry(async || old.stream_names().await).await?;
-    Ok(names
-        .into_iter()
-        .filter(|name| selection.selects(name))
-        .collect())
+    let mut names = retry(async || old.stream_names().await).await?;
+    names.retain(|name| selection.selects(name));
+    Ok(Vec::from_iter(names))
 }
 
 /// Reports the result. Returns whether all streams were restored.

@@ -14,14 +14,14 @@
 use super::flows::Flows;
 use super::migration::{Interruption, Migration};
 use super::old_side;
-use super::origins::{self, OriginEnds, OriginId};
+use super::origins::{self, OriginEnd, OriginEnds, OriginId};
 use super::record::CutOverLock;
 use super::survey::is_gone;
 use crate::client::{ConsumerInfo, REQUESTS_MAX, StreamInfo};
 use crate::copy::{MovedConsumer, Proof, StreamAcks, StreamCopy, configs, feeds_mirror_or_source};
 use crate::failure::{Failure, Result};
 use crate::report::Report;
-use crate::tasks::{retry_with_warning, run_concurrently, wall_nanos};
+use crate::tasks::{retry_with_warning, run_concurrently};
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -36,9 +36,8 @@ pub(super) struct ClosingStream<'a> {
     pub(super) origins: BTreeMap<OriginId, usize>,
     /// The index of this stream's group in [`Flows::opening`].
     pub(super) unfence_order: usize,
-    /// For origins outside the cut-over whose end is needed: the last sequence, and when it was
-    /// first seen.
-    external_origins: BTreeMap<OriginId, (u64, Instant)>,
+    /// The origins outside the cut-over whose end is needed.
+    external_origins: BTreeMap<OriginId, ExternalEnd>,
     /// The original's consumers, as last read.
     consumers: Vec<ConsumerInfo>,
     pub(super) moved_consumers: Vec<MovedConsumer>,
@@ -48,6 +47,12 @@ pub(super) struct ClosingStream<'a> {
     pub(super) is_deleted: bool,
     /// The [identity](crate::client::Side::identity) of the old side before the cut-over.
     old_identity: Option<String>,
+}
+
+/// The last sequence of an origin that is outside the cut-over.
+struct ExternalEnd {
+    last_seq: u64,
+    first_seen_at: Instant,
 }
 
 /// Closes all streams of a cut-over.
@@ -80,28 +85,30 @@ impl<'a> Closer<'a, '_> {
     /// Pauses, fences and finishes. Returns the time of the first fence.
     pub(super) async fn close(&mut self, flows: &Flows) -> Result<Instant> {
         let lock = self.lock;
-        let is_fenced = |it: &ClosingStream<'_>| configs::fence_of(&it.copy.original).is_some();
+        let is_fenced =
+            |stream: &ClosingStream<'_>| configs::fence_of(&stream.copy.original).is_some();
         if lock.previous_phase.is_some() || self.streams.iter().any(is_fenced) {
             // An earlier run may merely be stalled, and about to roll back. Take over its fences,
             // and wait for its leases to expire.
-            let claim = async |it: &mut ClosingStream<'_>| {
-                it.refresh().await?;
-                if is_fenced(it) {
-                    it.fence(lock).await
-                } else {
-                    Ok(())
+            let claim = async |stream: &mut ClosingStream<'_>| {
+                stream.refresh().await?;
+                if is_fenced(stream) {
+                    stream.fence(lock).await?;
                 }
+                Ok(())
             };
             self.for_each(None, claim).await?;
             let leases = self
                 .streams
                 .iter()
-                .map(|it| old_side::fence_lease(&it.migration.sides.old));
+                .map(|stream| old_side::fence_lease(&stream.migration.sides.old));
             sleep(2 * leases.max().unwrap_or_default()).await;
         }
+
         let text = "Pausing the consumers of the old side";
         self.report.emit("pausing", text, json!({}));
         self.pause().await?;
+
         self.report
             .emit("fencing", "Fencing the old streams", json!({}));
         self.fence_and_finish(flows).await
@@ -115,7 +122,7 @@ impl<'a> Closer<'a, '_> {
 
     /// Migrates the consumers of the streams at `indexes` (ascending) again.
     pub(super) async fn finish_again(&mut self, indexes: &[usize]) -> Result<()> {
-        let ends = self.streams.iter().map(|it| it.copy.state.last_seq);
+        let ends = self.streams.iter().map(|stream| stream.copy.state.last_seq);
         self.finish(indexes, &mut ends.enumerate().collect()).await
     }
 
@@ -125,18 +132,22 @@ impl<'a> Closer<'a, '_> {
         let fenced_at = Instant::now();
         let mut finished = BTreeMap::new();
         for group in &flows.upstream {
-            self.for_each(Some(group), async |it| it.fence(lock).await)
+            self.for_each(Some(group), async |stream| stream.fence(lock).await)
                 .await?;
             let fenced_at = Instant::now();
             self.finish(group, &mut finished).await?;
-            let has_origins =
-                |it: &usize| self.streams[*it].copy.original.config.parsed.has_origins();
+
+            let has_origins = |index: &usize| {
+                let original = &self.streams[*index].copy.original;
+                original.config.parsed.has_origins()
+            };
             let quiet_since = if group.iter().any(has_origins) {
                 Instant::now()
             } else {
                 fenced_at
             };
             tokio::time::sleep_until(quiet_since + REPUBLISH_DELAY).await;
+
             // Check for an abort before fencing the next group. After an abort, this group serves
             // again and must be able to republish into the next.
             let confirm = async || {
@@ -145,13 +156,16 @@ impl<'a> Closer<'a, '_> {
             };
             retry_with_warning(self.report, "the cut-over is waiting", confirm).await?;
         }
+
+        // The remaining streams republish nothing, so they are fenced together.
         let mut others = flows.others.concat();
         others.sort_unstable();
-        self.for_each(Some(&others), async |it| it.fence(lock).await)
+        self.for_each(Some(&others), async |stream| stream.fence(lock).await)
             .await?;
         for group in &flows.others {
             self.finish(group, &mut finished).await?;
         }
+
         self.check_origins(&finished).await?;
         Ok(fenced_at)
     }
@@ -162,26 +176,31 @@ impl<'a> Closer<'a, '_> {
             stream.copy.is_cutting_over = true;
             stream.migration.acks.borrow_mut().retains_payloads = true;
         }
+
         let started_at = Instant::now();
         // Pause all consumers first, then wait for their acks concurrently.
         for await_acks in [false, true] {
-            let pause = async |it: &mut ClosingStream<'_>| {
-                if await_acks && it.consumers.is_empty() {
+            let pause = async |stream: &mut ClosingStream<'_>| {
+                if await_acks && stream.consumers.is_empty() {
                     return Ok(());
                 }
-                let deadline = if await_acks && old_side::can_pause(&it.migration.sides.old) {
-                    started_at + it.migration.options.ack_wait
+                let deadline = if await_acks && old_side::can_pause(&stream.migration.sides.old) {
+                    started_at + stream.migration.options.ack_wait
                 } else {
                     Instant::now()
                 };
-                it.read_consumers(deadline, true).await.map(drop)
+                stream.read_consumers(deadline, true).await.map(drop)
             };
             self.for_each(None, pause).await?;
         }
-        let catch_up = async |it: &mut ClosingStream<'_>| {
-            it.refresh().await?;
-            let last = it.copy.original.state.last_seq;
-            it.copy.copy_to(&it.migration.sides, last, None).await
+
+        let catch_up = async |stream: &mut ClosingStream<'_>| {
+            stream.refresh().await?;
+            let last = stream.copy.original.state.last_seq;
+            stream
+                .copy
+                .copy_to(&stream.migration.sides, last, None)
+                .await
         };
         self.for_each(None, catch_up).await
     }
@@ -192,13 +211,11 @@ impl<'a> Closer<'a, '_> {
             finished,
             started_at: Instant::now(),
         };
-        self.for_each(Some(group), async |it| it.finish(&round).await)
+        self.for_each(Some(group), async |stream| stream.finish(&round).await)
             .await?;
-        finished.extend(
-            group
-                .iter()
-                .map(|it| (*it, self.streams[*it].copy.state.last_seq)),
-        );
+        for &index in group {
+            finished.insert(index, self.streams[index].copy.state.last_seq);
+        }
         Ok(())
     }
 
@@ -206,27 +223,25 @@ impl<'a> Closer<'a, '_> {
     async fn check_origins(&mut self, finished: &BTreeMap<usize, u64>) -> Result<()> {
         // A mirror has the same sequences on both sides.
         let has_sources =
-            |it: &ClosingStream<'_>| !it.copy.original.config.parsed.sources.is_empty();
-        let origins = self.streams.iter().filter(|it| has_sources(it));
-        let origins = origins.flat_map(|it| it.origins.values().copied());
-        let mut origins: Vec<usize> = origins
-            .filter(|it| has_sources(&self.streams[*it]))
-            .collect();
+            |stream: &ClosingStream<'_>| !stream.copy.original.config.parsed.sources.is_empty();
+        let mut origins = Vec::new();
+        for stream in self.streams.iter().filter(|stream| has_sources(stream)) {
+            origins.extend(stream.origins.values().copied());
+        }
+        origins.retain(|index| has_sources(&self.streams[*index]));
         origins.sort_unstable();
-        self.for_each(Some(&origins), async |it| it.refresh().await)
+        self.for_each(Some(&origins), async |origin| origin.refresh().await)
             .await?;
-        let has_advanced =
-            |it: &&usize| self.streams[**it].copy.original.state.last_seq > finished[*it];
-        let Some(stream) = origins
-            .iter()
-            .find(has_advanced)
-            .map(|it| &self.streams[*it])
-        else {
-            return Ok(());
-        };
-        let text = "another stream sources it, and it still receives messages from its own \
-                    sources. Stop those for the cut-over";
-        Err(stream.with_context(Failure::permanent(text)))
+
+        for index in origins {
+            let origin = &self.streams[index];
+            if origin.copy.original.state.last_seq > finished[&index] {
+                let text = "another stream sources it, and it still receives messages from its own \
+                            sources. Stop those for the cut-over";
+                return Err(origin.with_context(Failure::permanent(text)));
+            }
+        }
+        Ok(())
     }
 
     /// Runs `step` with retries on the streams at `indexes` (ascending), or on all streams.
@@ -238,18 +253,20 @@ impl<'a> Closer<'a, '_> {
         let interruption = self.interruption;
         let step = &step;
         let has_failed = &Cell::new(false);
-        let is_selected = |index: &usize| indexes.is_none_or(|it| it.binary_search(index).is_ok());
-        let streams = self
-            .streams
-            .iter_mut()
-            .enumerate()
-            .filter(|it| is_selected(&it.0));
+        let streams = self.streams.iter_mut().enumerate();
+        let streams = streams.filter(|(index, _)| {
+            indexes.is_none_or(|selected| selected.binary_search(index).is_ok())
+        });
+
         let futures = streams.map(async |(_, stream)| {
             let state = "the cut-over is waiting, and Ctrl-C undoes it";
             let result = retry_with_warning(&stream.migration.report, state, async || {
                 interruption.check()?;
+                if has_failed.get() || stream.is_deleted {
+                    return Ok(());
+                }
+
                 let result = match stream.copy.invalid_reason {
-                    _ if has_failed.get() || stream.is_deleted => Ok(()),
                     Some(reason) => Err(Failure::permanent(reason)),
                     None => step(stream).await,
                 };
@@ -259,8 +276,9 @@ impl<'a> Closer<'a, '_> {
                 result
             });
             let result = result.await.inspect_err(|_| has_failed.set(true));
-            result.map_err(|it| stream.with_context(it))
+            result.map_err(|failure| stream.with_context(failure))
         });
+
         run_concurrently(REQUESTS_MAX, futures)
             .await
             .into_iter()
@@ -311,20 +329,20 @@ impl<'a> ClosingStream<'a> {
     /// Whether the original keeps receiving messages from a stream that is not fenced.
     pub(super) fn has_external_origin(&self) -> bool {
         let mut all_origins = self.copy.original.config.parsed.origins();
-        all_origins.any(|it| {
-            !self
-                .origins
-                .contains_key(&origins::origin_id(&it.name, &it.external))
+        all_origins.any(|origin| {
+            let id = origins::origin_id(&origin.name, &origin.external);
+            !self.origins.contains_key(&id)
         })
     }
 
+    /// Fetches the original's current info.
+    async fn fetch_original(&self) -> Result<StreamInfo> {
+        let old = &self.migration.sides.old;
+        old.stream_with(self.copy.name(), &Value::Null).await
+    }
+
     async fn refresh(&mut self) -> Result<()> {
-        let original = self
-            .migration
-            .sides
-            .old
-            .stream_with(self.copy.name(), &Value::Null)
-            .await?;
+        let original = self.fetch_original().await?;
         self.copy.observe(original);
         Ok(())
     }
@@ -335,24 +353,27 @@ impl<'a> ClosingStream<'a> {
     async fn read_consumers(&mut self, deadline: Instant, awaits_acks: bool) -> Result<StreamAcks> {
         let migration = self.migration;
         let stream = self.copy.name();
-        let progress =
-            |it: &ConsumerInfo| (it.created, it.delivered, it.ack_floor, it.num_ack_pending);
-        let is_idle = |it: &ConsumerInfo| {
-            it.num_ack_pending == 0 || feeds_mirror_or_source(&it.config.parsed)
+        let progress = |consumer: &ConsumerInfo| {
+            (
+                consumer.created,
+                consumer.delivered,
+                consumer.ack_floor,
+                consumer.num_ack_pending,
+            )
+        };
+        let is_idle = |consumer: &ConsumerInfo| {
+            consumer.num_ack_pending == 0 || feeds_mirror_or_source(&consumer.config.parsed)
         };
         loop {
             if !self.consumers.iter().all(is_idle) {
                 migration.flush_acks().await;
-                (migration.acks.borrow_mut()).prune(stream, &self.consumers, wall_nanos());
+                migration.prune_acks(stream, &self.consumers);
             }
-            let acks = migration
-                .acks
-                .borrow()
-                .get(stream)
-                .cloned()
-                .unwrap_or_default();
+
+            let acks = migration.acks_of(stream);
             let latest = old_side::pause(&migration.sides.old, stream).await?;
             let previous = std::mem::replace(&mut self.consumers, latest);
+
             let is_stable = previous
                 .iter()
                 .map(progress)
@@ -360,9 +381,8 @@ impl<'a> ClosingStream<'a> {
             if is_stable && (!awaits_acks || self.consumers.iter().all(is_idle)) {
                 return Ok(acks);
             } else if Instant::now() >= deadline {
-                let mut tracked = migration.acks.borrow_mut();
-                tracked.prune(stream, &self.consumers, wall_nanos());
-                return Ok(tracked.get(stream).cloned().unwrap_or_default());
+                migration.prune_acks(stream, &self.consumers);
+                return Ok(migration.acks_of(stream));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -374,10 +394,11 @@ impl<'a> ClosingStream<'a> {
         let old = &self.migration.sides.old;
         let copy = &mut self.copy;
         let has_foreign_fence =
-            configs::fence_of(&copy.original).is_some_and(|it| it.epoch != lock.epoch);
+            configs::fence_of(&copy.original).is_some_and(|fence| fence.epoch != lock.epoch);
         if has_foreign_fence || lock.is_stale() {
             lock.confirm().await?;
         }
+
         if has_foreign_fence || configs::accepts_publishes(&copy.original) {
             let fence_data = configs::FenceData::UnfenceOrder(self.unfence_order);
             let fenced = old_side::fence(old, &copy.original, lock.epoch, fence_data).await?;
@@ -388,6 +409,7 @@ impl<'a> ClosingStream<'a> {
             }
             copy.observe(fenced);
         }
+
         if configs::fence_of(&copy.original).is_none() {
             return Ok(());
         }
@@ -408,29 +430,24 @@ impl<'a> ClosingStream<'a> {
             // An application has redeclared the stream, which removed the fence.
             self.fence(round.lock).await?;
         }
+
         let acks = self
             .read_consumers(Instant::now() + SETTLE_TIMEOUT, false)
             .await?;
         let (earlier, mut ends) = self.await_drain(round).await?;
         self.copy.observe(earlier.clone());
-        let origin = self
-            .origins
-            .values()
-            .next()
-            .filter(|_| earlier.config.parsed.mirror.is_some());
-        match origin.and_then(|it| round.finished.get(it)) {
-            // An origin with sources of its own may have advanced, and a mirror must not be ahead.
-            Some(end) => {
-                self.copy
-                    .copy_exactly_to(sides, earlier.state.last_seq.min(*end))
-                    .await?
-            }
-            None => {
-                self.copy
-                    .copy_to(sides, earlier.state.last_seq, None)
-                    .await?
-            }
+
+        // An origin with sources of its own may have advanced, and a mirror must not be ahead.
+        let last_seq = earlier.state.last_seq;
+        if earlier.config.parsed.mirror.is_some()
+            && let Some(origin) = self.origins.values().next()
+            && let Some(&end) = round.finished.get(origin)
+        {
+            self.copy.copy_exactly_to(sides, last_seq.min(end)).await?;
+        } else {
+            self.copy.copy_to(sides, last_seq, None).await?;
         }
+
         let proof = self.copy.prove(sides).await?;
         self.poll_external_origins(&mut ends).await;
         let later = &self.copy.original;
@@ -441,6 +458,7 @@ impl<'a> ClosingStream<'a> {
         if proof != Proof::Equal || !is_complete || configs::accepts_publishes(later) {
             return Err(Failure::transient("the stream keeps changing"));
         }
+
         let positions = origins::positions(self.migration, &earlier, later, provenance, &ends);
         let positions = positions.map_err(|origin| {
             let text = origins::unknown_position(self.migration, later.name(), origin);
@@ -451,6 +469,7 @@ impl<'a> ClosingStream<'a> {
             }
         })?;
         self.copy.set_sources(sides, positions).await?;
+
         self.finished_acks = acks.finished_count();
         self.moved_consumers = self
             .copy
@@ -464,21 +483,26 @@ impl<'a> ClosingStream<'a> {
     async fn await_drain(&self, round: &Round<'_>) -> Result<(StreamInfo, OriginEnds)> {
         loop {
             let waited = round.started_at.elapsed();
-            let end = |(id, index): (&OriginId, _)| {
-                Some((id.clone(), (*round.finished.get(index)?, waited)))
-            };
-            let internal_ends: OriginEnds = self.origins.iter().filter_map(end).collect();
-            let external_ends = self
-                .external_origins
-                .iter()
-                .map(|(id, it)| (id.clone(), (it.0, it.1.elapsed())));
+            let mut internal_ends = OriginEnds::new();
+            for (id, index) in &self.origins {
+                if let Some(&last_seq) = round.finished.get(index) {
+                    let end = OriginEnd {
+                        last_seq,
+                        known_for: waited,
+                    };
+                    internal_ends.insert(id.clone(), end);
+                }
+            }
+            let external_ends = self.external_origins.iter().map(|(id, external)| {
+                let end = OriginEnd {
+                    last_seq: external.last_seq,
+                    known_for: external.first_seen_at.elapsed(),
+                };
+                (id.clone(), end)
+            });
             let ends = external_ends.chain(internal_ends.clone()).collect();
-            let original = self
-                .migration
-                .sides
-                .old
-                .stream_with(self.copy.name(), &Value::Null)
-                .await?;
+
+            let original = self.fetch_original().await?;
             if origins::has_drained(&original, &internal_ends) || waited > DRAIN_TIMEOUT {
                 return Ok((original, ends));
             }
@@ -497,14 +521,22 @@ impl<'a> ClosingStream<'a> {
             if self.origins.contains_key(&id) {
                 continue;
             }
-            let last = origins::fetch_origin(self.migration, source)
-                .await
-                .map(|it| it.state.last_seq);
-            if last.is_none() || last != self.external_origins.get(&id).map(|it| it.0) {
-                ends.remove(&id);
-                self.external_origins.remove(&id);
-                self.external_origins
-                    .extend(last.map(|it| (id, (it, Instant::now()))));
+
+            let origin = origins::fetch_origin(self.migration, source).await;
+            let last_seq = origin.map(|origin| origin.state.last_seq);
+            let known = self.external_origins.get(&id).map(|end| end.last_seq);
+            if last_seq.is_some() && last_seq == known {
+                continue;
+            }
+
+            ends.remove(&id);
+            self.external_origins.remove(&id);
+            if let Some(last_seq) = last_seq {
+                let end = ExternalEnd {
+                    last_seq,
+                    first_seen_at: Instant::now(),
+                };
+                self.external_origins.insert(id, end);
             }
         }
     }

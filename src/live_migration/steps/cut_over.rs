@@ -40,12 +40,14 @@ pub(super) async fn run(
 ) -> Result<bool> {
     let options = &accounts[0].options;
     options.switch.as_deref().map(switch::check).transpose()?;
+
     let opening = close_and_open(accounts, report, interruption);
     let opened = race(opening, runs::save_loop(accounts)).await;
     let Ok(Some((lock, watches))) = opened else {
         runs::end(accounts).await;
         return opened.map(|_| false);
     };
+
     let record_open = async {
         if let Err(failure) = lock.record_open().await {
             report.warn(failure);
@@ -53,6 +55,7 @@ pub(super) async fn run(
         std::future::pending().await
     };
     let outcome = race(watch::run(watches, report, interruption), record_open).await;
+
     if !outcome.is_switched {
         runs::end(accounts).await;
     } else if let Err(failure) = lock.end(true).await {
@@ -74,23 +77,24 @@ async fn close_and_open<'a>(
     let Some((mut followers, surveys)) = prepared.transpose()?.flatten() else {
         return Ok(None);
     };
+
     // Lift the rate limit for the cut-over. All accounts share the throttle.
     accounts[0].sides.throttle.rate.set(None);
     let mut streams = Vec::new();
     for follower in &mut followers {
         let copies = std::mem::take(&mut follower.copies).into_values();
-        streams.extend(copies.map(|it| ClosingStream::new(follower.migration, it)));
+        streams.extend(copies.map(|copy| ClosingStream::new(follower.migration, copy)));
     }
     let flows = Flows::find(&mut streams).await;
+
+    // Take ownership of the cut-over, with an epoch above that of every existing fence.
     let surveyed_count = streams.len();
     let fences = streams
         .iter()
-        .filter_map(|it| configs::fence_of(&it.copy.original));
-    let fence_epoch_max = fences.map(|it| it.epoch).max();
-    let storage_options = |migration: &Migration| {
-        let index = accounts.iter().position(|it| std::ptr::eq(it, migration));
-        surveys[index.expect("the migration is one of `accounts`")].storage_options(migration)
-    };
+        .filter_map(|stream| configs::fence_of(&stream.copy.original));
+    let fence_epoch_max = fences.map(|fence| fence.epoch).max();
+    let storage_options =
+        |migration: &Migration| surveys[migration.index_in(accounts)].storage_options(migration);
     let lock = CutOverLock::acquire(
         accounts,
         storage_options,
@@ -98,10 +102,13 @@ async fn close_and_open<'a>(
         Phase::Closing,
     )
     .await?;
+
     // Only if no other cut-over is under way is it certain, without reading the record, that no
     // copy is open.
     let mut is_sole_run =
-        fence_epoch_max.is_none() && lock.previous_phase.is_none_or(|it| it == Phase::Open);
+        fence_epoch_max.is_none() && lock.previous_phase.is_none_or(|phase| phase == Phase::Open);
+
+    // Close the old side, and commit to opening the new one.
     let decided = async {
         let mut closer = Closer {
             streams: &mut streams,
@@ -128,31 +135,35 @@ async fn close_and_open<'a>(
         Ok(fenced_at)
     };
     let decided: Result<Instant> = decided.await;
+
     let fenced_at = match decided {
         Ok(fenced_at) => fenced_at,
         Err(failure) => {
             streams.iter().for_each(ClosingStream::stage_progress);
-            let rollback_message = if followers.iter().all(|it| it.moved.is_empty()) {
+            let rollback_message = if followers.iter().all(|follower| follower.moved.is_empty()) {
                 "the cut-over is undone, and the old side is active again"
             } else {
                 "this run is undone, but the streams that were moved earlier are active on the new \
                      side; run --cut-over again"
             };
-            return Err(roll_back(
+            let rollback = roll_back(
                 &lock,
                 &streams,
                 is_sole_run,
                 failure,
                 rollback_message,
                 report,
-            )
-            .await);
+            );
+            return Err(rollback.await);
         }
     };
+
+    // Late changes invalidate the indexes in `flows`. The sort groups the streams by account, as
+    // the watches below require.
     let mut opening = flows.opening;
-    if streams.len() > surveyed_count || streams.iter().any(|it| it.is_deleted) {
-        streams.retain(|it| !it.is_deleted);
-        streams.sort_by_key(|it| std::ptr::from_ref(it.migration));
+    if streams.len() > surveyed_count || streams.iter().any(|stream| stream.is_deleted) {
+        streams.retain(|stream| !stream.is_deleted);
+        streams.sort_by_key(|stream| std::ptr::from_ref(stream.migration));
         opening = Flows::find(&mut streams).await.opening;
     }
     for group in &opening {
@@ -161,30 +172,32 @@ async fn close_and_open<'a>(
             .await
             .into_iter()
             .collect();
-        opened.map_err(|it| it.context("the old side stays fenced; run --cut-over again"))?;
+        opened.map_err(|failure| {
+            failure.context("the old side stays fenced; run --cut-over again")
+        })?;
     }
+
     let seconds = fenced_at.elapsed().as_secs_f64();
     streams.iter().for_each(report_moved_stream);
     let text = format!("The new side is open, {seconds:.3} s after the fence");
     report.emit("opened", text, json!({ "seconds": seconds }));
+
     let mut streams = streams.into_iter().peekable();
-    let watches = followers.into_iter().map(|follower| {
+    let mut watches = Vec::new();
+    for follower in followers {
         let migration = follower.migration;
-        let moved =
-            std::iter::from_fn(|| streams.next_if(|it| std::ptr::eq(it.migration, migration)));
-        let moved = moved.map(WatchedStream::from_moved);
-        Watch::new(
-            migration,
-            lock.epoch,
-            moved.chain(
-                follower
-                    .moved
-                    .into_iter()
-                    .map(WatchedStream::from_earlier_run),
-            ),
-        )
-    });
-    let watches = watches.collect();
+        let mut watched = Vec::new();
+        while let Some(stream) = streams.next_if(|next| std::ptr::eq(next.migration, migration)) {
+            watched.push(WatchedStream::from_moved(stream));
+        }
+        watched.extend(
+            follower
+                .moved
+                .into_iter()
+                .map(WatchedStream::from_earlier_run),
+        );
+        watches.push(Watch::new(migration, lock.epoch, watched.into_iter()));
+    }
     Ok(Some((lock, watches)))
 }
 
@@ -201,41 +214,37 @@ async fn prepare<'a>(
     let futures = accounts
         .iter()
         .zip(surveys)
-        .map(async |(migration, survey)| {
-            Follower::start(migration, survey)
-                .await
-                .map_err(|it| migration.report.with_account(it))
-        });
+        .map(|(migration, survey)| migration.in_account(Follower::start(migration, survey)));
     let mut followers = try_all(futures).await?;
+
     loop {
-        let futures = followers.iter_mut().map(async |it| {
-            catch_up_and_verify(it)
-                .await
-                .map_err(|failure| it.migration.report.with_account(failure))
-        });
+        let futures = followers
+            .iter_mut()
+            .map(|follower| follower.migration.in_account(catch_up_and_verify(follower)));
         let started_at = Instant::now();
         let surveys = try_all(futures).await?;
-        if surveys
-            .iter()
-            .zip(accounts)
-            .filter(|(it, migration)| !it.blocked.is_empty() && !it.report(migration))
-            .count()
-            > 0
-        {
+
+        // Report the blocked streams of every account before giving up.
+        let mut is_blocked = false;
+        for (survey, migration) in surveys.iter().zip(accounts) {
+            is_blocked |= !survey.blocked.is_empty() && !survey.report(migration);
+        }
+        if is_blocked {
             return Ok(None);
         }
-        let is_covered = |(follower, survey): (&Follower<'_>, &Survey)| {
-            let is_followed = |name: &str| follower.copies.contains_key(name);
-            let is_ready = |it: &Movable| {
-                is_followed(it.original.name()) || it.original.state.bytes <= LATE_BYTES_MAX / 2
-            };
-            survey.movable.iter().all(is_ready)
-        };
-        if followers.iter().zip(&surveys).all(is_covered) {
+
+        // A new stream needs another round, unless it is small enough to copy during the cut-over.
+        let is_covered = followers.iter().zip(&surveys).all(|(follower, survey)| {
+            survey.movable.iter().all(|Movable { original, .. }| {
+                follower.copies.contains_key(original.name())
+                    || original.state.bytes <= LATE_BYTES_MAX / 2
+            })
+        });
+        if is_covered {
             let futures = accounts
                 .iter()
                 .zip(&surveys)
-                .map(|(migration, it)| gate::report_obstacles(migration, it));
+                .map(|(migration, survey)| gate::report_obstacles(migration, survey));
             let is_clear = !try_all(futures).await?.contains(&false);
             return Ok(is_clear.then_some((followers, surveys)));
         }
@@ -253,7 +262,7 @@ async fn catch_up_and_verify(follower: &mut Follower<'_>) -> Result<Survey> {
         let futures = futures.map(
             async |(name, copy)| match copy.prove(&migration.sides).await {
                 Err(_) if copy.is_replaced || is_gone(migration, &copy.original).await => Ok(()),
-                result => result.map(drop).map_err(|it| it.context(name)),
+                result => result.map(drop).map_err(|failure| failure.context(name)),
             },
         );
         match try_all(futures).await {
@@ -263,6 +272,7 @@ async fn catch_up_and_verify(follower: &mut Follower<'_>) -> Result<Survey> {
         }
         sleep(Duration::from_millis(500)).await;
     }
+
     // Streams and consumers may have been created or deleted during the copy.
     let survey = Survey::collect(migration).await?;
     if migration.run.has_successor() {
@@ -290,28 +300,28 @@ async fn catch_up(follower: &mut Follower<'_>) -> Result<()> {
 
 /// Reports the acked messages that will be redelivered, and fails if they exceed `limit`.
 fn check_repeats(streams: &[ClosingStream<'_>], limit: Option<u64>, report: &Report) -> Result<()> {
-    let consumers = || {
-        let remaining = streams.iter().filter(|it| !it.is_deleted);
-        remaining.flat_map(|stream| stream.moved_consumers.iter().map(move |it| (stream, it)))
-    };
-    let repeats = consumers().map(|it| it.1.differences.redeliveries).sum();
-    let is_allowed = repeats::are_allowed(limit, repeats, report);
-    for (stream, consumer) in consumers().filter(|it| it.1.differences.redeliveries > 0) {
-        let report_fn = if is_allowed {
-            watch::report_repeats
-        } else {
-            repeats::report_expected_repeats
-        };
-        report_fn(
-            stream.migration,
-            stream.copy.name(),
-            &consumer.name,
-            consumer.differences.redeliveries,
-        );
+    let mut repeating = Vec::new();
+    let mut total = 0;
+    for stream in streams.iter().filter(|stream| !stream.is_deleted) {
+        for consumer in &stream.moved_consumers {
+            let count = consumer.differences.redeliveries;
+            if count > 0 {
+                repeating.push((stream, &consumer.name, count));
+                total += count;
+            }
+        }
     }
-    is_allowed
-        .then_some(())
-        .ok_or_else(|| Failure::blocker("too many repeats"))
+
+    if !repeats::are_allowed(limit, total, report) {
+        for (stream, consumer, count) in repeating {
+            repeats::report_expected_repeats(stream.migration, stream.copy.name(), consumer, count);
+        }
+        return Err(Failure::blocker("too many repeats"));
+    }
+    for (stream, consumer, count) in repeating {
+        watch::report_repeats(stream.migration, stream.copy.name(), consumer, count);
+    }
+    Ok(())
 }
 
 async fn open(stream: &ClosingStream<'_>) -> Result<()> {
@@ -321,7 +331,7 @@ async fn open(stream: &ClosingStream<'_>) -> Result<()> {
     let open = async || copy.open(&migration.sides, last).await;
     let opened =
         retry_with_warning(&migration.report, "opening the new side is pending", open).await;
-    opened.map_err(|it| stream.with_context(it))
+    opened.map_err(|failure| stream.with_context(failure))
 }
 
 /// Rolls back so that the old side serves again, if the record allows it. With `is_sole_run`,
@@ -337,14 +347,16 @@ async fn roll_back(
 ) -> Failure {
     let decide = async {
         let blocking_phase = retry(async || lock.decide_to_roll_back().await).await?;
-        let is_open = async |it: &ClosingStream<'_>| {
-            let copy = retry(async || it.migration.sides.new.stream(it.copy.name()).await).await?;
-            Ok(copy.is_some_and(|it| !it.config.parsed.is_filling()))
+        let is_open = async |stream: &ClosingStream<'_>| {
+            let copy =
+                retry(async || stream.migration.sides.new.stream(stream.copy.name()).await).await?;
+            Ok(copy.is_some_and(|copy| !copy.config.parsed.is_filling()))
         };
         let has_open =
             blocking_phase.is_none() && try_all(streams.iter().map(is_open)).await?.contains(&true);
         Ok((blocking_phase, has_open))
     };
+
     let timer = async {
         if is_sole_run {
             sleep(RECORD_TIMEOUT).await
@@ -354,6 +366,7 @@ async fn roll_back(
         Err(Failure::transient("the new side is not responding"))
     };
     let decided: Result<_> = race(decide, timer).await;
+
     let stop = |text: &str| Failure::permanent(format!("{text}: {failure}"));
     match &decided {
         Ok((Some(Phase::Opening), _)) => {
@@ -378,15 +391,17 @@ async fn roll_back(
         }
         Ok((None, false)) | Err(_) => {}
     }
-    let originals = streams.iter().map(|it| Original {
-        old: &it.migration.sides.old,
-        name: it.copy.name(),
-        unfence_order: it.unfence_order,
-        may_be_gone: it.is_deleted,
-        report: &it.migration.report,
+
+    let originals = streams.iter().map(|stream| Original {
+        old: &stream.migration.sides.old,
+        name: stream.copy.name(),
+        unfence_order: stream.unfence_order,
+        may_be_gone: stream.is_deleted,
+        report: &stream.migration.report,
     });
     let summary = old_side::restore_streams(originals.collect(), lock.epoch).await;
-    let republishes = |it: &ClosingStream<'_>| it.copy.original.config.parsed.republish.is_some();
+    let republishes =
+        |stream: &ClosingStream<'_>| stream.copy.original.config.parsed.republish.is_some();
     if lock.is_lost() && summary.restored > 0 && streams.iter().any(republishes) {
         // The old side has no compare-and-set update, so a run that stalls just before an update
         // can still apply it after another run's abort.
@@ -394,17 +409,20 @@ async fn roll_back(
                     lacks the messages that were republished into it while it was fenced";
         report.emit("note", text, json!({}));
     }
+
     if summary.failed > 0 {
         let remaining_streams = pluralize(summary.failed, "stream");
         return stop(&format!(
             "the cut-over is undone except for {remaining_streams}; run --abort, or --cut-over again"
         ));
     }
+
     let invalid = streams
         .iter()
-        .filter(|it| it.copy.invalid_reason.is_some() || it.is_deleted);
+        .filter(|stream| stream.copy.invalid_reason.is_some() || stream.is_deleted);
     let cleared = async {
-        try_all(invalid.map(|it| it.migration.sides.delete_copy(it.copy.name()))).await?;
+        try_all(invalid.map(|stream| stream.migration.sides.delete_copy(stream.copy.name())))
+            .await?;
         lock.end(false).await
     };
     if decided.is_ok()
@@ -412,6 +430,7 @@ async fn roll_back(
     {
         report.warn(error);
     }
+
     match summary.missing {
         0 => failure.context(rollback_message),
         missing => stop(&format!(
@@ -436,6 +455,7 @@ fn report_moved_stream(stream: &ClosingStream<'_>) {
         "consumers": stream.moved_consumers.len(),
     });
     report.emit("moved", text, fields);
+
     if let reserved @ 1.. = stream.copy.reserved_sequences(stream.has_external_origin()) {
         let text = format!(
             "leaves out the next {}, which the old side may still use",
@@ -443,6 +463,7 @@ fn report_moved_stream(stream: &ClosingStream<'_>) {
         );
         report.emit_for_stream("note", name, text);
     }
+
     for consumer in &stream.moved_consumers {
         let differences = consumer.differences;
         for (count, description) in [
@@ -462,11 +483,9 @@ fn report_moved_stream(stream: &ClosingStream<'_>) {
             if count > 0 {
                 let messages = pluralize(count, "message");
                 let consumer = &consumer.name;
-                report.emit_for_stream(
-                    "note",
-                    name,
-                    format!("there are {messages} that the consumer {consumer} {description}"),
-                );
+                let text =
+                    format!("there are {messages} that the consumer {consumer} {description}");
+                report.emit_for_stream("note", name, text);
             }
         }
     }

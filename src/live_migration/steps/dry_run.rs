@@ -4,8 +4,8 @@
 use super::gate;
 use super::migration::Migration;
 use super::old_side::can_pause;
-use super::survey::{Movable, Survey};
-use crate::client::{Connection, ConsumerInfo, Delivery};
+use super::survey::{Movable, Survey, movable_streams};
+use crate::client::{Connection, Delivery};
 use crate::copy::{configs, feeds_mirror_or_source, measure_throughput, uses_consumer};
 use crate::failure::{Result, none_if_not_found};
 use crate::report::{Report, format_bytes, pluralize};
@@ -29,13 +29,11 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
     let futures = accounts
         .iter()
         .zip(&surveys)
-        .map(async |(migration, survey)| {
-            let result = describe(migration, survey).await;
-            result.map_err(|it| migration.report.with_account(it))
-        });
+        .map(|(migration, survey)| migration.in_account(describe(migration, survey)));
     try_all(futures).await?;
+
     let seconds = estimate_seconds(accounts, &surveys).await?;
-    let streams: usize = surveys.iter().map(|it| it.movable.len()).sum();
+    let streams: usize = surveys.iter().map(|survey| survey.movable.len()).sum();
     let verdict = if is_clear {
         "No blockers found"
     } else {
@@ -53,15 +51,12 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
 
 /// Lists an account's streams, with notes on what will differ on the new side.
 async fn describe(migration: &Migration, survey: &Survey) -> Result<()> {
+    let report = &migration.report;
     let core_subjects = find_core_publishers(migration, &survey.movable).await?;
     for stream in &survey.movable {
         let name = stream.original.name();
         let state = &stream.original.state;
-        let consumers = stream
-            .consumers
-            .iter()
-            .filter(|it| it.is_migrated())
-            .count();
+        let consumers = stream.migrated_consumers().count();
         let text = format!(
             "{name}: moves with {}, {} and {}",
             pluralize(state.messages, "message"),
@@ -71,33 +66,33 @@ async fn describe(migration: &Migration, survey: &Survey) -> Result<()> {
         let fields = json!({
             "stream": name, "messages": state.messages, "bytes": state.bytes, "consumers": consumers,
         });
-        migration.report.emit("stream", text, fields);
+        report.emit("stream", text, fields);
         for caveat in caveats(migration, &survey.movable, stream, core_subjects.get(name)) {
-            migration.report.emit_for_stream("note", name, caveat);
+            report.emit_for_stream("note", name, caveat);
         }
     }
+
     for original in &survey.moved {
-        migration
-            .report
-            .emit_for_stream("note", original.name(), "has moved already");
+        report.emit_for_stream("note", original.name(), "has moved already");
     }
-    if !can_pause(&migration.sides.old)
-        && survey
-            .movable
-            .iter()
-            .any(|it| it.consumers.iter().any(ConsumerInfo::is_migrated))
-    {
+
+    let has_consumers = survey
+        .movable
+        .iter()
+        .any(|stream| stream.migrated_consumers().next().is_some());
+    if has_consumers && !can_pause(&migration.sides.old) {
         let text = "The old side cannot pause consumers. Stop the workers before the cut-over, or \
                     some messages will be processed twice";
-        migration.report.emit("note", text, json!({}));
+        report.emit("note", text, json!({}));
     }
+
     let payloads =
-        [&migration.sides.old, &migration.sides.new].map(|it| it.server.max_payload as u64);
+        [&migration.sides.old, &migration.sides.new].map(|side| side.server.max_payload as u64);
     if payloads[1] < payloads[0] {
         let [old, new] = payloads.map(format_bytes);
         let text =
             format!("The new side has a max_payload of {new}, and the old side one of {old}");
-        migration.report.emit("note", text, json!({}));
+        report.emit("note", text, json!({}));
     }
     Ok(())
 }
@@ -112,6 +107,7 @@ fn caveats(
     let old = &stream.original.config.parsed;
     let new = configs::copy_config(&stream.original, &migration.sides);
     let mut notes = Vec::new();
+
     if let Some(subject) = core_subject {
         notes.push(format!(
             "a client publishes on {subject} without waiting for an acknowledgement. What it sends \
@@ -121,6 +117,7 @@ fn caveats(
         let text = "acknowledges nothing, so stop its publishers before the cut-over";
         notes.push(text.to_owned());
     }
+
     if new.num_replicas < old.num_replicas {
         notes.push(format!(
             "gets one replica, because the new side is a single server. An application that \
@@ -129,18 +126,18 @@ fn caveats(
         ));
     }
     if new.placement.is_none()
-        && old
-            .placement
-            .as_ref()
-            .is_some_and(|it| *it != Default::default())
+        && let Some(placement) = &old.placement
+        && *placement != Default::default()
     {
         notes.push("loses its placement".to_owned());
     }
+
     if old.persist_mode == PersistMode::Async {
         notes.push(
             "has persist_mode async, which Trunkline treats as durability written".to_owned(),
         );
     }
+
     for origin in old.origins() {
         if origin.external.is_some() || !migration.selection.selects(&origin.name) {
             let name = &origin.name;
@@ -149,18 +146,17 @@ fn caveats(
             ));
         }
     }
-    for feed in stream
-        .consumers
-        .iter()
-        .filter(|it| it.is_migrated() && feeds_mirror_or_source(&it.config.parsed))
-    {
+
+    for feed in stream.migrated_consumers() {
+        if !feeds_mirror_or_source(&feed.config.parsed) {
+            continue;
+        }
         let metadata = &feed.config.parsed.metadata;
         let reading_stream = ["_nats.mirror.stream", "_nats.src.stream"]
             .iter()
             .find_map(|key| metadata.get(*key));
-        if !reading_stream
-            .is_some_and(|it| movable.iter().any(|stream| stream.original.name() == it))
-        {
+        let is_moving = |name| movable.iter().any(|stream| stream.original.name() == name);
+        if !reading_stream.map(String::as_str).is_some_and(is_moving) {
             notes.push(format!(
                 "has the consumer {} of a mirror or a source that does not move. It keeps messages until \
                  that stream reaches the new side, or you delete it there",
@@ -168,11 +164,8 @@ fn caveats(
             ));
         }
     }
-    let ephemeral = stream
-        .consumers
-        .iter()
-        .filter(|it| !it.is_migrated())
-        .count();
+
+    let ephemeral = stream.consumers.len() - stream.migrated_consumers().count();
     if ephemeral > 0 {
         let count = pluralize(ephemeral, "ephemeral consumer");
         notes.push(format!(
@@ -191,16 +184,11 @@ async fn find_core_publishers(
     let connection = migration.sides.old.new_connection().await?;
     let subjects_seen = Rc::new(RefCell::new(BTreeMap::new()));
     let mut subscriptions = Vec::new();
-    for original in streams.iter().map(|it| &it.original) {
+    for original in streams.iter().map(|stream| &stream.original) {
         // Skip subjects that overlap the API. Such a broad subscription would also capture the
         // requests and deliveries of other clients.
-        for subject in original
-            .config
-            .parsed
-            .subjects
-            .iter()
-            .filter(|it| !overlap(it, "$JS.API.>"))
-        {
+        let subjects = original.config.parsed.subjects.iter();
+        for subject in subjects.filter(|subject| !overlap(subject, "$JS.API.>")) {
             let subjects_seen = Rc::clone(&subjects_seen);
             let name = original.name().to_owned();
             let on_message = move |_: &Connection, message: &Delivery<'_>| {
@@ -212,9 +200,11 @@ async fn find_core_publishers(
             subscriptions.push(connection.subscribe(subject, Some(SAMPLE_MAX), on_message));
         }
     }
+
     if !subscriptions.is_empty() {
         tokio::time::sleep(SAMPLE_TIME).await;
     }
+
     let server_error = connection.server_error.take();
     if !server_error.is_empty() {
         migration.report.warn(format!(
@@ -229,21 +219,25 @@ async fn find_core_publishers(
 async fn estimate_seconds(accounts: &[Migration], surveys: &[Survey]) -> Result<u64> {
     let mut seconds = 0;
     for via_consumer in [false, true] {
-        let streams = accounts.iter().zip(surveys);
-        let streams =
-            streams.flat_map(|(migration, it)| it.movable.iter().map(move |it| (migration, it)));
-        let group = streams.filter(|it| uses_consumer(&it.1.original) == via_consumer);
-        let Some((migration, largest)) = group.clone().max_by_key(|it| it.1.original.state.bytes)
+        let group = movable_streams(accounts, surveys)
+            .filter(|(_, stream)| uses_consumer(&stream.original) == via_consumer);
+        let Some((migration, largest)) = group
+            .clone()
+            .max_by_key(|(_, stream)| stream.original.state.bytes)
         else {
             continue;
         };
+
         let rate =
             retry(async || measure_throughput(&migration.sides, &largest.original).await).await;
         let Some(rate) = none_if_not_found(rate, &STREAM_NOT_FOUND)? else {
             continue;
         };
-        let copied = |it: &Movable| it.copy.as_ref().map_or(0, |it| it.state.bytes);
-        let remaining = group.map(|(_, it)| it.original.state.bytes.saturating_sub(copied(it)));
+
+        let remaining = group.map(|(_, stream)| {
+            let copied = stream.copy.as_ref().map_or(0, |copy| copy.state.bytes);
+            stream.original.state.bytes.saturating_sub(copied)
+        });
         seconds += remaining.sum::<u64>().div_ceil(rate.max(1));
     }
     Ok(seconds)

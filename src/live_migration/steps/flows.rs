@@ -6,7 +6,7 @@
 //! after all streams that republish into it, and opened before them.
 
 use super::closing::ClosingStream;
-use super::origins::{fetch_origin, origin_id};
+use super::origins::{OriginId, fetch_origin, origin_id};
 use crate::copy::configs;
 use crate::tasks::{DEFAULT_CONCURRENCY, run_concurrently};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,52 +28,24 @@ pub(super) struct Flows {
 impl Flows {
     /// Computes the order. Also sets each stream's `unfence_order` and `origins`.
     pub(super) async fn find(streams: &mut [ClosingStream<'_>]) -> Flows {
-        let mut by_name: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-        for (index, it) in streams.iter().enumerate() {
-            by_name.entry(it.copy.name()).or_default().push(index);
-        }
         let all = &*streams;
-        let indexes_named = |name: &str| by_name.get(name).into_iter().flatten().copied();
-        let same_account =
-            |a: usize, other: usize| std::ptr::eq(all[a].migration, all[other].migration);
-        let futures = all.iter().enumerate().map(async |(index, stream)| {
-            let mut known_origins = BTreeMap::new();
-            let mut possible_feeders = BTreeSet::new();
-            for origin in stream.copy.original.config.parsed.origins() {
-                // `None` for an origin in the same account. `Some(None)` for an external origin
-                // that cannot be reached, which may be any stream of that name.
-                let created = match origin.external {
-                    Some(_) => Some(
-                        fetch_origin(stream.migration, origin)
-                            .await
-                            .map(|it| configs::created(&it)),
-                    ),
-                    None => None,
-                };
-                for other in indexes_named(&origin.name).filter(|it| *it != index) {
-                    let is_origin = match created {
-                        None => same_account(index, other),
-                        Some(created) => {
-                            created == Some(configs::created(&all[other].copy.original))
-                        }
-                    };
-                    known_origins.extend(
-                        is_origin.then(|| (origin_id(&origin.name, &origin.external), other)),
-                    );
-                    possible_feeders.extend((is_origin || created == Some(None)).then_some(other));
-                }
-            }
-            (known_origins, possible_feeders)
-        });
+        let mut by_name: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+        for (index, stream) in all.iter().enumerate() {
+            by_name.entry(stream.copy.name()).or_default().push(index);
+        }
+        let futures = (0..all.len()).map(|index| find_origins(all, &by_name, index));
         let (origins, mut feeders): (Vec<_>, Vec<BTreeSet<usize>>) =
             run_concurrently(DEFAULT_CONCURRENCY, futures)
                 .await
                 .into_iter()
                 .unzip();
+
         let config = |index: usize| &all[index].copy.original.config.parsed;
         let republishers: BTreeSet<usize> = (0..all.len())
-            .filter(|it| config(*it).republish.is_some())
+            .filter(|index| config(*index).republish.is_some())
             .collect();
+
+        // Add the streams that republish into each stream to its feeders.
         let source_feeders = feeders.clone();
         for (index, stream_feeders) in feeders.iter_mut().enumerate() {
             let subjects = configs::real_subjects(&all[index].copy.original);
@@ -81,7 +53,7 @@ impl Flows {
             // only revealed by the headers of the messages that it has sent.
             let seen_republishers = &all[index].copy.verified.provenance().republishers;
             let feeds = |other: &usize| {
-                if same_account(index, *other) {
+                if std::ptr::eq(all[index].migration, all[*other].migration) {
                     republishes_into(config(*other), &subjects)
                 } else {
                     seen_republishers.contains(all[*other].copy.name())
@@ -91,44 +63,90 @@ impl Flows {
                 republishers
                     .iter()
                     .copied()
-                    .filter(|it| *it != index)
+                    .filter(|other| *other != index)
                     .filter(feeds),
             );
         }
+
+        // Upstream are the republishers, and all streams that feed them directly or indirectly.
         let mut upstream = BTreeSet::new();
         let mut to_visit = Vec::from_iter(republishers.iter().copied());
         while let Some(index) = to_visit.pop() {
-            to_visit.extend(feeders[index].iter().filter(|_| !upstream.contains(&index)));
-            upstream.insert(index);
+            if upstream.insert(index) {
+                to_visit.extend(&feeders[index]);
+            }
         }
+
         let all_except = |excluded: &BTreeSet<usize>| {
-            (0..all.len()).filter(|it| !excluded.contains(it)).collect()
+            (0..all.len())
+                .filter(|index| !excluded.contains(index))
+                .collect()
         };
+        let others = topological_groups(all_except(&upstream), &feeders);
+        let upstream = topological_groups(upstream, &feeders);
+
+        // Republishers open last, each after the streams that it republishes into.
         let mut opening = topological_groups(all_except(&republishers), &source_feeders);
-        let flows = Flows {
-            others: topological_groups(all_except(&upstream), &feeders),
-            upstream: topological_groups(upstream, &feeders),
-            opening: Vec::new(),
-        };
-        for group in flows.upstream.iter().rev() {
-            opening.push(
-                group
-                    .iter()
-                    .copied()
-                    .filter(|it| republishers.contains(it))
-                    .collect(),
-            );
+        for group in upstream.iter().rev() {
+            let mut group = group.clone();
+            group.retain(|index| republishers.contains(index));
+            opening.push(group);
         }
+
         for (stream, origins) in streams.iter_mut().zip(origins) {
             stream.origins = origins;
         }
         for (order, group) in opening.iter().enumerate() {
-            group
-                .iter()
-                .for_each(|index| streams[*index].unfence_order = order);
+            for &index in group {
+                streams[index].unfence_order = order;
+            }
         }
-        Flows { opening, ..flows }
+        Flows {
+            upstream,
+            others,
+            opening,
+        }
     }
+}
+
+/// Finds the origins of `streams[index]` among `streams`. Returns those that are certain, and the
+/// indexes of all streams that may be one.
+async fn find_origins(
+    streams: &[ClosingStream<'_>],
+    by_name: &BTreeMap<&str, Vec<usize>>,
+    index: usize,
+) -> (BTreeMap<OriginId, usize>, BTreeSet<usize>) {
+    let stream = &streams[index];
+    let mut known_origins = BTreeMap::new();
+    let mut possible_feeders = BTreeSet::new();
+    for origin in stream.copy.original.config.parsed.origins() {
+        let is_external = origin.external.is_some();
+        let mut created = None;
+        if is_external {
+            created = fetch_origin(stream.migration, origin)
+                .await
+                .as_ref()
+                .map(configs::created);
+        }
+        // An external origin that cannot be reached may be any stream of that name.
+        let is_unreachable = is_external && created.is_none();
+
+        let namesakes = by_name.get(origin.name.as_str()).into_iter().flatten();
+        for &other in namesakes.filter(|other| **other != index) {
+            let is_origin = if is_external {
+                created == Some(configs::created(&streams[other].copy.original))
+            } else {
+                std::ptr::eq(stream.migration, streams[other].migration)
+            };
+            if is_origin {
+                known_origins.insert(origin_id(&origin.name, &origin.external), other);
+            }
+            if is_origin || is_unreachable {
+                possible_feeders.insert(other);
+            }
+        }
+    }
+    (known_origins, possible_feeders)
 }
 
 /// Whether `stream` may republish a message on one of `subjects`.
@@ -141,11 +159,11 @@ pub(super) fn republishes_into(stream: &StreamConfig, subjects: &[String]) -> bo
         let is_function = token.starts_with("{{");
         let is_number = token
             .strip_prefix('$')
-            .is_some_and(|it| it.parse::<u32>().is_ok());
+            .is_some_and(|digits| digits.parse::<u32>().is_ok());
         if is_function
             && ["split", "slice"]
                 .iter()
-                .any(|it| token.to_lowercase().contains(it))
+                .any(|name| token.to_lowercase().contains(name))
         {
             // These functions produce any number of tokens.
             tokens.push(">");
@@ -153,8 +171,9 @@ pub(super) fn republishes_into(stream: &StreamConfig, subjects: &[String]) -> bo
         }
         tokens.push(if is_function || is_number { "*" } else { token });
     }
+
     let pattern = tokens.join(".");
-    subjects.iter().any(|it| overlap(it, &pattern))
+    subjects.iter().any(|subject| overlap(subject, &pattern))
 }
 
 /// Sorts `remaining` topologically into groups. Streams that form a cycle come last, in one group.
@@ -163,12 +182,12 @@ fn topological_groups(mut remaining: BTreeSet<usize>, feeders: &[BTreeSet<usize>
     while !remaining.is_empty() {
         let ready = remaining
             .iter()
-            .filter(|it| feeders[**it].is_disjoint(&remaining));
+            .filter(|index| feeders[**index].is_disjoint(&remaining));
         let mut group: Vec<usize> = ready.copied().collect();
         if group.is_empty() {
             group.extend(&remaining);
         }
-        remaining.retain(|it| group.binary_search(it).is_err());
+        remaining.retain(|index| group.binary_search(index).is_err());
         groups.push(group);
     }
     groups

@@ -10,10 +10,10 @@ use super::migration::{Interruption, Migration};
 use super::survey::{StreamStatus, Survey, is_gone, is_mqtt_stream, stream_status};
 use super::{for_accounts, record, repeats, runs};
 use crate::client::StreamInfo;
-use crate::copy::StreamCopy;
+use crate::copy::{Copied, StreamCopy};
 use crate::failure::{Failure, Result};
 use crate::report::{Progress, Report, pluralize};
-use crate::tasks::{race, retry, run_concurrently, try_all, wall_nanos};
+use crate::tasks::{race, retry, run_concurrently, try_all};
 use futures_util::future::try_join_all;
 use serde_json::json;
 use std::cell::Cell;
@@ -50,32 +50,29 @@ pub(super) async fn run(
 ) -> Result<bool> {
     let follow = async {
         let surveys = for_accounts(accounts, Survey::collect).await?;
-        let blocked = accounts
-            .iter()
-            .zip(&surveys)
-            .filter(|(migration, it)| !it.report(migration));
-        if blocked.count() > 0 {
+        let mut is_clear = true;
+        for (migration, survey) in accounts.iter().zip(&surveys) {
+            is_clear &= survey.report(migration);
+        }
+        if !is_clear {
             return Ok(false);
         }
-        if surveys.iter().all(|it| it.movable.is_empty())
-            && surveys.iter().any(|it| !it.moved.is_empty())
+
+        if surveys.iter().all(|survey| survey.movable.is_empty())
+            && surveys.iter().any(|survey| !survey.moved.is_empty())
         {
             report.emit("done", "The streams have moved already", json!({}));
             return Ok(true);
         }
-        let futures = accounts
-            .iter()
-            .zip(surveys)
-            .map(async |(migration, survey)| {
-                let started = async {
-                    let follower = Follower::start(migration, survey).await?;
-                    record::save_selection(migration).await.map(|()| follower)
-                };
-                started
-                    .await
-                    .map_err(|it| migration.report.with_account(it))
-            });
+
+        let futures = accounts.iter().zip(surveys).map(|(migration, survey)| {
+            migration.in_account(async move {
+                let follower = Follower::start(migration, survey).await?;
+                record::save_selection(migration).await.map(|()| follower)
+            })
+        });
         let mut followers = try_all(futures).await?;
+
         let lagging_accounts = Cell::new(followers.len());
         let on_caught_up = || {
             if lagging_accounts.replace(lagging_accounts.get() - 1) == 1 {
@@ -84,10 +81,16 @@ pub(super) async fn run(
                 report.emit("following", text, json!({}));
             }
         };
-        try_join_all(followers.iter_mut().map(|it| it.follow(&on_caught_up))).await?;
+        try_join_all(
+            followers
+                .iter_mut()
+                .map(|follower| follower.follow(&on_caught_up)),
+        )
+        .await?;
         report.emit("done", "Another run has taken over", json!({}));
         Ok(true)
     };
+
     let outcome = interruption
         .run_until_signal(race(follow, runs::save_loop(accounts)))
         .await;
@@ -100,17 +103,26 @@ pub(super) async fn run(
 
 impl<'a> Follower<'a> {
     pub(super) async fn start(migration: &'a Migration, survey: Survey) -> Result<Follower<'a>> {
-        let names: Vec<&str> = survey.movable.iter().map(|it| it.original.name()).collect();
+        let names: Vec<&str> = survey
+            .movable
+            .iter()
+            .map(|stream| stream.original.name())
+            .collect();
         runs::claim(migration, &survey.storage_options(migration), &names).await?;
         for name in &survey.stale {
             // This deletes the stale copy. `true` says that a missing original was deleted, not
             // lost.
             retry(async || stream_status(migration, name, true).await).await?;
         }
+
         let mut follower = Follower {
             migration,
             copies: BTreeMap::new(),
-            ignored: survey.moved.iter().map(|it| it.name().to_owned()).collect(),
+            ignored: survey
+                .moved
+                .iter()
+                .map(|original| original.name().to_owned())
+                .collect(),
             moved: survey.moved,
             pruned_at: Instant::now(),
             reported_repeats: BTreeMap::new(),
@@ -119,19 +131,21 @@ impl<'a> Follower<'a> {
         for stream in survey.movable {
             follower.add_stream(stream.original);
         }
+
+        // Resume verification where an earlier run stopped.
         for (name, copy) in &mut follower.copies {
-            let saved = migration.verified.borrow().get(name).cloned();
-            if let Some(saved) = saved.filter(|it| it.applies_to(&copy.original)) {
-                copy.verified = saved;
+            if let Some(saved) = migration.verified.borrow().get(name)
+                && saved.applies_to(&copy.original)
+            {
+                copy.verified = saved.clone();
             }
         }
+
         let streams = follower.copies.len();
-        let count = pluralize(follower.copies.len(), "stream");
-        migration.report.emit(
-            "copying",
-            format!("Copying {count}"),
-            json!({ "streams": streams }),
-        );
+        let text = format!("Copying {}", pluralize(streams, "stream"));
+        migration
+            .report
+            .emit("copying", text, json!({ "streams": streams }));
         Ok(follower)
     }
 
@@ -145,7 +159,8 @@ impl<'a> Follower<'a> {
                 Ok(false) => continue,
                 Ok(true) => {
                     self.report_repeats().await;
-                    if !std::mem::replace(&mut has_caught_up, true) {
+                    if !has_caught_up {
+                        has_caught_up = true;
                         on_caught_up();
                     }
                 }
@@ -169,12 +184,13 @@ impl<'a> Follower<'a> {
         {
             return;
         }
+
         self.counted_at = Some(Instant::now());
         let migration = self.migration;
         let copies = self
             .copies
             .values_mut()
-            .filter(|it| it.original.state.consumer_count > 0);
+            .filter(|copy| copy.original.state.consumer_count > 0);
         let futures = copies.map(async |copy| {
             let consumers = migration.sides.old.consumers(copy.name()).await.ok()?;
             let repeats = repeats::count_with_acks(migration, copy, &consumers)
@@ -182,6 +198,7 @@ impl<'a> Follower<'a> {
                 .ok()?;
             Some((copy.name().to_owned(), repeats))
         });
+
         for (stream, repeats) in run_concurrently(COPY_CONCURRENCY, futures)
             .await
             .into_iter()
@@ -215,18 +232,19 @@ impl<'a> Follower<'a> {
         let copied_at_start = migration.sides.copied.get();
         let started_at = Instant::now();
         let initial = self.progress();
-        let show = |base: Progress, since: (u64, u64)| {
+        let show = |base: Progress, since: Copied| {
             let now = migration.sides.copied.get();
             let millis = started_at.elapsed().as_millis().max(500);
             let rate = |amount: u64| u64::try_from(u128::from(amount) * 1000 / millis).unwrap_or(0);
             migration.report.show_progress(&Progress {
-                copied: base.copied + (now.0 - since.0),
-                lag: base.lag.saturating_sub(now.0 - since.0),
-                messages_per_second: rate(now.0 - copied_at_start.0),
-                bytes_per_second: rate(now.1 - copied_at_start.1),
+                copied: base.copied + (now.messages - since.messages),
+                lag: base.lag.saturating_sub(now.messages - since.messages),
+                messages_per_second: rate(now.messages - copied_at_start.messages),
+                bytes_per_second: rate(now.bytes - copied_at_start.bytes),
                 ..base
             });
         };
+
         let ticks = async {
             loop {
                 sleep(PROGRESS_INTERVAL).await;
@@ -238,6 +256,7 @@ impl<'a> Follower<'a> {
             Err(failure) => Err(failure),
         };
         show(self.progress(), migration.sides.copied.get());
+
         match is_caught_up {
             Err(failure) if failure.is_transient => {
                 migration.report.warn(failure);
@@ -251,7 +270,7 @@ impl<'a> Follower<'a> {
     /// Gives each copy one time slice. Returns whether all copies have caught up.
     async fn round(&mut self) -> Result<bool> {
         let migration = self.migration;
-        let failure = &Cell::new(None);
+        let worst_failure = &Cell::new(None::<Failure>);
         let futures = self.copies.iter_mut().map(async |(name, copy)| {
             if migration.run.is_taken_over(name) {
                 return true;
@@ -259,6 +278,7 @@ impl<'a> Follower<'a> {
             if copy.invalid_reason.is_some() {
                 migration.acks.borrow_mut().forget(name);
             }
+
             let result = copy.follow(&migration.sides).await;
             migration
                 .verified
@@ -269,19 +289,21 @@ impl<'a> Follower<'a> {
                 Err(_) if migration.run.is_taken_over(name) => {}
                 // The next round deletes the copy. Short-lived streams must not hold up the others.
                 Err(_) if is_gone(migration, &copy.original).await => return true,
-                Err(it) if it.is_transient && copy.invalid_reason.is_some() => {
-                    migration.report.warn(it.context(name))
+                Err(failure) if failure.is_transient && copy.invalid_reason.is_some() => {
+                    migration.report.warn(failure.context(name))
                 }
-                Err(it) => {
-                    let permanent_failure = failure.take().filter(|it: &Failure| !it.is_transient);
-                    failure.set(permanent_failure.or_else(|| Some(it.context(name))));
+                // Keep the first permanent failure, or else the last transient one.
+                Err(failure) => {
+                    let permanent = worst_failure.take().filter(|earlier| !earlier.is_transient);
+                    worst_failure.set(permanent.or_else(|| Some(failure.context(name))));
                 }
             }
             false
         });
+
         let caught_up = run_concurrently(COPY_CONCURRENCY, futures).await;
         let is_caught_up = !caught_up.contains(&false);
-        failure.take().map_or(Ok(is_caught_up), Err)
+        worst_failure.take().map_or(Ok(is_caught_up), Err)
     }
 
     /// Refreshes the set of streams on the old side, and their state.
@@ -290,6 +312,8 @@ impl<'a> Follower<'a> {
         self.copies
             .retain(|name, _| !migration.run.is_taken_over(name));
         migration.flush_acks().await;
+
+        // Update the known streams from one list, and collect the names of new ones.
         let mut unseen: BTreeSet<String> = self.copies.keys().cloned().collect();
         let listed = if migration.selection.streams.is_empty() {
             migration.sides.old.streams().await?
@@ -304,6 +328,8 @@ impl<'a> Follower<'a> {
                 None => drop(new_names.insert(original.name().to_owned())),
             }
         }
+
+        // Request the known streams that the list did not have one by one.
         let requests = unseen.iter().map(|name| migration.sides.old.stream(name));
         for (original, name) in try_all(requests).await?.into_iter().zip(&unseen) {
             match original.zip(self.copies.get_mut(name)) {
@@ -320,6 +346,7 @@ impl<'a> Follower<'a> {
         for name in new_names {
             self.follow_if_eligible(&name).await?;
         }
+
         if self.pruned_at.elapsed() > PRUNE_INTERVAL {
             self.pruned_at = Instant::now();
             self.prune_acks().await;
@@ -336,17 +363,15 @@ impl<'a> Follower<'a> {
         if is_known || !is_selected || is_mqtt_stream(name) {
             return Ok(());
         }
+
         // `true` says that a missing original was deleted, not lost.
         match stream_status(self.migration, name, true).await?.0 {
             StreamStatus::Movable(stream) => self.add_stream(stream.original),
             StreamStatus::Absent | StreamStatus::Orphan => {}
             StreamStatus::Moved(_) => drop(self.ignored.insert(name.to_owned())),
             StreamStatus::Blocked(reason) => {
-                self.migration.report.emit_for_stream(
-                    "blocked",
-                    name,
-                    format!("cannot move: {reason}"),
-                );
+                let text = format!("cannot move: {reason}");
+                self.migration.report.emit_for_stream("blocked", name, text);
                 self.ignored.insert(name.to_owned());
             }
         }
@@ -361,18 +386,12 @@ impl<'a> Follower<'a> {
     async fn prune_acks(&self) {
         let migration = self.migration;
         let has_acks = |name: &&String| {
-            migration
-                .acks
-                .borrow()
-                .get(name)
-                .is_some_and(|it| !it.is_empty())
+            let acks = migration.acks.borrow();
+            acks.get(name).is_some_and(|seen| !seen.is_empty())
         };
         let futures = self.copies.keys().filter(has_acks).map(async |name| {
             if let Ok(consumers) = migration.sides.old.consumers(name).await {
-                migration
-                    .acks
-                    .borrow_mut()
-                    .prune(name, &consumers, wall_nanos());
+                migration.prune_acks(name, &consumers);
             }
         });
         run_concurrently(COPY_CONCURRENCY, futures).await;
@@ -381,7 +400,7 @@ impl<'a> Follower<'a> {
     fn progress(&self) -> Progress {
         Progress {
             streams: self.copies.len(),
-            copied: self.copies.values().map(|it| it.state.messages).sum(),
+            copied: self.copies.values().map(|copy| copy.state.messages).sum(),
             lag: self.copies.values().map(StreamCopy::lag).sum(),
             ..Progress::default()
         }

@@ -8,7 +8,7 @@
 use super::flows::republishes_into;
 use super::migration::Migration;
 use super::origins::{self, drained_origin};
-use super::survey::{Movable, Survey, is_gone, report_clock_skew};
+use super::survey::{Survey, is_gone, movable_streams, report_clock_skew};
 use super::{for_accounts, new_side, repeats, runs};
 use crate::client::StreamInfo;
 use crate::copy::{Difference, StreamCopy, configs};
@@ -26,34 +26,30 @@ const COMPARE_CONCURRENCY: usize = 4;
 
 pub(super) async fn verify(accounts: &[Migration], report: &Report) -> Result<bool> {
     let (surveys, mut is_clear) = check(accounts, report).await?;
-    let streams = accounts.iter().zip(&surveys);
-    let streams =
-        streams.flat_map(|(migration, it)| it.movable.iter().map(move |it| (migration, it)));
-    let futures = streams.map(async |(migration, stream)| {
-        let result = retry(async || compare(migration, &stream.original).await).await;
+
+    let futures = movable_streams(accounts, &surveys).map(async |(migration, stream)| {
+        let report = &migration.report;
         let name = stream.original.name();
-        match result {
-            Ok(None) => Ok(true),
-            _ if is_gone(migration, &stream.original).await => {
-                migration
-                    .report
-                    .emit_for_stream("note", name, "was deleted during the comparison");
-                Ok(true)
-            }
-            Ok(Some(difference)) => {
-                migration
-                    .report
-                    .emit_for_stream("blocked", name, difference);
-                Ok(false)
-            }
-            Err(failure) => Err(migration.report.with_account(failure.context(name))),
+        let result = retry(async || compare(migration, &stream.original).await).await;
+        let Some(mismatch) = result.transpose() else {
+            return Ok(true);
+        };
+        if is_gone(migration, &stream.original).await {
+            report.emit_for_stream("note", name, "was deleted during the comparison");
+            return Ok(true);
         }
+
+        let difference = mismatch.map_err(|failure| report.with_account(failure.context(name)))?;
+        report.emit_for_stream("blocked", name, difference);
+        Ok(false)
     });
+
     let are_equal: Vec<bool> = run_concurrently(COMPARE_CONCURRENCY, futures)
         .await
         .into_iter()
         .collect::<Result<_>>()?;
     is_clear &= !are_equal.contains(&false);
+
     let text = if is_clear {
         format!(
             "No blockers found. All messages of {} have been copied",
@@ -62,11 +58,8 @@ pub(super) async fn verify(accounts: &[Migration], report: &Report) -> Result<bo
     } else {
         "The cut-over cannot begin yet".to_owned()
     };
-    report.emit(
-        "done",
-        text,
-        json!({ "ready": is_clear, "streams": are_equal.len() }),
-    );
+    let fields = json!({ "ready": is_clear, "streams": are_equal.len() });
+    report.emit("done", text, fields);
     Ok(is_clear)
 }
 
@@ -75,18 +68,28 @@ pub(super) async fn check(accounts: &[Migration], report: &Report) -> Result<(Ve
     let results = for_accounts(accounts, async |migration| {
         let mut survey = Survey::collect(migration).await?;
         let has_capacity = new_side::check(migration, &mut survey).await?;
-        let names: Vec<&str> = survey.movable.iter().map(|it| it.original.name()).collect();
+        let names: Vec<&str> = survey
+            .movable
+            .iter()
+            .map(|stream| stream.original.name())
+            .collect();
         runs::load(migration, &names).await?;
         // `&` does not short-circuit, so that every obstacle is reported.
         let is_clear = has_capacity & report_obstacles(migration, &survey).await?;
         let repeats = repeats::report_repeats(migration, &survey.movable).await?;
         Ok((survey, is_clear, repeats))
     });
-    let results = results.await?;
-    let repeats = results.iter().map(|it| it.2).sum();
-    let is_clear = repeats::are_allowed(accounts[0].options.max_repeats, repeats, report)
-        & results.iter().all(|it| it.1);
-    Ok((results.into_iter().map(|it| it.0).collect(), is_clear))
+
+    let mut surveys = Vec::new();
+    let mut is_clear = true;
+    let mut repeats = 0;
+    for (survey, is_account_clear, account_repeats) in results.await? {
+        surveys.push(survey);
+        is_clear &= is_account_clear;
+        repeats += account_repeats;
+    }
+    is_clear &= repeats::are_allowed(accounts[0].options.max_repeats, repeats, report);
+    Ok((surveys, is_clear))
 }
 
 /// Reports the obstacles that can appear at any time, through changes on the old side. Returns
@@ -95,51 +98,68 @@ pub(super) async fn report_obstacles(migration: &Migration, survey: &Survey) -> 
     let info_pairs = survey
         .movable
         .iter()
-        .filter_map(|it| Some((it.copy.as_ref()?, &it.original)));
+        .filter_map(|stream| Some((stream.copy.as_ref()?, &stream.original)));
     let is_clear = survey.report(migration) & report_clock_skew(migration, info_pairs);
+
     let mut unselected = if migration.selection.selects_all() {
         Vec::new()
     } else {
         retry(async || migration.sides.old.streams().await).await?
     };
-    unselected.retain(|it| !migration.selection.selects(it.name()));
-    let futures = survey.movable.iter().map(async |Movable { original, .. }| {
-        let name = original.name();
-        let subjects = configs::real_subjects(original);
-        let mut obstacles = Vec::new();
-        if let Some(origin) = drained_origin(migration, original).await {
-            obstacles.push(format!(
-                "it would keep receiving the messages of {origin} on the old side, and the new \
-                 side would never get them. Move the two together, or disconnect {origin} first"
-            ));
-        }
-        let feeds = |it: &&StreamInfo| configs::fence_of(it).is_none() && republishes_into(&it.config.parsed, &subjects);
-        if let Some(feeder) = unselected.iter().find(feeds).map(StreamInfo::name) {
-            obstacles.push(format!(
-                "{feeder} republishes into it, and those messages would be lost. Move the two together"
-            ));
-        }
-        let verified = migration.verified.borrow().get(name).cloned();
-        let provenance = verified.as_ref().map(|it| it.provenance());
-        for source in origins::sources_without_position(migration, original, provenance) {
-            if origins::fetch_origin(migration, source).await.is_none() {
-                let text = origins::unknown_position(migration, name, &source.name);
-                if provenance.is_some() {
-obstacles.push(text)
-} else {
-migration.report.emit_for_stream("note", name, format!("the cut-over may stop, if {text}"))
+    unselected.retain(|stream| !migration.selection.selects(stream.name()));
+
+    let futures = survey
+        .movable
+        .iter()
+        .map(|stream| report_stream_obstacles(migration, &stream.original, &unselected));
+    let are_clear = run_concurrently(DEFAULT_CONCURRENCY, futures).await;
+    Ok(is_clear && !are_clear.contains(&false))
 }
+
+/// Reports the obstacles that come from the streams that feed `original`. Returns `true` if there
+/// are none.
+async fn report_stream_obstacles(
+    migration: &Migration,
+    original: &StreamInfo,
+    unselected: &[StreamInfo],
+) -> bool {
+    let report = &migration.report;
+    let name = original.name();
+    let mut obstacles = Vec::new();
+    if let Some(origin) = drained_origin(migration, original).await {
+        obstacles.push(format!(
+            "it would keep receiving the messages of {origin} on the old side, and the new \
+             side would never get them. Move the two together, or disconnect {origin} first"
+        ));
+    }
+
+    let subjects = configs::real_subjects(original);
+    let feeder = unselected.iter().find(|other| {
+        configs::fence_of(other).is_none() && republishes_into(&other.config.parsed, &subjects)
+    });
+    if let Some(feeder) = feeder.map(StreamInfo::name) {
+        obstacles.push(format!(
+            "{feeder} republishes into it, and those messages would be lost. Move the two together"
+        ));
+    }
+
+    let verified = migration.verified.borrow().get(name).cloned();
+    let provenance = verified.as_ref().map(|verified| verified.provenance());
+    for source in origins::sources_without_position(migration, original, provenance) {
+        if origins::fetch_origin(migration, source).await.is_none() {
+            let text = origins::unknown_position(migration, name, &source.name);
+            if provenance.is_some() {
+                obstacles.push(text);
+            } else {
+                report.emit_for_stream("note", name, format!("the cut-over may stop, if {text}"));
             }
         }
-        for reason in &obstacles {
-            migration.report.emit_for_stream("blocked", name, format!("cannot be cut over yet: {reason}"));
-        }
-        obstacles.is_empty()
-    });
-    Ok(is_clear
-        & !run_concurrently(DEFAULT_CONCURRENCY, futures)
-            .await
-            .contains(&false))
+    }
+
+    for reason in &obstacles {
+        report.emit_for_stream("blocked", name, format!("cannot be cut over yet: {reason}"));
+    }
+    obstacles.is_empty()
 }
 
 /// Describes the difference, or returns `None` if the copy has every message that the original had
@@ -149,21 +169,28 @@ async fn compare(migration: &Migration, original: &StreamInfo) -> Result<Option<
     let last = original.state.last_seq;
     let started_at = Instant::now();
     let difference = |reason: String| Ok(Some(reason));
+
+    // Give a following run some time to copy up to `last`.
     let copied_seq = loop {
-        match migration
-            .sides
-            .new
-            .stream(name)
-            .await?
-            .map(|it| it.state.last_seq)
+        let copy = migration.sides.new.stream(name).await?;
+        let copied_seq = copy.map(|copy| copy.state.last_seq);
+        if let Some(copied_seq) = copied_seq
+            && copied_seq >= last
         {
-            Some(copied_seq) if copied_seq >= last => break copied_seq,
-            _ if is_gone(migration, original).await => return difference("is gone".to_owned()),
-            _ if started_at.elapsed() < CATCH_UP_TIMEOUT => sleep(Duration::from_millis(100)).await,
-            Some(copied_seq) => break copied_seq,
-            None => return difference("has no copy. Let the command follow first".to_owned()),
+            break copied_seq;
         }
+        if is_gone(migration, original).await {
+            return difference("is gone".to_owned());
+        }
+        if started_at.elapsed() >= CATCH_UP_TIMEOUT {
+            match copied_seq {
+                Some(copied_seq) => break copied_seq,
+                None => return difference("has no copy. Let the command follow first".to_owned()),
+            }
+        }
+        sleep(Duration::from_millis(100)).await;
     };
+
     let current = migration.sides.old.stream_with(name, &Value::Null).await?;
     if configs::created(&current) != configs::created(original) {
         return Err(Failure::permanent("the stream was recreated"));
@@ -172,6 +199,7 @@ async fn compare(migration: &Migration, original: &StreamInfo) -> Result<Option<
             "the old side has lost its last messages, which its copy has".to_owned(),
         );
     }
+
     let mut copy = StreamCopy::new(current);
     if let Some(found) = copy.find_difference(&migration.sides, copied_seq).await? {
         return difference(match found {
@@ -197,14 +225,12 @@ async fn compare(migration: &Migration, original: &StreamInfo) -> Result<Option<
             "its copy is equal up to sequence {copied_seq}, and it has reached {last}"
         ));
     }
+
     let text = format!(
         "{name}: its copy has each of its messages up to sequence {}",
         format_count(copied_seq)
     );
-    migration.report.emit(
-        "verified",
-        text,
-        json!({ "stream": name, "last_seq": copied_seq }),
-    );
+    let fields = json!({ "stream": name, "last_seq": copied_seq });
+    migration.report.emit("verified", text, fields);
     Ok(None)
 }

@@ -14,10 +14,12 @@ const USER_INFO: &str = "$SYS.REQ.USER.INFO";
 pub(super) async fn check(migration: &Migration, has_other_accounts: bool) -> Result<bool> {
     let old = retry(async || account_of(&migration.sides.old).await).await?;
     let new = retry(async || account_of(&migration.sides.new).await).await?;
+
     let obstacle = match (&old, &new) {
         (Some(old), Some(new)) => {
             let mut renames = migration.options.renames.iter();
-            let expected = renames.find(|it| it.0 == *old).map_or(old, |it| &it.1);
+            let rename = renames.find(|(from, _)| from == old);
+            let expected = rename.map_or(old, |(_, to)| to);
             if expected == new {
                 return Ok(true);
             }
@@ -42,6 +44,7 @@ pub(super) async fn check(migration: &Migration, has_other_accounts: bool) -> Re
             text
         }
     };
+
     migration.report.emit("blocked", obstacle, json!({}));
     Ok(false)
 }

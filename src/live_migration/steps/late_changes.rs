@@ -36,6 +36,7 @@ impl<'a> LateChanges<'a, '_> {
     /// fence was removed.
     pub(super) async fn apply(&self, streams: &mut Vec<ClosingStream<'a>>) -> Result<()> {
         self.check_fences(streams).await?;
+
         let old_len = streams.len();
         let new = self.find_new(streams).await?;
         streams.extend(new);
@@ -43,13 +44,16 @@ impl<'a> LateChanges<'a, '_> {
         self.closer(&mut streams[old_len..])
             .close_late(&flows)
             .await?;
-        let (deleted, remaining): (Vec<_>, Vec<_>) = streams.iter().partition(|it| it.is_deleted);
+
+        let (deleted, remaining): (Vec<_>, Vec<_>) =
+            streams.iter().partition(|stream| stream.is_deleted);
         let futures = deleted.iter().map(async |stream| {
             let name = stream.copy.name();
             // Keep the copy if a new stream of the same name has taken it over.
-            if !(remaining.iter())
-                .any(|it| std::ptr::eq(it.migration, stream.migration) && it.copy.name() == name)
-            {
+            let is_taken_over = remaining.iter().any(|other| {
+                std::ptr::eq(other.migration, stream.migration) && other.copy.name() == name
+            });
+            if !is_taken_over {
                 retry(async || stream.migration.sides.delete_copy(name).await).await?;
                 let text = "was deleted during the cut-over, so its copy is deleted";
                 stream.migration.report.emit_for_stream("note", name, text);
@@ -73,13 +77,16 @@ impl<'a> LateChanges<'a, '_> {
     async fn check_fences(&self, streams: &mut [ClosingStream<'a>]) -> Result<()> {
         let lists = for_accounts(self.accounts, async |migration| {
             let listed = retry(async || migration.sides.old.streams().await).await?;
-            let by_name = listed.into_iter().map(|it| (it.name().to_owned(), it));
+            let by_name = listed
+                .into_iter()
+                .map(|stream| (stream.name().to_owned(), stream));
             Ok(by_name.collect::<BTreeMap<_, _>>())
         });
         let lists = lists.await?;
+
         let changed = RefCell::new(BTreeSet::new());
         let check = async |stream: &mut ClosingStream<'_>| {
-            let account = self.index_of(stream.migration);
+            let account = stream.migration.index_in(self.accounts);
             let name = stream.copy.name().to_owned();
             if have_consumers_changed(stream, lists[account].get(&name)).await? {
                 changed.borrow_mut().insert((account, name));
@@ -87,11 +94,15 @@ impl<'a> LateChanges<'a, '_> {
             Ok(())
         };
         self.closer(streams).for_each(None, check).await?;
+
         let changed = changed.into_inner();
-        let has_changed = |it: &ClosingStream<'_>| {
-            changed.contains(&(self.index_of(it.migration), it.copy.name().to_owned()))
+        let has_changed = |stream: &ClosingStream<'_>| {
+            changed.contains(&(
+                stream.migration.index_in(self.accounts),
+                stream.copy.name().to_owned(),
+            ))
         };
-        let indexes = (0..streams.len()).filter(|it| has_changed(&streams[*it]));
+        let indexes = (0..streams.len()).filter(|index| has_changed(&streams[*index]));
         let indexes: Vec<usize> = indexes.collect();
         self.closer(streams).finish_again(&indexes).await
     }
@@ -100,45 +111,35 @@ impl<'a> LateChanges<'a, '_> {
         let new_streams = for_accounts(self.accounts, async |migration| {
             let closed = streams
                 .iter()
-                .filter(|it| std::ptr::eq(it.migration, migration) && !it.is_deleted);
-            let moved = self.surveys[self.index_of(migration)].moved.iter();
-            let known_names: BTreeSet<&str> = (closed.map(|it| &it.copy.original).chain(moved))
-                .map(StreamInfo::name)
-                .collect();
+                .filter(|stream| std::ptr::eq(stream.migration, migration) && !stream.is_deleted);
+            let moved = self.surveys[migration.index_in(self.accounts)].moved.iter();
+            let known_names: BTreeSet<&str> =
+                (closed.map(|stream| &stream.copy.original).chain(moved))
+                    .map(StreamInfo::name)
+                    .collect();
+
             let mut names = retry(async || migration.sides.old.stream_names().await).await?;
-            names.retain(|it| {
-                migration.selection.selects(it)
-                    && !is_mqtt_stream(it)
-                    && !known_names.contains(&**it)
+            names.retain(|name| {
+                migration.selection.selects(name)
+                    && !is_mqtt_stream(name)
+                    && !known_names.contains(&**name)
             });
             let new = try_all(names.iter().map(|name| admit(migration, name))).await?;
             Ok(new.into_iter().flatten().collect::<Vec<_>>())
         });
         Ok(new_streams.await?.into_iter().flatten().collect())
     }
-
-    fn index_of(&self, migration: &Migration) -> usize {
-        let index = self
-            .accounts
-            .iter()
-            .position(|it| std::ptr::eq(it, migration));
-        index.expect("the migration is one of `accounts`")
-    }
 }
 
 /// Admits a new stream to the cut-over. Returns `None` if it has already been deleted again.
 async fn admit<'a>(migration: &'a Migration, name: &str) -> Result<Option<ClosingStream<'a>>> {
     // `true` says that a missing original was deleted, not lost.
-    let reason = match retry(async || stream_status(migration, name, true).await)
-        .await?
-        .0
-    {
+    let (status, _) = retry(async || stream_status(migration, name, true).await).await?;
+    let reason = match status {
         StreamStatus::Movable(stream) if stream.original.state.bytes <= LATE_BYTES_MAX => {
             migration.acks.borrow_mut().track(name);
-            return Ok(Some(ClosingStream::new(
-                migration,
-                StreamCopy::new(stream.original),
-            )));
+            let copy = StreamCopy::new(stream.original);
+            return Ok(Some(ClosingStream::new(migration, copy)));
         }
         StreamStatus::Movable(_) => "is too large to copy now. Run that again".to_owned(),
         StreamStatus::Blocked(reason) => format!("cannot move: {reason}"),
@@ -165,11 +166,17 @@ async fn have_consumers_changed(
     } else if current.state.consumer_count == stream.moved_consumers.len() {
         return Ok(false);
     }
+
     let (consumers, unresponsive) = old.responsive_consumers(name).await?;
-    let has_moved = |name: &str| stream.moved_consumers.iter().any(|it| it.name == name);
-    let has_new = (consumers.iter())
-        .any(|it| it.is_migrated() && it.config.parsed.is_durable() && !has_moved(&it.name));
-    let exists =
-        |name: &String| unresponsive.contains(name) || consumers.iter().any(|it| it.name == *name);
-    Ok(has_new || !stream.moved_consumers.iter().all(|it| exists(&it.name)))
+    let moved = &stream.moved_consumers;
+    let has_new = consumers.iter().any(|consumer| {
+        consumer.is_migrated()
+            && consumer.config.parsed.is_durable()
+            && !moved.iter().any(|moved| moved.name == consumer.name)
+    });
+    let has_lost = moved.iter().any(|moved| {
+        !unresponsive.contains(&moved.name)
+            && !consumers.iter().any(|consumer| consumer.name == moved.name)
+    });
+    Ok(has_new || has_lost)
 }

@@ -3,8 +3,8 @@
 
 use super::runs::LocalRun;
 use crate::arguments::{MigrationOptions, Selection};
-use crate::client::{Connection, Delivery};
-use crate::copy::{Acks, Sides, Verified};
+use crate::client::{Connection, ConsumerInfo, Delivery};
+use crate::copy::{Acks, Sides, StreamAcks, Verified};
 use crate::failure::{Failure, Result};
 use crate::report::Report;
 use crate::tasks::{race, wall_nanos};
@@ -76,21 +76,46 @@ impl Migration {
         let Err(failure) = flushed.await else {
             return !self.are_acks_denied.get();
         };
-        self.are_acks_denied
-            .set(self.are_acks_denied.get() || !failure.is_transient);
+
+        if !failure.is_transient {
+            self.are_acks_denied.set(true);
+        }
         let text = "acks cannot be observed, so processed messages may be delivered twice";
         self.report.warn(failure.context(text));
         false
     }
 
+    /// Returns a copy of the acks seen so far for `stream`.
+    pub(super) fn acks_of(&self, stream: &str) -> StreamAcks {
+        self.acks.borrow().get(stream).cloned().unwrap_or_default()
+    }
+
+    /// See [`Acks::prune`].
+    pub(super) fn prune_acks(&self, stream: &str, consumers: &[ConsumerInfo]) {
+        let mut acks = self.acks.borrow_mut();
+        acks.prune(stream, consumers, wall_nanos());
+    }
+
+    /// Awaits `step`, and prefixes its failure with this account.
+    pub(super) async fn in_account<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
+        let result = step.await;
+        result.map_err(|failure| self.report.with_account(failure))
+    }
+
+    /// The position of this migration in `accounts`.
+    pub(super) fn index_in(&self, accounts: &[Migration]) -> usize {
+        let index = accounts.iter().position(|other| std::ptr::eq(other, self));
+        index.expect("the migration is one of `accounts`")
+    }
+
     async fn ack_connection(&self) -> Result<Rc<Connection>> {
         let mut listener = self.ack_listener.lock().await;
-        if let Some(subscription) = listener
-            .as_ref()
-            .filter(|it| it.connection.check_open().is_ok())
+        if let Some(subscription) = &*listener
+            && subscription.connection.check_open().is_ok()
         {
             return Ok(Rc::clone(&subscription.connection));
         }
+
         let connection = self.sides.old.new_connection().await?;
         let acks = Rc::clone(&self.acks);
         let on_ack = move |_: &Connection, ack: &Delivery<'_>| {
@@ -138,8 +163,8 @@ impl Interruption {
 /// Whether SIGHUP is ignored, as it is under `nohup`.
 fn ignores_hangups() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|it| it.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|it| u64::from_str_radix(it.trim(), 16).ok());
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
     // Bit 0 of the mask stands for signal 1.
-    mask.is_some_and(|it| it & 1 << (SIGHUP - 1) != 0)
+    mask.is_some_and(|mask| mask & 1 << (SIGHUP - 1) != 0)
 }

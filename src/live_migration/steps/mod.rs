@@ -63,6 +63,7 @@ async fn run_mode(arguments: Arguments, report: &Report) -> Result<bool> {
     let options = Rc::new(arguments.options);
     let moving_streams = Rc::default();
     let request_permits = [(); 2].map(|()| Rc::new(Semaphore::new(REQUESTS_MAX)));
+
     let futures = arguments.accounts.into_iter().map(async |account| {
         let Account {
             name,
@@ -84,18 +85,20 @@ async fn run_mode(arguments: Arguments, report: &Report) -> Result<bool> {
             Ok((old, Some(new)))
         };
         let sides: Result<_> = sides.await;
-        let (old, new) = sides.map_err(|it| report.with_account(it))?;
+        let (old, new) = sides.map_err(|failure| report.with_account(failure))?;
         Ok((old, new, selection, report))
     });
     let accounts = try_all(futures).await?;
+
     // Only `--abort` can run without a new side.
-    if accounts.iter().any(|it| it.1.is_none()) {
+    if accounts.iter().any(|(_, new, ..)| new.is_none()) {
         let old_sides = accounts
             .iter()
             .map(|(old, _, selection, report)| (old, selection, report));
         return abort::run_without_new_side(old_sides, report).await;
     }
-    let round_trip = accounts.iter().map(|it| it.0.round_trip).min();
+
+    let round_trip = accounts.iter().map(|(old, ..)| old.round_trip).min();
     let throttle = Rc::new(Throttle::new(options.rate, round_trip.unwrap_or_default()));
     let migration = |(old, new, selection, report): (Side, Option<Side>, Selection, Report)| {
         let sides = Sides {
@@ -114,10 +117,12 @@ async fn run_mode(arguments: Arguments, report: &Report) -> Result<bool> {
         )
     };
     let accounts: Vec<Migration> = accounts.into_iter().map(migration).collect();
+
     let check = async |migration| identity::check(migration, accounts.len() > 1).await;
     if for_accounts(&accounts, check).await?.contains(&false) {
         return Ok(false);
     }
+
     let outcome = match options.mode {
         Mode::DryRun => dry_run::run(&accounts, report).await,
         Mode::Follow => follow::run(&accounts, report, &Interruption::listen()?).await,
@@ -125,17 +130,15 @@ async fn run_mode(arguments: Arguments, report: &Report) -> Result<bool> {
         Mode::CutOver => cut_over::run(&accounts, report, &Interruption::listen()?).await,
         Mode::Abort => abort::run(&accounts, report).await,
     };
+
     // The last acks, responses and consumer deletions are still buffered, so flush them before
     // exiting.
     let sides = accounts
         .iter()
-        .flat_map(|it| [&it.sides.old, &it.sides.new]);
+        .flat_map(|migration| [&migration.sides.old, &migration.sides.new]);
     let flushed = sides.map(async |side| side.connection().await?.flush().await);
-    let _ = tokio::time::timeout(
-        Duration::from_secs(2),
-        run_concurrently(DEFAULT_CONCURRENCY, flushed),
-    )
-    .await;
+    let flushed = run_concurrently(DEFAULT_CONCURRENCY, flushed);
+    let _ = tokio::time::timeout(Duration::from_secs(2), flushed).await;
     outcome
 }
 
@@ -144,11 +147,8 @@ async fn for_accounts<'a, T>(
     accounts: &'a [Migration],
     step: impl AsyncFn(&'a Migration) -> Result<T>,
 ) -> Result<Vec<T>> {
-    let step = &step;
-    try_all(accounts.iter().map(async |migration| {
-        step(migration)
-            .await
-            .map_err(|it| migration.report.with_account(it))
-    }))
-    .await
+    let futures = accounts
+        .iter()
+        .map(|migration| migration.in_account(step(migration)));
+    try_all(futures).await
 }

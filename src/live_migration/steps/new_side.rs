@@ -34,19 +34,18 @@ async fn check_placements(migration: &Migration, survey: &mut Survey) {
         let has_placement = config
             .placement
             .as_ref()
-            .is_some_and(|it| *it != Default::default());
+            .is_some_and(|placement| *placement != Default::default());
         if has_placement && stream.copy.is_none() && !probe_results.contains_key(&probe_key) {
             let probed = retry(async || probe(&migration.sides.new, &config).await).await;
             probe_results.insert(probe_key.clone(), probed.err());
         }
+
         match probe_results.get(&probe_key).and_then(Option::as_ref) {
             Some(failure) => {
                 let reason = format!(
                     "the new side does not match its placement ({failure}). --no-placement drops that"
                 );
-                survey
-                    .blocked
-                    .push((stream.original.name().to_owned(), reason));
+                survey.block(stream.original.name(), reason);
             }
             None => survey.movable.push(stream),
         }
@@ -59,19 +58,18 @@ async fn block_overlapping(migration: &Migration, survey: &mut Survey) -> Result
     for stream in std::mem::take(&mut survey.movable) {
         let name = stream.original.name();
         let subjects = configs::real_subjects(&stream.original);
-        let overlaps = |other: &&StreamConfig| {
-            let mut other_subjects = other.subjects.iter().filter(|_| other.name != name);
-            other_subjects
-                .any(|other_subjects| subjects.iter().any(|it| overlap(it, other_subjects)))
-        };
-        match new_streams
-            .iter()
-            .map(|it| &it.config.parsed)
-            .find(overlaps)
-        {
+        let mut others = new_streams.iter().map(|other| &other.config.parsed);
+        let overlapping = others.find(|other| {
+            other.name != name
+                && other
+                    .subjects
+                    .iter()
+                    .any(|theirs| subjects.iter().any(|ours| overlap(ours, theirs)))
+        });
+        match overlapping {
             Some(other) => {
                 let reason = format!("its subjects overlap with {} on the new side", other.name);
-                survey.blocked.push((name.to_owned(), reason));
+                survey.block(name, reason);
             }
             None => survey.movable.push(stream),
         }
@@ -85,34 +83,39 @@ async fn check_capacity(
     streams: &[Movable],
     storage: Storage,
 ) -> Result<bool> {
-    let uncopied_count = streams.iter().filter(|it| it.copy.is_none()).count();
+    let uncopied_count = streams
+        .iter()
+        .filter(|stream| stream.copy.is_none())
+        .count();
     let streams: Vec<_> = streams
         .iter()
-        .filter(|it| it.original.config.parsed.storage == storage)
+        .filter(|stream| stream.original.config.parsed.storage == storage)
         .collect();
-    let replicas_of = |it: &Movable| {
-        configs::copy_config(&it.original, &migration.sides)
+    let replicas_of = |stream: &Movable| {
+        configs::copy_config(&stream.original, &migration.sides)
             .num_replicas
             .max(1)
     };
-    let Some(replicas) = streams.iter().map(|it| replicas_of(it)).max() else {
+    let Some(replicas) = streams.iter().map(|stream| replicas_of(stream)).max() else {
         return Ok(true);
     };
+
     let storage_name = if storage == Storage::File {
         "file"
     } else {
         "memory"
     };
+    let emit = |event, text: String| {
+        let fields = json!({ "storage": storage_name });
+        migration.report.emit(event, text, fields);
+    };
     let block = |reason: String| {
-        migration.report.emit(
-            "blocked",
-            format!("The new side {reason}"),
-            json!({ "storage": storage_name }),
-        );
+        emit("blocked", format!("The new side {reason}"));
         Ok(false)
     };
+
     let template = internal_config("", storage, replicas);
-    let has_all_copies = streams.iter().all(|it| it.copy.is_some());
+    let has_all_copies = streams.iter().all(|stream| stream.copy.is_some());
     let probed = if has_all_copies {
         probe(&migration.sides.new, &template).await
     } else {
@@ -129,13 +132,12 @@ async fn check_capacity(
             ));
         }
     };
-    let needed_bytes = |it: &&Movable| {
-        let bytes = it.original.state.bytes;
+
+    let needed_bytes = |stream: &&Movable| {
+        let bytes = stream.original.state.bytes;
         // A stream reserves its `max_bytes` when it is created.
-        match (
-            &it.copy,
-            StreamConfig::limit(it.original.config.parsed.max_bytes),
-        ) {
+        let max_bytes = StreamConfig::limit(stream.original.config.parsed.max_bytes);
+        match (&stream.copy, max_bytes) {
             (None, limit) => bytes.max(limit.unwrap_or(0)),
             (Some(copy), None) => bytes.saturating_sub(copy.state.bytes),
             (Some(_), Some(_)) => 0,
@@ -144,6 +146,7 @@ async fn check_capacity(
     let stream_needs = || streams.iter().map(needed_bytes);
     let total = stream_needs().fold(0, u64::saturating_add);
     let largest = stream_needs().max().unwrap_or(0);
+
     let account: Value =
         retry(async || migration.sides.new.request("INFO", &Value::Null).await).await?;
     // The migration's record, which holds its shared state, needs a stream too.
@@ -152,13 +155,14 @@ async fn check_capacity(
     let streams_max = account["limits"]["max_streams"]
         .as_u64()
         .filter(|max| *max > 0);
+
     let sizes = format!(
         "space for {} of {storage_name} storage, and the streams need {}",
         format_bytes(capacity),
         format_bytes(total)
     );
-    if let Some(max) =
-        streams_max.filter(|max| account["streams"].as_u64().unwrap_or(0) + new_streams > *max)
+    if let Some(max) = streams_max
+        && account["streams"].as_u64().unwrap_or(0) + new_streams > max
     {
         return block(format!(
             "allows the account {}, and the move needs one for its record",
@@ -173,9 +177,7 @@ async fn check_capacity(
             "One server of the new side has {sizes}. They fit only if they are \
                             spread over several servers"
         );
-        migration
-            .report
-            .emit("note", text, json!({ "storage": storage_name }));
+        emit("note", text);
     }
     Ok(true)
 }
@@ -183,20 +185,22 @@ async fn check_capacity(
 /// Returns whether the clocks allow a cut-over.
 async fn check_clocks(migration: &Migration, streams: &[Movable]) -> Result<bool> {
     // Probe only if no copy exists yet. Otherwise `gate` takes the new side's time from the copies.
-    let first = streams
-        .first()
-        .filter(|_| streams.iter().all(|it| it.copy.is_none()));
-    let Some(first) = first.map(|it| &it.original) else {
+    if streams.iter().any(|stream| stream.copy.is_some()) {
+        return Ok(true);
+    }
+    let Some(Movable {
+        original: first, ..
+    }) = streams.first()
+    else {
         return Ok(true);
     };
+
     let config = configs::copy_config(first, &migration.sides);
     // `check_capacity` has already reported why the new side accepts no stream.
     let Ok(probe) = probe(&migration.sides.new, &config).await else {
         return Ok(true);
     };
     let original = retry(async || migration.sides.old.stream(first.name()).await).await?;
-    Ok(report_clock_skew(
-        migration,
-        original.iter().map(|it| (&probe.stream, it)),
-    ))
+    let info_pairs = original.iter().map(|original| (&probe.stream, original));
+    Ok(report_clock_skew(migration, info_pairs))
 }

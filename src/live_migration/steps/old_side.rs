@@ -34,7 +34,7 @@ pub(super) fn can_pause(old: &Side) -> bool {
 }
 
 fn is_paused_by_us(consumer: &ConsumerInfo) -> bool {
-    (consumer.config.parsed.pause_until).is_some_and(|it| it.time.to_string() == PAUSED_UNTIL)
+    (consumer.config.parsed.pause_until).is_some_and(|until| until.time.to_string() == PAUSED_UNTIL)
 }
 
 /// Pauses the migrated consumers, unless the user already has. Returns their info from before this
@@ -42,14 +42,19 @@ fn is_paused_by_us(consumer: &ConsumerInfo) -> bool {
 pub(super) async fn pause(old: &Side, stream: &str) -> Result<Vec<ConsumerInfo>> {
     let mut consumers = old.consumers(stream).await?;
     consumers.retain(ConsumerInfo::is_migrated);
-    let needs_pause = |it: &&ConsumerInfo| {
-        can_pause(old) && !it.paused && !feeds_mirror_or_source(&it.config.parsed)
+
+    let needs_pause = |consumer: &&ConsumerInfo| {
+        can_pause(old) && !consumer.paused && !feeds_mirror_or_source(&consumer.config.parsed)
     };
     let pause_body = json!({ "pause_until": PAUSED_UNTIL });
     for consumer in consumers.iter().filter(needs_pause) {
         set_pause(old, stream, consumer, &pause_body).await?;
     }
-    for consumer in consumers.iter_mut().filter(|it| is_paused_by_us(it)) {
+
+    for consumer in consumers
+        .iter_mut()
+        .filter(|consumer| is_paused_by_us(consumer))
+    {
         consumer.config.parsed.pause_until = None;
     }
     Ok(consumers)
@@ -105,6 +110,7 @@ pub(super) async fn await_publishes(old: &Side, original: &StreamInfo) -> Result
             Err(_) => {}
         }
     }
+
     tokio::time::sleep(SETTLE_TIME).await;
     Ok(0)
 }
@@ -137,32 +143,31 @@ pub(super) async fn restore_streams(
     mut originals: Vec<Original<'_>>,
     epoch: u64,
 ) -> RollbackSummary {
-    originals.sort_by_key(|it| it.unfence_order);
+    originals.sort_by_key(|original| original.unfence_order);
     let mut total = RollbackSummary::default();
     for group in originals.chunk_by(|a, b| a.unfence_order == b.unfence_order) {
-        let futures = group.iter().map(async |it| {
+        let futures = group.iter().map(async |original| {
             let mut has_changed = false;
-            let step = async || restore_stream(it.old, it.name, epoch, &mut has_changed).await;
+            let step =
+                async || restore_stream(original.old, original.name, epoch, &mut has_changed).await;
             let result = retry_for(ROLLBACK_TIMEOUT, step).await;
-            (
-                it,
-                has_changed,
-                none_if_not_found(result, &STREAM_NOT_FOUND),
-            )
+            let result = none_if_not_found(result, &STREAM_NOT_FOUND);
+            (original, has_changed, result)
         });
-        for (it, has_changed, result) in run_concurrently(REQUESTS_MAX, futures).await {
+
+        for (original, has_changed, result) in run_concurrently(REQUESTS_MAX, futures).await {
+            let Original { report, name, .. } = original;
             total.restored += usize::from(has_changed);
             match result {
                 Ok(Some(())) => {}
-                Ok(None) if it.may_be_gone => {}
+                Ok(None) if original.may_be_gone => {}
                 Ok(None) => {
                     let text = "the old side no longer has it";
-                    it.report.emit_for_stream("not_undone", it.name, text);
+                    report.emit_for_stream("not_undone", name, text);
                     total.missing += 1;
                 }
                 Err(failure) => {
-                    it.report
-                        .emit_for_stream("not_undone", it.name, failure.to_string());
+                    report.emit_for_stream("not_undone", name, failure.to_string());
                     total.failed += 1;
                 }
             }
@@ -177,7 +182,7 @@ async fn restore_stream(old: &Side, name: &str, epoch: u64, has_changed: &mut bo
         let original = old.stream_with(name, &Value::Null).await?;
         match configs::fence_of(&original) {
             None => return Ok(()),
-            Some(it) if it.epoch > epoch => {
+            Some(fence) if fence.epoch > epoch => {
                 return Err(Failure::blocker("a later cut-over owns it"));
             }
             Some(_) if read_at.elapsed() > fence_lease(old) => {
@@ -185,39 +190,45 @@ async fn restore_stream(old: &Side, name: &str, epoch: u64, has_changed: &mut bo
             }
             Some(_) => *has_changed = true,
         }
-        old.execute(
-            &format!("STREAM.UPDATE.{name}"),
-            &configs::unfenced_config(&original),
-        )
-        .await
+
+        let config = configs::unfenced_config(&original);
+        old.execute(&format!("STREAM.UPDATE.{name}"), &config).await
     };
-    let mut result = unfenced.await.map_err(|it| it.context("may stay fenced"));
-    if result
-        .as_ref()
-        .is_err_and(|it| it.is_blocker || it.is_api_error(&STREAM_NOT_FOUND))
+    let mut result = unfenced
+        .await
+        .map_err(|failure| failure.context("may stay fenced"));
+    if let Err(failure) = &result
+        && (failure.is_blocker || failure.is_api_error(&STREAM_NOT_FOUND))
     {
         return result;
     }
-    let listed = old.responsive_consumers(name).await;
-    let (consumers, unresponsive) = match listed {
+
+    // Resume as many consumers as possible, and report the first failure.
+    let (consumers, unresponsive) = match old.responsive_consumers(name).await {
         Ok(lists) => lists,
         Err(failure) => {
-            return result.and_then(|()| Err(failure.context("its consumers may stay paused")));
+            result?;
+            return Err(failure.context("its consumers may stay paused"));
         }
     };
-    let still_paused_text = |consumer: &str| format!("its consumer {consumer} may stay paused");
-    for consumer in consumers.iter().filter(|it| is_paused_by_us(it)) {
+    let still_paused = |failure: Failure, consumer: &str| {
+        failure.context(format!("its consumer {consumer} may stay paused"))
+    };
+    for consumer in consumers
+        .iter()
+        .filter(|consumer| is_paused_by_us(consumer))
+    {
         *has_changed = true;
         let resumed = set_pause(old, name, consumer, &Value::Null).await;
-        result = result
-            .and_then(|()| resumed.map_err(|it| it.context(still_paused_text(&consumer.name))));
+        if result.is_ok() {
+            result = resumed.map_err(|failure| still_paused(failure, &consumer.name));
+        }
     }
-    if unresponsive.is_empty() {
-        result
-    } else {
-        result.and_then(|()| {
-            Err(Failure::transient("no answer")
-                .context(still_paused_text(&unresponsive.join(", "))))
-        })
+    result?;
+
+    if !unresponsive.is_empty() {
+        let failure = Failure::transient("no answer");
+        return Err(still_paused(failure, &unresponsive.join(", ")));
     }
+    Ok(())
 }

@@ -20,15 +20,24 @@ use trunkline_api::config::{External, Retention, StreamSource};
 /// An origin's name, and its API prefix if it is external.
 pub(super) type OriginId = (String, Option<String>);
 
-/// For each origin that takes no more messages: its last sequence (its *end*), and how long that
-/// had been known when the stream's info was requested.
-pub(super) type OriginEnds = BTreeMap<OriginId, (u64, Duration)>;
+/// The ends of the origins that take no more messages.
+pub(super) type OriginEnds = BTreeMap<OriginId, OriginEnd>;
+
+#[derive(Clone, Copy)]
+pub(super) struct OriginEnd {
+    pub(super) last_seq: u64,
+    /// How long `last_seq` had been known when the stream's info was requested.
+    pub(super) known_for: Duration,
+}
 
 /// After this much silence, a source has stored everything that it received.
 const QUIET_PERIOD: Duration = Duration::from_millis(100);
 
 pub(super) fn origin_id(name: &str, external: &Option<External>) -> OriginId {
-    (name.to_owned(), external.as_ref().map(|it| it.api.clone()))
+    (
+        name.to_owned(),
+        external.as_ref().map(|external| external.api.clone()),
+    )
 }
 
 /// Fetches the origin's current info. `None` if it is unreachable, or its account does not export
@@ -43,9 +52,10 @@ pub(super) async fn fetch_origin(
         Some(_) => origin.api_subject(&request),
         None => old.api_subject(&request),
     };
+
     let reply = old.connection().await.ok()?.request(&subject, b"", b"");
     let response = reply.payload_within(Duration::from_secs(2)).await;
-    response.and_then(|it| parse_response(&it)).ok()
+    response.and_then(|payload| parse_response(&payload)).ok()
 }
 
 /// Whether this run migrates `stream` in any of its accounts.
@@ -61,13 +71,18 @@ pub(super) async fn drained_origin<'a>(
     stream: &'a StreamInfo,
 ) -> Option<&'a str> {
     let config = &stream.config.parsed;
-    for origin in config.origins().filter(|_| !config.sealed) {
-        let removes = |it: StreamInfo| {
-            let removes = it.config.parsed.retention != Retention::Limits;
-            removes && configs::fence_of(&it).is_none() && !is_moving(migration, &it)
-        };
+    if config.sealed {
+        return None;
+    }
+
+    for origin in config.origins() {
         let is_selected = origin.external.is_none() && migration.selection.selects(&origin.name);
-        if !is_selected && fetch_origin(migration, origin).await.is_some_and(removes) {
+        if !is_selected
+            && let Some(info) = fetch_origin(migration, origin).await
+            && info.config.parsed.retention != Retention::Limits
+            && configs::fence_of(&info).is_none()
+            && !is_moving(migration, &info)
+        {
             return Some(&origin.name);
         }
     }
@@ -77,12 +92,12 @@ pub(super) async fn drained_origin<'a>(
 /// Whether a stream has consumed everything from its quiesced origins, to the extent required.
 pub(super) fn has_drained(stream: &StreamInfo, ends: &OriginEnds) -> bool {
     let mut origins = stream.sources.iter().chain(&stream.mirror);
-    origins.all(|it| match end_of(it, ends) {
+    origins.all(|source| match end_of(source, ends) {
         None => true,
-        Some(_) if stream.config.parsed.republish.is_some() => has_caught_up(it, ends),
-        Some(_) if stream.mirror.is_some() || !has_removed_messages(stream) => it.lag == 0,
-        Some(_) if it.seq > 0 => it.lag == 0 && is_quiet(it),
-        Some(_) => has_caught_up(it, ends),
+        Some(_) if stream.config.parsed.republish.is_some() => has_caught_up(source, ends),
+        Some(_) if stream.mirror.is_some() || !has_removed_messages(stream) => source.lag == 0,
+        Some(_) if source.seq > 0 => source.lag == 0 && is_quiet(source),
+        Some(_) => has_caught_up(source, ends),
     })
 }
 
@@ -97,8 +112,8 @@ pub(super) fn sources_without_position<'a>(
     sources.filter(move |source| {
         has_removed_messages(stream)
             && user_position(migration, stream, source).is_none()
-            && !provenance.is_some_and(|it| it.reveals_position(&source.key()))
-            && source_info(stream, source).is_none_or(|it| it.seq == 0)
+            && !provenance.is_some_and(|provenance| provenance.reveals_position(&source.key()))
+            && source_info(stream, source).is_none_or(|info| info.seq == 0)
     })
 }
 
@@ -126,22 +141,25 @@ pub(super) fn positions<'a>(
     provenance: &Provenance,
     ends: &OriginEnds,
 ) -> Result<Vec<(String, u64)>, &'a str> {
+    if !has_removed_messages(later) {
+        return Ok(Vec::new());
+    }
+
     let is_unchanged = earlier.state.last_seq == later.state.last_seq;
+
     let mut result = Vec::new();
-    for source in later
-        .config
-        .parsed
-        .sources
-        .iter()
-        .filter(|_| has_removed_messages(later))
-    {
+    for source in &later.config.parsed.sources {
         let key = source.key();
         let later_info = source_info(later, source);
         let inferred = source_info(earlier, source).and_then(|info| {
-            let is_same_seq = is_unchanged || later_info.is_some_and(|it| it.seq == info.seq);
-            let end = end_of(info, ends).filter(|_| is_unchanged && has_caught_up(info, ends));
-            let reported_seq = (info.seq > 0 && is_same_seq && is_quiet(info)).then_some(info.seq);
-            reported_seq.or_else(|| end.map(|it| it.0))
+            let is_same_seq = is_unchanged || later_info.is_some_and(|later| later.seq == info.seq);
+            if info.seq > 0 && is_same_seq && is_quiet(info) {
+                Some(info.seq)
+            } else if is_unchanged && has_caught_up(info, ends) {
+                end_of(info, ends).map(|end| end.last_seq)
+            } else {
+                None
+            }
         });
         match user_position(migration, later, source).or(inferred) {
             Some(position) => result.push((key, position)),
@@ -159,7 +177,10 @@ fn user_position(migration: &Migration, stream: &StreamInfo, source: &StreamSour
 }
 
 fn position_name(migration: &Migration, stream: &str, origin: &str) -> String {
-    let account = migration.report.account().map(|it| format!("{it}/"));
+    let account = migration
+        .report
+        .account()
+        .map(|account| format!("{account}/"));
     format!("{}{stream}/{origin}", account.unwrap_or_default())
 }
 
@@ -168,26 +189,26 @@ fn has_removed_messages(stream: &StreamInfo) -> bool {
         || stream.config.parsed.retention != Retention::Limits
 }
 
-fn end_of(info: &SourceInfo, ends: &OriginEnds) -> Option<(u64, Duration)> {
+fn end_of(info: &SourceInfo, ends: &OriginEnds) -> Option<OriginEnd> {
     ends.get(&origin_id(&info.name, &info.external)).copied()
 }
 
 fn is_quiet(info: &SourceInfo) -> bool {
-    !u64::try_from(info.active).is_ok_and(|it| Duration::from_nanos(it) < QUIET_PERIOD)
+    !u64::try_from(info.active).is_ok_and(|nanos| Duration::from_nanos(nanos) < QUIET_PERIOD)
 }
 
 /// Whether the source has caught up with its fenced origin: the last contact came after the
 /// origin's end was known, showed no lag, and was followed by silence.
 fn has_caught_up(info: &SourceInfo, ends: &OriginEnds) -> bool {
     let silence = u64::try_from(info.active).map(Duration::from_nanos);
-    let end_known_for = end_of(info, ends).map_or(Duration::ZERO, |it| it.1);
-    info.lag == 0 && silence.is_ok_and(|it| (QUIET_PERIOD..end_known_for).contains(&it))
+    let end_known_for = end_of(info, ends).map_or(Duration::ZERO, |end| end.known_for);
+    info.lag == 0 && silence.is_ok_and(|silence| (QUIET_PERIOD..end_known_for).contains(&silence))
 }
 
 fn source_info<'a>(stream: &'a StreamInfo, source: &StreamSource) -> Option<&'a SourceInfo> {
-    stream.sources.iter().find(|it| {
-        origin_id(&it.name, &it.external) == origin_id(&source.name, &source.external)
-            && it.filter_subject == source.filter_subject
-            && it.subject_transforms == source.subject_transforms
+    stream.sources.iter().find(|info| {
+        origin_id(&info.name, &info.external) == origin_id(&source.name, &source.external)
+            && info.filter_subject == source.filter_subject
+            && info.subject_transforms == source.subject_transforms
     })
 }

@@ -26,7 +26,7 @@ use crate::failure::{Failure, Result, none_if_not_found};
 use crate::report::Report;
 use crate::tasks::{retry, retry_with_warning, wall_nanos};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -92,12 +92,13 @@ pub(super) async fn inherit_selection(
     report: &Report,
 ) -> Result<()> {
     let record = retry_with_warning(report, "waiting", async || read(new).await).await?;
-    let cut_overs = record.cut_overs.iter().map(|it| &it.selection);
+    let cut_overs = record.cut_overs.iter().map(|cut_over| &cut_over.selection);
     let selections = cut_overs.clone().chain(&record.followed);
     let requested = selection.clone();
     let drops_placement = selections
-        .filter(|it| it.overlaps(&requested))
-        .any(|it| it.drops_placement);
+        .filter(|earlier| earlier.overlaps(&requested))
+        .any(|earlier| earlier.drops_placement);
+
     let earlier: Vec<&Selection> = if record.cut_overs.is_empty() {
         record.followed.iter().collect()
     } else {
@@ -106,11 +107,13 @@ pub(super) async fn inherit_selection(
     if requested.selects_all()
         && let Some((first, others)) = earlier.split_first()
     {
-        *selection = others
-            .iter()
-            .fold((*first).clone(), |selections, it| selections.union(it));
+        *selection = (*first).clone();
+        for other in others {
+            *selection = selection.union(other);
+        }
     }
     selection.drops_placement = requested.drops_placement || drops_placement;
+
     if *selection != requested {
         let text = format!(
             "This run has {}, as selected by an earlier run",
@@ -126,10 +129,12 @@ pub(super) async fn save_selection(migration: &Migration) -> Result<()> {
     let selection = &migration.selection;
     let is_default = *selection == Selection::default();
     let remember = |record: &mut MigrationRecord| {
-        record.followed.retain(|it| !it.overlaps(selection));
         record
             .followed
-            .extend((!is_default).then(|| selection.clone()));
+            .retain(|earlier| !earlier.overlaps(selection));
+        if !is_default {
+            record.followed.push(selection.clone());
+        }
         Ok(())
     };
     retry(async || update(migration, &[], remember).await).await
@@ -151,10 +156,11 @@ impl<'a> CutOverLock<'a> {
         let records = records.await?;
         let epochs = records
             .iter()
-            .flat_map(|it| &it.cut_overs)
-            .map(|it| it.epoch);
+            .flat_map(|record| &record.cut_overs)
+            .map(|cut_over| cut_over.epoch);
         // The epoch exceeds every known one, and is at least the current time in microseconds.
         let epoch = (epochs.fold(max_fence_epoch, u64::max) + 1).max(wall_nanos() / 1000);
+
         let decider = accounts[0].report.account().map(str::to_owned);
         let previous_phase = Cell::new(None);
         let first = &accounts[0];
@@ -163,25 +169,24 @@ impl<'a> CutOverLock<'a> {
                 runs::start_cut_over(migration, record)?;
             }
             let mut phase = phase;
-            for other in record
-                .cut_overs
-                .iter()
-                .filter(|it| it.selection.overlaps(&migration.selection))
-            {
+            for other in &record.cut_overs {
+                if !other.selection.overlaps(&migration.selection) {
+                    continue;
+                }
                 other.check_takeover(epoch, phase, &decider)?;
                 if std::ptr::eq(migration, first) && other.epoch != epoch && phase != Phase::Opening
                 {
                     previous_phase.set(Some(other.phase));
                 }
-                phase = if other.phase == Phase::Opening {
-                    other.phase
-                } else {
-                    phase
-                };
+                // A decision to open is irreversible, so this cut-over inherits it.
+                if other.phase == Phase::Opening {
+                    phase = Phase::Opening;
+                }
             }
+
             record
                 .cut_overs
-                .retain(|it| !it.selection.overlaps(&migration.selection));
+                .retain(|other| !other.selection.overlaps(&migration.selection));
             record.cut_overs.push(CutOver {
                 epoch,
                 phase,
@@ -190,10 +195,13 @@ impl<'a> CutOverLock<'a> {
             });
             Ok(())
         };
+
         // Check first that all accounts can be acquired.
         for (migration, mut record) in accounts.iter().zip(records) {
-            take_over(migration, &mut record).map_err(|it| migration.report.with_account(it))?;
+            take_over(migration, &mut record)
+                .map_err(|failure| migration.report.with_account(failure))?;
         }
+
         // Write the deciding record first.
         for group in [&accounts[..1], &accounts[1..]] {
             let futures = for_accounts(group, async |migration| {
@@ -208,6 +216,7 @@ impl<'a> CutOverLock<'a> {
             });
             futures.await?;
         }
+
         Ok(CutOverLock {
             accounts,
             epoch,
@@ -231,24 +240,25 @@ impl<'a> CutOverLock<'a> {
     pub(super) async fn confirm(&self) -> Result<()> {
         let read_at = Instant::now();
         let record = read(&self.accounts[0].sides.new).await?;
-        if record.cut_overs.iter().any(|it| it.epoch == self.epoch) {
-            self.confirmed_at.set(read_at)
-        } else {
+        if !record
+            .cut_overs
+            .iter()
+            .any(|cut_over| cut_over.epoch == self.epoch)
+        {
             return Err(Failure::permanent(TAKEN_OVER));
         }
+        self.confirmed_at.set(read_at);
         Ok(())
     }
 
     /// The commit point: afterwards, the cut-over can only be completed.
     pub(super) async fn decide_to_open(&self) -> Result<()> {
-        let decide = |record: &mut MigrationRecord| {
-            let cut_over = self
-                .find_own(record)
-                .filter(|it| it.phase != Phase::Undoing);
-            cut_over
-                .ok_or_else(|| Failure::permanent(TAKEN_OVER))?
-                .phase = Phase::Opening;
-            Ok(())
+        let decide = |record: &mut MigrationRecord| match self.find_own(record) {
+            Some(cut_over) if cut_over.phase != Phase::Undoing => {
+                cut_over.phase = Phase::Opening;
+                Ok(())
+            }
+            _ => Err(Failure::permanent(TAKEN_OVER)),
         };
         update(&self.accounts[0], &[], decide).await
     }
@@ -259,24 +269,19 @@ impl<'a> CutOverLock<'a> {
         let first = &self.accounts[0];
         let decide = |record: &mut MigrationRecord| {
             let mut cut_overs = record.cut_overs.iter_mut();
-            // If the record has no such cut-over, an abort has ended it, and this run may have set
-            // fences since.
-            Ok(
-                match cut_overs.find(|it| it.selection.overlaps(&first.selection)) {
-                    Some(cut_over)
-                        if cut_over.epoch != self.epoch || cut_over.phase == Phase::Opening =>
-                    {
-                        Some(cut_over.phase)
-                    }
-                    cut_over => {
-                        self.is_lost.set(cut_over.is_none());
-                        cut_over
-                            .into_iter()
-                            .for_each(|it| it.phase = Phase::Undoing);
-                        None
-                    }
-                },
-            )
+            let Some(cut_over) = cut_overs.find(|other| other.selection.overlaps(&first.selection))
+            else {
+                // An abort has ended the cut-over, and this run may have set fences since.
+                self.is_lost.set(true);
+                return Ok(None);
+            };
+            if cut_over.epoch != self.epoch || cut_over.phase == Phase::Opening {
+                return Ok(Some(cut_over.phase));
+            }
+
+            self.is_lost.set(false);
+            cut_over.phase = Phase::Undoing;
+            Ok(None)
         };
         update(first, &[], decide).await
     }
@@ -285,9 +290,9 @@ impl<'a> CutOverLock<'a> {
     pub(super) async fn record_open(&self) -> Result<()> {
         self.update_all(|migration, record| {
             runs::mark_ended(migration, record);
-            self.find_own(record)
-                .into_iter()
-                .for_each(|it| it.phase = Phase::Open);
+            if let Some(cut_over) = self.find_own(record) {
+                cut_over.phase = Phase::Open;
+            }
         })
         .await
     }
@@ -299,10 +304,12 @@ impl<'a> CutOverLock<'a> {
             for_accounts(self.accounts, runs::finish).await?;
         }
         self.update_all(|migration, record| {
-            record.cut_overs.retain(|it| it.epoch != self.epoch);
+            record
+                .cut_overs
+                .retain(|cut_over| cut_over.epoch != self.epoch);
             record
                 .followed
-                .retain(|it| !is_finished || !migration.selection.covers(it));
+                .retain(|followed| !is_finished || !migration.selection.covers(followed));
         })
         .await
     }
@@ -326,28 +333,35 @@ impl<'a> CutOverLock<'a> {
         record
             .cut_overs
             .iter_mut()
-            .find(|it| it.epoch == self.epoch)
+            .find(|cut_over| cut_over.epoch == self.epoch)
     }
 }
 
 impl CutOver {
     fn check_takeover(&self, epoch: u64, phase: Phase, decider: &Option<String>) -> Result<()> {
-        let text = match &self.decider {
-            _ if self.epoch > epoch => return Err(Failure::permanent(TAKEN_OVER)),
-            _ if self.phase == Phase::Opening && phase == Phase::Undoing => format!(
+        if self.epoch > epoch {
+            return Err(Failure::permanent(TAKEN_OVER));
+        }
+        if self.phase == Phase::Opening && phase == Phase::Undoing {
+            return Err(Failure::blocker(format!(
                 "the cut-over has begun to open the new side. Finish it with --cut-over. To \
                  discard everything on the new side, delete its streams there, and {RECORD_NAME} \
                  too"
-            ),
-            other_decider if other_decider == decider || self.phase == Phase::Open => return Ok(()),
-            Some(first) => format!(
+            )));
+        }
+        if self.decider == *decider || self.phase == Phase::Open {
+            return Ok(());
+        }
+
+        Err(match &self.decider {
+            Some(first) => Failure::blocker(format!(
                 "a cut-over of several accounts is unfinished. Give --accounts with its file, in \
                  which {first} is the first by name"
+            )),
+            None => Failure::blocker(
+                "a cut-over of this account alone is unfinished. Finish it without --accounts",
             ),
-            None => "a cut-over of this account alone is unfinished. Finish it without --accounts"
-                .to_owned(),
-        };
-        Err(Failure::blocker(text))
+        })
     }
 }
 
@@ -414,6 +428,7 @@ pub(super) async fn update_with<T>(
             started.ok_or_else(|| Failure::transient("another run has deleted the record"))?
         }
     };
+
     let (mut record, previous_sequence) = read_with_sequence(new).await?;
     let (result, messages) = step(&mut record)?;
     let mut sequence = session.state.last_seq;
@@ -432,22 +447,19 @@ pub(super) async fn update_with<T>(
             FillRecord::Change(Change::Append(sequence, message))
         });
     };
+
     for entry in &messages {
         write(&entry.subject, &entry.payload, true);
     }
     // Remove the previous record only after the new one is stored, in case storage is full.
     write(RECORD_NAME, &json!(record).to_string(), false);
-    session.write(&FillRecord::Change(Change::Remove(
-        previous_sequence,
-        previous_sequence,
-    )));
+    let removal = Change::Remove(previous_sequence, previous_sequence);
+    session.write(&FillRecord::Change(removal));
     // This fails if another session has ended this one.
     session.finish().await?;
+
     if record == MigrationRecord::default() {
-        let deleted = new
-            .execute(&format!("STREAM.DELETE.{RECORD_NAME}"), &Value::Null)
-            .await;
-        none_if_not_found(deleted, &STREAM_NOT_FOUND)?;
+        new.delete_stream(RECORD_NAME).await?;
     }
     Ok(result)
 }
@@ -466,12 +478,12 @@ async fn create(new: &Side, storage_options: &StorageOptions) -> Result<()> {
         result = new
             .execute(&format!("STREAM.CREATE.{RECORD_NAME}"), &json!(config))
             .await;
-        if !result.as_ref().is_err_and(|it| !it.is_transient) {
+        if !result.as_ref().is_err_and(|failure| !failure.is_transient) {
             break;
         }
     }
-    result.map_err(|it| {
-        it.context(format_args!(
+    result.map_err(|failure| {
+        failure.context(format_args!(
             "the migration record needs the stream {RECORD_NAME}"
         ))
     })

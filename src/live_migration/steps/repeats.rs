@@ -12,7 +12,7 @@ use crate::client::ConsumerInfo;
 use crate::copy::{StreamCopy, repeats_without_acks};
 use crate::failure::{Result, none_if_not_found};
 use crate::report::{Report, format_count, pluralize};
-use crate::tasks::{retry, try_all, wall_nanos};
+use crate::tasks::{retry, try_all};
 use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -24,7 +24,7 @@ const GAP_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Returns whether `repeats` is within the user's limit, and reports an obstacle if not.
 pub(super) fn are_allowed(limit: Option<u64>, repeats: u64, report: &Report) -> bool {
-    let Some(limit) = limit.filter(|it| repeats > *it) else {
+    let Some(limit) = limit.filter(|limit| repeats > *limit) else {
         return true;
     };
     let text = format!(
@@ -41,11 +41,12 @@ pub(super) fn are_allowed(limit: Option<u64>, repeats: u64, report: &Report) -> 
 /// run must be subscribed to the acks.
 pub(super) async fn report_repeats(migration: &Migration, streams: &[Movable]) -> Result<u64> {
     let deadline = Instant::now() + migration.options.ack_wait.min(GAP_WAIT_MAX);
-    let with_consumers = streams.iter().filter(|it| !it.consumers.is_empty());
+    let with_consumers = streams.iter().filter(|stream| !stream.consumers.is_empty());
     let futures = with_consumers.map(async |stream| {
         let name = stream.original.name();
         let counts = retry(async || persistent_repeats(migration, stream, deadline).await).await;
-        let counts = none_if_not_found(counts, &STREAM_NOT_FOUND).map_err(|it| it.context(name))?;
+        let counts = none_if_not_found(counts, &STREAM_NOT_FOUND)
+            .map_err(|failure| failure.context(name))?;
         let mut sum = 0;
         for (consumer, count) in counts.unwrap_or_default() {
             report_expected_repeats(migration, name, &consumer, count);
@@ -69,18 +70,23 @@ async fn persistent_repeats(
     let mut counts = if stream.copy.is_some() && migration.verified.borrow().contains_key(name) {
         count_with_acks(migration, &mut copy, &consumers).await?
     } else {
-        let migrated = consumers.iter().filter(|it| it.is_migrated());
-        let upper_bounds =
-            migrated.map(|it| (it.name.clone(), repeats_without_acks(&stream.original, it)));
+        let migrated = consumers.iter().filter(|consumer| consumer.is_migrated());
+        let upper_bounds = migrated.map(|consumer| {
+            (
+                consumer.name.clone(),
+                repeats_without_acks(&stream.original, consumer),
+            )
+        });
         upper_bounds.collect()
     };
-    counts.retain(|it| it.1 > 0);
+    counts.retain(|(_, count)| *count > 0);
+
     while !counts.is_empty() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
         let later = migration.sides.old.consumers(name).await?;
         counts.retain(|(consumer, _)| {
-            let initial = consumers.iter().find(|it| it.name == *consumer);
-            let current = later.iter().find(|it| it.name == *consumer);
+            let initial = consumers.iter().find(|info| info.name == *consumer);
+            let current = later.iter().find(|info| info.name == *consumer);
             initial.zip(current).is_some_and(|(initial, current)| {
                 current.num_ack_pending > 0
                     && current.ack_floor.stream_seq < initial.delivered.stream_seq
@@ -98,18 +104,24 @@ pub(super) async fn count_with_acks(
     consumers: &[ConsumerInfo],
 ) -> Result<Vec<(String, u64)>> {
     migration.flush_acks().await;
-    (migration.acks.borrow_mut()).prune(copy.name(), consumers, wall_nanos());
-    let acks = migration.acks.borrow().get(copy.name()).cloned();
-    let migrated = consumers.iter().filter(|it| it.is_migrated()).cloned();
+    migration.prune_acks(copy.name(), consumers);
+    let acks = migration.acks_of(copy.name());
+
+    let migrated = consumers
+        .iter()
+        .filter(|consumer| consumer.is_migrated())
+        .cloned();
     let (inexact, exact): (Vec<_>, Vec<_>) =
-        migrated.partition(|it| repeats_without_acks(&copy.original, it) > 0);
+        migrated.partition(|consumer| repeats_without_acks(&copy.original, consumer) > 0);
     let mut counts = Vec::new();
     if !inexact.is_empty() {
-        counts =
-            (copy.count_repeats(&migration.sides, &inexact, &acks.unwrap_or_default())).await?;
+        counts = copy
+            .count_repeats(&migration.sides, &inexact, &acks)
+            .await?;
     }
-    let names = |infos: Vec<ConsumerInfo>| infos.into_iter().map(|it| it.name);
-    let exact = names(exact).map(|it| (it, 0));
+
+    let names = |infos: Vec<ConsumerInfo>| infos.into_iter().map(|info| info.name);
+    let exact = names(exact).map(|name| (name, 0));
     Ok(names(inexact).zip(counts).chain(exact).collect())
 }
 

@@ -82,7 +82,10 @@ impl LocalRun {
 
     /// Whether a later run has taken this stream over.
     pub(super) fn is_taken_over(&self, stream: &str) -> bool {
-        self.successors.borrow().iter().any(|it| it.selects(stream))
+        self.successors
+            .borrow()
+            .iter()
+            .any(|later| later.selects(stream))
     }
 
     /// Whether a later run has taken over any stream.
@@ -91,7 +94,7 @@ impl LocalRun {
     }
 
     fn index_in(&self, record: &MigrationRecord) -> Option<usize> {
-        (record.runs.iter()).position(|it| Some(it.id) == self.id.get())
+        (record.runs.iter()).position(|run| Some(run.id) == self.id.get())
     }
 
     fn is_active(&self, run: &Run) -> bool {
@@ -114,16 +117,17 @@ pub(super) async fn load(migration: &Migration, streams: &[&str]) -> Result<()> 
     if !await_saves(migration).await? {
         return Ok(());
     }
+
     let futures = streams.iter().map(async |stream| {
         let subject = progress_subject(stream);
         let message = retry(async || record::last_message(&migration.sides.new, &subject).await);
-        let progress = message.await?.map(|it| serde_json::from_slice(&it.data));
+        let progress = message
+            .await?
+            .map(|message| serde_json::from_slice(&message.data));
         // Without saved progress, the copy is verified again and acked messages may be redelivered.
         if let Some(Ok(Progress { verified, acks })) = progress {
-            migration
-                .verified
-                .borrow_mut()
-                .insert((*stream).to_owned(), verified);
+            let mut all_verified = migration.verified.borrow_mut();
+            all_verified.insert((*stream).to_owned(), verified);
             migration.acks.borrow_mut().merge(stream, acks);
         }
         Ok(())
@@ -138,18 +142,20 @@ pub(super) async fn claim(
     streams: &[&str],
 ) -> Result<()> {
     let new = &migration.sides.new;
+
     let overlaps =
-        |it: &&Run| it.selection.overlaps(&migration.selection) && migration.run.is_active(it);
+        |run: &&Run| run.selection.overlaps(&migration.selection) && migration.run.is_active(run);
     let is_cutting_over = |record: &MigrationRecord| {
         record
             .runs
             .iter()
             .filter(overlaps)
-            .any(|it| it.is_cutting_over)
+            .any(|run| run.is_cutting_over)
     };
     if is_cutting_over(&retry(async || record::read(new).await).await?) {
         await_saves(migration).await?;
     }
+
     let run = Run {
         id: wall_nanos() / 1000,
         selection: migration.selection.clone(),
@@ -163,9 +169,12 @@ pub(super) async fn claim(
             ));
         }
         // An active run stays in the record until its final save.
-        let is_replaced =
-            |it: &Run| !migration.run.is_active(it) && migration.selection.covers(&it.selection);
-        record.runs.retain(|it| it.id != run.id && !is_replaced(it));
+        let is_replaced = |other: &Run| {
+            !migration.run.is_active(other) && migration.selection.covers(&other.selection)
+        };
+        record
+            .runs
+            .retain(|other| other.id != run.id && !is_replaced(other));
         record.runs.push(run.clone());
         Ok(())
     };
@@ -173,6 +182,7 @@ pub(super) async fn claim(
         record::update(migration, storage_options, add).await
     })
     .await?;
+
     migration.run.id.set(Some(run.id));
     load(migration, streams).await
 }
@@ -184,26 +194,28 @@ async fn await_saves(migration: &Migration) -> Result<bool> {
     let read = async || retry(async || record::read(new).await).await;
     let mut runs = read().await?.runs;
     let has_any_run = !runs.is_empty();
-    runs.retain(|it| it.selection.overlaps(&migration.selection) && migration.run.is_active(it));
+    runs.retain(|run| run.selection.overlaps(&migration.selection) && migration.run.is_active(run));
+
     let mut target_save_counts: BTreeMap<_, _> =
-        runs.iter().map(|it| (it.id, it.saves + 2)).collect();
+        runs.iter().map(|run| (run.id, run.saves + 2)).collect();
     let mut deadline = Instant::now() + RUN_TIMEOUT + 16 * new.round_trip;
     while !target_save_counts.is_empty() && Instant::now() < deadline {
         sleep(SAVE_INTERVAL / 4).await;
         let mut current = read().await?.runs;
-        current.retain(|it| {
-            !it.has_ended
+        current.retain(|run| {
+            !run.has_ended
                 && target_save_counts
-                    .get(&it.id)
-                    .is_some_and(|goal| it.saves < *goal)
+                    .get(&run.id)
+                    .is_some_and(|goal| run.saves < *goal)
         });
-        target_save_counts.retain(|id, _| current.iter().any(|it| it.id == *id));
+        target_save_counts.retain(|id, _| current.iter().any(|run| run.id == *id));
         if current != runs {
             deadline = Instant::now() + RUN_TIMEOUT + 16 * new.round_trip;
         }
         runs = current;
     }
-    let silent = runs.iter().map(|it| (it.id, it.saves));
+
+    let silent = runs.iter().map(|run| (run.id, run.saves));
     migration.run.unresponsive.borrow_mut().extend(silent);
     Ok(has_any_run)
 }
@@ -249,19 +261,22 @@ async fn save(migration: &Migration, has_ended: bool) -> Result<()> {
                 // all streams.
                 return Ok((vec![Selection::default()], Vec::new()));
             };
+
             let run = &mut record.runs[index];
             run.saves += 1;
             run.has_ended |= has_ended;
             // Do not update the identity during a cut-over. A stream that the old side loses in a
             // restart then counts as lost rather than deleted, and its copy is kept.
-            if let Some(old_side) = old_side.clone().filter(|_| !run.is_cutting_over) {
-                run.old_side = old_side;
+            if !run.is_cutting_over
+                && let Some(old_side) = &old_side
+            {
+                run.old_side.clone_from(old_side);
             }
+
             let later = record.runs[index + 1..]
                 .iter()
-                .map(|it| it.selection.clone());
-            let later = later
-                .filter(|it| it.overlaps(&migration.selection))
+                .map(|run| run.selection.clone())
+                .filter(|selection| selection.overlaps(&migration.selection))
                 .collect();
             let messages = changed.iter().map(|(stream, payload)| RecordMessage {
                 subject: progress_subject(stream),
@@ -273,6 +288,7 @@ async fn save(migration: &Migration, has_ended: bool) -> Result<()> {
         migration.run.successors.replace(successors);
         Ok(())
     };
+
     let result: Result<()> = write(&changed).await;
     match &result {
         Ok(()) => migration.run.saved.borrow_mut().extend(changed),
@@ -291,7 +307,10 @@ fn changed_progress(migration: &Migration) -> BTreeMap<String, String> {
     for (stream, verified) in &*migration.verified.borrow() {
         let progress = Progress {
             verified: verified.clone(),
-            acks: (acks.get(stream).map(|it| it.truncated_to(ACKS_BYTES_MAX))).unwrap_or_default(),
+            acks: (acks
+                .get(stream)
+                .map(|acks| acks.truncated_to(ACKS_BYTES_MAX)))
+            .unwrap_or_default(),
         };
         let payload = serde_json::to_string(&progress)
             .expect("the progress has only maps whose keys JSON can represent");
@@ -306,7 +325,8 @@ fn changed_progress(migration: &Migration) -> BTreeMap<String, String> {
 pub(super) fn start_cut_over(migration: &Migration, record: &mut MigrationRecord) -> Result<()> {
     let index = migration.run.index_in(record);
     let index = index.ok_or_else(|| Failure::permanent(TAKEN_OVER))?;
-    if (record.runs[index + 1..].iter()).any(|it| it.selection.overlaps(&migration.selection)) {
+    if (record.runs[index + 1..].iter()).any(|later| later.selection.overlaps(&migration.selection))
+    {
         return Err(Failure::permanent(TAKEN_OVER));
     }
     record.runs[index].is_cutting_over = true;
@@ -323,12 +343,13 @@ pub(super) fn mark_ended(migration: &Migration, record: &mut MigrationRecord) {
 /// Removes the runs that have no work left, after the selected streams were migrated or restored.
 pub(super) async fn finish(migration: &Migration) -> Result<()> {
     let mut unfinished = unfinished_copies(migration).await?;
-    unfinished.retain(|it| !migration.selection.selects(it));
+    unfinished.retain(|name| !migration.selection.selects(name));
     if !unfinished.is_empty()
         && let Ok(originals) = migration.sides.old.stream_names().await
     {
-        unfinished.retain(|it| originals.contains(it));
+        unfinished.retain(|name| originals.contains(name));
     }
+
     let remove = |record: &mut MigrationRecord| {
         let Some(index) = migration.run.index_in(record) else {
             return Ok(());
@@ -338,17 +359,18 @@ pub(super) async fn finish(migration: &Migration) -> Result<()> {
             .runs
             .pop()
             .expect("this run is the last one after the split");
+
         // A run without an unfinished copy may be about to create its first one.
-        let is_needed = |it: &Run| {
-            !it.selection.overlaps(&migration.selection) && !it.has_ended
-                || unfinished.iter().any(|name| it.selection.selects(name))
+        let is_needed = |other: &Run| {
+            !other.selection.overlaps(&migration.selection) && !other.has_ended
+                || unfinished.iter().any(|name| other.selection.selects(name))
         };
         record.runs.retain(is_needed);
         // This entry keeps earlier runs from copying the streams again.
         if record
             .runs
             .iter()
-            .any(|it| it.selection.overlaps(&migration.selection))
+            .any(|other| other.selection.overlaps(&migration.selection))
         {
             run.has_ended = true;
             record.runs.push(run);

@@ -38,6 +38,14 @@ pub(super) struct Movable {
     pub(super) copy: Option<StreamInfo>,
 }
 
+impl Movable {
+    pub(super) fn migrated_consumers(&self) -> impl Iterator<Item = &ConsumerInfo> {
+        self.consumers
+            .iter()
+            .filter(|consumer| consumer.is_migrated())
+    }
+}
+
 pub(super) enum StreamStatus {
     Movable(Box<Movable>),
     Moved(Box<StreamInfo>),
@@ -55,6 +63,19 @@ pub(super) fn is_mqtt_stream(stream: &str) -> bool {
     stream.starts_with("$MQTT_")
 }
 
+/// The movable streams of all accounts. `surveys` has one entry for each of `accounts`.
+pub(super) fn movable_streams<'a>(
+    accounts: &'a [Migration],
+    surveys: &'a [Survey],
+) -> impl Iterator<Item = (&'a Migration, &'a Movable)> + Clone {
+    accounts
+        .iter()
+        .zip(surveys)
+        .flat_map(|(migration, survey)| {
+            survey.movable.iter().map(move |stream| (migration, stream))
+        })
+}
+
 impl Survey {
     pub(super) async fn collect(migration: &Migration) -> Result<Survey> {
         let mut names: BTreeSet<String> =
@@ -62,17 +83,19 @@ impl Survey {
         let copies = unfinished_copies(migration).await?;
         // A cluster that has lost all its data keeps its name, so the identity alone is not enough.
         let has_kept_its_data = migration.sides.old.server.cluster.is_empty()
-            || copies.iter().any(|it| names.contains(it));
+            || copies.iter().any(|name| names.contains(name));
         let identity = retry(async || migration.sides.old.identity().await).await?;
         let runs = retry(async || record::read(&migration.sides.new).await)
             .await?
             .runs;
+
         // A missing stream was deleted, rather than lost, if the old side is still the one that the
         // last run saw.
         let was_deleted = |name: &str| {
-            let last = runs.iter().rfind(|it| it.selection.selects(name));
-            has_kept_its_data && last.is_some_and(|it| it.old_side == identity)
+            let last = runs.iter().rfind(|run| run.selection.selects(name));
+            has_kept_its_data && last.is_some_and(|run| run.old_side == identity)
         };
+
         names.extend(migration.selection.streams.iter().cloned());
         names.extend(copies);
         let mut survey = Survey::default();
@@ -81,6 +104,7 @@ impl Survey {
                 "--skip names {name}, which the old side does not have"
             ));
         }
+
         let selected = names
             .into_iter()
             .filter(|name| migration.selection.selects(name));
@@ -92,32 +116,40 @@ impl Survey {
             retry(async move || stream_status(migration, name, was_deleted).await)
         });
         for ((status, is_stale), name) in try_all(futures).await?.into_iter().zip(names) {
-            survey.stale.extend(is_stale.then(|| name.clone()));
+            if is_stale {
+                survey.stale.push(name.clone());
+            }
             match status {
                 StreamStatus::Movable(movable) => survey.movable.push(*movable),
                 StreamStatus::Moved(original) => survey.moved.push(*original),
                 StreamStatus::Blocked(reason) => survey.blocked.push((name, reason)),
                 StreamStatus::Orphan => survey.orphans.push(name),
                 StreamStatus::Absent if migration.selection.streams.contains(&name) => {
-                    (survey.blocked).push((name, "the old side has no such stream".to_owned()));
+                    survey.block(&name, "the old side has no such stream".to_owned());
                 }
                 StreamStatus::Absent => {}
             }
         }
-        let originals = survey.movable.iter().map(|it| &it.original);
-        let moving = originals.map(|it| (it.name().to_owned(), configs::created(it)));
+
+        let originals = survey.movable.iter().map(|stream| &stream.original);
+        let moving =
+            originals.map(|original| (original.name().to_owned(), configs::created(original)));
         migration.moving_streams.borrow_mut().extend(moving);
+
+        // The new side's account limits may block further streams.
         let account =
             retry(async || migration.sides.new.request("INFO", &Value::Null).await).await?;
         for stream in std::mem::take(&mut survey.movable) {
             match check_account_limits(migration, &stream, &account) {
-                Some(reason) => survey
-                    .blocked
-                    .push((stream.original.name().to_owned(), reason)),
+                Some(reason) => survey.block(stream.original.name(), reason),
                 None => survey.movable.push(stream),
             }
         }
         Ok(survey)
+    }
+
+    pub(super) fn block(&mut self, name: &str, reason: String) {
+        self.blocked.push((name.to_owned(), reason));
     }
 
     /// The storage types and replica counts that the account likely allows for the stream of the
@@ -126,9 +158,10 @@ impl Survey {
         let originals = self
             .movable
             .iter()
-            .map(|it| &it.original)
+            .map(|stream| &stream.original)
             .chain(&self.moved);
-        let replicas = originals.map(|it| configs::copy_config(it, &migration.sides).num_replicas);
+        let replicas =
+            originals.map(|original| configs::copy_config(original, &migration.sides).num_replicas);
         let replicas = replicas.max().unwrap_or(1).max(1);
         vec![(Storage::File, replicas), (Storage::Memory, replicas)]
     }
@@ -138,12 +171,13 @@ impl Survey {
         if self
             .movable
             .iter()
-            .any(|it| configs::fence_of(&it.original).is_some())
+            .any(|stream| configs::fence_of(&stream.original).is_some())
         {
             let text =
                 "a cut-over was interrupted, so the old side is fenced until --cut-over or --abort";
             migration.report.warn(text);
         }
+
         for name in &self.mqtt_streams {
             let text =
                 "is not migrated. MQTT sessions and retained messages can only be migrated offline";
@@ -174,10 +208,13 @@ pub(super) async fn unfinished_copies(migration: &Migration) -> Result<Vec<Strin
         migration.sides.new.streams().await
     })
     .await?;
-    streams.retain(|it| {
-        it.config.parsed.is_filling() && ![PROBE_NAME, RECORD_NAME].contains(&it.name())
+    streams.retain(|stream| {
+        stream.config.parsed.is_filling() && ![PROBE_NAME, RECORD_NAME].contains(&stream.name())
     });
-    Ok(streams.iter().map(|it| it.name().to_owned()).collect())
+    Ok(streams
+        .iter()
+        .map(|stream| stream.name().to_owned())
+        .collect())
 }
 
 /// Reports excessive clock skew, and returns whether a cut-over is allowed. Each pair has a
@@ -212,28 +249,32 @@ pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
         let text = "the new side needs Trunkline 0.6 or later. For 0.5, use the command of 0.5";
         return Err(Failure::permanent(text));
     }
+
     for side in [old, new] {
         // Without JetStream there are no responders, and retrying would not help.
         match side.execute("INFO", &Value::Null).await {
-            Err(it) if it.has_no_responders() => {
-                return Err(it.context("JetStream is off for this user, or has another domain"));
+            Err(failure) if failure.has_no_responders() => {
+                return Err(
+                    failure.context("JetStream is off for this user, or has another domain")
+                );
             }
-            Err(it) if !it.is_transient => return Err(it),
+            Err(failure) if !failure.is_transient => return Err(failure),
             _ => {}
         }
     }
+
     // Send a fill request for a stream that does not exist. That detects a missing permission
     // without ending any real fill session.
     let probe_result = new
         .execute("STREAM.FILL.TRUNKLINE_MIGRATE_NONE", &Value::Null)
         .await;
     match probe_result {
-        Err(it)
-            if !it.is_transient
-                && !it.is_api_error(&STREAM_NOT_FOUND)
-                && !it.is_api_error(&REQUIRED_API_LEVEL) =>
+        Err(failure)
+            if !failure.is_transient
+                && !failure.is_api_error(&STREAM_NOT_FOUND)
+                && !failure.is_api_error(&REQUIRED_API_LEVEL) =>
         {
-            Err(it)
+            Err(failure)
         }
         _ => Ok(()),
     }
@@ -247,79 +288,94 @@ pub(super) async fn stream_status(
     name: &str,
     was_deleted: bool,
 ) -> Result<(StreamStatus, bool)> {
-    let mut is_stale = false;
     let status = async {
         let mut copy = migration.sides.new.stream(name).await?;
         let original = migration.sides.old.stream(name).await?;
+
         let created = original.as_ref().map(configs::created);
-        let lacks_original = |it: &mut StreamInfo| {
-            was_deleted && it.config.parsed.is_filling() && Some(it.created) != created
-        };
-        is_stale = copy.take_if(lacks_original).is_some();
+        let is_stale = copy
+            .take_if(|copy| {
+                was_deleted && copy.config.parsed.is_filling() && Some(copy.created) != created
+            })
+            .is_some();
         if is_stale && migration.run.has_claimed() {
             migration.sides.delete_copy(name).await?;
             let text = "the old side has deleted it, so its copy is deleted";
             migration.report.emit_for_stream("note", name, text);
         }
-        let Some(original) = original else {
-            return Ok(match copy {
-                Some(copy) if copy.config.parsed.is_filling() => StreamStatus::Orphan,
-                _ => StreamStatus::Absent,
-            });
+
+        let status = match original {
+            Some(original) => classify(migration, original, copy).await?,
+            None if copy.is_some_and(|copy| copy.config.parsed.is_filling()) => {
+                StreamStatus::Orphan
+            }
+            None => StreamStatus::Absent,
         };
-        if let Some(copy) = &copy {
-            let is_our_copy = copy.created == configs::created(&original);
-            let is_filling = copy.config.parsed.is_filling();
-            if !is_our_copy {
-                let text = if is_filling {
-                    "the new side has an unfinished copy of another stream of this name, which you \
-                     can delete there"
-                } else {
-                    "it exists on the new side"
-                };
-                return Ok(StreamStatus::Blocked(text.to_owned()));
-            }
-            if !is_filling {
-                if !configs::accepts_publishes(&original) {
-                    return Ok(StreamStatus::Moved(Box::new(original)));
-                }
-                return Ok(StreamStatus::Blocked(format!(
-                    "it was moved earlier, and is accepting publishes on the old side again. The \
-                     new side lacks the messages published since; the old stream ends at \
-                     sequence {}",
-                    original.state.last_seq
-                )));
-            }
-            // A cluster recreates a memory stream, empty, after all its servers have restarted.
-            if original.state.last_seq == 0 && copy.state.messages > 0 {
-                return Ok(StreamStatus::Orphan);
-            }
-        }
-        let consumers = match original.state.consumer_count {
-            0 => Vec::new(),
-            // The stream may be deleted at any time.
-            _ => none_if_not_found(migration.sides.old.consumers(name).await, &STREAM_NOT_FOUND)?
-                .unwrap_or_default(),
-        };
-        Ok(match rejection_reason(migration, &original, &consumers) {
-            Some(reason) => StreamStatus::Blocked(reason),
-            None => StreamStatus::Movable(Box::new(Movable {
-                original,
-                consumers,
-                copy,
-            })),
-        })
+        Ok((status, is_stale))
     };
-    let status = status
+    status
         .await
-        .map_err(|failure: Failure| failure.context(name))?;
-    Ok((status, is_stale))
+        .map_err(|failure: Failure| failure.context(name))
+}
+
+/// Classifies a stream that the old side has. `copy` is the new side's stream of the same name.
+async fn classify(
+    migration: &Migration,
+    original: StreamInfo,
+    copy: Option<StreamInfo>,
+) -> Result<StreamStatus> {
+    if let Some(copy) = &copy {
+        let is_filling = copy.config.parsed.is_filling();
+        if copy.created != configs::created(&original) {
+            let text = if is_filling {
+                "the new side has an unfinished copy of another stream of this name, which you \
+                 can delete there"
+            } else {
+                "it exists on the new side"
+            };
+            return Ok(StreamStatus::Blocked(text.to_owned()));
+        }
+
+        if !is_filling {
+            if !configs::accepts_publishes(&original) {
+                return Ok(StreamStatus::Moved(Box::new(original)));
+            }
+            return Ok(StreamStatus::Blocked(format!(
+                "it was moved earlier, and is accepting publishes on the old side again. The \
+                 new side lacks the messages published since; the old stream ends at \
+                 sequence {}",
+                original.state.last_seq
+            )));
+        }
+
+        // A cluster recreates a memory stream, empty, after all its servers have restarted.
+        if original.state.last_seq == 0 && copy.state.messages > 0 {
+            return Ok(StreamStatus::Orphan);
+        }
+    }
+
+    let mut consumers = Vec::new();
+    if original.state.consumer_count > 0 {
+        // The stream may be deleted at any time.
+        let listed = migration.sides.old.consumers(original.name()).await;
+        consumers = none_if_not_found(listed, &STREAM_NOT_FOUND)?.unwrap_or_default();
+    }
+    Ok(match rejection_reason(migration, &original, &consumers) {
+        Some(reason) => StreamStatus::Blocked(reason),
+        None => StreamStatus::Movable(Box::new(Movable {
+            original,
+            consumers,
+            copy,
+        })),
+    })
 }
 
 /// Whether this incarnation of the stream is gone from the old side. Another may have its name.
 pub(super) async fn is_gone(migration: &Migration, original: &StreamInfo) -> bool {
     let current = migration.sides.old.stream(original.name()).await;
-    current.is_ok_and(|it| it.is_none_or(|it| configs::created(&it) != configs::created(original)))
+    current.is_ok_and(|current| {
+        current.as_ref().map(configs::created) != Some(configs::created(original))
+    })
 }
 
 /// Returns why the new side's account limits would reject the stream's consumers, if they would.
@@ -334,17 +390,20 @@ fn check_account_limits(
     let tier = account["tiers"]
         .get(format!("R{replicas}"))
         .unwrap_or(account);
-    let limit = |name: &str| tier["limits"][name].as_i64().filter(|it| *it > 0);
-    let moving = || stream.consumers.iter().filter(|it| it.is_migrated());
-    if let Some(max) =
-        limit("max_consumers").filter(|max| moving().count() as u64 > max.unsigned_abs())
+    let limit = |name: &str| tier["limits"][name].as_i64().filter(|limit| *limit > 0);
+
+    if let Some(max) = limit("max_consumers")
+        && stream.migrated_consumers().count() as u64 > max.unsigned_abs()
     {
         return Some(format!(
             "the new side's account allows a stream {max} consumers"
         ));
     }
+
     let max = limit("max_ack_pending")?;
-    let offender = moving().find(|it| it.config.parsed.max_ack_pending > max)?;
+    let offender = stream
+        .migrated_consumers()
+        .find(|consumer| consumer.config.parsed.max_ack_pending > max)?;
     Some(format!(
         "its consumer {} has a max_ack_pending of {}, and the new side's account allows {max}",
         offender.name, offender.config.parsed.max_ack_pending
@@ -360,6 +419,7 @@ fn rejection_reason(
     if let Some(reason) = &original.config.strict_error {
         return Some(format!("Trunkline lacks one of its settings ({reason})"));
     }
+
     let account = AccountLimits::default();
     let copy_config = configs::copy_config(original, &migration.sides);
     let stream = match config::check(copy_config, &account, &ServerLimits::default()) {
@@ -372,9 +432,10 @@ fn rejection_reason(
         max_ack_pending: 0,
         max_request_batch: 0,
     };
+
     consumer_infos
         .iter()
-        .filter(|it| it.is_migrated())
+        .filter(|consumer| consumer.is_migrated())
         .find_map(|consumer| {
             let mut config = consumer.config.parsed.clone();
             config.num_replicas = 0;

@@ -12,16 +12,14 @@ pub(super) fn check(command: &str) -> Result<()> {
     let program = command.split_whitespace().next().unwrap_or_default();
     let is_plain_name = program
         .chars()
-        .all(|it| it.is_alphanumeric() || "./_-".contains(it));
+        .all(|ch| ch.is_alphanumeric() || "./_-".contains(ch));
+
     let mut shell = Command::new("sh");
     let lookup_script = r#"case $1 in */*) [ -x "$1" ] ;; *) command -v -- "$1" ;; esac"#;
     // Only a plain program name can be checked. For anything else, check just that `sh` exists.
-    shell.args([
-        "-c",
-        lookup_script,
-        "sh",
-        if is_plain_name { program } else { "sh" },
-    ]);
+    let checked = if is_plain_name { program } else { "sh" };
+    shell.args(["-c", lookup_script, "sh", checked]);
+
     match shell.stdout(Stdio::null()).status() {
         Ok(status) if status.success() => command.split_whitespace().try_for_each(check_script),
         Ok(_) => Err(Failure::permanent(format!(
@@ -36,32 +34,29 @@ fn check_script(word: &str) -> Result<()> {
     let word = word.trim_matches(['"', '\'']);
     let paths = std::env::var_os("PATH").unwrap_or_default();
     let directories = std::iter::once(PathBuf::new()).chain(std::env::split_paths(&paths));
+    let mut candidates = directories.map(|directory| directory.join(word));
+    let Some(path) = candidates.find(|path| path.is_file()) else {
+        return Ok(());
+    };
     let mut head = Vec::new();
-    let path = directories.map(|it| it.join(word)).find(|it| it.is_file());
-    if path.is_none_or(|it| {
-        File::open(it)
-            .and_then(|it| it.take(4096).read_to_end(&mut head))
-            .is_err()
-    }) {
+    let read = File::open(path).and_then(|file| file.take(4096).read_to_end(&mut head));
+    if read.is_err() {
         return Ok(());
     }
-    let line = head.split(|it| *it == b'\n').next().unwrap_or_default();
-    let interpreter = line.strip_prefix(b"#!").map(String::from_utf8_lossy);
-    let interpreter = interpreter
-        .as_ref()
-        .and_then(|it| it.split_whitespace().next());
+
+    let line = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let shebang = String::from_utf8_lossy(line.strip_prefix(b"#!").unwrap_or_default());
+    let interpreter = shebang.split_whitespace().next();
     let is_script = interpreter.is_some() || word.ends_with(".sh");
-    let problem = match interpreter {
-        _ if is_script && line.ends_with(b"\r") => {
-            "has Windows line endings (CRLF). Save it with LF"
-        }
-        _ if is_script && line.starts_with(b"\xef\xbb\xbf") => {
-            "begins with a byte order mark. Save it without one"
-        }
-        Some(program) if !Path::new(program).exists() => {
-            "names a missing interpreter in its first line"
-        }
-        _ => return Ok(()),
+
+    let problem = if is_script && line.ends_with(b"\r") {
+        "has Windows line endings (CRLF). Save it with LF"
+    } else if is_script && line.starts_with(b"\xef\xbb\xbf") {
+        "begins with a byte order mark. Save it without one"
+    } else if interpreter.is_some_and(|program| !Path::new(program).exists()) {
+        "names a missing interpreter in its first line"
+    } else {
+        return Ok(());
     };
     Err(Failure::permanent(format!("--switch: {word:?} {problem}")))
 }

@@ -76,9 +76,9 @@ pub(super) struct Outcome {
 /// Counts the messages and changes that reached only the old side.
 #[derive(Default)]
 struct LeftBehind {
-    messages: Cell<u64>,
+    messages: u64,
     /// New streams and consumers, and removals.
-    changes: Cell<u64>,
+    changes: u64,
 }
 
 /// The migrated consumers, by account and stream.
@@ -97,7 +97,9 @@ impl<'a> Watch<'a> {
         epoch: u64,
         all: impl Iterator<Item = WatchedStream>,
     ) -> Watch<'a> {
-        let streams = all.map(|it| (it.original.name().to_owned(), it)).collect();
+        let streams = all
+            .map(|stream| (stream.original.name().to_owned(), stream))
+            .collect();
         Watch {
             migration,
             epoch,
@@ -107,16 +109,15 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Returns the number of messages, and of other changes, that reached only the old side.
-    fn left_behind(&self) -> (u64, u64) {
-        let all =
-            || (self.streams.values().map(|it| &it.left_behind)).chain([&self.removed_totals]);
-        let consumers = self
-            .streams
-            .values()
-            .map(|it| it.late_consumers.len() as u64);
-        let changes = all().map(|it| it.changes.get()).chain(consumers);
-        (all().map(|it| it.messages.get()).sum(), changes.sum())
+    /// Counts the messages and changes of this account that reached only the old side.
+    fn left_behind(&self) -> LeftBehind {
+        let mut total = LeftBehind::default();
+        total.add(&self.removed_totals);
+        for stream in self.streams.values() {
+            total.add(&stream.left_behind);
+            total.changes += stream.late_consumers.len() as u64;
+        }
+        total
     }
 
     /// Stops watching a stream that the old side has deleted, or replaced with one of the same
@@ -124,14 +125,7 @@ impl<'a> Watch<'a> {
     fn remove(&mut self, name: &str) -> Option<WatchedStream> {
         let stream = self.streams.remove(name)?;
         if stream.has_moved {
-            let totals = &self.removed_totals;
-            let counts = &stream.left_behind;
-            totals
-                .messages
-                .set(totals.messages.get() + counts.messages.get());
-            totals
-                .changes
-                .set(totals.changes.get() + counts.changes.get());
+            self.removed_totals.add(&stream.left_behind);
         } else {
             let text = "was deleted on the old side again, so nothing of it is left behind";
             self.migration.report.emit_for_stream("note", name, text);
@@ -143,16 +137,20 @@ impl<'a> Watch<'a> {
         let migration = self.migration;
         let epoch = self.epoch;
         let must_list_consumers =
-            is_last_poll || (self.listed_at).is_none_or(|it| it.elapsed() > CONSUMER_LIST_INTERVAL);
+            is_last_poll || (self.listed_at).is_none_or(|at| at.elapsed() > CONSUMER_LIST_INTERVAL);
+
         let listed = migration.sides.old.streams().await?.into_iter();
-        let listed = listed
-            .filter(|it| migration.selection.selects(it.name()) && !is_mqtt_stream(it.name()));
-        let mut listed: BTreeMap<_, _> = listed.map(|it| (it.name().to_owned(), it)).collect();
+        let listed = listed.filter(|stream| {
+            migration.selection.selects(stream.name()) && !is_mqtt_stream(stream.name())
+        });
+        let mut listed: BTreeMap<_, _> = listed
+            .map(|stream| (stream.name().to_owned(), stream))
+            .collect();
+
+        // Start watching the streams that were created or recreated since the last poll.
         for (name, original) in &listed {
-            let known_created = self
-                .streams
-                .get(name)
-                .map(|it| configs::created(&it.original));
+            let known = self.streams.get(name);
+            let known_created = known.map(|stream| configs::created(&stream.original));
             if known_created != Some(configs::created(original)) {
                 let text = "was created on the old side after the cut-over, and is fenced now. If \
                             the new side lacks it, run --cut-over again";
@@ -164,21 +162,23 @@ impl<'a> Watch<'a> {
                 self.streams.insert(name.clone(), stream);
             }
         }
-        let unlisted = self.streams.keys().filter(|it| !listed.contains_key(*it));
+
+        let unlisted = self
+            .streams
+            .keys()
+            .filter(|name| !listed.contains_key(*name));
         for name in unlisted.cloned().collect::<Vec<_>>() {
             // A restart loses memory streams, and the switch may restart the old servers.
             let is_in_file = self.streams[&name].original.config.parsed.storage == Storage::File;
             if migration.sides.old.stream(&name).await?.is_none()
-                && self.remove(&name).is_some_and(|it| it.has_moved)
+                && self.remove(&name).is_some_and(|stream| stream.has_moved)
                 && is_in_file
             {
-                migration.report.emit_for_stream(
-                    "note",
-                    &name,
-                    "was deleted on the old side, and stays on the new one",
-                );
+                let text = "was deleted on the old side, and stays on the new one";
+                migration.report.emit_for_stream("note", &name, text);
             }
         }
+
         let futures = self.streams.iter_mut().filter_map(|(name, stream)| {
             let original = listed.remove(name)?;
             Some(async move {
@@ -194,14 +194,21 @@ impl<'a> Watch<'a> {
             })
         });
         try_all(futures).await?;
-        self.listed_at = must_list_consumers.then(Instant::now).or(self.listed_at);
+        if must_list_consumers {
+            self.listed_at = Some(Instant::now());
+        }
         Ok(())
     }
 }
 
 impl LeftBehind {
-    fn record_change(&self, migration: &Migration, stream: &str, text: &str) {
-        self.changes.set(self.changes.get() + 1);
+    fn add(&mut self, other: &LeftBehind) {
+        self.messages += other.messages;
+        self.changes += other.changes;
+    }
+
+    fn record_change(&mut self, migration: &Migration, stream: &str, text: &str) {
+        self.changes += 1;
         migration.report.emit_for_stream("changed", stream, text);
     }
 }
@@ -213,15 +220,19 @@ pub(super) async fn run(
 ) -> Outcome {
     let options = &watches[0].migration.options;
     let switch = options.switch.as_deref().map(switch::spawn).transpose();
-    let take = |(name, it): (&String, &mut WatchedStream)| {
-        (name.clone(), std::mem::take(&mut it.consumers))
-    };
-    let consumers = watches
-        .iter_mut()
-        .map(|it| (it.migration, it.streams.iter_mut().map(take).collect()));
-    let mut consumers: Consumers<'_> = consumers.collect();
+
+    // Acks are forwarded while the streams are polled, so the consumers move out of the watches.
+    let mut consumers = Consumers::new();
+    for watch in &mut watches {
+        let streams = watch
+            .streams
+            .iter_mut()
+            .map(|(name, stream)| (name.clone(), std::mem::take(&mut stream.consumers)));
+        consumers.push((watch.migration, streams.collect()));
+    }
     let text = format!("Watching the old streams for {}", GoDuration(options.watch));
     report.emit("watching", text, json!({}));
+
     let is_switched = Cell::new(false);
     let is_reachable = Cell::new(true);
     let watch = async {
@@ -236,9 +247,10 @@ pub(super) async fn run(
                 }
                 deadline = Instant::now() + options.watch;
             }
+
             let is_last = matches!(switch, Ok(None)) && Instant::now() >= deadline;
             is_switched.set(matches!(switch, Ok(None)));
-            let polled = try_all(watches.iter_mut().map(|it| it.poll(is_last))).await;
+            let polled = try_all(watches.iter_mut().map(|watch| watch.poll(is_last))).await;
             is_reachable.set(polled.is_ok());
             if polled.is_err() {
                 report.warn(
@@ -248,14 +260,11 @@ pub(super) async fn run(
             if is_last {
                 return Ok(());
             }
-            sleep(
-                POLL_INTERVAL
-                    .min(deadline - Instant::now())
-                    .max(ACK_FORWARD_INTERVAL),
-            )
-            .await;
+            let remaining = deadline - Instant::now();
+            sleep(remaining.clamp(ACK_FORWARD_INTERVAL, POLL_INTERVAL)).await;
         }
     };
+
     let watched = interruption
         .run_until_signal(race(watch, forward_acks(&mut consumers)))
         .await;
@@ -265,22 +274,33 @@ pub(super) async fn run(
         );
         report.emit("error", text, json!({}));
     }
-    let unpaused = consumers
-        .iter()
-        .filter(|it| !old_side::can_pause(&it.0.sides.old));
-    let unpaused = unpaused.filter(|_| watched.is_some() && is_reachable.get());
-    run_concurrently(
-        DEFAULT_CONCURRENCY,
-        unpaused.map(|(migration, streams)| report_late_deliveries(migration, streams)),
-    )
-    .await;
-    let messages: u64 = watches.iter().map(|it| it.left_behind().0).sum();
-    let changes: u64 = watches.iter().map(|it| it.left_behind().1).sum();
+
+    if watched.is_some() && is_reachable.get() {
+        let futures = consumers
+            .iter()
+            .filter(|(migration, _)| !old_side::can_pause(&migration.sides.old))
+            .map(|(migration, streams)| report_late_deliveries(migration, streams));
+        run_concurrently(DEFAULT_CONCURRENCY, futures).await;
+    }
+    report_outcome(&watches, is_switched.get(), is_reachable.get(), report)
+}
+
+/// Emits the final event of the cut-over.
+fn report_outcome(
+    watches: &[Watch<'_>],
+    is_switched: bool,
+    is_reachable: bool,
+    report: &Report,
+) -> Outcome {
+    let mut total = LeftBehind::default();
+    for watch in watches {
+        total.add(&watch.left_behind());
+    }
+    let LeftBehind { messages, changes } = total;
+
     let text = match (messages, changes) {
-        (0, 0) if !is_switched.get() => "The streams have moved, but not the clients".to_owned(),
-        (0, 0) if is_reachable.get() => {
-            "The move is complete. The old streams stay fenced".to_owned()
-        }
+        (0, 0) if !is_switched => "The streams have moved, but not the clients".to_owned(),
+        (0, 0) if is_reachable => "The move is complete. The old streams stay fenced".to_owned(),
         (0, 0) => "The move is complete. No message reached the old side while it could be watched"
             .to_owned(),
         (0, _) => format!("{} reached only the old side", pluralize(changes, "change")),
@@ -289,13 +309,10 @@ pub(super) async fn run(
             pluralize(messages, "message")
         ),
     };
-    report.emit(
-        "done",
-        text,
-        json!({ "left_behind": messages, "changes": changes }),
-    );
+    let fields = json!({ "left_behind": messages, "changes": changes });
+    report.emit("done", text, fields);
     Outcome {
-        is_switched: is_switched.get(),
+        is_switched,
         is_complete: messages + changes == 0,
     }
 }
@@ -304,7 +321,10 @@ impl WatchedStream {
     pub(super) fn from_moved(stream: ClosingStream<'_>) -> WatchedStream {
         let state = &stream.copy.original.state;
         let is_countable = stream.copy.original.config.parsed.retention != Retention::Limits
-            && stream.moved_consumers.iter().all(|it| it.acks_each_message)
+            && stream
+                .moved_consumers
+                .iter()
+                .all(|consumer| consumer.acks_each_message)
             && state.consumer_count == stream.moved_consumers.len();
         let queue = is_countable.then_some(QueueCounts {
             messages: state.messages,
@@ -324,8 +344,11 @@ impl WatchedStream {
         moved_seq: u64,
         consumers: Option<Vec<MovedConsumer>>,
     ) -> WatchedStream {
-        let names =
-            |all: &Vec<MovedConsumer>| all.iter().map(|it| (it.name.clone(), it.created)).collect();
+        let names = |all: &Vec<MovedConsumer>| {
+            all.iter()
+                .map(|consumer| (consumer.name.clone(), consumer.created))
+                .collect()
+        };
         WatchedStream {
             original,
             moved_seq,
@@ -341,7 +364,7 @@ impl WatchedStream {
     }
 
     pub(super) fn from_earlier_run(original: StreamInfo) -> WatchedStream {
-        let fence_seq = configs::fence_of(&original).and_then(|it| it.last_seq);
+        let fence_seq = configs::fence_of(&original).and_then(|fence| fence.last_seq);
         let last = fence_seq.unwrap_or(original.state.last_seq);
         WatchedStream::new(original, last, None)
     }
@@ -354,27 +377,22 @@ impl WatchedStream {
         must_list_consumers: bool,
         migration: &Migration,
     ) -> Result<()> {
-        let left_behind = &self.left_behind;
+        let left_behind = &mut self.left_behind;
         let name = self.original.name();
         let config = &self.original.config.parsed;
         let state = &self.original.state;
         // The clocks of the old side and of this machine may differ.
-        let now = self
-            .original
-            .ts
-            .nanos()
-            .max(wall_nanos().try_into().unwrap_or(i64::MAX));
-        let expiry = previous
-            .state
-            .first_ts
-            .nanos()
-            .saturating_add(config.max_age.0);
+        let local_now = wall_nanos().try_into().unwrap_or(i64::MAX);
+        let now = self.original.ts.nanos().max(local_now);
+        let oldest = previous.state.first_ts.nanos();
+        let expiry = oldest.saturating_add(config.max_age.0);
         let may_expire = config.max_age.0 > 0 && expiry <= now || config.allow_msg_ttl;
+
         let mut removed = previous.state.messages.saturating_sub(state.messages);
         if config.retention != Retention::Limits {
             // An interest stream also drops the messages of a consumer that is deleted.
             self.queue
-                .take_if(|it| may_expire || it.consumers != state.consumer_count);
+                .take_if(|queue| may_expire || queue.consumers != state.consumer_count);
             removed = match &mut self.queue {
                 Some(queue) if removed > 0 && migration.flush_acks().await => {
                     let finished = migration
@@ -397,6 +415,7 @@ impl WatchedStream {
             );
             left_behind.record_change(migration, name, &text);
         }
+
         let has_changed = state.consumer_count != previous.state.consumer_count;
         let has_any = state.consumer_count > 0 || !self.late_consumers.is_empty();
         if let Some(known_consumers) = &mut self.known_consumers
@@ -405,13 +424,16 @@ impl WatchedStream {
         {
             let (consumers, unresponsive) = migration.sides.old.responsive_consumers(name).await?;
             let exists = |name: &String| {
-                unresponsive.contains(name) || consumers.iter().any(|it| it.name == *name)
+                unresponsive.contains(name)
+                    || consumers.iter().any(|consumer| consumer.name == *name)
             };
             self.late_consumers.retain(exists);
             for new in consumers
                 .iter()
-                .filter(|it| it.is_migrated() && it.config.parsed.is_durable())
-                .filter(|it| known_consumers.insert((it.name.clone(), it.created)))
+                .filter(|consumer| consumer.is_migrated() && consumer.config.parsed.is_durable())
+                .filter(|consumer| {
+                    known_consumers.insert((consumer.name.clone(), consumer.created))
+                })
             {
                 let text = format!(
                     "a client has created the consumer {} only on the old side",
@@ -426,7 +448,7 @@ impl WatchedStream {
 
     /// Restores the fence if necessary, and reports the messages that arrived since the last poll.
     async fn poll(&mut self, migration: &Migration, epoch: u64) -> Result<()> {
-        let left_behind = &self.left_behind;
+        let left_behind = &mut self.left_behind;
         let old = &migration.sides.old;
         let original = &self.original;
         let name = original.name();
@@ -440,15 +462,10 @@ impl WatchedStream {
             left_behind.record_change(migration, name, text);
             return Ok(());
         }
-        if is_open || configs::fence_of(original).is_some_and(|it| it.last_seq.is_none()) {
-            match old_side::fence(
-                old,
-                original,
-                epoch,
-                configs::FenceData::Moved(self.moved_seq),
-            )
-            .await
-            {
+
+        if is_open || configs::fence_of(original).is_some_and(|fence| fence.last_seq.is_none()) {
+            let fence_data = configs::FenceData::Moved(self.moved_seq);
+            match old_side::fence(old, original, epoch, fence_data).await {
                 Err(failure) if is_open && !failure.is_transient => {
                     self.stays_unfenced = true;
                     let text = format!(
@@ -460,13 +477,12 @@ impl WatchedStream {
                 fenced => drop(fenced?),
             }
         }
+
         if is_open && self.known_consumers.is_some() {
-            migration.report.emit_for_stream(
-                "note",
-                name,
-                "was declared again on the old side, and is fenced again",
-            );
+            let text = "was declared again on the old side, and is fenced again";
+            migration.report.emit_for_stream("note", name, text);
         }
+
         let last = original.state.last_seq;
         let drains_origin =
             self.seen_seq < last && drained_origin(migration, original).await.is_some();
@@ -476,10 +492,12 @@ impl WatchedStream {
             self.seen_seq = sequence;
             let generates_messages = config.has_origins() || config.allow_msg_ttl;
             if drains_origin || message.as_ref().map_or(!generates_messages, is_from_client) {
-                left_behind.messages.set(left_behind.messages.get() + 1);
-                let subject = message.map(|it| it.subject);
-                let location = (subject.as_ref())
-                    .map_or_else(|| "and is gone".to_owned(), |it| format!("on {it}"));
+                left_behind.messages += 1;
+                let subject = message.map(|message| message.subject);
+                let location = match &subject {
+                    Some(subject) => format!("on {subject}"),
+                    None => "and is gone".to_owned(),
+                };
                 let text =
                     format!("{name}: message {sequence} has reached only the old side, {location}");
                 let fields = json!({ "stream": name, "seq": sequence, "subject": subject });
@@ -495,7 +513,7 @@ impl WatchedStream {
 /// original.
 async fn is_deleted_on_new_side(migration: &Migration, name: &str) -> bool {
     let copy = migration.sides.new.stream(name).await;
-    copy.is_ok_and(|it| it.is_none_or(|it| it.config.parsed.is_filling()))
+    copy.is_ok_and(|copy| copy.is_none_or(|copy| copy.config.parsed.is_filling()))
 }
 
 fn is_from_client(message: &StoredMessage) -> bool {
@@ -518,18 +536,19 @@ async fn forward_account_acks(
     migration: &Migration,
     streams: &mut BTreeMap<String, Vec<MovedConsumer>>,
 ) {
-    let has_pending = |all: &Vec<MovedConsumer>| all.iter().any(|it| !it.pending.is_empty());
+    let has_pending =
+        |all: &Vec<MovedConsumer>| all.iter().any(|consumer| !consumer.pending.is_empty());
     if streams.values().any(has_pending)
         && let Ok(connection) = migration.sides.new.connection().await
     {
         let mut acks = migration.acks.borrow_mut();
         for (stream, consumer) in streams
             .iter_mut()
-            .flat_map(|(name, all)| all.iter_mut().map(move |it| (name, it)))
+            .flat_map(|(name, all)| all.iter_mut().map(move |consumer| (name, consumer)))
         {
             let name = &consumer.name;
             let payloads = acks.take_payloads(stream, name);
-            let Some(seen) = acks.get(stream).and_then(|it| it.get(name)) else {
+            let Some(seen) = acks.get(stream).and_then(|acks| acks.get(name)) else {
                 continue;
             };
             consumer.pending.retain(|sequence, deliveries| {
@@ -553,9 +572,9 @@ async fn report_late_deliveries(
     let futures = streams.iter().filter(|(_, moved)| !moved.is_empty());
     let futures = futures.map(async |(stream, moved)| {
         for current in migration.sides.old.consumers(stream).await? {
-            let previous = moved.iter().find(|it| it.name == current.name);
-            let extra = previous.map_or(0, |it| {
-                current.delivered.stream_seq.saturating_sub(it.delivered)
+            let previous = moved.iter().find(|moved| moved.name == current.name);
+            let extra = previous.map_or(0, |moved| {
+                current.delivered.stream_seq.saturating_sub(moved.delivered)
             });
             if extra > 0 {
                 report_repeats(migration, stream, &current.name, extra);
