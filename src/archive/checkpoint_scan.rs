@@ -31,10 +31,17 @@ const ATTEMPTS_MAX: usize = 16;
 pub struct CheckpointScan {
     /// The time of interest. `u64::MAX` means the end of the archive.
     pub at: u64,
-    /// For each store, its last checkpoint up to `at`, and the next one.
-    stores: Vec<(Option<Checkpoint>, Option<Checkpoint>)>,
+    stores: Vec<StoreCheckpoints>,
     /// The streams that should exist.
     pub expected: BTreeMap<u64, StreamRecord>,
+}
+
+/// One store's readable checkpoints on either side of a point in time.
+#[derive(Debug)]
+pub(crate) struct StoreCheckpoints {
+    /// The last checkpoint up to that time.
+    pub(crate) last: Option<Checkpoint>,
+    next: Option<Checkpoint>,
 }
 
 /// The state of one stream according to the bucket and the checkpoints.
@@ -109,12 +116,12 @@ impl ArchiveStatus {
 
 /// Returns the time up to which all the streams are complete, or `None` if any has a gap or a loss.
 pub fn complete_until(reports: &[StreamReport]) -> Option<u64> {
-    if reports.iter().any(|it| !it.losses.is_empty()) {
+    if reports.iter().any(|report| !report.losses.is_empty()) {
         return None;
     }
     reports
         .iter()
-        .try_fold(u64::MAX, |until, it| match it.status {
+        .try_fold(u64::MAX, |until, report| match report.status {
             ArchiveStatus::Complete(time) | ArchiveStatus::New(time) => Some(until.min(time)),
             other => (!other.is_gap()).then_some(until),
         })
@@ -142,7 +149,9 @@ impl CheckpointScan {
 
     /// The time of the newest checkpoint up to [`CheckpointScan::at`].
     pub fn newest(&self) -> Option<u64> {
-        self.last_checkpoints().map(|it| it.name.time).max()
+        self.last_checkpoints()
+            .map(|checkpoint| checkpoint.name.time)
+            .max()
     }
 
     pub(crate) fn store_count(&self) -> usize {
@@ -156,20 +165,22 @@ impl CheckpointScan {
     }
 
     fn last_checkpoints(&self) -> impl Iterator<Item = &Checkpoint> {
-        self.stores.iter().filter_map(|it| it.0.as_ref())
+        self.stores.iter().filter_map(|store| store.last.as_ref())
     }
 
     fn all_checkpoints(&self) -> impl Iterator<Item = &Checkpoint> {
-        self.stores.iter().flat_map(|it| it.0.iter().chain(&it.1))
+        self.stores
+            .iter()
+            .flat_map(|store| store.last.iter().chain(&store.next))
     }
 
     fn uploads(&self, stream: u64) -> impl Iterator<Item = &Upload> {
         self.all_checkpoints()
-            .filter_map(move |it| it.records.get(&stream)?.upload.as_ref())
+            .filter_map(move |checkpoint| checkpoint.records.get(&stream)?.upload.as_ref())
     }
 
     pub(crate) fn setbacks(&self, stream: u64) -> BTreeSet<Setback> {
-        let setbacks = self.uploads(stream).flat_map(|it| &it.setbacks);
+        let setbacks = self.uploads(stream).flat_map(|upload| &upload.setbacks);
         setbacks.copied().collect()
     }
 
@@ -177,7 +188,7 @@ impl CheckpointScan {
     fn slack(&self) -> u64 {
         let interval = self
             .all_checkpoints()
-            .map(|it| it.interval)
+            .map(|checkpoint| checkpoint.interval)
             .max()
             .unwrap_or(0);
         interval
@@ -203,23 +214,33 @@ impl CheckpointScan {
         // A server counts as running if its next checkpoint is not overdue.
         let running = || {
             self.last_checkpoints()
-                .filter(|it| self.next_checkpoint_due(it) >= newest)
+                .filter(|checkpoint| self.next_checkpoint_due(checkpoint) >= newest)
         };
-        let catalog_revision = running().map(|it| it.catalog_revision).max();
-        let latest = running().filter(|it| Some(it.catalog_revision) == catalog_revision);
-        let later = self.stores.iter().filter_map(|it| it.1.as_ref());
-        let later = later.flat_map(|it| &it.records);
+        let catalog_revision = running()
+            .map(|checkpoint| checkpoint.catalog_revision)
+            .max();
+        let latest =
+            running().filter(|checkpoint| Some(checkpoint.catalog_revision) == catalog_revision);
+
+        // A stream that was created before `at` may appear only in a store's next checkpoint.
+        let later = self
+            .stores
+            .iter()
+            .filter_map(|store| store.next.as_ref())
+            .flat_map(|checkpoint| &checkpoint.records);
         let known: BTreeSet<&u64> = self
             .last_checkpoints()
-            .flat_map(|it| it.records.keys())
+            .flat_map(|checkpoint| checkpoint.records.keys())
             .collect();
-        let created = later.filter(|it| it.1.created <= self.at && !known.contains(it.0));
+        let created =
+            later.filter(|(number, record)| record.created <= self.at && !known.contains(number));
+
         let uncatalogued = running()
-            .flat_map(|it| &it.records)
-            .filter(|it| it.1.created == 0);
+            .flat_map(|checkpoint| &checkpoint.records)
+            .filter(|(_, record)| record.created == 0);
         created
             .chain(uncatalogued)
-            .chain(latest.flat_map(|it| &it.records))
+            .chain(latest.flat_map(|checkpoint| &checkpoint.records))
             .map(|(number, record)| (*number, record.clone()))
             .collect()
     }
@@ -228,10 +249,14 @@ impl CheckpointScan {
     /// time up to which it is complete. Trusts the checkpoints, and reads no other object.
     pub(crate) fn unconfirmed(&self) -> impl Iterator<Item = (u64, &StreamRecord, Option<u64>)> {
         self.expected.iter().filter_map(|(&number, record)| {
-            let upload = self.uploads(number).max_by_key(|it| it.current_until);
+            if record.is_excluded {
+                return None;
+            }
+            let upload = self
+                .uploads(number)
+                .max_by_key(|upload| upload.current_until);
             let last_point = upload.map(ReachablePoint::from_upload);
             match self.classify(number, last_point.as_ref()) {
-                _ if record.is_excluded => None,
                 ArchiveStatus::Behind(until) => Some((number, record, Some(until))),
                 ArchiveStatus::Missing(_) => Some((number, record, None)),
                 _ => None,
@@ -250,15 +275,13 @@ impl CheckpointScan {
         for number in self.expected.keys() {
             objects.entry(*number).or_default();
         }
+
+        // Prefetch each stream's last manifest up to `at`, and the end markers that follow it.
         if read_points {
             let mut paths = Vec::new();
             for stream_objects in objects.values() {
-                for (name, _) in stream_objects
-                    .manifests
-                    .iter()
-                    .rev()
-                    .filter(|it| it.0.time <= self.at)
-                {
+                let newest_first = stream_objects.manifests.iter().rev();
+                for (name, _) in newest_first.filter(|(name, _)| name.time <= self.at) {
                     paths.push(name.path());
                     if name.kind != ManifestKind::End {
                         break;
@@ -267,6 +290,7 @@ impl CheckpointScan {
             }
             reader.deployment.prefetch(&paths)?;
         }
+
         let mut reports = Vec::new();
         for (number, objects) in &objects {
             reports.extend(self.examine_stream(reader, *number, objects, read_points)?);
@@ -282,9 +306,10 @@ impl CheckpointScan {
     ) -> Result<Vec<StreamReport>, Error> {
         let expected = self.expected.iter();
         let mut numbers: Vec<u64> = expected
-            .filter(|it| is_selected(&it.1.account, &it.1.name))
-            .map(|it| *it.0)
+            .filter(|(_, record)| is_selected(&record.account, &record.name))
+            .map(|(number, _)| *number)
             .collect();
+
         let deployment = reader.deployment;
         // A vanished stream of the same name may have messages that its successor lacks.
         let has_expected = !numbers.is_empty();
@@ -294,27 +319,26 @@ impl CheckpointScan {
                 continue;
             }
             let manifests = deployment.manifests(number)?;
-            let has_ended = |it: &ManifestName| it.kind == ManifestKind::End;
+            let has_ended = |name: &ManifestName| name.kind == ManifestKind::End;
             if !has_expected || !manifests.last().is_some_and(has_ended) {
-                newest.extend(manifests.into_iter().rfind(|it| !has_ended(it)));
+                newest.extend(manifests.into_iter().rfind(|name| !has_ended(name)));
             }
         }
         let fetch = |name: &ManifestName| deployment.manifest(name);
+
         deployment.fetch_each(&newest, &fetch, &mut |index, point| {
-            let inventory =
-                tolerate_object_error(point, &mut reader.problems)?.map(|it| it.inventory);
-            let is_match = inventory.is_some_and(|it| is_selected(&it.account, &it.stream));
-            numbers.extend(is_match.then_some(newest[index].stream));
+            if let Some(point) = tolerate_object_error(point, &mut reader.problems)?
+                && is_selected(&point.inventory.account, &point.inventory.stream)
+            {
+                numbers.push(newest[index].stream);
+            }
             Ok(())
         })?;
+
         let mut reports = Vec::new();
         for number in numbers {
-            reports.extend(self.examine_stream(
-                reader,
-                number,
-                &deployment.objects_of(number)?,
-                true,
-            )?);
+            let objects = deployment.objects_of(number)?;
+            reports.extend(self.examine_stream(reader, number, &objects, true)?);
         }
         self.finalize(reader, reports)
     }
@@ -327,7 +351,7 @@ impl CheckpointScan {
         supersede(&mut reports);
         let times = reports
             .iter()
-            .filter_map(|it| Some(it.last_point.as_ref()?.time));
+            .filter_map(|report| Some(report.last_point.as_ref()?.time));
         let latest = times.max().unwrap_or(0);
         // Running servers write restore points while the bucket is being listed, so reread the
         // checkpoints before declaring them missing.
@@ -349,7 +373,7 @@ impl CheckpointScan {
     fn lacks_checkpoint_for(&self, time: u64) -> bool {
         let due = self
             .last_checkpoints()
-            .map(|it| self.next_checkpoint_due(it))
+            .map(|checkpoint| self.next_checkpoint_due(checkpoint))
             .max();
         due.is_some_and(|due| time > due)
     }
@@ -360,9 +384,9 @@ impl CheckpointScan {
             .position
             .expect("a point returned by a reader has a position");
         let uploads = self.uploads(position.manifest.stream);
-        let matching = uploads.filter(|it| it.position() == position);
+        let matching = uploads.filter(|upload| upload.position() == position);
         matching
-            .map(|it| it.current_until)
+            .map(|upload| upload.current_until)
             .fold(point.time, u64::max)
     }
 
@@ -374,28 +398,30 @@ impl CheckpointScan {
         objects: &StreamObjects,
         read_points: bool,
     ) -> Result<Option<StreamReport>, Error> {
-        self.uploads(number)
-            .for_each(|it| reader.add_known_bundles(it));
+        for upload in self.uploads(number) {
+            reader.add_known_bundles(upload);
+        }
         let manifests = self.manifests(reader.deployment, number, objects);
         let record = self.expected.get(&number);
-        let (account, name) = record
-            .map(|it| (it.account.clone(), it.name.clone()))
-            .unwrap_or_default();
+
         let mut report = StreamReport {
             number,
-            account,
-            name,
-            manifests,
+            account: record
+                .map(|record| record.account.clone())
+                .unwrap_or_default(),
+            name: record.map(|record| record.name.clone()).unwrap_or_default(),
+            manifests: manifests.clone(),
             last_point: None,
             status: ArchiveStatus::Excluded,
             losses: Vec::new(),
         };
-        let past = report.manifests.iter().rposition(|it| it.time <= self.at);
-        let past = &report.manifests[..past.map_or(0, |it| it + 1)];
+
+        let past = manifests.iter().rposition(|name| name.time <= self.at);
+        let past = &manifests[..past.map_or(0, |index| index + 1)];
         let end_markers = past
             .iter()
             .rev()
-            .take_while(|it| it.kind == ManifestKind::End);
+            .take_while(|name| name.kind == ManifestKind::End);
         let (points, end_markers) = past.split_at(past.len() - end_markers.count());
         let deployment = reader.deployment;
         if let Some(end) = end_markers.last()
@@ -407,17 +433,15 @@ impl CheckpointScan {
             // the following reads add.
             let problems = std::mem::take(&mut reader.problems);
             let last = &points[points.len().saturating_sub(1)..];
-            let at = last
-                .first()
-                .filter(|_| read_points)
-                .map_or(end_markers[0].time, |it| it.time);
+            let at = match last {
+                [name] if read_points => name.time,
+                _ => end_markers[0].time,
+            };
             if let Some(point) = reader.point(last, at)? {
-                report.last_point = Some(ReachablePoint::from_point(&point));
-                report.losses = losses::find(reader, points, &point)?;
-                report.account = point.inventory.account;
-                report.name = point.inventory.stream;
+                report.set_last_point(reader, points, point)?;
             }
             reader.problems = problems;
+
             // If the stream is still expected well after its end marker, it was only temporarily
             // excluded, and should have new points.
             let has_returned = end.time.saturating_add(self.slack()) < self.newest().unwrap_or(0);
@@ -428,37 +452,31 @@ impl CheckpointScan {
             };
             return Ok(Some(report));
         }
+
         if !read_points && record.is_some() {
             report.last_point = self.recorded_point(reader, points, objects)?;
         }
         if report.last_point.is_none()
             && let Some(point) = reader.point(points, self.at)?
         {
-            report.last_point = Some(ReachablePoint::from_point(&point));
-            report.losses = losses::find(reader, points, &point)?;
-            report.account = point.inventory.account;
-            report.name = point.inventory.stream;
+            report.set_last_point(reader, points, point)?;
         }
         if let Some(last_point) = &mut report.last_point {
             let mut setbacks = self.setbacks(number);
-            setbacks.retain(|it| it.last_point_time < last_point.time);
+            setbacks.retain(|setback| setback.last_point_time < last_point.time);
             report
                 .losses
                 .extend(losses::find_in_setbacks(reader, points, &setbacks)?);
-            for segment in last_point
-                .segments
-                .iter()
-                .filter(|it| !objects.segments.contains(it))
-            {
-                reader.problems.insert(
-                    reader
-                        .deployment
-                        .missing_error(&segment.path(number))
-                        .into(),
-                );
-                last_point.broken_after = Some(0);
+
+            for segment in &last_point.segments {
+                if !objects.segments.contains(segment) {
+                    let missing = deployment.missing_error(&segment.path(number));
+                    reader.problems.insert(missing.into());
+                    last_point.broken_after = Some(0);
+                }
             }
         }
+
         if report.last_point.is_none() && record.is_none() {
             if report.manifests.is_empty()
                 && self.target_time().is_none()
@@ -471,10 +489,9 @@ impl CheckpointScan {
             }
             return Ok(None);
         }
-        report.status = match (
-            self.classify(number, report.last_point.as_ref()),
-            report.manifests.last(),
-        ) {
+
+        let status = self.classify(number, report.last_point.as_ref());
+        report.status = match (status, report.manifests.last()) {
             // A stream leaves the catalog before its end marker is written.
             (ArchiveStatus::Gone(_), Some(end)) if end.kind == ManifestKind::End => {
                 ArchiveStatus::Deleted(end.time)
@@ -492,24 +509,21 @@ impl CheckpointScan {
         number: u64,
         objects: &StreamObjects,
     ) -> Vec<ManifestName> {
-        let is_live_writer = |it: &ManifestName| !deployment.discarded.contains(&it.writer);
-        let mut names: BTreeSet<_> = objects
-            .manifests
-            .iter()
-            .map(|it| it.0)
-            .filter(is_live_writer)
-            .collect();
-        let last = names.iter().rfind(|it| it.time <= self.at).copied();
-        let named = self
-            .uploads(number)
-            .map(|it| it.manifest)
-            .filter(is_live_writer);
-        // Do this only for expected streams, because the collector has deleted all objects of a
-        // stream that ended long ago.
-        let named = named.filter(|_| self.expected.contains_key(&number));
-        names.extend(
-            named.filter(|it| it.time <= self.at && last.is_none_or(|last| follows(it, &last))),
-        );
+        let is_live_writer = |name: &ManifestName| !deployment.discarded.contains(&name.writer);
+        let listed = objects.manifests.iter().map(|(name, _)| *name);
+        let mut names: BTreeSet<_> = listed.filter(is_live_writer).collect();
+
+        // Add the missing ones only for expected streams, because the collector has deleted all
+        // objects of a stream that ended long ago.
+        if self.expected.contains_key(&number) {
+            let last = names.iter().rfind(|name| name.time <= self.at).copied();
+            let named = self.uploads(number).map(|upload| upload.manifest);
+            names.extend(named.filter(|name| {
+                is_live_writer(name)
+                    && name.time <= self.at
+                    && last.is_none_or(|last| follows(name, &last))
+            }));
+        }
         names.into_iter().collect()
     }
 
@@ -521,21 +535,21 @@ impl CheckpointScan {
         manifests: &[ManifestName],
         objects: &StreamObjects,
     ) -> Result<Option<ReachablePoint>, Error> {
-        let exists = |name: &&ManifestName| objects.manifests.iter().any(|it| it.0 == **name);
-        let Some(name) = manifests.last().filter(exists) else {
+        let Some(name) = manifests.last().filter(|name| objects.has_manifest(name)) else {
             return Ok(None);
         };
         let uploads = self.uploads(name.stream);
-        let upload = uploads.filter(|it| it.manifest == *name && it.time <= self.at);
+        let upload = uploads.filter(|upload| upload.manifest == *name && upload.time <= self.at);
         // The points of a stream with losses must be read, to count the lost messages.
-        let upload = upload.max_by_key(|it| it.position());
-        let Some(upload) = upload.filter(|it| it.losses == Some(0)) else {
+        let upload = upload.max_by_key(|upload| upload.position());
+        let Some(upload) = upload.filter(|upload| upload.losses == Some(0)) else {
             return Ok(None);
         };
+
         let existing = reader.candidate_bundles(name, self.at)?;
         let existing = existing
             .iter()
-            .filter(|it| upload.bundles.contains(it.number));
+            .filter(|bundle| upload.bundles.contains(bundle.number));
         let is_complete =
             upload.segments.is_some() && existing.count() as u64 == upload.bundles.len();
         Ok(is_complete.then(|| ReachablePoint::from_upload(upload)))
@@ -543,49 +557,51 @@ impl CheckpointScan {
 
     fn classify(&self, number: u64, last_point: Option<&ReachablePoint>) -> ArchiveStatus {
         let record = self.expected.get(&number);
-        let (Some(target), slack) = (self.target_time(), self.slack()) else {
-            return match last_point {
-                Some(ReachablePoint {
-                    broken_after: Some(time),
-                    ..
-                }) => ArchiveStatus::Broken(*time),
-                _ => ArchiveStatus::Unknown(last_point.map_or(0, |it| it.time)),
+        let Some(target) = self.target_time() else {
+            return match last_point.and_then(|point| point.broken_after) {
+                Some(time) => ArchiveStatus::Broken(time),
+                None => ArchiveStatus::Unknown(last_point.map_or(0, |point| point.time)),
             };
         };
-        let mut past = self.uploads(number).filter(|it| it.time <= self.at);
+
+        let slack = self.slack();
+        let mut past = self.uploads(number).filter(|upload| upload.time <= self.at);
         let Some(last_point) = last_point else {
-            let created = record.map_or(0, |it| it.created);
-            return match record {
-                Some(record) if record.is_excluded => ArchiveStatus::Excluded,
-                _ if past.next().is_none() && created.saturating_add(slack) >= target => {
-                    ArchiveStatus::New(created.min(target))
-                }
-                _ => ArchiveStatus::Missing(created),
+            let created = record.map_or(0, |record| record.created);
+            return if record.is_some_and(|record| record.is_excluded) {
+                ArchiveStatus::Excluded
+            } else if past.next().is_none() && created.saturating_add(slack) >= target {
+                ArchiveStatus::New(created.min(target))
+            } else {
+                ArchiveStatus::Missing(created)
             };
         };
+
         let point_position = last_point.position;
-        let is_lost = |it: &Upload| {
-            if it.manifest == point_position.manifest {
-                it.position() > point_position
+        let is_lost = |upload: &Upload| {
+            if upload.manifest == point_position.manifest {
+                upload.position() > point_position
             } else {
-                follows(&it.manifest, &point_position.manifest)
+                follows(&upload.manifest, &point_position.manifest)
             }
         };
         if last_point.broken_after.is_some() || record.is_some() && past.any(is_lost) {
             return ArchiveStatus::Broken(last_point.broken_after.unwrap_or(last_point.time));
         }
+
         let confirmed = self
             .uploads(number)
-            .filter(|it| it.position() == point_position);
+            .filter(|upload| upload.position() == point_position);
         let until = confirmed
-            .map(|it| it.current_until)
+            .map(|upload| upload.current_until)
             .fold(last_point.time, u64::max)
             .min(self.at);
         let is_recent = until.saturating_add(slack) >= target;
         let is_known = || {
             self.last_checkpoints()
-                .any(|it| it.records.contains_key(&number))
+                .any(|checkpoint| checkpoint.records.contains_key(&number))
         };
+
         match record {
             Some(record) if record.is_excluded => ArchiveStatus::Excluded,
             Some(_) if is_recent || self.is_idle(number, point_position, target) => {
@@ -606,16 +622,37 @@ impl CheckpointScan {
     /// Returns whether a server confirmed the point in its last checkpoint, and its next checkpoint
     /// is not yet due.
     fn is_idle(&self, number: u64, position: PointPosition, target: u64) -> bool {
-        self.stores.iter().any(|(last, next)| {
+        self.stores.iter().any(|StoreCheckpoints { last, next }| {
             let Some(last) = last else {
                 return false;
             };
-            let upload = last.records.get(&number).and_then(|it| it.upload.as_ref());
-            let failed = next.as_ref().and_then(|it| it.failed_since);
-            upload.is_some_and(|it| it.position() == position && it.current_until >= last.name.time)
-                && self.next_checkpoint_due(last) >= target
+            let upload = last
+                .records
+                .get(&number)
+                .and_then(|record| record.upload.as_ref());
+            let failed = next.as_ref().and_then(|next| next.failed_since);
+            upload.is_some_and(|upload| {
+                upload.position() == position && upload.current_until >= last.name.time
+            }) && self.next_checkpoint_due(last) >= target
                 && failed.is_none_or(|since| since >= target)
         })
+    }
+}
+
+impl StreamReport {
+    /// Takes the last point, the losses and the names from `point`, which was read from
+    /// `manifests`.
+    fn set_last_point(
+        &mut self,
+        reader: &mut Reader<'_>,
+        manifests: &[ManifestName],
+        point: Point,
+    ) -> Result<(), Error> {
+        self.last_point = Some(ReachablePoint::from_point(&point));
+        self.losses = losses::find(reader, manifests, &point)?;
+        self.account = point.inventory.account;
+        self.name = point.inventory.stream;
+        Ok(())
     }
 }
 
@@ -655,28 +692,35 @@ fn follows(manifest: &ManifestName, other: &ManifestName) -> bool {
 /// gone, and a later one supersedes an earlier one. Unless a user deleted the superseded stream,
 /// its messages count as a loss.
 fn supersede(reports: &mut [StreamReport]) {
-    let rank = |it: &StreamReport| {
-        let is_gone = matches!(it.status, ArchiveStatus::Gone(_));
-        (
-            !is_gone,
-            it.last_point.as_ref().map(|it| it.time),
-            it.number,
-        )
+    let rank = |report: &StreamReport| {
+        let is_gone = matches!(report.status, ArchiveStatus::Gone(_));
+        let point_time = report.last_point.as_ref().map(|point| point.time);
+        (!is_gone, point_time, report.number)
     };
+
     let mut best = BTreeMap::new();
-    for report in reports.iter().filter(|it| it.status.is_restorable()) {
+    for report in reports
+        .iter()
+        .filter(|report| report.status.is_restorable())
+    {
         let best_rank = best
             .entry((report.account.clone(), report.name.clone()))
             .or_default();
         *best_rank = rank(report).max(*best_rank);
     }
-    for report in reports.iter_mut().filter(|it| it.status.is_restorable()) {
+
+    for report in reports
+        .iter_mut()
+        .filter(|report| report.status.is_restorable())
+    {
         if best[&(report.account.clone(), report.name.clone())] != rank(report) {
             report.status = ArchiveStatus::Superseded;
             let is_deleted =
-                (report.manifests.last()).is_some_and(|it| it.kind == ManifestKind::End);
-            let last_point = report.last_point.as_ref();
-            if let Some(last_point) = last_point.filter(|it| it.messages > 0 && !is_deleted) {
+                (report.manifests.last()).is_some_and(|name| name.kind == ManifestKind::End);
+            if !is_deleted
+                && let Some(last_point) = &report.last_point
+                && last_point.messages > 0
+            {
                 report.losses.push(ArchivedLoss {
                     id: report.number,
                     point_time: last_point.time,
@@ -694,22 +738,24 @@ pub(crate) fn checkpoints_around(
     store: u64,
     at: u64,
     problems: &mut BTreeSet<String>,
-) -> Result<(Option<Checkpoint>, Option<Checkpoint>), Error> {
+) -> Result<StoreCheckpoints, Error> {
     if at == u64::MAX {
         let newest = deployment.checkpoints(store, 1)?;
-        if let Some(found) = first_readable(deployment, newest.iter().rev().take(1), problems)? {
-            return Ok((Some(found), None));
+        let last = first_readable(deployment, newest.iter().rev().take(1), problems)?;
+        if last.is_some() {
+            return Ok(StoreCheckpoints { last, next: None });
         }
     }
+
     let names = deployment.checkpoints(store, usize::MAX)?;
     let split = names
         .iter()
-        .rposition(|it| it.time <= at)
-        .map_or(0, |it| it + 1);
-    Ok((
-        first_readable(deployment, names[..split].iter().rev(), problems)?,
-        first_readable(deployment, names[split..].iter(), problems)?,
-    ))
+        .rposition(|name| name.time <= at)
+        .map_or(0, |index| index + 1);
+    Ok(StoreCheckpoints {
+        last: first_readable(deployment, names[..split].iter().rev(), problems)?,
+        next: first_readable(deployment, names[split..].iter(), problems)?,
+    })
 }
 
 fn first_readable<'a>(

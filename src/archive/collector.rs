@@ -73,15 +73,15 @@ pub(crate) fn collect(
     settings: &Settings,
 ) -> Result<GcReport, Error> {
     let claims = deployment.list_with_times(CLAIMS, Claim::parse)?;
-    let is_forked = !forked_stores(&claims.iter().map(|it| it.0).collect()).is_empty();
-    // Collect nothing during a fork, or if this server's claim is gone.
-    let Some((_, uploaded_at)) = claims
-        .iter()
-        .find(|it| it.0 == claim)
-        .filter(|_| !is_forked)
-    else {
+    let is_forked = !forked_stores(&claims.iter().map(|(claim, _)| *claim).collect()).is_empty();
+    if is_forked {
+        return Ok(GcReport::default());
+    }
+    // Collect nothing if this server's claim is gone.
+    let Some((_, uploaded_at)) = claims.iter().find(|(other, _)| *other == claim) else {
         return Ok(GcReport::default());
     };
+
     let horizon = claim
         .time
         .min(*uploaded_at)
@@ -94,6 +94,8 @@ pub(crate) fn collect(
         kept_times: BTreeSet::new(),
         report: GcReport::default(),
     };
+
+    // Collect each stream, and record the windows of the manifests that remain.
     let scan = CheckpointScan::read(deployment, u64::MAX, &mut BTreeSet::new())?;
     for (stream, objects) in deployment.all_stream_objects()? {
         let manifests = &objects.manifests;
@@ -107,13 +109,15 @@ pub(crate) fn collect(
             first_kept =
                 tolerate_object_error(result, &mut collector.report.problems)?.unwrap_or(0);
         }
-        let kept = manifests[first_kept..].iter().map(|it| &it.0);
+        let kept = manifests[first_kept..].iter().map(|(name, _)| name);
         for name in kept.chain(pinned.iter().flatten()) {
             collector
                 .windows
                 .insert((name.writer, name.window().start), name.window().end);
         }
     }
+
+    // Delete the old bundles that are in no window.
     for (name, uploaded_at) in deployment.list_with_times(BUNDLES, BundleName::parse)? {
         let mut windows = collector
             .windows
@@ -125,9 +129,12 @@ pub(crate) fn collect(
             collector.delete(&name.path())?;
         }
     }
+
     for store in deployment.stores()? {
         collector.collect_checkpoints(store)?;
     }
+
+    // Delete old claims, but keep each store's last one.
     for store_claims in claims.chunk_by(|a, b| a.0.store == b.0.store) {
         let older = store_claims[..store_claims.len() - 1].iter();
         for (claim, _) in older.take_while(|(_, uploaded_at)| *uploaded_at < horizon) {
@@ -144,12 +151,15 @@ impl Collector<'_> {
         &mut self,
         objects: &StreamObjects,
     ) -> Result<Option<BTreeSet<ManifestName>>, Error> {
-        let manifests = objects.manifests.iter().map(|it| it.0);
-        let manifests: Vec<_> = manifests.filter(|it| self.is_not_discarded(it)).collect();
-        let newest = manifests.iter().rfind(|it| it.kind != ManifestKind::End);
-        let Some(newest) = newest.filter(|_| manifests.len() > 1) else {
-            return Ok(Some(BTreeSet::new()));
+        let manifests = self.live_manifests(objects);
+        let newest = manifests
+            .iter()
+            .rfind(|name| name.kind != ManifestKind::End);
+        let newest = match newest {
+            Some(newest) if manifests.len() > 1 => newest,
+            _ => return Ok(Some(BTreeSet::new())),
         };
+
         // The deltas need not be read: a loss appears in a manifest within six hours, which is
         // shorter than any history.
         let mut reader = Reader::selective(self.deployment, Box::new(Cursor::new(Vec::new())));
@@ -166,17 +176,20 @@ impl Collector<'_> {
                 self.report.with_losses.push(names);
             }
         }
+
         self.kept_times
-            .extend(found_losses.iter().map(|it| it.point_time));
+            .extend(found_losses.iter().map(|loss| loss.point_time));
         let is_complete = reader.problems.is_empty();
         self.report.problems.append(&mut reader.problems);
         let mut pinned: BTreeSet<_> = found_losses
             .into_iter()
-            .flat_map(|it| it.manifests)
+            .flat_map(|loss| loss.manifests)
             .collect();
         // Pin the newest manifest too, even for a deleted stream, because the search for a loss
         // starts there.
-        pinned.extend((!pinned.is_empty()).then_some(*newest));
+        if !pinned.is_empty() {
+            pinned.insert(*newest);
+        }
         Ok(is_complete.then_some(pinned))
     }
 
@@ -186,17 +199,14 @@ impl Collector<'_> {
         objects: &StreamObjects,
         scan: &CheckpointScan,
     ) -> Result<bool, Error> {
-        let manifests = objects.manifests.iter().map(|it| it.0);
-        let manifests: Vec<_> = manifests.filter(|it| self.is_not_discarded(it)).collect();
+        let manifests = self.live_manifests(objects);
         let mut reader = Reader::selective(self.deployment, Box::new(Cursor::new(Vec::new())));
         let open_setbacks =
             losses::find_in_setbacks(&mut reader, &manifests, &scan.setbacks(stream))?;
         self.kept_times
-            .extend(open_setbacks.iter().map(|it| it.point_time));
-        if let Some(record) = scan
-            .expected
-            .get(&stream)
-            .filter(|_| !open_setbacks.is_empty())
+            .extend(open_setbacks.iter().map(|loss| loss.point_time));
+        if !open_setbacks.is_empty()
+            && let Some(record) = scan.expected.get(&stream)
         {
             let names = (record.account.clone(), record.name.clone());
             self.report.with_losses.push(names);
@@ -210,8 +220,9 @@ impl Collector<'_> {
     /// message gets an end marker instead.
     fn check_newest(&mut self, objects: &StreamObjects, stream_exists: bool) -> Result<(), Error> {
         let mut manifests = objects.manifests.iter();
-        let newest = manifests.rfind(|it| self.is_not_discarded(&it.0));
-        let Some((name, uploaded_at)) = newest.filter(|it| it.0.kind != ManifestKind::End) else {
+        let newest = manifests.rfind(|(name, _)| self.is_not_discarded(name));
+        let Some((name, uploaded_at)) = newest.filter(|(name, _)| name.kind != ManifestKind::End)
+        else {
             return Ok(());
         };
         let Some(point) =
@@ -219,13 +230,15 @@ impl Collector<'_> {
         else {
             return Ok(());
         };
+
         let listed = point.inventory.segments.iter();
-        for segment in listed.filter(|it| !objects.segments.contains(&it.name)) {
+        for segment in listed.filter(|segment| !objects.segments.contains(&segment.name)) {
             let problem = self
                 .deployment
                 .missing_error(&segment.name.path(name.stream));
             self.report.problems.insert(problem.into());
         }
+
         if stream_exists || name.time > self.claim.time {
             return Ok(());
         }
@@ -239,6 +252,7 @@ impl Collector<'_> {
             let ended = TappedStream::deleted(name.stream, Vec::new());
             return write_end_marker(&ended, self.deployment, self.claim.time, self.claim.writer);
         }
+
         if name.kind != ManifestKind::Closed
             && name.time.max(*uploaded_at) < self.horizon
             && reader.problems.is_empty()
@@ -252,6 +266,7 @@ impl Collector<'_> {
             };
             self.deployment.put(&closed.path(), &last.to_manifest())?;
         }
+
         self.report.problems.append(&mut reader.problems);
         self.kept_times.insert(last.time);
         let inventory = last.inventory;
@@ -264,28 +279,34 @@ impl Collector<'_> {
     /// Deletes a store's old checkpoints. The last checkpoint before the history is kept, along
     /// with its base. The exception is another store that has written no later checkpoint.
     fn collect_checkpoints(&mut self, store: u64) -> Result<(), Error> {
-        let parse = |it: &str| CheckpointName::parse(store, it);
+        let parse = |name: &str| CheckpointName::parse(store, name);
         let checkpoints = self
             .deployment
             .list_with_times(&checkpoints_folder(store), parse)?;
-        let is_old = |it: &&(CheckpointName, u64)| it.0.time.max(it.1) < self.horizon;
-        let old = &checkpoints[..checkpoints.iter().take_while(is_old).count()];
+        let old_count = checkpoints
+            .iter()
+            .take_while(|(name, uploaded_at)| name.time.max(*uploaded_at) < self.horizon)
+            .count();
+        let old = &checkpoints[..old_count];
         let is_live_writer =
-            |it: &&(CheckpointName, u64)| !self.deployment.discarded.contains(&it.0.writer);
-        let first_kept = match old.iter().rfind(is_live_writer) {
+            |name: &CheckpointName| !self.deployment.discarded.contains(&name.writer);
+        let first_kept = match old.iter().rfind(|(name, _)| is_live_writer(name)) {
             Some((last, _)) if old.len() < checkpoints.len() || store == self.claim.store => {
                 last.base
             }
             _ => u64::MAX,
         };
+
         let mut pinned = BTreeSet::new();
         for time in &self.kept_times {
             let last = checkpoints
                 .iter()
-                .filter(is_live_writer)
-                .rfind(|it| it.0.time <= *time);
-            pinned.extend(last.into_iter().flat_map(|it| [it.0.number, it.0.base]));
+                .rfind(|(name, _)| is_live_writer(name) && name.time <= *time);
+            if let Some((name, _)) = last {
+                pinned.extend([name.number, name.base]);
+            }
         }
+
         for (name, _) in old {
             if name.number < first_kept && !pinned.contains(&name.number) {
                 self.delete(&name.path())?;
@@ -303,50 +324,50 @@ impl Collector<'_> {
         pinned: &BTreeSet<ManifestName>,
     ) -> Result<usize, Error> {
         let manifests = &objects.manifests;
-        let is_old =
-            |(name, uploaded_at): &(ManifestName, u64)| name.time.max(*uploaded_at) < self.horizon;
-        let Some((base, _)) = manifests
-            .iter()
-            .rfind(|it| self.is_not_discarded(&it.0) && is_old(it))
-        else {
+        let Some((base, _)) = manifests.iter().rfind(|(name, uploaded_at)| {
+            self.is_not_discarded(name) && name.time.max(*uploaded_at) < self.horizon
+        }) else {
             return Ok(0);
         };
-        let mut first_kept = manifests.partition_point(|it| it.0.generation < base.generation);
-        let has_ended =
-            base.kind == ManifestKind::End && manifests.last().is_some_and(|it| it.0 == *base);
+
+        let mut first_kept =
+            manifests.partition_point(|(name, _)| name.generation < base.generation);
+        let has_ended = base.kind == ManifestKind::End
+            && manifests.last().is_some_and(|(last, _)| last == base);
         if has_ended {
             first_kept = manifests.len() - 1;
         }
-        let stored = &objects.segments;
+
+        // Read all manifests that keep a segment alive before deleting anything.
         let mut needed = BTreeSet::new();
         for (index, (name, _)) in manifests.iter().enumerate() {
             let is_base = index >= first_kept && name.generation == base.generation;
             if is_base && name.kind != ManifestKind::End || pinned.contains(name) {
-                needed.extend(
-                    self.deployment
-                        .manifest(name)?
-                        .inventory
-                        .segments
-                        .iter()
-                        .map(|it| it.name),
-                );
+                let segments = self.deployment.manifest(name)?.inventory.segments;
+                needed.extend(segments.iter().map(|segment| segment.name));
             }
         }
+
         for (name, _) in &manifests[..first_kept] {
             if !pinned.contains(name) {
                 self.delete(&name.path())?;
             }
         }
-        for name in stored
-            .iter()
-            .filter(|it| it.generation < base.generation && !needed.contains(it))
-        {
-            self.delete(&name.path(stream))?;
+        for name in &objects.segments {
+            if name.generation < base.generation && !needed.contains(name) {
+                self.delete(&name.path(stream))?;
+            }
         }
         if has_ended && pinned.is_empty() {
             self.delete(&base.path())?;
         }
         Ok(first_kept)
+    }
+
+    /// The names of a stream's manifests, ignoring discarded writers.
+    fn live_manifests(&self, objects: &StreamObjects) -> Vec<ManifestName> {
+        let names = objects.manifests.iter().map(|(name, _)| *name);
+        names.filter(|name| self.is_not_discarded(name)).collect()
     }
 
     fn is_not_discarded(&self, name: &ManifestName) -> bool {
@@ -361,10 +382,6 @@ impl Collector<'_> {
 
 /// Records that a stream which is no longer in the deployment was deleted at `time`.
 pub fn mark_deleted(deployment: &Deployment, stream: u64, time: u64) -> Result<(), Error> {
-    write_end_marker(
-        &TappedStream::deleted(stream, Vec::new()),
-        deployment,
-        time,
-        0,
-    )
+    let ended = TappedStream::deleted(stream, Vec::new());
+    write_end_marker(&ended, deployment, time, 0)
 }

@@ -50,6 +50,12 @@ pub struct StreamObjects {
     pub(crate) segments: BTreeSet<SegmentName>,
 }
 
+impl StreamObjects {
+    pub(crate) fn has_manifest(&self, name: &ManifestName) -> bool {
+        self.manifests.iter().any(|(listed, _)| listed == name)
+    }
+}
+
 /// One list request covers the bundles whose numbers differ only in this many trailing hex digits.
 const BLOCK_DIGITS: usize = 2;
 pub(crate) const BLOCK_BUNDLES: u64 = 1 << (4 * BLOCK_DIGITS);
@@ -57,16 +63,13 @@ pub(crate) const BLOCK_BUNDLES: u64 = 1 << (4 * BLOCK_DIGITS);
 impl Deployment {
     /// Returns the ids of the deployments in a bucket that have at least one stream.
     pub fn list_ids(bucket: &dyn Bucket) -> Result<Vec<u64>, Error> {
-        let mut items = Vec::new();
-        for id in bucket
-            .folders("")?
-            .iter()
-            .filter_map(|it| names::parse_number(it))
-        {
-            let has_streams = !bucket.list(&format!("{id:016x}/{STREAMS}"), 1)?.is_empty();
-            items.extend(has_streams.then_some(id));
+        let mut ids = Vec::new();
+        for id in numbered_folders(bucket, "")? {
+            if !bucket.list(&format!("{id:016x}/{STREAMS}"), 1)?.is_empty() {
+                ids.push(id);
+            }
         }
-        Ok(items)
+        Ok(ids)
     }
 
     /// Opens a deployment without writing anything.
@@ -74,25 +77,27 @@ impl Deployment {
     /// # Errors
     /// Fails on bucket errors, and if the deployment was written with a different key.
     pub fn open(bucket: Arc<dyn Bucket>, id: u64, key: Option<&str>) -> Result<Deployment, Error> {
-        let key = MasterKey::new(key, id);
-        let discarded = BTreeSet::new();
         let mut deployment = Deployment {
             bucket,
             id,
-            key,
-            discarded,
+            key: MasterKey::new(key, id),
+            discarded: BTreeSet::new(),
             max_downloads: 1,
             cache: None,
         };
+
         let key_ids = deployment.list_names(KEYS, names::parse_number)?;
         let configured_key_id = deployment.key.id();
         if !key_ids.is_empty() && !key_ids.contains(&configured_key_id) {
             // Key id 0 means no encryption.
-            return Err(Error::Unavailable(match (key_ids.contains(&0), configured_key_id) {
-                (true, _) => "the archive is not encrypted, and a key is configured. A new key needs a new prefix",
-                (_, 0) => "the archive is encrypted, and no key is configured",
-                _ => "the archive is encrypted with a different key. A new key needs a new prefix",
-            }.to_owned()));
+            let text = if key_ids.contains(&0) {
+                "the archive is not encrypted, and a key is configured. A new key needs a new prefix"
+            } else if configured_key_id == 0 {
+                "the archive is encrypted, and no key is configured"
+            } else {
+                "the archive is encrypted with a different key. A new key needs a new prefix"
+            };
+            return Err(Error::Unavailable(text.to_owned()));
         }
         deployment.discarded = deployment.list_names(DISCARDED, names::parse_number)?;
         Ok(deployment)
@@ -117,11 +122,7 @@ impl Deployment {
     }
 
     pub fn streams(&self) -> Result<Vec<u64>, Error> {
-        let folders = self.bucket.folders(&self.full_name(STREAMS))?;
-        Ok(folders
-            .iter()
-            .filter_map(|it| names::parse_number(it))
-            .collect())
+        numbered_folders(&*self.bucket, &self.full_name(STREAMS))
     }
 
     /// Returns the objects of all streams, using a single listing.
@@ -146,16 +147,17 @@ impl Deployment {
                 continue;
             };
             let manifest = rest.strip_prefix("manifests/");
-            if let Some(name) = manifest.and_then(|it| ManifestName::parse(stream, it)) {
+            if let Some(name) = manifest.and_then(|name| ManifestName::parse(stream, name)) {
                 let objects = by_stream.entry(stream).or_default();
                 objects.manifests.push((name, listed.modified));
             } else if let Some(name) = rest.strip_prefix("segments/").and_then(SegmentName::parse) {
                 by_stream.entry(stream).or_default().segments.insert(name);
             }
         }
+
         by_stream
             .values_mut()
-            .for_each(|it| it.manifests.sort_cold());
+            .for_each(|objects| objects.manifests.sort_cold());
         Ok(by_stream)
     }
 
@@ -165,16 +167,12 @@ impl Deployment {
         prefix.truncate(prefix.len() - BLOCK_DIGITS);
         let parse = |rest: &str| BundleName::parse(&format!("{prefix}{rest}"));
         let listed = self.list_with_times(&format!("{BUNDLES}{prefix}"), parse)?;
-        Ok(listed.into_iter().map(|it| it.0).collect())
+        Ok(listed.into_iter().map(|(name, _)| name).collect())
     }
 
     /// Returns the stores that have written a checkpoint.
     pub(crate) fn stores(&self) -> Result<Vec<u64>, Error> {
-        let folders = self.bucket.folders(&self.full_name(CHECKPOINTS))?;
-        Ok(folders
-            .iter()
-            .filter_map(|it| names::parse_number(it))
-            .collect())
+        numbered_folders(&*self.bucket, &self.full_name(CHECKPOINTS))
     }
 
     /// Returns at least the newest `limit` checkpoints of a store, oldest first, ignoring
@@ -184,7 +182,7 @@ impl Deployment {
         store: u64,
         limit: usize,
     ) -> Result<Vec<CheckpointName>, Error> {
-        let parse = |name: &str| CheckpointName::parse(store, name).map(|it| (it, it.writer));
+        let parse = |name: &str| CheckpointName::parse(store, name).map(|name| (name, name.writer));
         self.newest(&names::checkpoints_folder(store), limit, parse)
     }
 
@@ -204,7 +202,7 @@ impl Deployment {
             usize::MAX
         };
         let listed = self.bucket.list(&self.full_name(folder), limit)?;
-        let items = listed.iter().filter_map(|it| parse(&it.name));
+        let items = listed.iter().filter_map(|object| parse(&object.name));
         let retained = items.filter(|(_, writer)| !self.discarded.contains(writer));
         let mut names: Vec<N> = retained.map(|(name, _)| name).collect();
         names.sort_cold();
@@ -231,7 +229,7 @@ impl Deployment {
     }
 
     fn newest_manifests(&self, stream: u64, limit: usize) -> Result<Vec<ManifestName>, Error> {
-        let parse = |name: &str| ManifestName::parse(stream, name).map(|it| (it, it.writer));
+        let parse = |name: &str| ManifestName::parse(stream, name).map(|name| (name, name.writer));
         self.newest(&names::manifests_folder(stream), limit, parse)
     }
 
@@ -253,7 +251,7 @@ impl Deployment {
         let listed = self.bucket.list(&self.full_name(folder), usize::MAX)?;
         let mut items: Vec<_> = listed
             .iter()
-            .filter_map(|it| Some((parse(&it.name)?, it.modified)))
+            .filter_map(|object| Some((parse(&object.name)?, object.modified)))
             .collect();
         items.sort_cold();
         Ok(items)
@@ -264,11 +262,8 @@ impl Deployment {
         folder: &str,
         parse: fn(&str) -> Option<T>,
     ) -> Result<BTreeSet<T>, Error> {
-        Ok(self
-            .list_with_times(folder, parse)?
-            .into_iter()
-            .map(|(name, _)| name)
-            .collect())
+        let listed = self.list_with_times(folder, parse)?;
+        Ok(listed.into_iter().map(|(name, _)| name).collect())
     }
 
     pub(crate) fn put(&self, path: &str, content: &[u8]) -> Result<(), Error> {
@@ -296,6 +291,7 @@ impl Deployment {
                 frames::open(&self.key, &name, object)
             }
         };
+
         let Some(cache) = &self.cache else {
             return open(self.bucket.get(&name)?);
         };
@@ -334,23 +330,21 @@ impl Deployment {
                 .enumerate()
                 .try_for_each(|(index, item)| on_result(index, fetch(item)));
         }
+
         std::thread::scope(|scope| {
             // The items are dealt to the threads round-robin, so reading the channels in turn
             // yields the results in order.
-            let spawn_worker = |first: usize| {
-                let (sender, receivers) = mpsc::sync_channel(0);
+            let mut receivers = Vec::new();
+            for first in 0..threads {
+                let (sender, receiver) = mpsc::sync_channel(0);
                 let mut share = items[first..].iter().step_by(threads);
                 scope.spawn(move || share.all(|item| sender.send(fetch(item)).is_ok()));
-                receivers
-            };
-            let receivers: Vec<_> = (0..threads).map(spawn_worker).collect();
+                receivers.push(receiver);
+            }
+
             (0..items.len()).try_for_each(|index| {
-                on_result(
-                    index,
-                    receivers[index % threads]
-                        .recv()
-                        .expect("no download panics"),
-                )
+                let result = receivers[index % threads].recv();
+                on_result(index, result.expect("no download panics"))
             })
         })
     }
@@ -391,6 +385,13 @@ impl Deployment {
 }
 
 type OnResult<'a, T> = dyn FnMut(usize, Result<T, Error>) -> Result<(), Error> + 'a;
+
+/// Lists the subfolders of `folder` whose names are numbers.
+fn numbered_folders(bucket: &dyn Bucket, folder: &str) -> Result<Vec<u64>, Error> {
+    let folders = bucket.folders(folder)?;
+    let numbers = folders.iter().filter_map(|name| names::parse_number(name));
+    Ok(numbers.collect())
+}
 
 /// Adds an error about a missing, damaged or rejected object to `problems`, so that work can
 /// continue. Other errors are returned.

@@ -22,7 +22,7 @@
 //! an operator dismisses the loss.
 
 use crate::bucket::Error;
-use crate::deployment::{Deployment, tolerate_object_error};
+use crate::deployment::Deployment;
 use crate::format::checkpoints::Setback;
 use crate::format::names::{self, DISMISSED, ManifestKind, ManifestName};
 use crate::format::points::Point;
@@ -74,10 +74,7 @@ pub(crate) fn find_in_setbacks(
         let Some(earlier_point) = reader.point(manifests, setback.last_point_time)? else {
             continue;
         };
-        let manifest = earlier_point
-            .position
-            .expect("a point returned by a reader has a position")
-            .manifest;
+        let manifest = earlier_point.manifest();
         let mut later_manifests = manifests
             .iter()
             .filter(|name| name.kind != ManifestKind::End);
@@ -164,27 +161,23 @@ struct LossSearch<'s, 'a> {
 impl LossSearch<'_, '_> {
     /// Examines the losses that `point` lists. `path` holds the manifests that led to `point`.
     fn visit(&mut self, point: &Point, path: &[ManifestName]) -> Result<(), Error> {
-        let current = point
-            .position
-            .expect("a point returned by a reader has a position")
-            .manifest;
+        let current = point.manifest();
         let earlier_manifests = self.manifests.iter().copied();
         let earlier_manifests: Vec<_> = earlier_manifests
-            .filter(|it| *it <= current && it.kind != ManifestKind::End)
+            .filter(|name| *name <= current && name.kind != ManifestKind::End)
             .collect();
+
         let losses = point.losses();
         let new_losses = losses.all().iter();
         let new_losses: Vec<_> = new_losses
-            .filter(|it| self.seen.insert(loss_id(current.stream, it)))
+            .filter(|loss| self.seen.insert(loss_id(current.stream, loss)))
             .collect();
+
         for loss in new_losses {
             let Some(earlier_point) = self.point_before(&earlier_manifests, loss)? else {
                 continue;
             };
-            let manifest = earlier_point
-                .position
-                .expect("a point returned by a reader has a position")
-                .manifest;
+            let manifest = earlier_point.manifest();
             let manifests = [path, &[manifest]].concat();
             let messages = self.count_lost(&earlier_point, loss);
             if messages > 0 {
@@ -248,12 +241,11 @@ impl LossSearch<'_, '_> {
         let mut middle = 0;
         while !range.is_empty() {
             let name = &manifests[middle];
-            let point = self.reader.deployment.manifest(name);
-            let point = tolerate_object_error(point, &mut self.reader.problems)?;
+            let point = self.reader.read_manifest(name)?;
             let id = loss_id(name.stream, loss);
             // Fall back to the timestamp if the manifest is unreadable.
-            let lists_loss = point.map_or(name.time >= loss.found_at, |it| {
-                loss_ids(name.stream, &it).contains(&id)
+            let lists_loss = point.map_or(name.time >= loss.found_at, |point| {
+                loss_ids(name.stream, &point).contains(&id)
             });
             if lists_loss {
                 range.end = middle;

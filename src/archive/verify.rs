@@ -21,37 +21,38 @@ pub fn verify(
     let bundles = reader.list_bundles()?;
     let mut problems = BTreeSet::new();
     let mut generations: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
+
     // Downloads each object, and reports it as damaged unless `is_intact` accepts its index and
     // content.
     let mut check_objects = |paths: &[String], is_intact: &mut dyn FnMut(usize, &[u8]) -> bool| {
         deployment.get_each(paths, &mut |index, content| {
             if let Some(content) = tolerate_object_error(content, &mut problems)? {
                 progress(content.len());
-                problems.extend(
-                    (!is_intact(index, &content))
-                        .then(|| deployment.damaged_error(&paths[index]).into()),
-                );
+                if !is_intact(index, &content) {
+                    problems.insert(deployment.damaged_error(&paths[index]).into());
+                }
             }
             Ok(())
         })
     };
+
     let mut manifests = Vec::new();
     let mut segments = BTreeMap::new();
     for (stream, objects) in deployment.all_stream_objects()? {
-        let stream_manifests = objects.manifests.iter().map(|it| it.0);
+        let stream_manifests = objects.manifests.iter().map(|(name, _)| *name);
         let stream_manifests: Vec<_> = stream_manifests
-            .filter(|it| !deployment.discarded.contains(&it.writer))
+            .filter(|name| !deployment.discarded.contains(&name.writer))
             .collect();
-        generations.insert(
-            stream,
-            stream_manifests.iter().map(|it| it.generation).collect(),
-        );
+        let present = stream_manifests.iter().map(|name| name.generation);
+        generations.insert(stream, present.collect());
         manifests.extend(stream_manifests);
     }
+
     // Called only to add the missing bundles to `reader.problems`.
     for name in &manifests {
         reader.candidate_bundles(name, u64::MAX)?;
     }
+
     let paths: Vec<String> = manifests.iter().map(ManifestName::path).collect();
     // The collector keeps the last manifest before a loss, but deletes the ones after it as they
     // expire. That leaves a legitimate gap in the generations.
@@ -60,7 +61,7 @@ pub fn verify(
     check_objects(&paths, &mut |index, content| {
         let name = &manifests[index];
         let point = Point::from_manifest(0, content);
-        let losses = point.as_ref().map(|it| loss_ids(name.stream, it));
+        let losses = point.as_ref().map(|point| loss_ids(name.stream, point));
         let losses = losses.unwrap_or_default();
         if let Some((earlier, earlier_losses)) = previous.replace((*name, losses.clone()))
             && earlier.stream == name.stream
@@ -68,59 +69,51 @@ pub fn verify(
         {
             expected_gaps.push((name.stream, earlier.generation..name.generation));
         }
-        let listed = point.iter().flat_map(|it| &it.inventory.segments);
-        segments.extend(listed.map(|it| (it.name.path(name.stream), it.messages)));
+        let listed = point.iter().flat_map(|point| &point.inventory.segments);
+        segments.extend(listed.map(|segment| (segment.name.path(name.stream), segment.messages)));
         point.is_some() || name.kind == ManifestKind::End
     })?;
+
     let (paths, message_counts): (Vec<_>, Vec<_>) = segments.into_iter().unzip();
     check_objects(&paths, &mut |index, content| {
         encoded_messages(content).count() as u64 == message_counts[index]
     })?;
+
     // A manifest must exist if its generation lies between two others, or if a delta refers to it.
     let mut required = BTreeSet::new();
-    for (stream, present) in generations
-        .iter()
-        .filter(|_| deployment.discarded.is_empty())
-    {
-        required.extend(
-            present
-                .iter()
-                .skip(1)
-                .map(|generation| (*stream, generation - 1)),
-        );
+    if deployment.discarded.is_empty() {
+        for (stream, present) in &generations {
+            let later = present.iter().skip(1);
+            required.extend(later.map(|generation| (*stream, generation - 1)));
+        }
     }
+
     let live_bundles = bundles
         .iter()
-        .filter(|it| !deployment.discarded.contains(&it.writer));
-    check_objects(
-        &live_bundles.map(BundleName::path).collect::<Vec<_>>(),
-        &mut |_, content| {
-            let deltas = Delta::parse_all(content);
-            required.extend(
-                deltas
-                    .iter()
-                    .flatten()
-                    .map(|it| (it.manifest[0], it.manifest[1])),
-            );
-            deltas.is_some()
-        },
-    )?;
+        .filter(|name| !deployment.discarded.contains(&name.writer));
+    let paths: Vec<String> = live_bundles.map(BundleName::path).collect();
+    check_objects(&paths, &mut |_, content| {
+        let deltas = Delta::parse_all(content);
+        for delta in deltas.iter().flatten() {
+            let [stream, generation, _] = delta.manifest;
+            required.insert((stream, generation));
+        }
+        deltas.is_some()
+    })?;
+
     for (stream, generation) in required {
         let is_missing = |present: &BTreeSet<u64>| {
-            present.first().is_some_and(|it| *it < generation) && !present.contains(&generation)
+            present.first().is_some_and(|first| *first < generation)
+                && !present.contains(&generation)
         };
-        let is_collected =
-            || (expected_gaps.iter()).any(|it| it.0 == stream && it.1.contains(&generation));
+        let is_collected = || {
+            expected_gaps
+                .iter()
+                .any(|(gap_stream, gap)| *gap_stream == stream && gap.contains(&generation))
+        };
         if generations.get(&stream).is_some_and(is_missing) && !is_collected() {
-            problems.insert(
-                deployment
-                    .missing_error(&format!(
-                        "{}{:016x}-*",
-                        manifests_folder(stream),
-                        !generation
-                    ))
-                    .into(),
-            );
+            let pattern = format!("{}{:016x}-*", manifests_folder(stream), !generation);
+            problems.insert(deployment.missing_error(&pattern).into());
         }
     }
     problems.append(&mut reader.problems);

@@ -53,6 +53,7 @@ impl Audit {
             self.base = tolerate_object_error(first_byte, &mut BTreeSet::new())?.map(|_| base);
         }
         self.check_bundles(deployment)?;
+
         // A check that needed extra list requests is skipped for that many audits.
         self.skips.streams = match self.skips.streams.checked_sub(1) {
             Some(remaining) => remaining,
@@ -70,12 +71,12 @@ impl Audit {
         let mut listed_blocks = BTreeSet::new();
         let mut existing = BTreeSet::new();
         let open_uploads = self.uploads.iter();
-        for upload in open_uploads.filter(|it| it.manifest.kind != ManifestKind::Closed) {
+        for upload in open_uploads.filter(|upload| upload.manifest.kind != ManifestKind::Closed) {
             let writer = upload.manifest.writer;
             for number in &upload.bundles {
                 if listed_blocks.insert((writer, number / BLOCK_BUNDLES)) {
                     let listed = deployment.bundle_block(writer, number / BLOCK_BUNDLES)?;
-                    existing.extend(listed.iter().map(|it| (writer, it.number)));
+                    existing.extend(listed.iter().map(|name| (writer, name.number)));
                 }
                 if !existing.contains(&(writer, number)) {
                     let missing = deployment.missing_error(&bundle_pattern(writer, number));
@@ -95,19 +96,20 @@ impl Audit {
             let stream = upload.manifest.stream;
             let objects = listed.get(&stream).unwrap_or(&empty);
             let mut segments = upload.segments.as_deref().unwrap_or_default().iter();
-            let missing_path = if objects.manifests.iter().any(|it| it.0 == upload.manifest) {
-                segments
-                    .find(|it| !objects.segments.contains(it))
-                    .map(|it| it.path(stream))
+            let missing_path = if objects.has_manifest(&upload.manifest) {
+                let missing = segments.find(|name| !objects.segments.contains(name));
+                missing.map(|name| name.path(stream))
             } else {
                 Some(upload.manifest.path())
             };
-            self.lost
-                .extend(missing_path.map(|path| (stream, deployment.missing_error(&path))));
+            if let Some(path) = missing_path {
+                self.lost.insert(stream, deployment.missing_error(&path));
+            }
         }
+
         let counts = listed
             .values()
-            .map(|it| it.manifests.len() + it.segments.len());
+            .map(|objects| objects.manifests.len() + objects.segments.len());
         Ok(counts.sum())
     }
 
@@ -122,8 +124,9 @@ impl Audit {
                 number,
                 account: record.account.clone(),
                 name: record.name.clone(),
-                seconds: current_until.map(|it| newest.saturating_sub(it) / 1_000_000_000),
+                seconds: current_until.map(|until| newest.saturating_sub(until) / 1_000_000_000),
             });
+
         let unconfirmed = self.unconfirmed.insert(unconfirmed.collect());
         Ok(if unconfirmed.is_empty() {
             scan.store_count().saturating_sub(1)

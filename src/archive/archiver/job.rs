@@ -3,7 +3,7 @@
 use super::audit::Audit;
 use super::recorder::PendingCheckpoint;
 use crate::bucket::{Bucket, Error};
-use crate::checkpoint_scan;
+use crate::checkpoint_scan::checkpoints_around;
 use crate::claims::{self, Claim};
 use crate::collector::{GcReport, collect};
 use crate::deployment::Deployment;
@@ -101,23 +101,18 @@ impl Job {
             writer,
             next_bundle: self.next_bundle,
         };
+
         match &mut self.kind {
             JobKind::Open(check, last_name, last_readable) => {
-                let store = check
-                    .claim
-                    .insert(Claim::renew(deployment, host, writer)?)
-                    .store;
+                let claim = check.claim.insert(Claim::renew(deployment, host, writer)?);
+                let store = claim.store;
                 check.run(&context)?;
+
                 *last_name = deployment.checkpoints(store, 1)?.pop().unwrap_or_default();
                 last_name.store = store;
                 if last_name.number > 0 {
-                    *last_readable = checkpoint_scan::checkpoints_around(
-                        deployment,
-                        store,
-                        u64::MAX,
-                        &mut BTreeSet::new(),
-                    )?
-                    .0;
+                    let ignored = &mut BTreeSet::new();
+                    *last_readable = checkpoints_around(deployment, store, u64::MAX, ignored)?.last;
                 }
             }
             JobKind::Checkpoint(pending) => {
@@ -127,12 +122,8 @@ impl Job {
             JobKind::CheckClaims(check) => check.run(&context)?,
             JobKind::Collect(claim, report) => {
                 if let Some(streams) = host.all_streams() {
-                    *report = Some(collect(
-                        deployment,
-                        *claim,
-                        &streams.into_iter().collect(),
-                        &settings,
-                    )?);
+                    let streams = streams.into_iter().collect();
+                    *report = Some(collect(deployment, *claim, &streams, &settings)?);
                 }
             }
             JobKind::Manifest {
@@ -175,6 +166,7 @@ impl ClaimCheck {
         let is_superseded = claims
             .iter()
             .any(|other| other.store == claim.store && other.count > claim.count);
+
         if self.should_renew || is_superseded && claims::forked_stores(&claims).is_empty() {
             *claim = Claim::renew(context.deployment, context.host, context.writer)?;
             claims = claims::list(context.deployment)?;

@@ -128,7 +128,8 @@ impl Archiver {
         // The checkpoint normally waits for `finish_round`. Request it now if there is no work, or
         // if the previous round is still open, so that it is delayed by at most one round.
         let has_work = self.has_round_work();
-        if std::mem::replace(&mut self.is_round_open, has_work) || !has_work {
+        let was_open = std::mem::replace(&mut self.is_round_open, has_work);
+        if was_open || !has_work {
             self.checkpoint_builder.request(CheckpointDue::IfNeeded);
         }
     }
@@ -150,15 +151,13 @@ impl Archiver {
 
     fn apply_stream_list(&mut self, listing: StreamListing, starts_round: bool) {
         self.streams.apply_list(listing.streams);
-        let local_catalog = || {
-            self.config
-                .cluster
-                .is_none()
-                .then(|| self.streams.as_catalog())
-        };
-        if let Some(catalog) = listing.catalog.or_else(local_catalog) {
+        if let Some(catalog) = listing.catalog {
             self.checkpoint_builder.apply_catalog(catalog);
+        } else if self.config.cluster.is_none() {
+            self.checkpoint_builder
+                .apply_catalog(self.streams.as_catalog());
         }
+
         self.checkpoint_builder.listed_at = listing.time;
         self.streams
             .confirm(&mut self.checkpoint_builder, self.next_bundle, starts_round);
@@ -209,6 +208,8 @@ impl Archiver {
 
     pub fn finish(&mut self, job: Job, now: MonoTime) {
         self.jobs_in_flight -= 1;
+
+        // Update the bucket's health first, and then apply the job's result.
         let is_probe = matches!(
             job.kind,
             JobKind::CheckClaims(_) | JobKind::Audit(_) | JobKind::Checkpoint(_)
@@ -221,6 +222,7 @@ impl Archiver {
             (_, Ok(_)) if is_probe && self.behind_since().is_some() => {}
             (_, Ok(_)) => self.record_success(),
         }
+
         match (job.kind, job.result) {
             (JobKind::Open(..) | JobKind::Audit(_), Err(_)) => {}
             (JobKind::Checkpoint(pending), result) => {
@@ -262,15 +264,11 @@ impl Archiver {
                     Ok(false) | Err(_) => Outcome::Unfinished,
                 };
                 self.manifests_in_flight -= 1;
-                self.streams.return_uploader(
-                    stream.number,
-                    uploader,
-                    outcome,
-                    self.upload_inputs(now),
-                );
+                self.return_uploader(stream.number, uploader, outcome, now);
             }
             (JobKind::Bundle(bundle), Err(_)) => {
-                (self.unsent_bundle, self.has_bundle_in_flight) = (Some(bundle), false)
+                self.unsent_bundle = Some(bundle);
+                self.has_bundle_in_flight = false;
             }
             (JobKind::Bundle(bundle), Ok(is_written)) => {
                 self.next_bundle += u64::from(is_written);
@@ -281,15 +279,22 @@ impl Archiver {
                     } else {
                         Outcome::Unfinished
                     };
-                    self.streams.return_uploader(
-                        number,
-                        Uploader::Following(follower),
-                        outcome,
-                        self.upload_inputs(now),
-                    );
+                    self.return_uploader(number, Uploader::Following(follower), outcome, now);
                 }
             }
         }
+    }
+
+    fn return_uploader(
+        &mut self,
+        number: u64,
+        uploader: Uploader,
+        outcome: Outcome,
+        now: MonoTime,
+    ) {
+        let inputs = self.upload_inputs(now);
+        self.streams
+            .return_uploader(number, uploader, outcome, inputs);
     }
 
     pub fn has_jobs_in_flight(&self) -> bool {
@@ -341,6 +346,7 @@ impl Archiver {
         let Some((_, claim)) = self.opened else {
             return (self.jobs_in_flight == 0).then(|| self.reopen_deployment(now));
         };
+
         if self.claim_check_at <= now {
             self.claim_check_at = MonoTime::NEVER;
             return Some(JobKind::CheckClaims(ClaimCheck {
@@ -353,6 +359,7 @@ impl Archiver {
             self.collect_at = MonoTime::NEVER;
             return Some(JobKind::Collect(claim, None));
         }
+
         if let Some(pending) = self.checkpoint_builder.poll_checkpoint(
             self.config.writer,
             self.next_bundle,
@@ -364,6 +371,7 @@ impl Archiver {
         if !self.checkpoint_builder.has_started() {
             return None;
         }
+
         if std::mem::take(&mut self.is_audit_due) {
             return Some(JobKind::Audit(Audit {
                 uploads: self.streams.uploads(&mut self.checkpoint_builder),
@@ -372,6 +380,7 @@ impl Archiver {
                 ..Audit::default()
             }));
         }
+
         let upload_inputs = self.upload_inputs(now);
         if !self.has_bundle_in_flight
             && let Some(bundle) = self
@@ -382,6 +391,7 @@ impl Archiver {
             self.has_bundle_in_flight = true;
             return Some(JobKind::Bundle(bundle));
         }
+
         if self.manifests_in_flight == self.config.settings.max_uploads {
             return None;
         }
@@ -401,12 +411,7 @@ impl Archiver {
     fn reopen_deployment(&mut self, now: MonoTime) -> JobKind {
         if let Some(bundle) = &mut self.unsent_bundle {
             for number in bundle.release_streams() {
-                self.streams.return_uploader(
-                    number,
-                    Uploader::Unknown,
-                    Outcome::Unfinished,
-                    self.upload_inputs(now),
-                );
+                self.return_uploader(number, Uploader::Unknown, Outcome::Unfinished, now);
             }
         }
         self.streams.reset_uploaders();
@@ -427,25 +432,23 @@ impl Archiver {
             self.alerts.damaged = Some(text.to_owned());
         }
         if self.opened.is_none() {
-            self.log(
-                Level::Warn,
-                "was resolved or emptied, so all streams are compared with it again".to_owned(),
-            );
+            let text = "was resolved or emptied, so all streams are compared with it again";
+            self.log(Level::Warn, text.to_owned());
             self.retry_at = now.after(self.config.settings.interval);
         }
+
         if check.should_renew {
             self.claim_renewal_at = now.after(HOUR);
         }
         self.claim_check_at = now
             .after(self.config.settings.interval * CHECK_INTERVALS)
             .min(self.claim_renewal_at);
-        if !std::mem::replace(&mut self.alerts.is_forked, check.is_forked) && check.is_forked {
-            self.log(
-                Level::Error,
-                "has been written by two copies of one store: run `trunkline archive list`"
-                    .to_owned(),
-            );
+
+        if check.is_forked && !self.alerts.is_forked {
+            let text = "has been written by two copies of one store: run `trunkline archive list`";
+            self.log(Level::Error, text.to_owned());
         }
+        self.alerts.is_forked = check.is_forked;
     }
 
     fn finish_audit(&mut self, audit: Audit, now: MonoTime) {
@@ -464,6 +467,7 @@ impl Archiver {
             self.log(Level::Error, format!("is incomplete: {text}"));
             self.alerts.damaged.get_or_insert(text);
         }
+
         for number in audit.lost.into_keys() {
             self.streams
                 .mark_for_recheck(number, self.upload_inputs(now));
@@ -479,24 +483,20 @@ impl Archiver {
             Ok(Some(report)) => report,
             Ok(None) => return,
             Err(error) => {
-                return self.log(
-                    Level::Warn,
-                    format!("keeps its old objects for now: {error}"),
-                );
+                let text = format!("keeps its old objects for now: {error}");
+                return self.log(Level::Warn, text);
             }
         };
+
         match report.problems.first() {
             Some(problem) => self.log(Level::Error, format!("is incomplete: {problem}")),
             None => self.collect_at = now.after(GC_INTERVAL),
         }
         self.alerts.damaged = report.problems.first().cloned();
-        self.log(
-            Level::Info,
-            format!(
-                "has deleted {} objects that are beyond its history",
-                report.deleted
-            ),
-        );
+        let deleted = report.deleted;
+        let text = format!("has deleted {deleted} objects that are beyond its history");
+        self.log(Level::Info, text);
+
         for (account, name) in report.with_losses {
             self.log(Level::Warn, format!(
                 "keeps messages that stream {name:?} of account {account:?} has lost. Run `trunkline archive list` to restore or dismiss them"

@@ -14,7 +14,7 @@ use crate::host::Settings;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::MonoTime;
-use trunkline_log::tap::{Catalog, CatalogStream};
+use trunkline_log::tap::Catalog;
 
 /// Checkpoints up to this size are always written in full.
 const ALWAYS_FULL_BYTES_MAX: usize = 4 << 10;
@@ -70,8 +70,8 @@ impl CheckpointBuilder {
     /// Replaces the set of streams that should exist.
     pub(super) fn apply_catalog(&mut self, catalog: Catalog) {
         let mut previous = std::mem::take(&mut self.records);
-        let to_entry = |stream: CatalogStream| {
-            let new_record = StreamRecord {
+        for stream in catalog.streams {
+            let record = StreamRecord {
                 account: stream.account,
                 name: stream.name,
                 created: stream.created,
@@ -80,9 +80,8 @@ impl CheckpointBuilder {
                     .remove(&stream.number)
                     .and_then(|existing| existing.upload),
             };
-            (stream.number, new_record)
-        };
-        self.records = catalog.streams.into_iter().map(to_entry).collect();
+            self.records.insert(stream.number, record);
+        }
         self.catalog_revision = catalog.revision;
     }
 
@@ -137,6 +136,7 @@ impl CheckpointBuilder {
         if self.is_in_flight || self.due == CheckpointDue::No {
             return None;
         }
+
         let number = self.last_name.number + 1;
         let mut checkpoint = Checkpoint {
             name: CheckpointName {
@@ -157,6 +157,7 @@ impl CheckpointBuilder {
         let records: EncodedRecords = entries
             .map(|(key, existing)| (*key, existing.to_bytes(&checkpoint)))
             .collect();
+
         // Allow for jitter: stream lists are not exactly one interval apart.
         let heartbeat = settings.interval * HEARTBEAT_INTERVALS - settings.interval / 2;
         let is_unchanged = self
@@ -166,6 +167,8 @@ impl CheckpointBuilder {
         if std::mem::take(&mut self.due) == CheckpointDue::IfNeeded && is_unchanged {
             return None;
         }
+
+        // Prefer an incremental checkpoint while its base is recent and it saves enough bytes.
         let mut content = checkpoint.write(&records, None);
         if let Some(base) = &self.base
             && content.len() > ALWAYS_FULL_BYTES_MAX
@@ -177,6 +180,7 @@ impl CheckpointBuilder {
                 checkpoint.name.base = base.content.0.number;
             }
         }
+
         self.attempts += 1;
         self.is_in_flight = true;
         Some(PendingCheckpoint {
@@ -192,21 +196,18 @@ impl CheckpointBuilder {
         if !is_stored {
             return self.request(CheckpointDue::Always);
         }
-        match self.base.as_mut().filter(|_| !pending.name.is_full()) {
-            Some(base) => {
-                base.incremental_bytes_left = base
-                    .incremental_bytes_left
-                    .saturating_sub(pending.content.len())
-            }
-            None if pending.name.is_full() => {
-                self.base = Some(BaseCheckpoint {
-                    content: (pending.name, pending.records.clone()),
-                    written_at: pending.started_at,
-                    incremental_bytes_left: pending.content.len(),
-                });
-            }
-            None => {}
+
+        if pending.name.is_full() {
+            self.base = Some(BaseCheckpoint {
+                content: (pending.name, pending.records.clone()),
+                written_at: pending.started_at,
+                incremental_bytes_left: pending.content.len(),
+            });
+        } else if let Some(base) = &mut self.base {
+            let bytes = pending.content.len();
+            base.incremental_bytes_left = base.incremental_bytes_left.saturating_sub(bytes);
         }
+
         self.last_name = pending.name;
         self.failed_since = None;
         self.last_written = Some((pending.records, pending.started_at));

@@ -89,7 +89,10 @@ impl Streams {
 
     /// Applies a new stream list without queueing any work.
     pub(super) fn apply_list(&mut self, list: Vec<TappedStream>) {
-        self.by_number.values_mut().for_each(|it| it.absences += 1);
+        for entry in self.by_number.values_mut() {
+            entry.absences += 1;
+        }
+
         for mut listed in list {
             let entry = self
                 .by_number
@@ -144,17 +147,23 @@ impl Streams {
             let Some(recorded) = checkpoint_builder.upload_mut(*number) else {
                 continue;
             };
-            let idle_uploader = entry.uploader.as_ref().filter(|_| !entry.needs_recheck);
+
+            let idle_uploader = if entry.needs_recheck {
+                None
+            } else {
+                entry.uploader.as_ref()
+            };
             if let Some(stored) = idle_uploader.and_then(Uploader::stored)
                 && recorded
                     .as_ref()
-                    .is_none_or(|it| it.position() != stored.position())
+                    .is_none_or(|upload| upload.position() != stored.position())
             {
                 *recorded = Some(stored.with_setbacks_from(recorded.as_ref()));
             }
             let Some(upload) = recorded else {
                 continue;
             };
+
             if entry.absences > 0 {
                 upload.current_until = upload
                     .current_until
@@ -163,7 +172,7 @@ impl Streams {
                 entry.trusted_until = upload.current_until;
             }
             if entry.absences == 0
-                && idle_uploader.is_some_and(|it| it.matches_stored(entry.listed.state))
+                && idle_uploader.is_some_and(|uploader| uploader.matches_stored(entry.listed.state))
             {
                 upload.current_until = listed_at;
                 upload.bundles_end = next_bundle;
@@ -175,13 +184,14 @@ impl Streams {
     pub(super) fn start_round(&mut self, inputs: UploadInputs) {
         self.by_number.retain(|_, entry| !entry.is_obsolete());
         self.delta_queue
-            .retain(|it| self.by_number.contains_key(it));
+            .retain(|number| self.by_number.contains_key(number));
         self.manifest_queue
-            .retain(|it| self.by_number.contains_key(it));
+            .retain(|number| self.by_number.contains_key(number));
+
         let present = self
             .by_number
             .iter()
-            .filter(|(_, it)| it.absences == 0 || it.listed.state == TapState::Deleted);
+            .filter(|(_, entry)| entry.absences == 0 || entry.listed.state == TapState::Deleted);
         for number in present.map(|(number, _)| *number).collect::<Vec<_>>() {
             self.enqueue(number, inputs);
         }
@@ -223,10 +233,11 @@ impl Streams {
     /// Forces all streams to be compared with the bucket again. No job may hold a stream.
     pub(super) fn reset_uploaders(&mut self) {
         for entry in self.by_number.values_mut() {
-            *entry
-                .uploader
-                .as_mut()
-                .expect("no job holds an uploader during a reset") = Uploader::Unknown;
+            assert!(
+                entry.uploader.is_some(),
+                "no job holds an uploader during a reset"
+            );
+            entry.uploader = Some(Uploader::Unknown);
         }
     }
 
@@ -247,19 +258,17 @@ impl Streams {
             bundle.add(follower);
             total_bytes += bytes;
         }
-        Some(bundle).filter(|it| !it.is_empty())
+        (!bundle.is_empty()).then_some(bundle)
     }
 
     pub(super) fn take_manifest(&mut self) -> Option<(TappedStream, Uploader)> {
         let number = self.manifest_queue.pop_front()?;
         let entry = self.mark_dequeued(number);
-        Some((
-            entry.listed.clone(),
-            entry
-                .uploader
-                .take()
-                .expect("a queued stream holds its uploader"),
-        ))
+        let uploader = entry
+            .uploader
+            .take()
+            .expect("a queued stream holds its uploader");
+        Some((entry.listed.clone(), uploader))
     }
 
     pub(super) fn return_uploader(
@@ -280,6 +289,7 @@ impl Streams {
         {
             entry.listed.state = TapState::Changed(0);
         }
+
         entry.uploader = Some(uploader);
         entry.failure = None;
         match outcome {
@@ -295,10 +305,8 @@ impl Streams {
             .by_number
             .get_mut(&number)
             .expect("a queued stream is known");
-        assert!(
-            std::mem::take(&mut entry.is_queued),
-            "a stream is queued once"
-        );
+        assert!(entry.is_queued, "a stream is queued once");
+        entry.is_queued = false;
         entry
     }
 
@@ -307,13 +315,17 @@ impl Streams {
             .by_number
             .get_mut(&number)
             .expect("the caller passes the number of a known stream");
-        if let Some(uploader) = &mut entry.uploader
-            && std::mem::take(&mut entry.needs_recheck)
-        {
+        let Some(uploader) = &mut entry.uploader else {
+            return;
+        };
+        if std::mem::take(&mut entry.needs_recheck) {
             *uploader = Uploader::Unknown;
         }
+        if entry.is_queued {
+            return;
+        }
+
         match entry.next_point(inputs) {
-            _ if entry.is_queued || entry.uploader.is_none() => return,
             Some(NextPoint::Delta(_)) => self.delta_queue.push_back(number),
             Some(NextPoint::Manifest) => self.manifest_queue.push_back(number),
             None => return entry.behind_since = None,
@@ -332,7 +344,7 @@ impl Streams {
             let occurrences = delta_queue
                 .iter()
                 .chain(manifest_queue)
-                .filter(|it| *it == number)
+                .filter(|queued| *queued == number)
                 .count();
             assert!(
                 !entry.is_queued || occurrences > 0,

@@ -23,9 +23,16 @@ pub(crate) const HEAD_BYTES: usize = 12;
 /// Maximum size of a part that small deltas share.
 const SHARED_BYTES_MAX: usize = 8 << 10;
 
-/// The parts of an unsealed bundle, each with its stream numbers and encoded deltas.
+/// The parts of an unsealed bundle.
 #[derive(Debug, Default)]
-pub(crate) struct BundleParts(Vec<(Vec<u64>, Vec<u8>)>);
+pub(crate) struct BundleParts(Vec<UnsealedPart>);
+
+#[derive(Debug, Default)]
+struct UnsealedPart {
+    streams: Vec<u64>,
+    /// The encoded deltas of `streams`.
+    content: Vec<u8>,
+}
 
 /// An entry in the index.
 #[derive(Clone, Debug)]
@@ -37,29 +44,26 @@ pub struct Part {
 
 impl BundleParts {
     pub(crate) fn add(&mut self, delta: &Delta<'_>) {
-        let has_capacity =
-            |part: &(_, Vec<u8>)| part.1.len() + delta.changes.len() <= SHARED_BYTES_MAX;
-        if !self.0.last().is_some_and(has_capacity) {
-            self.0.push(Default::default());
-        }
-        let (streams, content) = self
-            .0
-            .last_mut()
-            .expect("a part was just pushed if none existed");
+        let part = match self.0.last_mut() {
+            Some(last) if last.content.len() + delta.changes.len() <= SHARED_BYTES_MAX => last,
+            _ => self.0.push_mut(UnsealedPart::default()),
+        };
+
         // The first element of `manifest` is the stream number.
-        streams.push(delta.manifest[0]);
-        delta.write(content);
+        part.streams.push(delta.manifest[0]);
+        delta.write(&mut part.content);
     }
 
     pub(crate) fn seal(&self, key: &MasterKey, name: &str) -> Vec<u8> {
         let mut index = Vec::new();
         let mut parts = Vec::new();
-        for (position, (streams, content)) in self.0.iter().enumerate() {
+        for (position, UnsealedPart { streams, content }) in self.0.iter().enumerate() {
             let part = frames::seal(key, &format!("{name}#{position}"), content);
             index.put_varints(&[part.len() as u64, streams.len() as u64]);
             index.put_varints(streams);
             parts.push(part);
         }
+
         let index = frames::seal(key, &format!("{name}#"), &index);
         let length = u32::try_from(index.len()).expect("a bundle's index is smaller than 4 GiB");
         let head = [&MAGIC[..], &length.to_le_bytes(), &index].concat();
@@ -120,6 +124,7 @@ pub fn open(key: &MasterKey, name: &str, object: Vec<u8>) -> Result<Vec<u8>, Err
     let Some(mut end) = index_end(&object) else {
         return frames::open(key, name, object);
     };
+
     let mut content = Vec::new();
     for part in parse_index(key, name, &object)? {
         let bytes = object.get(part.range.clone()).unwrap_or_default();

@@ -134,6 +134,7 @@ impl Upload {
                 value.max(1)
             }
         };
+
         out.put_varints(&self.manifest.numbers());
         out.put_varints(&[self.time, self.messages, self.last_sequence]);
         out.put_varint(encode_default(self.current_until, checkpoint.name.time));
@@ -141,12 +142,14 @@ impl Upload {
         self.bundles
             .serialize_into(&mut *out)
             .expect("writing to a Vec cannot fail");
+
         let segments = self.segments.as_deref();
-        let segments = segments.filter(|it| it.len() <= SEGMENTS_MAX);
-        out.put_varint(segments.map_or(0, |it| it.len() as u64 + 1));
+        let segments = segments.filter(|names| names.len() <= SEGMENTS_MAX);
+        out.put_varint(segments.map_or(0, |names| names.len() as u64 + 1));
         for name in segments.unwrap_or_default() {
             out.put_varints(&[name.generation, name.random]);
         }
+
         if let Some(losses) = self.losses {
             out.put_varint(losses);
             for setback in &self.setbacks {
@@ -161,6 +164,7 @@ impl Upload {
         let manifest = ManifestName::from_numbers(stream, rest.take_varints()?)?;
         let [time, messages, last_sequence, current_until, bundles_end] = rest.take_varints()?;
         let bundles = RoaringTreemap::deserialize_from(&mut rest).ok()?;
+
         let count = rest.take_varint()?;
         // `count` is the number of segments plus one, or 0 if they are omitted.
         let segments = (1..count).map(|_| {
@@ -168,6 +172,7 @@ impl Upload {
             Some(SegmentName { generation, random })
         });
         let segments: Arc<[SegmentName]> = segments.collect::<Option<_>>()?;
+
         Some(Upload {
             manifest,
             bundles,
@@ -230,13 +235,18 @@ impl Checkpoint {
         let mut out = Vec::new();
         out.put_varints(&[self.interval, self.catalog_revision, self.next_bundle]);
         out.put_varint(self.failed_since.unwrap_or(0));
+
         if let Some((name, previous)) = base {
             out.put_varints(&name.numbers());
-            for removed in previous.keys().filter(|it| !records.contains_key(it)) {
+            for removed in previous
+                .keys()
+                .filter(|stream| !records.contains_key(stream))
+            {
                 out.put_varint(*removed);
                 out.put_string(b"");
             }
         }
+
         for (stream, record) in records {
             if base.is_none_or(|(_, previous)| previous.get(stream) != Some(record)) {
                 out.put_varint(*stream);
@@ -280,12 +290,13 @@ impl Checkpoint {
                 rest.take_varints()?,
             )?)
         };
+
         let checkpoint = Checkpoint {
             name,
             interval,
             catalog_revision,
             next_bundle,
-            failed_since: Some(failed_since).filter(|it| *it > 0),
+            failed_since: Some(failed_since).filter(|since| *since > 0),
             records: BTreeMap::new(),
         };
         Some((checkpoint, base))

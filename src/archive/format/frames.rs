@@ -28,6 +28,7 @@ pub fn seal(master: &MasterKey, name: &str, content: &[u8]) -> Vec<u8> {
     object.extend([&MAGIC[..], &master.id().to_le_bytes(), &random::<16>()].concat());
     let protector = FrameProtector::new(master, name, &object)
         .expect("the header was just built with this key");
+
     let mut compressed = vec![0; snap::raw::max_compress_len(content.len().min(FRAME_BYTES))];
     let mut encoder = snap::raw::Encoder::new();
     let count = content.len().div_ceil(FRAME_BYTES).max(1);
@@ -36,15 +37,12 @@ pub fn seal(master: &MasterKey, name: &str, content: &[u8]) -> Vec<u8> {
         let length = encoder
             .compress(plain, &mut compressed)
             .expect("the buffer fits the worst case of compression");
-        let tag = protector.seal(
-            frame_position(index, index + 1 == count),
-            &mut compressed[..length],
-        );
-        object.extend(
-            u32::try_from(length + tag.len())
-                .expect("a frame is far below any size limit")
-                .to_le_bytes(),
-        );
+        let position = frame_position(index, index + 1 == count);
+        let tag = protector.seal(position, &mut compressed[..length]);
+
+        let frame_bytes = u32::try_from(length + tag.len());
+        let frame_bytes = frame_bytes.expect("a frame is far below any size limit");
+        object.extend(frame_bytes.to_le_bytes());
         object.extend_from_slice(&compressed[..length]);
         object.extend(tag);
     }
@@ -69,12 +67,14 @@ fn decode(master: &MasterKey, name: &str, mut rest: &mut [u8]) -> Option<Vec<u8>
         let compressed = protector.open(frame_position(frames.len(), rest.is_empty()), frame)?;
         // Bound the claimed length before allocating. Snappy's best case compresses 64 bytes to 3,
         // a ratio below 22.
-        let is_plausible = |bytes: &usize| *bytes <= FRAME_BYTES.min(compressed.len() * 22);
-        total += snap::raw::decompress_len(compressed)
-            .ok()
-            .filter(is_plausible)?;
+        let plain_bytes = snap::raw::decompress_len(compressed).ok()?;
+        if plain_bytes > FRAME_BYTES.min(compressed.len() * 22) {
+            return None;
+        }
+        total += plain_bytes;
         frames.push(compressed);
     }
+
     let mut content = vec![0; total];
     let mut filled = 0;
     for compressed in frames {

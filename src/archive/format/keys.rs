@@ -43,10 +43,8 @@ impl MasterKey {
     /// Derives an object's key from `identity`, which is the object's header and name. `None`
     /// without encryption.
     pub(super) fn derive(&self, identity: &[u8]) -> Option<LessSafeKey> {
-        let key = UnboundKey::new(
-            &AES_256_GCM,
-            hmac::sign(self.0.as_ref()?, identity).as_ref(),
-        );
+        let secret = hmac::sign(self.0.as_ref()?, identity);
+        let key = UnboundKey::new(&AES_256_GCM, secret.as_ref());
         Some(LessSafeKey::new(key.expect("a tag has 32 bytes")))
     }
 }

@@ -212,7 +212,7 @@ pub(crate) fn join_numbers(numbers: &[u64]) -> String {
     words.join("-")
 }
 
-/// Parses a name produced by [`join`]. Returns `None` for any other name.
+/// Parses a name produced by [`join_numbers`]. Returns `None` for any other name.
 pub(crate) fn split_numbers<const COUNT: usize>(name: &str) -> Option<[u64; COUNT]> {
     name.split('-')
         .map(parse_number)
@@ -223,9 +223,9 @@ pub(crate) fn split_numbers<const COUNT: usize>(name: &str) -> Option<[u64; COUN
 
 /// Parses a name that is a single number.
 pub fn parse_number(word: &str) -> Option<u64> {
-    let is_canonical = word.len() == 16
-        && word
-            .bytes()
-            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    u64::from_str_radix(word, 16).ok().filter(|_| is_canonical)
+    let is_digit = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    if word.len() != 16 || !word.bytes().all(is_digit) {
+        return None;
+    }
+    u64::from_str_radix(word, 16).ok()
 }

@@ -121,6 +121,7 @@ impl Inventory {
             first_point_time,
             ..Inventory::default()
         };
+
         for _ in 0..count {
             let [
                 generation,
@@ -147,6 +148,7 @@ impl Inventory {
                 last_checksum,
             });
         }
+
         inventory.alive = RoaringTreemap::deserialize_from(&mut *rest).ok()?;
         inventory.erased = RoaringTreemap::deserialize_from(rest).ok()?;
         Some(inventory)
@@ -194,7 +196,8 @@ impl Point {
                     self.next_sequence = sequence + 1;
                 }
                 Change::SkipTo(next, last_time) => {
-                    (self.next_sequence, self.last_time) = (next, last_time)
+                    self.next_sequence = next;
+                    self.last_time = last_time;
                 }
                 Change::Remove(first, last) if with_removals => {
                     self.inventory.alive.remove_range(first..=last);
@@ -222,9 +225,10 @@ impl Point {
     pub(crate) fn to_manifest(&self) -> Vec<u8> {
         let mut content = self.inventory.to_bytes();
         let tail = encoded_messages(&self.tail);
-        for (_, bytes) in tail.filter(|it| self.inventory.alive.contains(it.0)) {
+        for (_, bytes) in tail.filter(|(sequence, _)| self.inventory.alive.contains(*sequence)) {
             content.extend_from_slice(bytes);
         }
+
         for (name, state) in &self.states {
             Change::PutState(name, &state.value).write(&mut content);
             for change in &state.changes {
@@ -233,6 +237,13 @@ impl Point {
         }
         Change::SkipTo(self.next_sequence, self.last_time).write(&mut content);
         content
+    }
+
+    /// The manifest of a point that a reader returned. Panics for any other point.
+    pub(crate) fn manifest(&self) -> ManifestName {
+        self.position
+            .expect("a point returned by a reader has a position")
+            .manifest
     }
 
     /// The losses that the stream had recorded at this point.

@@ -33,9 +33,7 @@ pub(super) struct DeltaFetcher<'a> {
     /// The blocks (ranges of `BLOCK_BUNDLES` bundle numbers) already listed, as writer and block
     /// number. `None` once all bundles are listed.
     listed_blocks: Option<BTreeSet<(u64, u64)>>,
-    /// For each manifest, the bundles that hold its deltas, and the number up to which that set is
-    /// complete.
-    known_bundles: BTreeMap<ManifestName, (RoaringTreemap, u64)>,
+    known_bundles: BTreeMap<ManifestName, KnownBundles>,
     /// The bundles in the spool, each with `None` if it was fetched whole, or with the stream whose
     /// part was fetched.
     fetched: BTreeSet<(BundleName, Option<u64>)>,
@@ -45,6 +43,14 @@ pub(super) struct DeltaFetcher<'a> {
     spool: Box<dyn Spool>,
     /// Whether to fetch only the parts for the stream being read.
     pub(super) is_selective: bool,
+}
+
+/// The bundles that hold a manifest's deltas, according to the checkpoints.
+#[derive(Clone, Debug, Default)]
+struct KnownBundles {
+    numbers: RoaringTreemap,
+    /// `numbers` is complete up to this bundle number.
+    end: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -77,16 +83,16 @@ impl<'a> DeltaFetcher<'a> {
         let listed = self.deployment.list_names(BUNDLES, BundleName::parse)?;
         self.bundle_times = listed
             .iter()
-            .map(|it| ((it.writer, it.number), it.time))
+            .map(|name| ((name.writer, name.number), name.time))
             .collect();
         self.listed_blocks = None;
         Ok(listed)
     }
 
     pub(super) fn add_known_bundles(&mut self, upload: &Upload) {
-        let (bundles, end) = self.known_bundles.entry(upload.manifest).or_default();
-        *bundles |= &upload.bundles;
-        *end = upload.bundles_end.max(*end);
+        let known = self.known_bundles.entry(upload.manifest).or_default();
+        known.numbers |= &upload.bundles;
+        known.end = known.end.max(upload.bundles_end);
     }
 
     /// Returns the bundles up to time `until` that may hold a manifest's deltas. Missing ones are
@@ -102,10 +108,15 @@ impl<'a> DeltaFetcher<'a> {
         if window.is_empty() {
             return Ok(Vec::new());
         }
-        let (known, known_end) = self.known_bundles.get(name).cloned().unwrap_or_default();
-        let unknown = known_end.clamp(window.start, window.end)..window.end;
-        let first_unknown = unknown.start;
-        let known = known.iter().filter(|it| *it < first_unknown);
+
+        let known = self.known_bundles.get(name).cloned().unwrap_or_default();
+        let first_unknown = known.end.clamp(window.start, window.end);
+        let unknown = first_unknown..window.end;
+        let known = known
+            .numbers
+            .iter()
+            .filter(|number| *number < first_unknown);
+
         if let Some(blocks) = &mut self.listed_blocks {
             // List one bundle past the manifest's window of bundle numbers, because only a later
             // bundle reveals that the window's last bundles are missing.
@@ -113,17 +124,18 @@ impl<'a> DeltaFetcher<'a> {
                 if blocks.insert((writer, block)) {
                     let listed = self.deployment.bundle_block(writer, block)?.into_iter();
                     self.bundle_times
-                        .extend(listed.map(|it| ((writer, it.number), it.time)));
+                        .extend(listed.map(|name| ((writer, name.number), name.time)));
                 }
             }
         }
+
         let newest = self
             .bundle_times
             .range((writer, 0)..=(writer, u64::MAX))
             .next_back();
         let newest = newest.map_or(0, |((_, number), _)| *number);
         let mut bundles = Vec::new();
-        for number in known.chain(unknown.take_while(|it| *it <= newest)) {
+        for number in known.chain(unknown.take_while(|number| *number <= newest)) {
             match self.bundle_times.get(&(writer, number)) {
                 Some(time) if *time > until => break,
                 Some(&time) => bundles.push(BundleName {
@@ -153,13 +165,14 @@ impl<'a> DeltaFetcher<'a> {
         let only_stream = self.is_selective.then_some(name.stream);
         let mut to_fetch = self.candidate_bundles(name, until, problems)?;
         // Skip the bundles that are already in the spool, and mark the others as fetched.
-        to_fetch.retain(|it| {
-            !self.fetched.contains(&(*it, None)) && self.fetched.insert((*it, only_stream))
+        to_fetch.retain(|bundle| {
+            !self.fetched.contains(&(*bundle, None)) && self.fetched.insert((*bundle, only_stream))
         });
         let to_fetch: Vec<_> = to_fetch
             .into_iter()
-            .map(|it| (it, self.indexes.get(&it).cloned()))
+            .map(|bundle| (bundle, self.indexes.get(&bundle).cloned()))
             .collect();
+
         let fetch = |(bundle, index): &(BundleName, Option<Arc<[Part]>>)| match only_stream {
             Some(stream) => fetch_part(deployment, &bundle.path(), index.clone(), stream),
             None => Ok((deployment.get(&bundle.path())?, None)),
@@ -174,13 +187,14 @@ impl<'a> DeltaFetcher<'a> {
             let deltas =
                 Delta::parse_all(&content).ok_or_else(|| deployment.damaged_error(&bundle.path()));
             let deltas = tolerate_object_error(deltas, problems)?.unwrap_or_default();
-            deltas.iter().try_for_each(|it| self.put_in_spool(it))
+            deltas.iter().try_for_each(|delta| self.put_in_spool(delta))
         })?;
+
         let key = [name.stream, name.generation, name.time];
         let spooled = self.spooled.range((key, 0)..=(key, u64::MAX));
         Ok(spooled
-            .map(|it| *it.1)
-            .take_while(|it| it.time <= until)
+            .map(|(_, delta)| *delta)
+            .take_while(|delta| delta.time <= until)
             .collect())
     }
 
@@ -231,7 +245,8 @@ fn fetch_part(
             bundles::parse_index(key, &name, &head)?.into()
         }
     };
-    let Some(part) = index.iter().find(|it| it.streams.contains(&stream)) else {
+
+    let Some(part) = index.iter().find(|part| part.streams.contains(&stream)) else {
         return Ok((Vec::new(), Some(index)));
     };
     let bytes = match head.get(part.range.clone()) {

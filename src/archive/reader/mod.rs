@@ -75,11 +75,9 @@ impl<'a> Reader<'a> {
     /// oldest first. Returns `None` if the stream had no point or was deleted at that time.
     pub fn point(&mut self, manifests: &[ManifestName], at: u64) -> Result<Option<Point>, Error> {
         let mut unreadable = Vec::new();
-        for name in manifests.iter().rev().filter(|it| it.time <= at) {
+        for name in manifests.iter().rev().filter(|name| name.time <= at) {
             if name.kind == ManifestKind::End {
-                if tolerate_object_error(self.deployment.get(&name.path()), &mut self.problems)?
-                    .is_some()
-                {
+                if self.read_object(&name.path())?.is_some() {
                     break;
                 }
             } else if let Some(mut point) = self.read_point(name, at, at)? {
@@ -108,7 +106,7 @@ impl<'a> Reader<'a> {
         }
         let first = manifests
             .iter()
-            .find(|it| it.time > at && it.kind != ManifestKind::End);
+            .find(|name| name.time > at && name.kind != ManifestKind::End);
         first.map_or(Ok(None), |name| self.read_point(name, name.time, name.time))
     }
 
@@ -121,28 +119,28 @@ impl<'a> Reader<'a> {
         let Some(mut point) = self.point(manifests, at)? else {
             return Ok(None);
         };
-        let mut erased = point.inventory.erased.clone();
+        if at == u64::MAX {
+            point.inventory.alive -= &point.inventory.erased;
+            return Ok(Some(point));
+        }
+
         // Collect the erasures after `at`. A stream that was temporarily excluded starts over after
         // its end marker, so each run of manifests up to an end marker has its own erasures.
-        let start = manifests
-            .iter()
-            .rposition(|it| it.time <= at)
-            .filter(|_| at < u64::MAX);
-        for run in manifests[start.unwrap_or(manifests.len())..]
-            .split_inclusive(|it| it.kind == ManifestKind::End)
-        {
+        let mut erased = point.inventory.erased.clone();
+        let start = manifests.iter().rposition(|name| name.time <= at);
+        let later = &manifests[start.unwrap_or(manifests.len())..];
+        for run in later.split_inclusive(|name| name.kind == ManifestKind::End) {
             let (points, end_markers) =
-                run.split_at(run.partition_point(|it| it.kind != ManifestKind::End));
+                run.split_at(run.partition_point(|name| name.kind != ManifestKind::End));
             let last = self.point(points, u64::MAX)?.unwrap_or_default();
             erased |= last.inventory.erased;
             for name in end_markers {
-                let content =
-                    tolerate_object_error(self.deployment.get(&name.path()), &mut self.problems)?
-                        .unwrap_or_default();
+                let content = self.read_object(&name.path())?.unwrap_or_default();
                 let mut rest = &content[..];
                 erased.extend(std::iter::from_fn(|| rest.take_varint()));
             }
         }
+
         point.inventory.alive -= &erased;
         point.inventory.erased = erased;
         Ok(Some(point))
@@ -156,14 +154,18 @@ impl<'a> Reader<'a> {
         visit: &mut MessageVisitor<'_>,
     ) -> Result<u64, Error> {
         let inventory = &point.inventory;
-        let paths: Vec<String> = point.needed_segments().map(|it| it.path(stream)).collect();
+        let paths: Vec<String> = point
+            .needed_segments()
+            .map(|segment| segment.path(stream))
+            .collect();
         let mut alive = inventory.alive.iter();
         // Counts down with each message that is visited.
         let mut lost = inventory.alive.len();
         let mut next_live = alive.next();
+
         let mut visit_messages = |mut rest: &[u8]| {
             while let Some(Change::Append(sequence, message)) = Change::read(&mut rest) {
-                if next_live.is_some_and(|it| it < sequence) {
+                if next_live.is_some_and(|live| live < sequence) {
                     alive.advance_to(sequence);
                     next_live = alive.next();
                 }
@@ -175,6 +177,7 @@ impl<'a> Reader<'a> {
             }
             Ok(())
         };
+
         self.deployment.get_each(&paths, &mut |_, content| {
             visit_messages(&tolerate_object_error(content, &mut self.problems)?.unwrap_or_default())
         })?;
@@ -192,23 +195,22 @@ impl<'a> Reader<'a> {
         point: &mut Point,
         visit: &mut MessageVisitor<'_>,
     ) -> Result<u64, Error> {
-        let manifest = point
-            .position
-            .expect("a point returned by a reader has a position")
-            .manifest;
-        let earlier = &manifests[..manifests.partition_point(|it| *it <= manifest)];
-        let is_first = |it: &ManifestName| it.time <= since || it.kind == ManifestKind::End;
+        let manifest = point.manifest();
+        let earlier = &manifests[..manifests.partition_point(|name| *name <= manifest)];
+        let is_first = |name: &ManifestName| name.time <= since || name.kind == ManifestKind::End;
         let first = earlier.iter().rposition(is_first).unwrap_or(0);
+
         let mut lost = 0;
         // Each message is taken from the first manifest that has it, which keeps them in order.
         let mut next_sequence = 0;
         for name in earlier[first..]
             .iter()
-            .filter(|it| it.kind != ManifestKind::End)
+            .filter(|name| name.kind != ManifestKind::End)
         {
             let Some(mut earlier_point) = self.read_point(name, at, since)? else {
                 continue;
             };
+
             let mut shared = point.inventory.alive.clone();
             shared.remove_range(earlier_point.next_sequence..);
             let is_same_history = earlier_point.next_sequence <= point.next_sequence
@@ -232,13 +234,21 @@ impl<'a> Reader<'a> {
         at: u64,
         visit: &mut dyn FnMut(&Point),
     ) -> Result<(), Error> {
-        let Some(mut point) =
-            tolerate_object_error(self.deployment.manifest(name), &mut self.problems)?
-        else {
+        let Some(mut point) = self.read_manifest(name)? else {
             return Ok(());
         };
         visit(&point);
         self.apply_deltas(&mut point, name, at, at, visit)
+    }
+
+    /// Reads an object. Returns `None` if it is unreadable, and adds that to `problems`.
+    fn read_object(&mut self, path: &str) -> Result<Option<Vec<u8>>, Error> {
+        tolerate_object_error(self.deployment.get(path), &mut self.problems)
+    }
+
+    /// Like [`Reader::read_object`], for a manifest without its deltas.
+    pub(crate) fn read_manifest(&mut self, name: &ManifestName) -> Result<Option<Point>, Error> {
+        tolerate_object_error(self.deployment.manifest(name), &mut self.problems)
     }
 
     /// Reads a manifest and applies its deltas up to time `at`, ignoring removals after
@@ -249,9 +259,7 @@ impl<'a> Reader<'a> {
         at: u64,
         removals_until: u64,
     ) -> Result<Option<Point>, Error> {
-        let Some(mut point) =
-            tolerate_object_error(self.deployment.manifest(name), &mut self.problems)?
-        else {
+        let Some(mut point) = self.read_manifest(name)? else {
             return Ok(None);
         };
         point.position = Some(PointPosition {
@@ -283,6 +291,7 @@ impl<'a> Reader<'a> {
                     .insert(self.deployment.damaged_error(&name.path()).into());
                 break;
             }
+
             expected_index = delta.index + 1;
             point.position = Some(PointPosition {
                 manifest: *name,

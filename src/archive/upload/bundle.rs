@@ -61,13 +61,9 @@ impl Bundle {
 
     /// Returns the streams, each with whether the bundle holds its delta.
     pub(crate) fn into_streams(self) -> impl Iterator<Item = (u64, Box<TapFollower>, bool)> {
-        let pending = self.pending.into_iter();
-        pending.map(|it| {
-            (
-                it.follower.stream,
-                it.follower,
-                matches!(it.stage, Stage::Ready(_)),
-            )
+        self.pending.into_iter().map(|delta| {
+            let is_stored = matches!(delta.stage, Stage::Ready(_));
+            (delta.follower.stream, delta.follower, is_stored)
         })
     }
 
@@ -75,7 +71,7 @@ impl Bundle {
     pub(crate) fn release_streams(&mut self) -> Vec<u64> {
         self.pending
             .drain(..)
-            .map(|it| it.follower.stream)
+            .map(|delta| delta.follower.stream)
             .collect()
     }
 
@@ -87,12 +83,14 @@ impl Bundle {
         let (Some(time), ref content) = *gathered else {
             return Ok(false);
         };
+
         let name = BundleName {
             writer: context.writer,
             number: context.next_bundle,
             time,
         };
         context.deployment.put_bundle(&name.path(), content)?;
+
         for delta in &mut self.pending {
             if let Stage::Ready(cut) = &delta.stage {
                 let upload = delta.follower.last_upload.as_mut();
@@ -118,6 +116,7 @@ fn gather(pending: &mut [PendingDelta], context: &JobContext<'_>) -> (Option<u64
     let host = context.host;
     let mut budget = 2 * context.settings.object_bytes;
     let mut active: Vec<&mut PendingDelta> = pending.iter_mut().collect();
+
     let mut last_progress_at = host.now();
     while !active.is_empty() && host.now().since(last_progress_at) < STREAM_TIMEOUT {
         let mut has_progress = false;
@@ -126,22 +125,25 @@ fn gather(pending: &mut [PendingDelta], context: &JobContext<'_>) -> (Option<u64
                 Ok(()) => has_progress = true,
                 Err(TapError::Wait) => {}
                 Err(_) => {
-                    (delta.stage, delta.follower.has_unsaved_changes) = (Stage::Dropped, true)
+                    delta.stage = Stage::Dropped;
+                    delta.follower.has_unsaved_changes = true;
                 }
             }
         }
-        active.retain(|it| matches!(it.stage, Stage::Reading | Stage::Confirming(_)));
+        active.retain(|delta| matches!(delta.stage, Stage::Reading | Stage::Confirming(_)));
         if has_progress {
             last_progress_at = host.now();
         } else {
             host.sleep_before_retry()
         }
     }
+
     // A stalled stream must not delay the next bundle too. This flag makes its next point a
     // manifest.
     for delta in active {
         delta.follower.has_unsaved_changes = true;
     }
+
     let mut content = BundleParts::default();
     let earliest = pending
         .iter_mut()
@@ -158,26 +160,28 @@ impl PendingDelta {
             self.stage = Stage::Ready(std::mem::take(cut));
             return Ok(());
         }
+
         if *budget == 0 || self.changes.len() > context.settings.chain_bytes() {
             self.stage = Stage::Dropped;
             return Ok(());
         }
+
         let request = follow_request(self.next_sequence, self.state_bytes, &context.settings);
         let known_erasures = self.follower.erasures.len();
         let chunk = self.follower.try_request(request, context.host)?;
+        self.next_sequence = chunk.next;
+        self.state_bytes += chunk.states.len();
+
         let old_len = self.changes.len();
-        (self.next_sequence, self.state_bytes) =
-            (chunk.next, self.state_bytes + chunk.states.len());
         for (first, last) in chunk.removed {
             Change::Remove(first, last).write(&mut self.changes);
         }
         self.changes.extend(chunk.messages);
         self.changes.extend(chunk.states);
         if let Some(cut) = chunk.cut {
-            cut.erasures
-                .iter()
-                .skip(known_erasures)
-                .for_each(|it| Change::Erase(*it).write(&mut self.changes));
+            for sequence in cut.erasures.iter().skip(known_erasures) {
+                Change::Erase(*sequence).write(&mut self.changes);
+            }
             Change::SkipTo(cut.next, cut.last_time).write(&mut self.changes);
             self.stage = Stage::Confirming(cut);
         }
@@ -191,6 +195,7 @@ impl PendingDelta {
         let Stage::Ready(cut) = &self.stage else {
             return None;
         };
+
         let base_and_chain = self.follower.base.zip(self.follower.chain.as_mut());
         let (base, chain) = base_and_chain.expect("a delta has a manifest");
         let manifest = [base.stream, base.generation, base.time];
@@ -200,8 +205,9 @@ impl PendingDelta {
             time: cut.time,
             changes: &changes,
         });
-        (chain.deltas, chain.bytes, chain.next_sequence) =
-            (chain.deltas + 1, chain.bytes + changes.len(), cut.next);
+        chain.deltas += 1;
+        chain.bytes += changes.len();
+        chain.next_sequence = cut.next;
         Some(cut.time)
     }
 }

@@ -70,9 +70,8 @@ impl TapFollower {
         if self.planned_erasures.is_none() {
             self.plan_rewrites(is_active, context.host.now());
         }
+
         let mut segments_uploaded = 0;
-        let mut pending = PendingSegment::default();
-        let mut states = Vec::new();
         while let Some(range) = self.next_outdated(context) {
             self.rewrite(range, context)?;
             segments_uploaded += 1;
@@ -80,13 +79,15 @@ impl TapFollower {
                 return Ok(false);
             }
         }
+
+        // Read the messages after the last segment, and all states, up to a cut.
         self.request(TapRequest::AllStates, context.host)?;
         let mut from = self.inventory.segments_end();
+        let mut pending = PendingSegment::default();
+        let mut states = Vec::new();
         loop {
-            let chunk = self.request(
-                follow_request(from, states.len(), &context.settings),
-                context.host,
-            )?;
+            let request = follow_request(from, states.len(), &context.settings);
+            let chunk = self.request(request, context.host)?;
             pending.add(&chunk);
             if chunk.cut.is_none() {
                 // Reserve the full size at once. Growing incrementally would copy the bytes and
@@ -98,6 +99,7 @@ impl TapFollower {
             }
             states.extend(chunk.states);
             from = chunk.next;
+
             let bytes_max = match chunk.cut {
                 Some(_) => context.settings.tail_bytes(),
                 None => context.settings.object_bytes - context.settings.chunk_bytes(),
@@ -108,6 +110,7 @@ impl TapFollower {
                 self.inventory.segments.extend(segment);
                 segments_uploaded += 1;
             }
+
             if let Some(cut) = chunk.cut {
                 self.upload_manifest(&cut, [pending.bytes, states], is_active, context)?;
                 return Ok(true);
@@ -129,12 +132,13 @@ impl TapFollower {
         };
         for sequence in erasures {
             let segment = segments.get(segments.partition_point(|entry| entry.last < *sequence));
-            self.outdated_segments.extend(
-                segment
-                    .filter(|entry| entry.first <= *sequence)
-                    .map(|entry| entry.name),
-            );
+            if let Some(segment) = segment
+                && segment.first <= *sequence
+            {
+                self.outdated_segments.insert(segment.name);
+            }
         }
+
         // Skip the first segment of an active stream, because the stream's limits will soon remove
         // the rest of that segment.
         let candidates = segments.iter().skip(usize::from(is_active));
@@ -146,7 +150,7 @@ impl TapFollower {
 
     fn drop_empty_segments(&mut self) {
         let mut segments = std::mem::take(&mut self.inventory.segments);
-        segments.retain(|it| self.inventory.alive_in(it) > 0);
+        segments.retain(|segment| self.inventory.alive_in(segment) > 0);
         self.inventory.segments = segments;
     }
 
@@ -154,28 +158,25 @@ impl TapFollower {
     fn next_outdated(&self, context: &JobContext<'_>) -> Option<RangeInclusive<usize>> {
         let segments = &self.inventory.segments;
         let settings = &context.settings;
-        let is_outdated = |it: &Segment| self.outdated_segments.contains(&it.name);
-        let bytes_of =
-            |it: &Segment| (it.bytes / it.messages).saturating_mul(self.inventory.alive_in(it));
+        let is_outdated = |segment: &Segment| self.outdated_segments.contains(&segment.name);
+        let bytes_of = |segment: &Segment| {
+            (segment.bytes / segment.messages).saturating_mul(self.inventory.alive_in(segment))
+        };
+
         let index = segments.iter().position(is_outdated)?;
         let mut total = bytes_of(&segments[index]);
-        let mut can_merge = |it: &&Segment| {
-            let bytes = bytes_of(it);
+        let mut can_merge = |segment: &&Segment| {
+            let bytes = bytes_of(segment);
             let remaining = (settings.object_bytes as u64).saturating_sub(total);
-            let fits =
-                bytes <= remaining && (is_outdated(it) || bytes < settings.tail_bytes() as u64);
+            let fits = bytes <= remaining
+                && (is_outdated(segment) || bytes < settings.tail_bytes() as u64);
             total += if fits { bytes } else { 0 };
             fits
         };
-        let merged_before = segments[..index]
-            .iter()
-            .rev()
-            .take_while(&mut can_merge)
-            .count();
-        Some(
-            index - merged_before
-                ..=index + segments[index + 1..].iter().take_while(can_merge).count(),
-        )
+        let earlier = segments[..index].iter().rev();
+        let merged_before = earlier.take_while(&mut can_merge).count();
+        let merged_after = segments[index + 1..].iter().take_while(can_merge).count();
+        Some(index - merged_before..=index + merged_after)
     }
 
     fn rewrite(
@@ -208,6 +209,7 @@ impl TapFollower {
         let Some((first, (last, message))) = pending.first.zip(last) else {
             return Ok(None);
         };
+
         let name = SegmentName {
             generation: self.generation(),
             random: context.host.random(),
@@ -244,6 +246,7 @@ impl TapFollower {
         {
             return Err(TapError::Detached.into());
         }
+
         let name = ManifestName {
             stream: self.stream,
             generation: self.generation() + 1,
@@ -255,6 +258,7 @@ impl TapFollower {
                 ManifestKind::Closed
             },
         };
+
         self.drop_empty_segments();
         let inventory = &mut self.inventory;
         if !(1..=name.time).contains(&inventory.first_point_time) {
@@ -264,6 +268,7 @@ impl TapFollower {
         inventory.erased -= &inventory.alive;
         inventory.erased.remove_range(cut.next..);
         inventory.alive.optimize();
+
         let mut content = inventory.to_bytes();
         changes.into_iter().for_each(|part| content.extend(part));
         Change::SkipTo(cut.next, cut.last_time).write(&mut content);
@@ -282,7 +287,13 @@ impl TapFollower {
             manifest: name,
             bundles: RoaringTreemap::new(),
             bundles_end: context.next_bundle,
-            segments: Some(self.inventory.segments.iter().map(|it| it.name).collect()),
+            segments: Some(
+                self.inventory
+                    .segments
+                    .iter()
+                    .map(|segment| segment.name)
+                    .collect(),
+            ),
             time: name.time,
             messages: cut.messages,
             last_sequence: cut.next - 1,
@@ -291,6 +302,7 @@ impl TapFollower {
             setbacks: Vec::new(),
             possible_setback: self.possible_setback,
         });
+
         self.outdated_segments.clear();
         let erasures = self
             .planned_erasures

@@ -109,7 +109,13 @@ struct DeltaChain {
 
 impl Uploader {
     pub(crate) fn has_ended(&self, stream: &TappedStream) -> bool {
-        matches!(self, Uploader::Ended(last) if stream.erasures.last().is_none_or(|it| Some(*it) == *last))
+        let Uploader::Ended(last_stored) = self else {
+            return false;
+        };
+        stream
+            .erasures
+            .last()
+            .is_none_or(|last| Some(*last) == *last_stored)
     }
 
     /// The stream's last point in the bucket, as far as this uploader knows.
@@ -148,14 +154,13 @@ impl Uploader {
             }
             _ => return Some(NextPoint::Manifest),
         };
-        let is_clean = !follower.has_unsaved_changes && !follower.are_erasures_due(now);
-        let Some((base, chain)) = follower
-            .base
-            .zip(follower.chain.as_ref())
-            .filter(|_| is_clean)
-        else {
+        if follower.has_unsaved_changes || follower.are_erasures_due(now) {
+            return Some(NextPoint::Manifest);
+        }
+        let (Some(base), Some(chain)) = (follower.base, &follower.chain) else {
             return Some(NextPoint::Manifest);
         };
+
         let is_open = base.window().contains(&next_bundle)
             && now.since(chain.started_at) < MANIFEST_OPEN_TIME;
         match new_bytes {
@@ -179,24 +184,22 @@ impl Uploader {
             (_, TapState::Offline) => return Err(TapError::NotServedHere.into()),
             (_, TapState::Deleted | TapState::Excluded) => {
                 *self = Uploader::Unknown;
+                let host = context.host;
                 write_end_marker(
                     stream,
                     context.deployment,
-                    context.host.wall_clock(),
+                    host.wall_clock(),
                     context.writer,
                 )?;
-                if let (TapState::Excluded, erasures @ 1..) = (stream.state, stream.erasures.len())
-                {
-                    context
-                        .host
-                        .request_tap(stream.number, TapRequest::Attach)?;
-                    context.host.request_tap(
-                        stream.number,
-                        TapRequest::Stored {
-                            archived: None,
-                            erasures,
-                        },
-                    )?;
+
+                let erasures = stream.erasures.len();
+                if stream.state == TapState::Excluded && erasures > 0 {
+                    let stored = TapRequest::Stored {
+                        archived: None,
+                        erasures,
+                    };
+                    host.request_tap(stream.number, TapRequest::Attach)?;
+                    host.request_tap(stream.number, stored)?;
                 }
                 *self = Uploader::Ended(stream.erasures.last().copied());
             }
@@ -207,6 +210,7 @@ impl Uploader {
                 *self = resume::resume(stream, recorded_at, context)?;
             }
         }
+
         let Uploader::Following(follower) = self else {
             return Ok(true);
         };
@@ -242,18 +246,15 @@ pub(crate) fn write_end_marker(
         None if deployment.segments(stream)?.is_empty() => return Ok(()),
         None => 1,
     };
-    let kind = ManifestKind::End;
-    deployment.put(
-        &ManifestName {
-            stream,
-            generation,
-            time,
-            writer,
-            kind,
-        }
-        .path(),
-        &content,
-    )
+
+    let name = ManifestName {
+        stream,
+        generation,
+        time,
+        writer,
+        kind: ManifestKind::End,
+    };
+    deployment.put(&name.path(), &content)
 }
 
 impl TapFollower {
@@ -268,6 +269,7 @@ impl TapFollower {
         for (first, last) in &chunk.present {
             inventory.alive.insert_range(first..=last);
         }
+
         if let Some(cut) = &chunk.cut {
             debug_assert_eq!(
                 inventory.alive.len(),
@@ -305,25 +307,19 @@ impl TapFollower {
     /// Records that the point for `cut` is in the bucket, and that it has purged the first
     /// `purged_count` erasures.
     fn record_stored(&mut self, cut: &Cut, purged_count: usize, context: &JobContext<'_>) {
-        let since = self.inventory.first_point_time;
-        let history = context.settings.history_nanos();
         let archived = Archived {
             last: cut.next - 1,
             time: cut.time,
-            since,
-            history,
+            since: self.inventory.first_point_time,
+            history: context.settings.history_nanos(),
         };
+        let stored = TapRequest::Stored {
+            archived: Some(archived),
+            erasures: purged_count,
+        };
+
         // If the stream misses this request, it reports the erasures again.
-        if self
-            .request(
-                TapRequest::Stored {
-                    archived: Some(archived),
-                    erasures: purged_count,
-                },
-                context.host,
-            )
-            .is_ok()
-        {
+        if self.request(stored, context.host).is_ok() {
             self.erasures.drain(..purged_count);
             if purged_count > 0 {
                 let due = context.host.now().after(MANIFEST_OPEN_TIME);
@@ -338,7 +334,7 @@ impl TapFollower {
     }
 
     fn generation(&self) -> u64 {
-        self.base.map_or(0, |it| it.generation)
+        self.base.map_or(0, |base| base.generation)
     }
 }
 

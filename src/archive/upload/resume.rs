@@ -29,32 +29,32 @@ pub(super) fn resume(
     } else {
         context.deployment.segments(stream.number)?
     };
-    let listed = point.inventory.segments.iter().map(|it| it.name);
-    let outdated_segments: BTreeSet<_> =
-        listed.filter(|it| !stored_segments.contains(it)).collect();
+    let listed = point.inventory.segments.iter().map(|segment| segment.name);
+    let outdated_segments: BTreeSet<_> = listed
+        .filter(|name| !stored_segments.contains(name))
+        .collect();
+
+    // A stream that is unloaded and equals its closed manifest need not be loaded.
     if stream.state == TapState::Unloaded
         && outdated_segments.is_empty()
-        && let Some(manifest) = base.filter(|it| it.kind == ManifestKind::Closed)
+        && let Some(manifest) = base.filter(|name| name.kind == ManifestKind::Closed)
         && matches_peek(
             &point,
             &context.host.request_tap(stream.number, TapRequest::Peek)?,
         )
     {
-        let since = point.inventory.first_point_time;
-        let history = context.settings.history_nanos();
         let archived = Archived {
             last: point.next_sequence - 1,
             time: point.time,
-            since,
-            history,
+            since: point.inventory.first_point_time,
+            history: context.settings.history_nanos(),
         };
-        context.host.request_tap(
-            stream.number,
-            TapRequest::Stored {
-                archived: Some(archived),
-                erasures: 0,
-            },
-        )?;
+        let stored = TapRequest::Stored {
+            archived: Some(archived),
+            erasures: 0,
+        };
+        context.host.request_tap(stream.number, stored)?;
+
         return Ok(Uploader::Dormant(Box::new(Upload {
             manifest,
             bundles: RoaringTreemap::new(),
@@ -69,6 +69,7 @@ pub(super) fn resume(
             possible_setback: None,
         })));
     }
+
     let mut follower = TapFollower {
         stream: stream.number,
         inventory: point.inventory,
@@ -80,6 +81,7 @@ pub(super) fn resume(
     follower.inventory.stream.clone_from(&stream.name);
     follower.keep_complete_segments(context)?;
     follower.keep_common_history(context)?;
+
     if let Some(time) = recorded_at {
         let first_newer = follower.request(TapRequest::FindNewer(time), context.host)?;
         follower.possible_setback = Some(Setback {
@@ -92,13 +94,11 @@ pub(super) fn resume(
 
 /// Reads the base manifest. Without a readable one, the stream starts from an empty point.
 fn read_base(base: Option<ManifestName>, context: &JobContext<'_>) -> Result<Point, Error> {
-    let Some(name) = base.filter(|it| it.kind != ManifestKind::End) else {
+    let Some(name) = base.filter(|name| name.kind != ManifestKind::End) else {
         return Ok(Point::default());
     };
-    Ok(
-        tolerate_object_error(context.deployment.manifest(&name), &mut BTreeSet::new())?
-            .unwrap_or_default(),
-    )
+    let point = tolerate_object_error(context.deployment.manifest(&name), &mut BTreeSet::new())?;
+    Ok(point.unwrap_or_default())
 }
 
 /// Whether the unloaded stream, as summarised in `peeked`, still equals `point`.
@@ -112,7 +112,7 @@ fn matches_peek(point: &Point, peeked: &TapChunk) -> bool {
     peeked
         .cut
         .as_ref()
-        .is_some_and(|it| (it.next, it.last_time, it.messages) == summary)
+        .is_some_and(|cut| (cut.next, cut.last_time, cut.messages) == summary)
         && peeked_point.apply(0, &peeked.states).is_some()
         && peeked_point.states == point.states
 }
@@ -130,8 +130,11 @@ impl TapFollower {
                 .request(TapRequest::Scan { from, end }, context.host)?
                 .next;
         }
+
         let first_missing = (&self.inventory.alive - &archived).min().unwrap_or(next);
-        self.inventory.segments.retain(|it| it.last < first_missing);
+        self.inventory
+            .segments
+            .retain(|segment| segment.last < first_missing);
         Ok(())
     }
 
@@ -143,8 +146,8 @@ impl TapFollower {
             let last_alive = alive
                 .rank(segment.last)
                 .checked_sub(1)
-                .and_then(|it| alive.select(it));
-            if let Some(from) = last_alive.filter(|it| *it >= segment.first) {
+                .and_then(|rank| alive.select(rank));
+            if let Some(from) = last_alive.filter(|sequence| *sequence >= segment.first) {
                 let request = TapRequest::Read {
                     from,
                     end: from + 1,
@@ -175,6 +178,6 @@ impl TapFollower {
         }
         let content = context.deployment.get(&segment.name.path(self.stream));
         let content = tolerate_object_error(content, &mut BTreeSet::new())?.unwrap_or_default();
-        Ok(encoded_messages(&content).any(|it| it == (sequence, message)))
+        Ok(encoded_messages(&content).any(|stored| stored == (sequence, message)))
     }
 }
