@@ -184,16 +184,17 @@ impl Conversion {
         // Both servers log the subdirectory of `store_dir`, so accept that path too.
         let absolute = std::path::absolute(from).map_err(path_error(from))?;
         let is_store_root = absolute.ends_with(STORE) && !from.join(STORE).exists();
-        let from = absolute.parent().filter(|_| is_store_root).unwrap_or(from);
+        let from = match absolute.parent() {
+            Some(parent) if is_store_root => parent,
+            _ => from,
+        };
+
         let source = self.open_source(from)?;
         staging::check_target(source.root(), to)?;
         self.convert(&source, to, report, |staging, report| {
             let root = staging.publish()?;
-            report(&format!(
-                "{} is now a {} store",
-                root.display(),
-                self.target_name()
-            ));
+            let target_name = self.target_name();
+            report(&format!("{} is now a {target_name} store", root.display()));
             Ok(())
         })
     }
@@ -213,6 +214,7 @@ impl Conversion {
         if !self.is_export && !directory::is_store(&root) && is_streaming_store(directory) {
             return self.convert_channels(directory, directory, report);
         }
+
         if root.is_dir() && !self.is_dry_run {
             staging::clean_up_leftovers(directory)?;
         }
@@ -230,6 +232,7 @@ impl Conversion {
                 return Ok(true);
             }
         }
+
         let source = self.open_source(directory)?;
         staging::check_movable(directory)?;
         self.convert(&source, directory, report, |staging, report| {
@@ -299,9 +302,8 @@ impl Conversion {
     fn open_source(&self, parent: &Path) -> Result<Store, String> {
         let root = parent.join(STORE);
         if self.is_export {
-            Ok(Store::Trunkline(TrunklineStore::new(
-                StoreDirectory::open_read_only(parent, &self.keys)?,
-            )?))
+            let directory = StoreDirectory::open_read_only(parent, &self.keys)?;
+            Ok(Store::Trunkline(TrunklineStore::new(directory)?))
         } else if directory::is_store(&root) {
             Err(format!("{} is already a Trunkline store", root.display()))
         } else if root.try_exists().map_err(path_error(&root))? {
@@ -331,11 +333,11 @@ impl Conversion {
             self.warn_about_clusters(report);
             return Ok(can_convert);
         }
+
         let paths: BTreeSet<&Path> = entries.iter().flat_map(StreamEntry::paths).collect();
-        let bytes = paths
-            .into_iter()
-            .map(|path| Fingerprint::compute(path).bytes);
-        check_space(to, bytes.sum())?;
+        let fingerprints = paths.into_iter().map(Fingerprint::compute);
+        check_space(to, fingerprints.map(|files| files.bytes).sum())?;
+
         let staging = Staging::create(to)?;
         let is_complete = self.check_configurations(source, &entries, report)
             && self.copy_all(source, &entries, &staging, report)?;
@@ -345,6 +347,7 @@ impl Conversion {
                 source.root().display()
             ));
         }
+
         if is_complete {
             finish(&staging, report)?;
             self.warn_about_clusters(report);
@@ -374,6 +377,7 @@ impl Conversion {
             Store::Streaming(store) => store.list()?,
             Store::Trunkline(store) => store.list()?,
         };
+
         entries.sort_cold_by(|left, right| {
             (&left.account, &left.name).cmp(&(&right.account, &right.name))
         });
@@ -381,11 +385,10 @@ impl Conversion {
         if let Some(name) = self.skipped.iter().find(is_unknown) {
             return Err(format!("--skip: the store has no stream {name:?}"));
         }
+
         for path in non_streams {
-            report(&format!(
-                "{} is not a stream, and is left in place",
-                path.display()
-            ));
+            let path = path.display();
+            report(&format!("{path} is not a stream, and is left in place"));
         }
         entries.retain(|entry| {
             let is_skipped = self.is_skipped(entry);
@@ -394,6 +397,7 @@ impl Conversion {
             }
             !is_skipped
         });
+
         Ok(if self.is_export {
             nats_mqtt::split_entries(entries)
         } else {
@@ -413,8 +417,12 @@ impl Conversion {
         entries: &[StreamEntry],
         report: &mut dyn FnMut(&str),
     ) -> bool {
+        if self.is_export {
+            return true;
+        }
+
         let mut all_supported = true;
-        for entry in entries.iter().filter(|_| !self.is_export) {
+        for entry in entries {
             let opened = self.open(source, entry, &mut Findings::new(self.accepts_loss));
             if let Err(CopyError::Stream(reason) | CopyError::Target(reason)) = opened {
                 report(&format!("{entry}: CANNOT MOVE: {reason}"));
@@ -434,12 +442,10 @@ impl Conversion {
         let target = if self.is_export {
             Store::Nats(staging.create_store()?)
         } else {
-            Store::Trunkline(TrunklineStore::new(StoreDirectory::open_for(
-                staging.path(),
-                None,
-                &self.keys,
-            )?)?)
+            let directory = StoreDirectory::open_for(staging.path(), None, &self.keys)?;
+            Store::Trunkline(TrunklineStore::new(directory)?)
         };
+
         let mut copy = |progress: &ProgressReporter| {
             for entry in entries {
                 progress.start_stream(entry);
@@ -457,6 +463,7 @@ impl Conversion {
             progress.start_flush();
             Ok(true)
         };
+
         ProgressReporter::show_during(entries.len(), |progress| {
             if !staging.sync_during(|| copy(progress))?? {
                 return Ok(false);
@@ -478,26 +485,7 @@ impl Conversion {
         ProgressReporter::show_during(entries.len(), |progress| {
             for entry in entries {
                 progress.start_stream(entry);
-                let mut attempts = (0..LIVE_READ_ATTEMPTS).filter_map(|_| {
-                    let before = entry.fingerprints();
-                    let result = self.copy_stream(source, entry, None, progress);
-                    // Retry only if the read failed while the files were changing.
-                    (result.is_ok() || entry.fingerprints() == before).then_some(result)
-                });
-                let result = attempts.next().unwrap_or_else(|| {
-                    self.open(source, entry, &mut Findings::new(self.accepts_loss))?;
-                    let line =
-                        format!("{entry}: it is being modified, so its messages are not checked");
-                    Ok((
-                        entry
-                            .fingerprints()
-                            .iter()
-                            .map(|fingerprint| fingerprint.bytes)
-                            .sum(),
-                        vec![line],
-                    ))
-                });
-                match result {
+                match self.check_stream(source, entry, progress) {
                     Ok((stream_bytes, lines)) => {
                         bytes += stream_bytes;
                         lines.iter().for_each(|line| report(line));
@@ -509,6 +497,7 @@ impl Conversion {
                 }
             }
         });
+
         report("Streams and consumers in memory have no files, and do not move");
         report(&format!(
             "Dry run finished. Streams: {}. Streams that cannot move: {failed_count}. The new store \
@@ -518,6 +507,29 @@ impl Conversion {
         ));
         check_space(to, bytes)?;
         Ok(failed_count == 0)
+    }
+
+    /// Reads one stream for a dry run, although a running server may be changing its files.
+    /// Returns the same as [`Conversion::copy_stream`].
+    fn check_stream(
+        &self,
+        source: &Store,
+        entry: &StreamEntry,
+        progress: &ProgressReporter,
+    ) -> Result<(u64, Vec<String>), CopyError> {
+        for _ in 0..LIVE_READ_ATTEMPTS {
+            let before = entry.fingerprints();
+            let result = self.copy_stream(source, entry, None, progress);
+            // Retry only if the read failed while the files were changing.
+            if result.is_ok() || entry.fingerprints() == before {
+                return result;
+            }
+        }
+
+        self.open(source, entry, &mut Findings::new(self.accepts_loss))?;
+        let bytes = entry.fingerprints().iter().map(|files| files.bytes).sum();
+        let line = format!("{entry}: it is being modified, so its messages are not checked");
+        Ok((bytes, vec![line]))
     }
 
     /// Copies one stream. Returns the total size of its messages, and its report lines.
@@ -533,6 +545,7 @@ impl Conversion {
         let Some(mut reader) = self.open(source, entry, &mut findings)? else {
             return Ok((0, findings.into_lines(format!("{entry}: left out"))));
         };
+
         let account = &entry.account;
         let stream = reader.stream();
         if self.is_export && consistent_reads(&stream.config) == Some(true) {
@@ -547,6 +560,7 @@ impl Conversion {
                  older than max_age"
             ));
         }
+
         let mut writer: Option<Box<dyn Writer>> = match target {
             Some(Store::Trunkline(store)) => Some(Box::new(store.create(account, stream)?)),
             Some(Store::Nats(root)) => {
@@ -556,6 +570,7 @@ impl Conversion {
             Some(Store::Streaming(_)) => unreachable!("no store of this kind is written"),
             None => None,
         };
+
         let mut totals = MessageTotals::default();
         reader.read(&mut findings, &mut |sequence, message| {
             progress.set_message_count(totals.add(sequence, message));
@@ -563,17 +578,17 @@ impl Conversion {
         })?;
         let mut stream = reader.stream().clone();
         drop(reader);
+
         if self.is_export {
-            findings
-                .notes
-                .extend(stream.consumers_with_key_order().map(|name| {
-                format!(
+            for name in stream.consumers_with_key_order() {
+                findings.notes.push(format!(
                     "WARNING: consumer {name:?} has trunkline.order_by, which nats-server ignores. \
                      It resumes at its first deferred message, so later ones may be redelivered"
-                )
-            }));
+                ));
+            }
             stream.strip_keys();
         }
+
         if let Some((target, mut writer)) = target.zip(writer) {
             let written = StreamEntry {
                 account: account.clone(),
@@ -583,8 +598,9 @@ impl Conversion {
             };
             drop(writer);
             progress.start_step("verifying");
-            self.verify(target, &written, (&stream, totals), progress)?;
+            self.verify(target, &written, &stream, totals, progress)?;
         }
+
         let line = format!(
             "{entry}: sequences {} to {}, messages: {}, consumers: {}",
             totals.first.unwrap_or(stream.last + 1),
@@ -600,7 +616,8 @@ impl Conversion {
         &self,
         target: &Store,
         entry: &StreamEntry,
-        expected: (&PortableStream, MessageTotals),
+        expected: &PortableStream,
+        expected_totals: MessageTotals,
         progress: &ProgressReporter,
     ) -> Result<(), CopyError> {
         let mut findings = Findings::for_new_files();
@@ -612,25 +629,21 @@ impl Conversion {
             progress.set_message_count(totals.add(sequence, message));
             Ok(())
         })?;
-        let [found, source] = [reader.stream(), expected.0].map(|stream| {
-            let consumers = stream.consumers.iter();
-            let consumers =
-                consumers.map(|(name, consumer)| (name, consumer.created, &consumer.progress));
-            let consumers: Vec<_> = consumers.collect();
-            (
-                stream.created,
-                stream.last,
-                consumers,
-                &stream.service_states,
-            )
+
+        let [found, source] = [reader.stream(), expected].map(|stream| {
+            let consumers: Vec<_> = stream
+                .consumers
+                .iter()
+                .map(|(name, consumer)| (name, consumer.created, &consumer.progress))
+                .collect();
+            let states = &stream.service_states;
+            (stream.created, stream.last, consumers, states)
         });
-        if (found, totals) == (source, expected.1) {
-            Ok(())
-        } else {
-            Err(CopyError::Target(
-                "its new files do not match what was written".to_owned(),
-            ))
+        if found != source || totals != expected_totals {
+            let text = "its new files do not match what was written";
+            return Err(CopyError::Target(text.to_owned()));
         }
+        Ok(())
     }
 
     /// Opens a stream for reading. Returns `None` if the directory holds no stream.
@@ -640,23 +653,22 @@ impl Conversion {
         entry: &'a StreamEntry,
         findings: &mut Findings,
     ) -> Result<Option<Box<dyn Reader + 'a>>, CopyError> {
+        fn boxed<'a>(reader: impl Reader + 'a) -> Box<dyn Reader + 'a> {
+            Box::new(reader)
+        }
+
         Ok(match store {
             Store::Streaming(store) => {
-                Some(Box::new(ChannelReader::open(self, store, entry, findings)?))
+                Some(boxed(ChannelReader::open(self, store, entry, findings)?))
             }
             Store::Nats(_) if !entry.origins.is_empty() => {
-                JoinedReader::open(self, entry, findings)?
-                    .map(|reader| Box::new(reader) as Box<dyn Reader>)
+                JoinedReader::open(self, entry, findings)?.map(boxed)
             }
             Store::Trunkline(store) if !entry.origins.is_empty() => {
-                SplitReader::open(self, store, entry, findings)?
-                    .map(|reader| Box::new(reader) as Box<dyn Reader>)
+                SplitReader::open(self, store, entry, findings)?.map(boxed)
             }
-            Store::Nats(_) => NatsReader::open(entry, &self.keys, findings)?
-                .map(|reader| Box::new(reader) as Box<dyn Reader>),
-            Store::Trunkline(store) => {
-                (store.open(entry, findings)?).map(|reader| Box::new(reader) as Box<dyn Reader>)
-            }
+            Store::Nats(_) => NatsReader::open(entry, &self.keys, findings)?.map(boxed),
+            Store::Trunkline(store) => store.open(entry, findings)?.map(boxed),
         })
     }
 }
@@ -671,17 +683,14 @@ impl Store {
     }
 
     fn fingerprints(&self) -> Result<Vec<Fingerprint>, String> {
-        Ok(match self {
-            // Fingerprint each channel instead of the root, because the new store may be written
-            // into the root.
-            Store::Streaming(store) => store
-                .list()?
-                .0
-                .iter()
-                .flat_map(StreamEntry::fingerprints)
-                .collect(),
-            _ => vec![Fingerprint::compute(self.root())],
-        })
+        let Store::Streaming(store) = self else {
+            return Ok(vec![Fingerprint::compute(self.root())]);
+        };
+
+        // Fingerprint each channel instead of the root, because the new store may be written into
+        // the root.
+        let (entries, _) = store.list()?;
+        Ok(entries.iter().flat_map(StreamEntry::fingerprints).collect())
     }
 }
 

@@ -62,17 +62,17 @@ impl TrunklineStore {
     ) -> Result<Option<TrunklineReader<'a>>, CopyError> {
         let path = &entry.path;
         let replay = &self.replay;
-        let directory = self
-            .directory
-            .owner_of(path)
-            .and_then(|(_, directory_info)| directory_info);
-        let directory = directory.expect("the stream's path was listed or created by this store");
+        let owner = self.directory.owner_of(path);
+        let directory = owner
+            .and_then(|(_, directory)| directory)
+            .expect("the stream's path was listed or created by this store");
         let found = find_files(&self.directory, directory, path).map_err(path_error(path))?;
         let files = LogFiles {
             store: &self.directory,
             path,
             replay,
         };
+
         let CheckResult {
             opened,
             problems: errors,
@@ -82,11 +82,13 @@ impl TrunklineStore {
         let Some(opened) = opened else {
             return Err(errors.join("; ").into());
         };
+
         let next_after_loss = opened.next_after_lost_tail();
         let log = opened.log;
         for error in replay.problems().chain(&errors).chain(&lost_tail) {
             findings.record_loss(error)?;
         }
+
         let Some(mut stream) = read_portable(&log, trunkline_disk::SERVICES) else {
             return Ok(None);
         };

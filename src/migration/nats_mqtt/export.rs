@@ -112,6 +112,7 @@ impl Export {
             dropped_counts: BTreeMap::new(),
             notes: Vec::new(),
         };
+
         let mut last = 0;
         let mut last_time = 0;
         for (_, source) in logs {
@@ -123,22 +124,22 @@ impl Export {
             export.stream.last = last;
             export.stream.last_time = last_time;
         }
+
         let by_id = |log| {
             sessions_of(log)
-                .map(|it| (it.client_id().to_vec(), it))
+                .map(|session| (session.client_id().to_vec(), session))
                 .collect()
         };
         let other_logs: Vec<BTreeMap<_, _>> = logs[1..].iter().map(|(log, _)| by_id(log)).collect();
         for session in sessions_of(logs[0].0) {
-            let parts = other_logs
-                .iter()
-                .map(|sessions| sessions.get(session.client_id()));
-            let parts = parts.map(|target| target.filter(|it| it.is_part_of(&session)));
-            export.add_client(
-                &session,
-                &Vec::from_iter([Some(&session)].into_iter().chain(parts)),
-            );
+            let mut parts = vec![Some(&session)];
+            for sessions in &other_logs {
+                let part = sessions.get(session.client_id());
+                parts.push(part.filter(|part| part.is_part_of(&session)));
+            }
+            export.add_client(&session, &parts);
         }
+
         // All five exports produce the same notes on sessions, so only one of them reports those.
         if target != MqttStream::Sessions {
             export.notes.clear();
@@ -148,8 +149,9 @@ impl Export {
 
     /// `parts` holds the session's state in each log.
     fn add_client(&mut self, session: &StoredSession, parts: &[Option<&StoredSession>]) {
-        let any_log_has =
-            |predicate: fn(&StoredSession) -> bool| parts.iter().flatten().any(|it| predicate(it));
+        let any_log_has = |predicate: fn(&StoredSession) -> bool| {
+            parts.iter().flatten().any(|part| predicate(part))
+        };
         let id = String::from_utf8_lossy(session.client_id());
         let mut note_dropped = |description: &str| {
             self.notes
@@ -165,9 +167,10 @@ impl Export {
         }
         if session.has_ended(self.now) {
             return;
-        } else if id.contains(|it: char| it.is_whitespace() || ".*>".contains(it)) {
+        } else if id.contains(|ch: char| ch.is_whitespace() || ".*>".contains(ch)) {
             return note_dropped("the session with an id that nats-server rejects:");
         }
+
         if session.expires() {
             note_dropped("the expiry of the session");
         }
@@ -177,6 +180,7 @@ impl Export {
         if any_log_has(StoredSession::has_unreleased_publish) {
             note_dropped("the QoS 2 deduplication state of the publisher");
         }
+
         let mut client = Client {
             hash: server_hash(&id),
             record: SessionRecord::default(),
@@ -184,11 +188,12 @@ impl Export {
             releases: Vec::new(),
         };
         client.subscribe(session, parts, &mut note_dropped);
-        if any_log_has(|part| part.in_flight().any(|it| it.pins_message())) {
+        if any_log_has(|part| part.in_flight().any(|sent| sent.pins_message())) {
             note_dropped("the redelivery of unacknowledged retained messages to");
         }
+
         for (part, offset) in parts.iter().zip(&self.offsets) {
-            for sent in part.iter().flat_map(|it| it.in_flight()) {
+            for sent in part.iter().flat_map(|part| part.in_flight()) {
                 if sent.is_released {
                     client.releases.push(sent.id);
                 } else if sent.needs_message() {
@@ -197,6 +202,7 @@ impl Export {
                 }
             }
         }
+
         if parts.len() > 1 {
             for (reader_index, reader) in client.readers.iter_mut().enumerate() {
                 let owner =
@@ -206,6 +212,7 @@ impl Export {
                 reader.next = 1;
             }
         }
+
         client.record.id = id.into_owned();
         client.record.pubrel = (!client.releases.is_empty()).then(|| {
             let hash = &client.hash;
@@ -241,6 +248,7 @@ impl Export {
         else {
             return Ok(());
         };
+
         let envelope = Envelope::read(message.headers);
         let expires_at = |seconds: u32| message.time.saturating_add(u64::from(seconds) * SECOND);
         let sequence = self.offsets[log_index] + log_sequence;
@@ -248,13 +256,16 @@ impl Export {
             self.layout.store_of(subject) == store_index
                 && log
                     .subject(log_subject)
-                    .is_some_and(|it| it.1.last == log_sequence)
+                    .is_some_and(|(_, state)| state.last == log_sequence)
         };
-        if envelope.expiry.is_some_and(|it| expires_at(it) <= self.now)
+        if envelope
+            .expiry
+            .is_some_and(|expiry| expires_at(expiry) <= self.now)
             || is_retained && (message.payload.is_empty() || !is_current_retained())
         {
             return Ok(());
         }
+
         let mut count = |description| *self.dropped_counts.entry(description).or_default() += 1;
         let mut topic_name = Vec::new();
         let mut headers = Vec::new();
@@ -264,6 +275,7 @@ impl Export {
         } else if envelope.expiry.is_some() || envelope.properties.is_some() {
             count("the MQTT 5 properties or the expiry of messages");
         }
+
         if is_retained {
             headers = theirs::retained_headers(&topic_name, envelope.qos);
         } else {
@@ -289,26 +301,25 @@ impl Export {
             }
             for client in in_flight {
                 let readers = self.clients[client].readers.iter_mut();
-                let matching = readers.filter(|it| subject::matches(&it.pattern, subject));
+                let matching = readers.filter(|reader| subject::matches(&reader.pattern, subject));
                 // Prefer a reader that still has the message in its queue, and then the highest
                 // QoS.
-                match matching.max_by_key(|it| (it.next <= sequence, it.qos)) {
+                match matching.max_by_key(|reader| (reader.next <= sequence, reader.qos)) {
                     Some(reader) if reader.next <= sequence => {}
                     Some(reader) => reader.pending.push(sequence),
                     None => count("unacknowledged messages of ended or shared subscriptions"),
                 }
             }
         }
+
         // Timestamps must not decrease within a stream.
         self.last_time = self.last_time.max(message.time);
-        emit(
-            sequence,
-            &NewMessage {
-                headers: &headers,
-                time: self.last_time,
-                ..*message
-            },
-        )
+        let message = NewMessage {
+            headers: &headers,
+            time: self.last_time,
+            ..*message
+        };
+        emit(sequence, &message)
     }
 
     /// Emits the messages that encode session state, and completes the stream.
@@ -323,10 +334,8 @@ impl Export {
                     let prefix = self.target.prefix();
                     let domain = &self.domain;
                     let subject = format!("{prefix}{domain}{dot}{}", client.hash);
-                    self.emit_message(
-                        [subject.as_bytes(), b"", &json::write(&client.record)],
-                        emit,
-                    )?;
+                    let payload = json::write(&client.record);
+                    self.emit_message(&subject, "", &payload, emit)?;
                 }
                 MqttStream::Releases => {
                     if let Some(config) = &client.record.pubrel {
@@ -335,24 +344,19 @@ impl Export {
                     for id in &client.releases {
                         let headers =
                             format!("NATS/1.0\r\n{}:{id}\r\n\r\n", theirs::RELEASE_HEADER);
-                        let subject = client.release_subject();
-                        self.emit_message([subject.as_bytes(), headers.as_bytes(), b""], emit)?;
+                        self.emit_message(&client.release_subject(), &headers, b"", emit)?;
                     }
                 }
                 MqttStream::Queued => {
                     for reader in &client.readers {
-                        let delivered_count =
-                            reader.pending.partition_point(|it| *it < reader.next);
-                        self.add_consumer(
-                            &reader.config,
-                            reader.next,
-                            &reader.pending[..delivered_count],
-                        );
+                        let count = reader.pending.partition_point(|sent| *sent < reader.next);
+                        self.add_consumer(&reader.config, reader.next, &reader.pending[..count]);
                     }
                 }
                 MqttStream::Retained | MqttStream::Unreleased => {}
             }
         }
+
         self.stream.clamp_consumers();
         if self.target == MqttStream::Sessions && self.stream.last > 0 {
             self.notes.push(match self.domain.as_str() {
@@ -360,24 +364,26 @@ impl Export {
                 domain => format!("these sessions are for the JetStream domain {domain:?}"),
             });
         }
-        let dropped = self.dropped_counts.iter();
-        (self.notes).extend(
-            dropped.map(|(description, count)| format!("LEFT BEHIND: {description}: {count}")),
-        );
+        for (description, count) in &self.dropped_counts {
+            self.notes
+                .push(format!("LEFT BEHIND: {description}: {count}"));
+        }
         Ok(())
     }
 
     fn emit_message<E>(
         &mut self,
-        parts: [&[u8]; 3],
+        subject: &str,
+        headers: &str,
+        payload: &[u8],
         emit: &mut MessageSink<'_, E>,
     ) -> Result<(), E> {
-        let [subject, headers, payload] = parts;
-        (self.stream.last, self.stream.last_time) = (self.stream.last + 1, self.now);
+        self.stream.last += 1;
+        self.stream.last_time = self.now;
         let message = NewMessage {
-            subject: Subject::new(subject)
+            subject: Subject::new(subject.as_bytes())
                 .expect("a prefix, a domain and a hash form a valid subject"),
-            headers,
+            headers: headers.as_bytes(),
             payload,
             time: self.now,
         };
@@ -399,6 +405,7 @@ impl Export {
                 return self.notes.push(note);
             }
         };
+
         let mut progress = PortableProgress::default();
         progress.delivered.stream_sequence = next.saturating_sub(1);
         progress.delivered.consumer_sequence = pending.len() as u64;
@@ -440,7 +447,14 @@ impl Client {
             } else if subscription.identifier != 0 || subscription.options != qos {
                 note_dropped(&format!("the options of the subscription {text:?} of"));
             }
-            for part in topic::patterns(pattern).filter(|_| qos > 0) {
+
+            self.record.subs.insert(text.to_string(), qos);
+            if qos == 0 {
+                continue;
+            }
+
+            for part in topic::patterns(pattern) {
+                let queue_start = |part: &Option<&StoredSession>| (*part)?.queue_start(pattern);
                 let name = format!("{}_{}", self.hash, self.readers.len() + 1);
                 let filter = [QUEUED, part].concat();
                 let filter = String::from_utf8_lossy(&filter);
@@ -454,16 +468,12 @@ impl Client {
                     config,
                     starts: parts
                         .iter()
-                        .map(|part| {
-                            part.and_then(|it| it.queue_start(pattern))
-                                .unwrap_or(Sequence::MAX)
-                        })
+                        .map(|part| queue_start(part).unwrap_or(Sequence::MAX))
                         .collect(),
                     next,
                     pending: Vec::new(),
                 });
             }
-            self.record.subs.insert(text.into_owned(), qos);
         }
     }
 

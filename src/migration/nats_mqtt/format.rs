@@ -125,6 +125,7 @@ pub fn read_retained<'a>(message: &NewMessage<'a>) -> Option<(u8, Cow<'a, [u8]>)
         flags: u8,
         msg: String,
     }
+
     let (flags, payload) = match header(message, "Nmqtt-RFlags") {
         Some(flags) => {
             let digits = std::str::from_utf8(flags).ok()?.trim_start_matches('-');
@@ -132,15 +133,14 @@ pub fn read_retained<'a>(message: &NewMessage<'a>) -> Option<(u8, Cow<'a, [u8]>)
         }
         None => {
             let legacy: LegacyRetained = serde_json::from_slice(message.payload).ok()?;
-            (
-                legacy.flags,
-                BASE64.decode(legacy.msg.as_bytes()).ok()?.into(),
-            )
+            let payload = BASE64.decode(legacy.msg.as_bytes()).ok()?;
+            (legacy.flags, payload.into())
         }
     };
     // The flags are those of a `PUBLISH` packet: bit 0 is the retain flag, and bits 1 and 2 are the
     // QoS.
-    Some((flags >> 1 & 3, payload)).filter(|(qos, _)| *qos <= 2)
+    let qos = flags >> 1 & 3;
+    (qos <= 2).then_some((qos, payload))
 }
 
 pub fn retained_headers(topic: &[u8], qos: u8) -> Vec<u8> {

@@ -24,7 +24,7 @@ use crate::nats_mqtt::format::{self as theirs, MqttStream, SessionRecord, header
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::Meter;
-use trunkline_base::subject::{Subject, has_white_space};
+use trunkline_base::subject::{self, Subject, has_white_space};
 use trunkline_configuration::config::mqtt::Mqtt;
 use trunkline_jetstream::backup::nats_files::meta;
 use trunkline_jetstream::json::{self, Time};
@@ -182,6 +182,7 @@ impl Import {
                 String::from_utf8_lossy(subject)
             ));
         }
+
         self.output.drain(..).try_for_each(|buffered| {
             let message = NewMessage {
                 subject: Subject::new(&buffered.subject)
@@ -203,17 +204,19 @@ impl Import {
             self.counts.clean += 1;
             return Some(());
         }
+
         record.subs.retain(|pattern, qos| {
             let is_valid = *qos <= 2 && is_filter(pattern);
-            self.notes.extend((!is_valid).then(|| {
-                format!(
+            if !is_valid {
+                self.notes.push(format!(
                     "left out: the subscription {pattern:?} of {:?}, which is not a valid filter \
                      here, or would be shared",
                     record.id
-                )
-            }));
+                ));
+            }
             is_valid
         });
+
         let subject = String::from_utf8_lossy(message.subject.as_bytes()).into_owned();
         let hash = server_hash(&record.id);
         let client = Client {
@@ -222,7 +225,7 @@ impl Import {
             ..Client::default()
         };
         let earlier = self.clients.insert(hash, client);
-        if let Some(earlier) = earlier.filter(|it| it.subject != subject) {
+        if let Some(earlier) = earlier.filter(|earlier| earlier.subject != subject) {
             self.losses.push(format!(
                 "the client {:?} has sessions in two domains, and only the one that was written \
                  last can move: {subject}, not {}",
@@ -242,8 +245,11 @@ impl Import {
         let hash = std::str::from_utf8(rest.strip_prefix(b"pubrel.")?).ok()?;
         let id = packet_id(header(message, theirs::RELEASE_HEADER)?)?;
         let consumer = stream.consumers.get(&format!("$MQTT_PUBREL_{hash}"));
+        if delivery_state(consumer, sequence, message) == DeliveryState::Done {
+            return Some(());
+        }
+
         match self.clients.get_mut(hash) {
-            _ if delivery_state(consumer, sequence, message) == DeliveryState::Done => {}
             Some(client) if client.releases.contains(&id) => {}
             Some(client) if client.releases.len() < IN_FLIGHT_MAX => client.releases.push(id),
             Some(client) => self.losses.push(format!(
@@ -271,21 +277,19 @@ impl Import {
         message: &NewMessage<'_>,
     ) -> Option<()> {
         let held_sequence = header(message, "Nats-Msg-Id").and_then(|id| id.strip_prefix(b"q2-"));
-        let held_sequence =
-            held_sequence.and_then(|it| std::str::from_utf8(it).ok()?.parse::<Sequence>().ok());
+        let held_sequence = held_sequence
+            .and_then(|digits| std::str::from_utf8(digits).ok()?.parse::<Sequence>().ok());
         self.released.extend(held_sequence);
+
         let qos = Envelope::read(message.headers).qos;
         let state_of = |reader: &SubscriptionReader| {
-            let matches_parent = reader
-                .pattern
-                .as_bytes()
-                .strip_suffix(b".>")
-                .is_some_and(|parent| trunkline_base::subject::matches(parent, subject));
+            let parent = reader.pattern.as_bytes().strip_suffix(b".>");
+            let matches_parent = parent.is_some_and(|parent| subject::matches(parent, subject));
             // For a pattern `a.>`, the second consumer is the one for the parent subject `a`.
             let consumer = reader.consumers[usize::from(matches_parent)].as_ref();
             delivery_state(consumer, sequence, message)
         };
-        if qos == 0 || !self.queue(subject, (qos, false), message, state_of) {
+        if qos == 0 || !self.queue(subject, qos, false, message, state_of) {
             self.counts.unneeded += 1;
         }
         Some(())
@@ -300,7 +304,10 @@ impl Import {
         let (client, id) = std::str::from_utf8(rest).ok()?.rsplit_once('.')?;
         let id = packet_id(id.as_bytes())?;
         let (subject, is_retained) = theirs::read_unreleased(message)?;
-        Subject::new(subject).filter(|_| !has_white_space(subject))?;
+        if Subject::new(subject).is_none() || has_white_space(subject) {
+            return None;
+        }
+
         let Some(publisher) = self.clients.get_mut(&server_hash(client)) else {
             self.notes.push(format!(
                 "left out: a message of QoS 2 on {:?} that {client:?} has not released. That \
@@ -316,9 +323,7 @@ impl Import {
                 // An empty payload hides the previous retained message.
                 self.push_message([RETAINED, subject], 2, true, message.payload, message.time);
             }
-            self.queue(subject, (2, is_retained), message, |_| {
-                DeliveryState::Waiting
-            });
+            self.queue(subject, 2, is_retained, message, |_| DeliveryState::Waiting);
         }
         Some(())
     }
@@ -343,6 +348,7 @@ impl Import {
                         record.id
                     ));
                 }
+
                 client.readers.push(self.readers.len());
                 self.readers.push(SubscriptionReader {
                     pattern: pattern.clone(),
@@ -360,7 +366,8 @@ impl Import {
     fn queue(
         &mut self,
         subject: &[u8],
-        flags: (u8, bool),
+        qos: u8,
+        is_retained: bool,
         message: &NewMessage<'_>,
         state_of: impl Fn(&SubscriptionReader) -> DeliveryState,
     ) -> bool {
@@ -377,21 +384,15 @@ impl Import {
         {
             return false;
         }
+
         self.counts.queued += 1;
-        let (qos, is_retained) = flags;
-        let bytes = self.push_message(
-            [QUEUED, subject],
-            qos,
-            is_retained,
-            message.payload,
-            message.time,
-        );
+        let NewMessage { payload, time, .. } = *message;
+        let bytes = self.push_message([QUEUED, subject], qos, is_retained, payload, time);
         for (index, state) in states {
             let reader = &mut self.readers[index];
             if state != DeliveryState::Done {
-                reader
-                    .needed
-                    .push((self.last_sequence, qos.min(reader.qos)));
+                let delivery_qos = qos.min(reader.qos);
+                reader.needed.push((self.last_sequence, delivery_qos));
                 reader.bytes += bytes;
             }
             if state != DeliveryState::Waiting {
@@ -418,8 +419,10 @@ impl Import {
             ..Envelope::default()
         };
         envelope.write(Properties::default(), &mut headers);
+
         let bytes = 64 + subject.len() + headers.len() + payload.len();
-        (self.last_sequence, self.last_time) = (self.last_sequence + 1, self.last_time.max(time));
+        self.last_sequence += 1;
+        self.last_time = self.last_time.max(time);
         self.output.push(NewLogMessage {
             sequence: self.last_sequence,
             subject,
@@ -442,6 +445,7 @@ impl Import {
             let (name, state) = session_state(number, &self.session_notes(client, now));
             stream.service_states.insert(name.into(), state);
         }
+
         let sum = |count: fn(&Client) -> usize| clients.values().map(count).sum::<usize>();
         let counts = &self.counts;
         let summary = format!(
@@ -455,33 +459,38 @@ impl Import {
             sum(|client| client.releases.len()),
         );
         self.notes.insert(0, summary);
-        let held = "held messages of QoS 2 are published now, so only persistent sessions get them";
-        self.notes
-            .extend((counts.unreleased > 0).then(|| held.to_owned()));
+
+        if counts.unreleased > 0 {
+            let held =
+                "held messages of QoS 2 are published now, so only persistent sessions get them";
+            self.notes.push(held.to_owned());
+        }
         for (count, label) in [
             (counts.clean, "clean sessions"),
             (counts.unneeded, "messages that no persistent session needs"),
             (counts.stray_releases, "PUBRELs of no persistent session"),
         ] {
-            (self.notes).extend((count > 0).then(|| format!("left out: {label}: {count}")));
+            if count > 0 {
+                self.notes.push(format!("left out: {label}: {count}"));
+            }
         }
     }
 
     fn session_notes<'a>(&mut self, client: &'a Client, now: u64) -> Vec<Note<'a>> {
-        let readers: Vec<&SubscriptionReader> = client
-            .readers
-            .iter()
-            .map(|index| &self.readers[*index])
-            .collect();
+        let indexes = client.readers.iter();
+        let readers: Vec<_> = indexes.map(|index| &self.readers[*index]).collect();
+
         let mut in_flight = BTreeMap::<Sequence, u8>::new();
         for reader in &readers {
-            for (sequence, qos) in reader.needed.iter().filter(|it| it.0 < reader.start_seq) {
+            let needed = reader.needed.iter();
+            for (sequence, qos) in needed.filter(|(sequence, _)| *sequence < reader.start_seq) {
                 let max_qos = in_flight.entry(*sequence).or_default();
                 *max_qos = (*max_qos).max(*qos);
             }
         }
         // Another subscription may still have the message in its queue.
-        in_flight.retain(|sequence, _| !readers.iter().any(|it| it.has_waiting(*sequence)));
+        in_flight.retain(|sequence, _| !readers.iter().any(|reader| reader.has_waiting(*sequence)));
+
         // With too many messages in flight, restart each subscription at the first message that it
         // needs.
         let is_rewound = in_flight.len() + client.releases.len() > IN_FLIGHT_MAX;
@@ -491,6 +500,7 @@ impl Import {
             let note = format!("the client {id:?} may get some messages again");
             self.notes.push(note);
         }
+
         let backlog: u64 = readers.iter().map(|reader| reader.bytes).sum();
         let mut session = vec![Note::Held {
             id: client.record.id.as_bytes(),
@@ -504,6 +514,7 @@ impl Import {
             left_at: now.max(1),
             will: None,
         }];
+
         for (pattern, qos) in &client.record.subs {
             let reader = readers.iter().find(|reader| reader.pattern == *pattern);
             let since = reader.map_or(0, |reader| match reader.needed.first() {
@@ -520,6 +531,7 @@ impl Import {
                 since,
             });
         }
+
         let releases = client.releases.iter().map(|&id| Sent {
             id,
             qos: 2,
@@ -547,7 +559,7 @@ impl Import {
 
 impl SubscriptionReader {
     fn has_waiting(&self, sequence: Sequence) -> bool {
-        let found = self.needed.binary_search_by_key(&sequence, |it| it.0);
+        let found = self.needed.binary_search_by_key(&sequence, |(seq, _)| *seq);
         sequence >= self.start_seq && found.is_ok()
     }
 }
@@ -573,9 +585,9 @@ fn delivery_state(
 /// it.
 fn is_filter(pattern: &str) -> bool {
     let mut text = Vec::new();
-    let is_topic = topic::to_topic(pattern.as_bytes(), &mut text);
-    let filter = topic::to_filter(&text).filter(|_| is_topic);
-    filter.is_some_and(|it| it.group.is_empty() && it.pattern == pattern.as_bytes())
+    topic::to_topic(pattern.as_bytes(), &mut text)
+        && topic::to_filter(&text)
+            .is_some_and(|filter| filter.group.is_empty() && filter.pattern == pattern.as_bytes())
 }
 
 fn packet_id(digits: &[u8]) -> Option<u16> {

@@ -51,6 +51,7 @@ pub(crate) fn join_entries(entries: Vec<StreamEntry>) -> Vec<StreamEntry> {
             others.push(entry)
         }
     }
+
     for (account, origins) in parts {
         if origins.iter().all(|origin| origin.name == STREAM) {
             others.extend(origins);
@@ -71,11 +72,11 @@ pub(crate) fn join_entries(entries: Vec<StreamEntry>) -> Vec<StreamEntry> {
 pub(crate) fn split_entries(entries: Vec<StreamEntry>) -> Vec<StreamEntry> {
     let (session_stores, mut others): (Vec<_>, _) = entries
         .into_iter()
-        .partition(|it| store_index(&it.name).is_some());
-    for first in session_stores.iter().filter(|it| it.name == STREAM) {
+        .partition(|entry| store_index(&entry.name).is_some());
+    for first in session_stores.iter().filter(|entry| entry.name == STREAM) {
         let origins = session_stores
             .iter()
-            .filter(|it| it.account == first.account);
+            .filter(|entry| entry.account == first.account);
         others.extend(MqttStream::ALL.map(|part| StreamEntry {
             name: part.name().to_owned(),
             origins: origins.clone().cloned().collect(),
@@ -101,21 +102,20 @@ impl<'a> JoinedReader<'a> {
             });
             parts.extend(reader?.map(|reader| (part, reader)));
         }
-        for part in MqttStream::ALL
-            .iter()
-            .filter(|part| !parts.contains_key(part))
-        {
+
+        for part in MqttStream::ALL {
             let missing = StreamEntry {
                 name: part.name().to_owned(),
                 ..entry.clone()
             };
-            if !conversion.is_skipped(&missing) {
+            if !parts.contains_key(&part) && !conversion.is_skipped(&missing) {
                 findings.record_loss(format_args!(
                     "{} is not in this store. In a cluster, another server may have it",
                     part.name()
                 ))?;
             }
         }
+
         let created = parts.values().next().map(|first| first.stream().created);
         let stream = created.map(import::new_stream);
         Ok(stream.map(|stream| JoinedReader { parts, stream }))
@@ -147,6 +147,7 @@ impl Reader for JoinedReader<'_> {
             })?;
             import.end_stream(reader.stream().last);
         }
+
         import.finish(&mut self.stream, now());
         findings.notes.splice(..0, import.notes);
         let mut losses = import.losses.into_iter();
@@ -166,32 +167,27 @@ impl<'a> SplitReader<'a> {
         };
         let layout = read_layout(first.log());
         let mut session_stores = vec![(0, first)];
+
         // `all_stores` is a bit set. Clear bit 0, because the first store is already open.
-        for (index, name) in
-            store_indexes(layout.all_stores() & !1).map(|index| (index, stream_name(index)))
-        {
-            let origin = entry.origins.iter().find(|it| it.name == name);
-            match origin
-                .map(|it| store.open(it, findings))
-                .transpose()?
-                .flatten()
-            {
+        for index in store_indexes(layout.all_stores() & !1) {
+            let name = stream_name(index);
+            let origin = entry.origins.iter().find(|origin| origin.name == name);
+            let opened = origin.map(|origin| store.open(origin, findings));
+            match opened.transpose()?.flatten() {
                 Some(reader) => session_stores.push((index, reader)),
                 None => findings.record_loss(format_args!(
                     "{name} has some of the topics, and is left out or not in this store"
                 ))?,
             }
         }
+
         let part = MqttStream::from_name(&entry.name)
             .expect("`split_entries` names each entry after an MQTT stream");
-        let logs = session_stores.iter().map(|(_, it)| (it.log(), it.stream()));
-        let export = Export::new(
-            part,
-            layout,
-            &logs.collect::<Vec<_>>(),
-            &conversion.domain,
-            now(),
-        );
+        let logs = session_stores
+            .iter()
+            .map(|(_, reader)| (reader.log(), reader.stream()));
+        let logs: Vec<_> = logs.collect();
+        let export = Export::new(part, layout, &logs, &conversion.domain, now());
         Ok(Some(SplitReader {
             session_stores,
             export,

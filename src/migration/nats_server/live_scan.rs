@@ -32,9 +32,9 @@ pub struct LiveScan {
 impl LiveScan {
     pub fn new(config: &StreamConfig) -> LiveScan {
         // A stream-wide limit only removes messages under `discard: old`.
-        let stream_limit = |limit| {
-            let limit = StreamConfig::limit(limit).filter(|_| config.discard == Discard::Old);
-            limit.unwrap_or(u64::MAX)
+        let stream_limit = |limit| match StreamConfig::limit(limit) {
+            Some(limit) if config.discard == Discard::Old => limit,
+            _ => u64::MAX,
         };
         LiveScan {
             first: config.first_seq,
@@ -59,6 +59,7 @@ impl LiveScan {
                 }
                 _ => continue,
             };
+
             let is_replaced = self.track_rollups(record.sequence, &message);
             if !self.is_alive(record.sequence) {
                 continue;
@@ -67,6 +68,7 @@ impl LiveScan {
                 self.removed.insert(record.sequence);
                 continue;
             }
+
             let bytes = Storage::File.message_bytes(&message);
             let messages_left = self.messages_left.checked_sub(1);
             match messages_left.zip(self.bytes_left.checked_sub(bytes)) {
@@ -86,10 +88,8 @@ impl LiveScan {
         let subject = message.subject.as_bytes();
         let is_replaced = rolled_up.contains(subject);
         let rollup = headers::iter(message.headers).find(|(name, _)| *name == b"Nats-Rollup");
-        match rollup
-            .map(|(_, value)| value.to_ascii_lowercase())
-            .as_deref()
-        {
+        let rollup = rollup.map(|(_, value)| value.to_ascii_lowercase());
+        match rollup.as_deref() {
             Some(b"sub") => drop(rolled_up.insert(subject.into())),
             Some(b"all") => self.first = self.first.max(sequence),
             _ => {}

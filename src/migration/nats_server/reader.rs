@@ -69,6 +69,7 @@ pub(crate) fn list(root: &Path) -> Result<(Vec<StreamEntry>, Vec<PathBuf>), Stri
             non_streams.push(path);
             continue;
         }
+
         for (name, path) in list_dir(&path.join("streams"))? {
             let account = account.clone();
             if path.is_file() {
@@ -114,6 +115,7 @@ impl<'a> NatsReader<'a> {
                 Err(reason) => findings.record_loss(format_args!("consumer {name:?}: {reason}"))?,
             }
         }
+
         let mut sources_from = Sequence::MAX;
         if !stream.config.sources.is_empty() {
             let file = read_file(&entry.path.join("sources.db"), META_BYTES_MAX)?;
@@ -171,12 +173,12 @@ impl<'a> NatsReader<'a> {
                 // Expiry removes a block without any write that would make the index stale.
                 continue;
             }
+
+            let (block_bytes, reason) = match self.files.read_block(*number)? {
+                Ok(block_bytes) => (block_bytes, "it is damaged".to_owned()),
+                Err(reason) => (Vec::new(), reason),
+            };
             let mut emitted = Vec::new();
-            let mut reason = "it is damaged".to_owned();
-            let block_bytes = self.files.read_block(*number)?;
-            let block_bytes = block_bytes
-                .map_err(|error| reason = error)
-                .unwrap_or_default();
             for record in self.files.records(*number, &block_bytes).intact() {
                 if let Content::Message(message) = record.content
                     && indexed.is_live(record.sequence)
@@ -185,6 +187,7 @@ impl<'a> NatsReader<'a> {
                     emitted.push(record.sequence);
                 }
             }
+
             let missing = indexed.messages.saturating_sub(emitted.len() as u64);
             if missing > 0 {
                 let ranges_text = missing_ranges(indexed, &emitted);
@@ -193,6 +196,7 @@ impl<'a> NatsReader<'a> {
                 ))?;
             }
         }
+
         self.stream.last = index.last_sequence;
         self.stream.last_time = index.last_time;
         Ok(())
@@ -212,6 +216,7 @@ impl<'a> NatsReader<'a> {
                 live_scan.add_block(self.files.records(*number, &block_bytes).intact());
             }
         }
+
         for number in &blocks {
             let block_bytes = match self.files.read_block(*number)? {
                 Ok(block_bytes) => block_bytes,
@@ -233,6 +238,7 @@ impl<'a> NatsReader<'a> {
                     ))?;
                     continue;
                 };
+
                 let sequence = record.sequence;
                 if sequence >= self.stream.last && record.time > 0 {
                     self.stream.last_time = record.time;
@@ -253,6 +259,7 @@ impl<'a> NatsReader<'a> {
                     _ => {}
                 }
             }
+
             let damaged_bytes = records.bytes_left();
             let last = self.stream.last;
             if damaged_bytes > 0 && blocks.last() == Some(number) && records.is_torn() {
@@ -319,6 +326,7 @@ impl Reader for NatsReader<'_> {
                 }
             }
         }
+
         let before_first = self.stream.config.first_seq.saturating_sub(1);
         self.stream.last = self.stream.last.max(before_first);
         self.stream.clamp_consumers();
@@ -334,6 +342,7 @@ impl<'a> StreamFiles<'a> {
                 .filter_map(|(name, _)| name.strip_suffix(suffix));
             numbers.filter_map(|number| number.parse().ok()).collect()
         };
+
         // A purge prepares its new block in `__new_msgs__`. If the purge was interrupted, it still
         // takes effect as long as that block was written.
         let mut blocks_dir = entry.path.join("__new_msgs__");
@@ -343,11 +352,9 @@ impl<'a> StreamFiles<'a> {
             blocks_dir = entry.path.join("msgs");
             let names = list_dir(&blocks_dir)?;
             if !numbers(&names, ".idx").is_empty() {
-                return Err(
-                    "its files are those of nats-server 2.9 or older: start a later \
-                            version on them once"
-                        .to_owned(),
-                );
+                let text = "its files are those of nats-server 2.9 or older: start a later \
+                            version on them once";
+                return Err(text.to_owned());
             }
             blocks = &numbers(&names, ".blk") - &numbers(&purge_files, ".key");
         }
@@ -374,13 +381,13 @@ impl<'a> StreamFiles<'a> {
         if meta::checksum_hex(name, &file).as_bytes() != checksum {
             return Ok(Err("its meta.inf does not match its meta.sum".to_owned()));
         }
+
         let Some(key_file) = read("meta.key")? else {
             return Ok(Ok((file, None)));
         };
         if self.keys.key.is_none() {
-            return Err(
-                "it is encrypted: pass the configuration that has its key with -c".to_owned(),
-            );
+            let text = "it is encrypted: pass the configuration that has its key with -c";
+            return Err(text.to_owned());
         }
         let seed = Seed::read(&key_file, self.keys, &self.entry.account, owner);
         let opened = seed.and_then(|seed| Some((seed.open(&file)?, Some(seed))));
@@ -399,9 +406,9 @@ impl<'a> StreamFiles<'a> {
         Ok(meta.and_then(|(plain, seed)| {
             let mut consumer = meta::read_consumer(name, &plain, &stream.config)?;
             if let Some(file) = file {
-                let plain = match seed.filter(|_| !file.is_empty()) {
-                    Some(seed) => seed.open(&file),
-                    None => Some(file),
+                let plain = match seed {
+                    Some(seed) if !file.is_empty() => seed.open(&file),
+                    _ => Some(file),
                 };
                 let state = plain.and_then(|plain| progress::read(&plain));
                 consumer.progress = Some(state.ok_or("its o.dat is damaged")?);
@@ -416,8 +423,11 @@ impl<'a> StreamFiles<'a> {
         let Some(mut bytes) = read_file(&path, block::BYTES_MAX)? else {
             return Ok(Err("it is missing".to_owned()));
         };
+
         let key_file = read_file(&path.with_extension("key"), META_BYTES_MAX)?;
-        if let Some(key_file) = key_file.filter(|_| !bytes.is_empty()) {
+        if !bytes.is_empty()
+            && let Some(key_file) = key_file
+        {
             let owner = Owner::Block(&self.entry.name, number);
             match Seed::read(&key_file, self.keys, &self.entry.account, owner) {
                 Some(seed) => seed.apply_to_block(&mut bytes),

@@ -80,12 +80,14 @@ impl<'a> NatsWriter<'a> {
         if self.block.is_empty() {
             return Ok(());
         }
+
         let path = self.path.join(format!("msgs/{}.blk", self.block_number));
         let owner = Owner::Block(&self.name, self.block_number);
         if let Some(seed) = self.create_seed(&path.with_extension("key"), owner)? {
             seed.apply_to_block(&mut self.block);
         }
         write_file(&path, &self.block)?;
+
         self.block.clear();
         self.block_number += 1;
         self.checksum = block::checksum(&self.name, self.block_number);
@@ -111,10 +113,8 @@ impl<'a> NatsWriter<'a> {
         let seed = self.create_seed(&directory.join("meta.key"), owner)?;
         let file = seal_if_keyed(seed.as_ref(), plain)?;
         write_file(&directory.join("meta.inf"), &file)?;
-        write_file(
-            &directory.join("meta.sum"),
-            meta::checksum_hex(name, &file).as_bytes(),
-        )?;
+        let checksum = meta::checksum_hex(name, &file);
+        write_file(&directory.join("meta.sum"), checksum.as_bytes())?;
         Ok(seed)
     }
 }
@@ -136,30 +136,24 @@ impl Writer for NatsWriter<'_> {
                 .map_err(String::from)?;
         }
         self.close_block()?;
-        self.write_meta(
-            &self.path,
-            Owner::Stream(&self.name),
-            &self.name,
-            meta::write_stream(stream),
-        )?;
+
+        let plain = meta::write_stream(stream);
+        self.write_meta(&self.path, Owner::Stream(&self.name), &self.name, plain)?;
+
         for (name, consumer) in &stream.consumers {
             let directory = safe_join(&self.path.join("obs"), name)?;
             create_dir(&directory)?;
             let checksum_name = format!("{}/{name}", self.name);
-            let seed = self.write_meta(
-                &directory,
-                Owner::Consumer(&self.name, name),
-                &checksum_name,
-                meta::write_consumer(name, consumer),
-            )?;
+            let owner = Owner::Consumer(&self.name, name);
+            let plain = meta::write_consumer(name, consumer);
+            let seed = self.write_meta(&directory, owner, &checksum_name, plain)?;
             if let Some(state) = &consumer.progress {
                 let plain = progress::write(state, consumer.config.max_deliver);
-                write_file(
-                    &directory.join("o.dat"),
-                    &seal_if_keyed(seed.as_ref(), plain)?,
-                )?;
+                let file = seal_if_keyed(seed.as_ref(), plain)?;
+                write_file(&directory.join("o.dat"), &file)?;
             }
         }
+
         if !stream.sources.0.is_empty() {
             let file = sources::write(&stream.sources, stream.last);
             write_file(&self.path.join("sources.db"), &file)?;

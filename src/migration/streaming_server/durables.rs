@@ -92,12 +92,12 @@ impl Durables {
         match record.kind {
             NEW | CHANGED => {
                 let subscription: Subscription = record.decode()?;
-                let old = self
-                    .0
-                    .remove(&subscription.id)
-                    .filter(|_| record.kind == CHANGED);
+                let old = self.0.remove(&subscription.id);
                 if !subscription.identity().durable.is_empty() {
-                    let pending = old.map(|(_, pending)| pending).unwrap_or_default();
+                    let pending = match old {
+                        Some((_, pending)) if record.kind == CHANGED => pending,
+                        _ => BTreeSet::new(),
+                    };
                     self.0.insert(subscription.id, (subscription, pending));
                 }
             }
@@ -171,6 +171,7 @@ fn add_member<'a>(
         since_seconds: 0,
     };
     (progress.pending).extend(pending.map(|sequence| (*sequence, pending_entry(*sequence))));
+
     let newest = progress.pending.keys().next_back().copied().unwrap_or(0);
     let last = (progress.delivered.stream_sequence).max(last_sent.max(newest));
     let last = last.min(CLIENT_SEQUENCE_MAX);
@@ -185,7 +186,7 @@ impl Subscription {
     fn identity(&self) -> Identity<'_> {
         let (durable, group) = match self.group.split_once(':') {
             Some((durable, group)) if self.is_durable && !group.is_empty() => (durable, group),
-            _ if self.group.is_empty() => (&*self.durable, ""),
+            None if self.group.is_empty() => (&*self.durable, ""),
             _ => ("", &*self.group),
         };
         Identity {

@@ -58,6 +58,7 @@ impl<'a> Slices<'a> {
                 _ => {}
             }
         }
+
         for number in index_numbers.difference(&numbers) {
             // The server deletes the data file of its oldest slice before the index file, so a
             // leftover index before the first slice is not a loss.
@@ -82,9 +83,11 @@ impl<'a> Slices<'a> {
         for number in &self.numbers {
             self.read_slice(*number, &mut scan, findings, on_message)?;
         }
-        findings.notes.extend(scan.gaps.map(|(count, first)| {
-            format!("sequences missing from all files: {count}. The first one is {first}")
-        }));
+        if let Some((count, first)) = scan.gaps {
+            let note =
+                format!("sequences missing from all files: {count}. The first one is {first}");
+            findings.notes.push(note);
+        }
         Ok(scan.last)
     }
 
@@ -99,9 +102,8 @@ impl<'a> Slices<'a> {
         let name = format!("msgs.{number}.dat");
         let (mut slice, path) = self.open(number)?;
         // After a crash, the server may have reused a sequence for a message in the next slice.
-        let is_reused = |sequence| {
-            next_slice_start.is_some_and(|next_slice_start| sequence >= next_slice_start)
-        };
+        let is_reused = |sequence| next_slice_start.is_some_and(|start| sequence >= start);
+
         let tail = loop {
             match slice.read_next().map_err(path_error(&path))? {
                 Item::Message(message, _)
@@ -118,11 +120,13 @@ impl<'a> Slices<'a> {
                 Item::End(tail) => break tail,
             }
         };
+
         scan.report_lost(&name, findings)?;
         if !slice.is_index_intact() {
             let note = format!("msgs.{number}.idx is missing or damaged, and is not used");
             findings.notes.push(note);
         }
+
         // No message is missing if the next slice continues without a gap or, for the last slice,
         // if its index is intact.
         let is_complete = match next_slice_start {
@@ -206,12 +210,12 @@ pub(crate) fn report_tail(
     may_be_torn: bool,
     findings: &mut Findings,
 ) -> Result<(), CopyError> {
-    let bytes = tail.bytes;
     let offset = tail.offset;
     let flaw = tail.flaw;
     if flaw != RecordError::Truncated || !may_be_torn {
         return findings.record_loss(format_args!("{file}, from byte {offset} on: {flaw}"));
     }
+    let bytes = tail.bytes;
     let note = format!("{file} ends with {bytes} bytes of an incomplete write");
     findings.notes.push(note);
     Ok(())

@@ -16,12 +16,11 @@ pub(crate) const SUBSCRIPTIONS_FILE: &str = "subs.dat";
 /// Returns the configured streaming directory if it holds nats-streaming-server channels, and the
 /// Trunkline store has no NATS Streaming stream yet.
 pub fn unconverted(options: &Options) -> Option<&Path> {
-    let streaming = options
-        .streaming
-        .as_deref()
-        .filter(|streaming_options| !streaming_options.is_in_memory)?;
+    let streaming = options.streaming.as_deref();
+    let streaming = streaming.filter(|streaming| !streaming.is_in_memory)?;
     let streaming_dir = streaming.directory.as_deref()?;
     let jetstream = options.jetstream.as_ref()?;
+
     let is_channel = |path: PathBuf| path.join(SUBSCRIPTIONS_FILE).exists();
     let prefix = stream_name("");
     let is_streaming_stream = |name: String| name.starts_with(&prefix) || name == CLIENTS_STREAM;

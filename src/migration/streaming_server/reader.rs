@@ -55,9 +55,11 @@ impl<'a> ChannelReader<'a> {
         let channel = entry.path.file_name().and_then(|name| name.to_str());
         let channel = channel.filter(|name| mapping::is_channel(name));
         let channel = channel.ok_or_else(|| "its name is not a valid subject".to_owned())?;
+
         let config = mapping::channel_config(channel, &store.options);
         let config = config::check(config, &AccountLimits::default(), &ServerLimits::default());
         let config = config.map_err(|error| error.description.into_owned())?;
+
         let keys = conversion.keys.key.iter().chain(&conversion.keys.previous);
         let keys = keys.map(|key| ChannelKey::new(key, channel));
         let now = Time::from_nanos(unix_seconds().saturating_mul(NANOS_PER_SECOND));
@@ -87,12 +89,11 @@ impl<'a> ChannelReader<'a> {
 
     /// Counts the messages in the files, if a count or size limit requires it.
     fn count_stored(&self, findings: &mut Findings) -> Result<Usage, CopyError> {
-        let Some(limits) = self
-            .limits
-            .filter(|channel_limits| channel_limits.max_msgs > 0 || channel_limits.max_bytes > 0)
-        else {
-            return Ok(Usage::default());
+        let limits = match self.limits {
+            Some(limits) if limits.max_msgs > 0 || limits.max_bytes > 0 => limits,
+            _ => return Ok(Usage::default()),
         };
+
         // `since_first_slice` covers the last message of the first slice, and all later messages.
         let mut total = Usage::default();
         let mut since_first_slice = Usage::default();
@@ -107,6 +108,7 @@ impl<'a> ChannelReader<'a> {
             since_first_slice.add(bytes);
             Ok(())
         })?;
+
         if since_first_slice.exceeds(&limits) {
             // With these limits, the server would have deleted the first slice.
             findings.record_loss(format_args!(
@@ -129,9 +131,11 @@ impl<'a> ChannelReader<'a> {
     }
 
     fn decrypt(&self, message: &mut Delivery) -> Result<(), String> {
-        let (Some(keys), sequence) = (&self.keys, message.sequence) else {
+        let Some(keys) = &self.keys else {
             return Ok(());
         };
+
+        let sequence = message.sequence;
         if let Some(plain) = keys.iter().find_map(|key| key.open(&message.data)) {
             message.data = plain;
         } else if looks_encrypted(&message.data, sequence) {
@@ -181,6 +185,7 @@ impl Reader for ChannelReader<'_> {
     ) -> Result<(), CopyError> {
         let durables = self.read_durables(findings)?;
         let mut remaining = self.count_stored(findings)?;
+
         let subject = Subject::new(self.stream.config.subjects[0].as_bytes());
         let subject = subject.expect("`open` has validated the stream's subject");
         let mut imported = MessageTotals::default();
@@ -197,6 +202,7 @@ impl Reader for ChannelReader<'_> {
                     removed_count += 1;
                     return Ok(());
                 }
+
                 self.decrypt(&mut delivery)?;
                 let headers = headers_of(&delivery, findings)?;
                 let message = NewMessage {
@@ -212,13 +218,16 @@ impl Reader for ChannelReader<'_> {
                 on_message(sequence, &message)
             })?;
 
-        if let Some(limits) = self.limits.filter(|_| removed_count > 0) {
+        if removed_count > 0
+            && let Some(limits) = self.limits
+        {
             findings.notes.push(format!(
                 "old messages that its limits remove, and that do not move: {removed_count} (max_msgs \
                  {}, max_bytes {}, max_age {:?})",
                 limits.max_msgs, limits.max_bytes, limits.max_age
             ));
         }
+
         self.raise_limits(imported, findings);
         let stream = &mut self.stream;
         stream.last = last;

@@ -149,6 +149,7 @@ impl<'a, R: Read + Seek> Records<'a, R> {
         let Some(remaining) = self.bytes_left().checked_sub(HEADER_BYTES) else {
             return Ok(Err(RecordError::Truncated));
         };
+
         let [size @ .., top_byte, a, b, c, d]: [u8; 8] = self.read_array()?;
         let (kind, top_byte) = match self.framing {
             Framing::Plain => (0, top_byte),
@@ -156,6 +157,7 @@ impl<'a, R: Read + Seek> Records<'a, R> {
         };
         let size = u32::from_le_bytes([size[0], size[1], size[2], top_byte]);
         let checksum = u32::from_le_bytes([a, b, c, d]);
+
         if indexed_size.is_some_and(|expected_size| expected_size != size)
             || u64::from(size) > BODY_BYTES_MAX
         {
@@ -187,6 +189,7 @@ impl<'a, R: Read + Seek> Records<'a, R> {
         if self.crc.checksum(&self.body) != checksum {
             return Ok(Err(RecordError::Checksum));
         }
+
         self.next_offset = self.position;
         let body = &self.body;
         Ok(Ok(Record { kind, body }))

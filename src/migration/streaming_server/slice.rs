@@ -88,20 +88,20 @@ impl<'a, R: Read + Seek> Slice<'a, R> {
                 Err(flaw) => Item::Lost(sequence, flaw),
             });
         }
+
         let offset = self.records.offset();
         let bytes = self.records.bytes_left();
-        let read = self.records.read_next()?;
-        Ok(
-            match read.and_then(|record| record.map(parse_message).transpose()) {
-                Ok(Some((message, bytes))) => Item::Message(message, bytes),
-                Ok(None) => Item::End(None),
-                Err(flaw) => Item::End(Some(UnreadableTail {
-                    offset,
-                    bytes,
-                    flaw,
-                })),
-            },
-        )
+        let record = self.records.read_next()?;
+        let read = record.and_then(|record| record.map(parse_message).transpose());
+        Ok(match read {
+            Ok(Some((message, bytes))) => Item::Message(message, bytes),
+            Ok(None) => Item::End(None),
+            Err(flaw) => Item::End(Some(UnreadableTail {
+                offset,
+                bytes,
+                flaw,
+            })),
+        })
     }
 
     /// Reads the sequence, offset and size of the next index entry. Stops using the index at its

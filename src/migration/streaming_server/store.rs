@@ -37,6 +37,7 @@ impl StreamingStore {
                 Err(format!("{description}. --accept-loss moves what is intact"))
             }
         };
+
         let path = root.join(SERVER_FILE);
         let (crc, info) = read_info(&path, conversion.crc_polynomial)?;
         match &info {
@@ -75,6 +76,7 @@ impl StreamingStore {
              durable, do not move",
             self.root.display()
         ));
+
         if !self.are_limits_known {
             report(
                 "Its limits are not known, so messages that they have removed may come back. To \
@@ -85,6 +87,7 @@ impl StreamingStore {
             let id = info.cluster_id;
             report(&format!("Its cluster id is {id:?}: start with -cid {id:?}"));
         }
+
         let channel_count = self.list()?.0.len() as u64;
         let max_channels = self.options.max_channels;
         if max_channels > 0 && channel_count > max_channels {
@@ -104,6 +107,7 @@ impl StreamingStore {
             if !path.is_dir() || name == "lost+found" {
                 continue;
             }
+
             // nats-streaming-server treats every directory as a channel, and creates a `subs.dat`
             // in it. So a JetStream store in this directory may look like a channel, and must be
             // excluded.
@@ -116,6 +120,7 @@ impl StreamingStore {
                 non_channels.push(path);
                 continue;
             }
+
             entries.push(StreamEntry {
                 account: self.options.account.clone(),
                 name: mapping::stream_name(&name),
