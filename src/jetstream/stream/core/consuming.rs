@@ -6,7 +6,6 @@ use crate::api::ConsumerInfo;
 use crate::config::Retention;
 use crate::consumer::config::{ConfigContext, ConsumerConfig};
 use crate::consumer::{Consumer, ConsumerContext, Moment, Output, ParentStream};
-use crate::errors::ApiError;
 use crate::stream::saved::listed_consumers;
 use trunkline_log::Log;
 
