@@ -72,12 +72,14 @@ pub fn no_interest() -> Failure {
 
 /// If applications expect this failure, returns the kind of stream operation that it belongs to.
 pub fn attempt_of(reason: Reason) -> Option<Attempt> {
-    match reason.outcome {
-        _ if !reason.is_expected => None,
-        Outcome::RejectedPublish => Some(Attempt::Publish),
-        _ if reason.name.starts_with("CONSUMER_") => Some(Attempt::ConsumerRequest),
-        _ => None,
+    if !reason.is_expected {
+        return None;
     }
+    if reason.outcome == Outcome::RejectedPublish {
+        return Some(Attempt::Publish);
+    }
+    let is_consumer_error = reason.name.starts_with("CONSUMER_");
+    is_consumer_error.then_some(Attempt::ConsumerRequest)
 }
 
 /// Whether the request will keep failing until a user creates or changes the stream.
@@ -141,6 +143,7 @@ pub fn from_publish_error(error: &ApiError, config: &StreamConfig) -> Failure {
         }
         _ => return failure,
     };
+
     if limit > 0 {
         failure.reason.name = key;
         failure.text = format!("{} (its {key} is {limit})", failure.text).into();
@@ -152,9 +155,11 @@ pub fn from_publish_error(error: &ApiError, config: &StreamConfig) -> Failure {
 #[inline]
 pub fn from_response(reply: &[u8], headers: &[u8], payload: &[u8]) -> Option<Failure> {
     let mut failure = match payload {
-        [] => from_status(headers).filter(|_| !reply.is_empty())?,
+        [] if reply.is_empty() => return None,
+        [] => from_status(headers)?,
         _ => from_api_response(payload.strip_prefix(API_RESPONSE_PREFIX)?)?,
     };
+
     // A reply subject under `$JSC.` belongs to a mirror or source, which reports its own errors.
     failure.reason = failure.reason.expected_if(reply.starts_with(b"$JSC."));
     Some(failure.with_message(b"", reply))

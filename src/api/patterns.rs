@@ -201,6 +201,7 @@ impl Patterns {
     pub fn search<'a>(&self, subject: &[u8], search: &'a mut Search, meter: &Meter) -> &'a [u32] {
         let Search { branches, owners } = search;
         owners.clear();
+
         let mut current = self.root.map(|root| (root, 0));
         while let Some((node_id, offset)) = current.take().or_else(|| branches.pop()) {
             let node = &self.nodes[node_id];
@@ -209,6 +210,7 @@ impl Patterns {
                 owners.extend(node.owners.iter().copied());
                 continue;
             };
+
             meter.count(cost::NODE);
             if let Some(tail_child) = node.tail_child {
                 owners.extend(self.nodes[tail_child].owners.iter().copied());
@@ -217,6 +219,7 @@ impl Patterns {
             if non_tail_children == 0 {
                 continue;
             }
+
             let token = tokens(rest).next().unwrap_or_default();
             meter.count(token.len() / cost::SUBJECT_BYTES);
             let next_offset = offset + token.len() + 1;
@@ -229,6 +232,7 @@ impl Patterns {
                 branches.extend(current.replace((*child, next_offset)));
             }
         }
+
         if owners.len() > 1 {
             owners.sort_unstable();
             owners.dedup();
@@ -250,6 +254,7 @@ impl Patterns {
         let query: Vec<&[u8]> = tokens(pattern).collect();
         // A trailing `>` also matches all further tokens.
         let tail_wildcard = query.last().copied().filter(|last| *last == b">");
+
         // The nodes to visit, each with the number of tokens of `pattern` consumed so far.
         let mut stack: Vec<(u32, usize)> = self.root.map(|root| (root, 0)).into_iter().collect();
         while let Some((node_id, depth)) = stack.pop() {
@@ -258,6 +263,7 @@ impl Patterns {
             } = &self.nodes[node_id];
             let token = query.get(depth).copied();
             comparison.charge(token.unwrap_or_default())?;
+
             if token.is_none() {
                 for owner in owners {
                     if predicate(*owner)? {
@@ -265,6 +271,7 @@ impl Patterns {
                     }
                 }
             }
+
             let Some(token) = token.or(tail_wildcard) else {
                 continue;
             };

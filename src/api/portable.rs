@@ -60,8 +60,10 @@ impl PortableStream {
 
     /// Converts the progress of all consumers for a server that does not support per-key ordering.
     pub fn strip_keys(&mut self) {
-        for progress in self.consumers.values_mut().flat_map(|it| &mut it.progress) {
-            *progress = progress.without_keys();
+        for consumer in self.consumers.values_mut() {
+            if let Some(progress) = &mut consumer.progress {
+                *progress = progress.without_keys();
+            }
         }
     }
 

@@ -94,6 +94,7 @@ impl ClusterEvent<'_> {
             cluster: cluster_name,
             ..Payload::default()
         };
+
         let kind = match *self {
             ClusterEvent::Leader {
                 stream,
@@ -135,6 +136,7 @@ impl ClusterEvent<'_> {
                 "meta_rescue"
             }
         };
+
         payload.kind = format!("io.nats.jetstream.advisory.v1.{kind}");
         json::write(&payload)
     }

@@ -100,6 +100,7 @@ impl Event {
             | Event::Pinned { .. }
             | Event::Unpinned { .. } => return None,
         };
+
         failure.example.sequence = Some(*sequence);
         Some(failure)
     }

@@ -256,6 +256,7 @@ impl Advisory<'_> {
             Action::Update => "UPDATED",
             Action::Delete => "DELETED",
         };
+
         match self {
             Advisory::Stream { name, action } => {
                 format!("$JS.EVENT.ADVISORY.STREAM.{}.{name}", suffix(*action))
@@ -318,6 +319,7 @@ impl Advisory<'_> {
             domain: origin.domain,
             ..Payload::default()
         };
+
         match *self {
             Advisory::MessagesLost { stream, loss } => {
                 payload.kind = "io.trunkline.jetstream.advisory.v1.messages_lost";
@@ -371,6 +373,7 @@ impl Advisory<'_> {
                 payload.response = Some(response);
             }
         }
+
         payload
     }
 }
@@ -406,6 +409,7 @@ fn details(event: &Event, pause_until: Time) -> (&'static str, Details<'_>) {
         let kind = "io.nats.jetstream.advisory.v1.consumer_action";
         (kind, Details::Action { action })
     };
+
     match event {
         Event::Created => action(Action::Create),
         Event::Deleted => action(Action::Delete),

@@ -34,7 +34,9 @@ impl PortableStream {
                 ..Entry::default()
             });
         };
+
         add(STATE_ENTRY, &json::write(&state));
+
         for (name, consumer) in &self.consumers {
             let config = ConsumerConfig {
                 name: name.clone(),
@@ -43,11 +45,12 @@ impl PortableStream {
             let saved_progress = consumer
                 .progress
                 .as_ref()
-                .map(|it| it.to_state(&config, now_seconds));
-            let state = saved_progress.map(|it| {
-                BackupProgress::from_record(&it, &config)
+                .map(|progress| progress.to_state(&config, now_seconds));
+            let state = saved_progress.map(|record| {
+                BackupProgress::from_record(&record, &config)
                     .expect("a progress record that was just serialized can be parsed")
             });
+
             let consumer = BackupConsumer {
                 config,
                 state: state.unwrap_or_default(),
@@ -57,6 +60,7 @@ impl PortableStream {
                 &json::write(&consumer),
             );
         }
+
         let request = BackupDescription {
             config: Some(self.config.clone()),
             state: Some(state),

@@ -224,6 +224,7 @@ impl Reader {
         if self.version == Version::Tar {
             return self.next_file();
         }
+
         let mut rest = &self.decompressed.bytes[self.decompressed_offset..];
         let available = rest.len();
         let Some([name, time, sequence, headers, payload]) = rest.take_varints() else {
@@ -238,11 +239,14 @@ impl Reader {
                 "message sequence {sequence} exceeds maximum payload size"
             ));
         }
+
+        // Wait until the whole entry is decompressed.
         let [name, headers, payload] =
             [name, headers, payload].map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         if rest.len() < name + headers + payload {
             return self.decompress();
         }
+
         let start = self.decompressed_offset + available - rest.len();
         self.decompressed_offset = start + name + headers + payload;
         let (name, content) =
@@ -257,6 +261,7 @@ impl Reader {
             headers,
             payload,
         };
+
         Ok(if entry == Entry::default() {
             Next::End
         } else {
@@ -272,6 +277,7 @@ impl Reader {
         if *head == [0; TAR_BLOCK] {
             return Ok(Next::End);
         }
+
         let head = tar::Header::from_byte_slice(head);
         let bytes = head
             .entry_size()
@@ -284,13 +290,17 @@ impl Reader {
         if rest.len() < padded {
             return self.decompress();
         }
+
         self.decompressed_offset += TAR_BLOCK + padded;
+
+        // A PAX extension holds the long name of the file that follows it.
         if head.entry_type().is_pax_local_extensions() {
             let mut fields = tar::PaxExtensions::new(&rest[..bytes]).map_while(Result::ok);
             let path = fields.find(|field| field.key_bytes() == b"path");
             self.long_name = path.map(|field| field.value_bytes().to_vec());
             return Ok(Next::Decompressed(bytes));
         }
+
         let name = self
             .long_name
             .take()

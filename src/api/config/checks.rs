@@ -160,6 +160,7 @@ pub fn check(
         return Err(REPLICAS_COUNT_CANNOT_BE_NEGATIVE);
     }
     config.num_replicas = config.num_replicas.max(1);
+
     defaults::fill_in_limits(&mut config)?;
     apply_rules(AGE_RULES, &config)?;
     defaults::fill_in_duplicate_window(&mut config, server)?;
@@ -171,9 +172,11 @@ pub fn check(
             "duplicates window can not be larger then server limit of {max}"
         )));
     }
+
     apply_rules(SUBJECT_RULES, &config)?;
     defaults::fill_in_rollups(&mut config)?;
     apply_rules(FEATURE_RULES, &config)?;
+
     super::sources::check(&config)?;
     if !config.subjects.is_empty() {
         check_subjects(&config)?;
@@ -182,11 +185,13 @@ pub fn check(
     }
     super::limits::check_stream_bytes(account, &config)?;
     transforms::check(&mut config)?;
+
     // An empty placement is the same as none.
     config.placement = config
         .placement
         .filter(|placement| *placement != super::Placement::default());
     apply_rules(PLACEMENT_RULES, &config)?;
+
     let level = metadata::required_level(&config);
     metadata::set_required_level(&mut config.metadata, level);
     config.pedantic = false;
@@ -205,6 +210,7 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
     }
     let subjects = || config.subjects.iter().map(String::as_str);
     patterns::check_size(subjects())?;
+
     // The size of the request bounds this work, so the meter is not read.
     let meter = Meter::default();
     let patterns = Patterns::from_indexed(subjects());
@@ -221,6 +227,7 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
                 return reject("capturing all subjects requires replicas of 1");
             }
         }
+
         // Without `no_ack`, a stream on these subjects would capture its own acks.
         if !config.no_ack {
             for (reserved, allowed, text) in [
@@ -241,9 +248,13 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
                 }
             }
         }
+
+        // Report the first later subject that overlaps with this one.
         let mut later_indexes = Vec::new();
         patterns.any_overlapping(subject.as_bytes(), comparison, |other| {
-            later_indexes.extend((other > index).then_some(other as usize));
+            if other > index {
+                later_indexes.push(other as usize);
+            }
             Ok(false)
         })?;
         if let Some(other) = later_indexes.into_iter().min() {

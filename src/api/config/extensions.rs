@@ -132,8 +132,10 @@ impl Extensions {
     /// Returns a warning if the metadata probably does not do what the user intended. The text is a
     /// sentence without its subject, which is the stream or consumer.
     pub fn warning(self, metadata: &Metadata) -> Option<String> {
-        let dropped = metadata.get(DROPPED_KEY);
-        let dropped = dropped.map(|keys| format!("has lost {keys}: an update omitted it"));
+        let dropped = metadata
+            .get(DROPPED_KEY)
+            .map(|keys| format!("has lost {keys}: an update omitted it"));
+
         let unknown = metadata.keys().find(|key| self.is_misspelt_key(key));
         let unknown = unknown.map(|key| {
             let kind = self.kind;
@@ -141,10 +143,11 @@ impl Extensions {
             // Suggest a similar key, if there is one.
             let hint = self
                 .closest_key(&key)
-                .map(|it| format!("; did you mean {it}?"));
-            let hint = hint.unwrap_or_default();
+                .map(|closest| format!("; did you mean {closest}?"))
+                .unwrap_or_default();
             format!("has the metadata {key:?}, which is not a setting of a {kind}{hint}")
         });
+
         let warnings = dropped.into_iter().chain(unknown);
         warnings.reduce(|first, second| format!("{first}. It also {second}"))
     }
@@ -153,7 +156,7 @@ impl Extensions {
     pub fn new_warning(self, old: &Metadata, new: &Metadata) -> Option<String> {
         let old_warning = self.warning(old);
         self.warning(new)
-            .filter(|it| Some(it) != old_warning.as_ref())
+            .filter(|warning| Some(warning) != old_warning.as_ref())
     }
 
     /// Returns the [`Extensions::warning`] as a complete sentence.
@@ -164,7 +167,7 @@ impl Extensions {
     fn is_misspelt_key(self, key: &str) -> bool {
         let has_prefix = |prefix: &str| {
             let start = key.trim_start().get(..prefix.len());
-            start.is_some_and(|it| it.eq_ignore_ascii_case(prefix))
+            start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
         };
         !self.keys.contains(&key)
             && ![OWNER_KEY, FILLING_KEY].contains(&key)
@@ -176,10 +179,10 @@ impl Extensions {
         let distances = self
             .keys
             .iter()
-            .map(|it| (strsim::damerau_levenshtein(&key, it), *it));
+            .map(|known| (strsim::damerau_levenshtein(&key, known), *known));
         // Allow one edit per five characters.
-        let close_matches = distances.filter(|(distance, it)| *distance <= it.len() / 5);
-        close_matches.min().map(|(_, it)| it)
+        let close_matches = distances.filter(|(distance, known)| *distance <= known.len() / 5);
+        close_matches.min().map(|(_, known)| known)
     }
 }
 

@@ -58,7 +58,7 @@ pub fn check_new(config: &StreamConfig) -> Result<(), ApiError> {
 /// that merely omits the key is rejected, so that an application that declares its stream too early
 /// cannot open it by accident.
 pub(super) fn check_update(old: &StreamConfig, new: &mut StreamConfig) -> Result<(), ApiError> {
-    match [old, new].map(|it| it.metadata.get(FILLING_KEY)) {
+    match [old, new].map(|config| config.metadata.get(FILLING_KEY)) {
         [_, Some(value)] if value == FILLED => {
             new.metadata.remove(FILLING_KEY);
             Ok(())

@@ -34,8 +34,11 @@ impl StreamConfig {
     /// Returns `None` if nothing of the stream is archived at `now`, or if the stream opts out of
     /// archiving.
     pub fn archived_period(&self, archived: Option<Archived>, now: u64) -> Option<ArchivedPeriod> {
-        let archive =
-            archived.filter(|_| bool_setting(&self.metadata, ARCHIVE_KEY) != Some(false))?;
+        let archive = archived?;
+        if bool_setting(&self.metadata, ARCHIVE_KEY) == Some(false) {
+            return None;
+        }
+
         Some(ArchivedPeriod {
             seq: archive.last,
             since: Time::since_epoch(archive.since.max(now.saturating_sub(archive.history))),
@@ -73,20 +76,17 @@ pub(super) fn remove_server_keys(metadata: &mut BTreeMap<String, String>) {
 
 /// Returns the API level that a stream requires.
 pub(super) fn required_level(config: &StreamConfig) -> u32 {
+    let has_origin_consumer = config.origins().any(|origin| origin.consumer.is_some());
     let is_async = config.persist_mode == PersistMode::Async;
     let has_counters = config.allow_msg_counter;
-    // Pairs of a condition and the level that it requires, highest level first.
-    let levels = [
-        (
-            config.allow_batched || config.origins().any(|it| it.consumer.is_some()),
-            4,
-        ),
-        (
-            is_async || has_counters || config.allow_msg_schedules || config.allow_atomic,
-            2,
-        ),
-        (config.allow_msg_ttl, 1),
-    ];
-    let highest = levels.iter().find(|(is_needed, _)| *is_needed);
-    highest.map_or(0, |(_, level)| *level)
+
+    if config.allow_batched || has_origin_consumer {
+        4
+    } else if is_async || has_counters || config.allow_msg_schedules || config.allow_atomic {
+        2
+    } else if config.allow_msg_ttl {
+        1
+    } else {
+        0
+    }
 }

@@ -124,7 +124,7 @@ impl StreamSource {
         }
         let transforms = self.subject_transforms.iter();
         let (filters, destinations): (Vec<_>, Vec<_>) = transforms
-            .map(|it| (or_all(&it.source), or_all(&it.destination)))
+            .map(|rule| (or_all(&rule.source), or_all(&rule.destination)))
             .unzip();
         format!("{} {}", filters.join("\u{c}"), destinations.join("\u{c}"))
     }
@@ -139,26 +139,28 @@ impl StreamSource {
         let prefix = self
             .external
             .as_ref()
-            .map(|it| it.api.trim_end_matches('.'));
-        format!(
-            "{}.{request}",
-            prefix
-                .filter(|it| !it.is_empty())
-                .unwrap_or(DEFAULT_API_PREFIX)
-        )
+            .map(|external| external.api.trim_end_matches('.'))
+            .filter(|prefix| !prefix.is_empty())
+            .unwrap_or(DEFAULT_API_PREFIX);
+        format!("{prefix}.{request}")
     }
 
     fn check(&self, origin_errors: OriginErrors) -> Result<(), ApiError> {
         if !is_asset_name(&self.name) {
             return Err(origin_errors.name);
         }
+
         let has_start = self.opt_start_seq > 0 || self.opt_start_time.is_some();
         let has_filter = !self.filter_subject.is_empty();
-        if self.consumer.as_ref().is_some_and(|it| {
-            !is_asset_name(&it.name) || !is_literal(&it.deliver_subject) || has_start || has_filter
-        }) {
+        if let Some(consumer) = &self.consumer
+            && (!is_asset_name(&consumer.name)
+                || !is_literal(&consumer.deliver_subject)
+                || has_start
+                || has_filter)
+        {
             return Err(origin_errors.consumer);
         }
+
         let transforms = &self.subject_transforms;
         if has_filter && !transforms.is_empty() {
             return Err(origin_errors.multiple_filters);
@@ -168,7 +170,8 @@ impl StreamSource {
                 "more than 256 transforms in a source",
             ));
         }
-        patterns::check_size(transforms.iter().map(|it| &*it.source))?;
+        patterns::check_size(transforms.iter().map(|rule| &*rule.source))?;
+
         for SubjectTransform {
             source,
             destination,
@@ -184,7 +187,8 @@ impl StreamSource {
                     .map_err(|error| origin_errors.destination.with(error))?;
             }
         }
-        let filters = || transforms.iter().map(|it| &*it.source).enumerate();
+
+        let filters = || transforms.iter().map(|rule| &*rule.source).enumerate();
         let has_conflict = |(index, filter): (usize, &str)| {
             filters().any(|(at, other)| at != index && (origin_errors.conflicts)(filter, other))
         };
@@ -230,12 +234,14 @@ pub(super) fn check(config: &StreamConfig) -> Result<(), ApiError> {
         check_mirror(config)?;
         mirror.check(MIRROR_ERRORS)?;
     }
+
     if !config.sources.is_empty() && config.allow_msg_schedules {
         return Err(errors::SOURCE_WITH_SCHEDULES);
     }
     if config.sources.len() > SOURCES_MAX {
         return Err(patterns::unsupported_error("more than 10000 sources"));
     }
+
     let mut keys = BTreeSet::new();
     let mut consumers = BTreeSet::new();
     for source in &config.sources {
@@ -243,14 +249,20 @@ pub(super) fn check(config: &StreamConfig) -> Result<(), ApiError> {
             return Err(errors::SOURCE_DUPLICATE);
         }
         source.check(SOURCE_ERRORS)?;
-        let consumer = source.consumer.as_ref();
-        if consumer.is_some_and(|it| !consumers.insert((source.qualified_name(), &it.name))) {
+        if let Some(consumer) = &source.consumer
+            && !consumers.insert((source.qualified_name(), &consumer.name))
+        {
             return Err(errors::SOURCE_CONSUMER_DUPLICATE);
         }
     }
-    let externals = || config.origins().filter_map(|it| it.external.as_ref());
+
+    let externals = || {
+        config
+            .origins()
+            .filter_map(|origin| origin.external.as_ref())
+    };
     let is_invalid = |prefix: &str| !prefix.is_empty() && !is_literal(prefix);
-    if let Some(invalid) = externals().find(|it| is_invalid(&it.deliver)) {
+    if let Some(invalid) = externals().find(|external| is_invalid(&external.deliver)) {
         return Err(errors::EXTERNAL_DELIVER_INVALID.with(&invalid.deliver));
     }
     for External { api, .. } in externals() {
@@ -295,9 +307,10 @@ pub fn check_origins<'a>(
     find: impl Fn(&str) -> Option<&'a StreamConfig>,
 ) -> Result<(), ApiError> {
     let local_origin_configs = || {
-        let local_origins = config.origins().filter(|it| it.external.is_none());
-        local_origins.filter_map(|it| find(&it.name))
+        let local_origins = config.origins().filter(|origin| origin.external.is_none());
+        local_origins.filter_map(|origin| find(&origin.name))
     };
+
     let max_msg_size = config.max_msg_size;
     if max_msg_size > 0 && local_origin_configs().any(|origin| origin.max_msg_size > max_msg_size) {
         return Err(match config.mirror {
@@ -305,23 +318,31 @@ pub fn check_origins<'a>(
             None => errors::SOURCE_MAX_MESSAGE_SIZE,
         });
     }
-    let externals = config.origins().filter_map(|it| it.external.as_ref());
-    let prefixes: BTreeSet<&str> = externals.map(|it| &*it.deliver).collect();
-    for prefix in prefixes.into_iter().filter(|it| !it.is_empty()) {
+
+    let externals = config
+        .origins()
+        .filter_map(|origin| origin.external.as_ref());
+    let prefixes: BTreeSet<&str> = externals.map(|external| &*external.deliver).collect();
+    for prefix in prefixes.into_iter().filter(|prefix| !prefix.is_empty()) {
         // Only a pattern that ends in `>` can match its own subjects with a prefix added.
         let subjects = local_origin_configs().flat_map(|origin| &origin.subjects);
-        let mut open_ended = subjects.filter(|it| it.ends_with('>'));
-        if let Some(subject) = open_ended.find(|it| overlap(it, &format!("{prefix}.{it}"))) {
-            return Err(errors::EXTERNAL_DELIVER_OVERLAP.with_both(prefix, subject));
+        for subject in subjects {
+            if subject.ends_with('>') && overlap(subject, &format!("{prefix}.{subject}")) {
+                return Err(errors::EXTERNAL_DELIVER_OVERLAP.with_both(prefix, subject));
+            }
         }
     }
+
     if has_cycle(config, &find) {
         return Err(STREAM_INVALID_CONFIG.with("detected cycle"));
     }
-    let mirrored = local_origin_configs()
-        .next()
-        .filter(|_| config.mirror.is_some());
-    if let Some(allows_direct) = mirrored.map(|origin| origin.allow_direct) {
+
+    // A mirror inherits direct access from its origin.
+    let first_origin = local_origin_configs().next();
+    if config.mirror.is_some()
+        && let Some(origin) = first_origin
+    {
+        let allows_direct = origin.allow_direct;
         if pedantic && config.mirror_direct != allows_direct {
             let text = "origin stream has direct get set, mirror has it disabled";
             return Err(errors::PEDANTIC.with(text));
@@ -341,9 +362,10 @@ fn has_cycle<'a: 'b, 'b>(
     let mut queue = VecDeque::from([config]);
     let mut queued = BTreeSet::from([&*config.name]);
     let mut visited = BTreeSet::new();
+
     while let Some(stream) = queue.pop_front() {
         visited.insert(&*stream.name);
-        for origin in stream.origins().filter(|it| it.external.is_none()) {
+        for origin in stream.origins().filter(|origin| origin.external.is_none()) {
             let matches_own_subjects = |filter: &str| {
                 filter.is_empty()
                     || stream
@@ -356,11 +378,14 @@ fn has_cycle<'a: 'b, 'b>(
                 || if transforms.is_empty() {
                     matches_own_subjects(&origin.filter_subject)
                 } else {
-                    transforms.iter().any(|it| matches_own_subjects(&it.source))
+                    transforms
+                        .iter()
+                        .any(|rule| matches_own_subjects(&rule.source))
                 };
             if visited.contains(&*origin.name) && is_circular {
                 return true;
             }
+
             if queued.insert(&origin.name) {
                 queue.extend(find(&origin.name));
             }

@@ -41,6 +41,8 @@ impl SubjectTransform {
             .is_some_and(|transform| transform.reverse().is_some())
     }
 
+    /// Returns `None` if the transform has no effect. A stream's `Rewrites::new` follows the same
+    /// rule when it compiles the transform that is applied to messages.
     fn compile(&self) -> Option<Transform> {
         if self.destination.is_empty() {
             return None;
@@ -64,40 +66,44 @@ pub struct Republish {
 /// Validates the subject transform and the republish settings, and fills in their defaults. The
 /// stream's subjects must already be filled in.
 pub(super) fn check(config: &mut StreamConfig) -> Result<(), ApiError> {
-    let transform = config.subject_transform.as_ref();
-    if let Some(SubjectTransform {
-        source,
-        destination,
-    }) = transform
-    {
-        if !source.is_empty() && !is_valid(source) {
-            let text = format_args!("invalid subject {source}");
-            return Err(STREAM_TRANSFORM_INVALID_SOURCE.with(text));
-        }
-        if !destination.is_empty() {
-            Transform::compile_mapping(source, destination)
-                .map_err(|error| STREAM_TRANSFORM_INVALID_DESTINATION.with(error))?;
-        }
+    if let Some(transform) = &config.subject_transform {
+        check_transform(transform)?;
     }
+    check_republish(config)
+}
+
+fn check_transform(transform: &SubjectTransform) -> Result<(), ApiError> {
+    let source = &transform.source;
+    if !source.is_empty() && !is_valid(source) {
+        let text = format_args!("invalid subject {source}");
+        return Err(STREAM_TRANSFORM_INVALID_SOURCE.with(text));
+    }
+    if !transform.destination.is_empty() {
+        Transform::compile_mapping(source, &transform.destination)
+            .map_err(|error| STREAM_TRANSFORM_INVALID_DESTINATION.with(error))?;
+    }
+    Ok(())
+}
+
+fn check_republish(config: &mut StreamConfig) -> Result<(), ApiError> {
     let Some(republish) = &mut config.republish else {
         return Ok(());
     };
-    let Republish {
-        source,
-        destination,
-        ..
-    } = republish;
+    let source = &mut republish.source;
+    let destination = &mut republish.destination;
+
     if source.is_empty() {
         if config.pedantic {
             return Err(PEDANTIC.with("republish source can not be empty"));
         }
         ">".clone_into(source);
     }
+
     // Republishing from `>` to `>` means using the transformed subject, provided that the transform
     // applies to all of the stream's messages.
     if source == ">"
         && destination == ">"
-        && let Some(transform) = transform
+        && let Some(transform) = &config.subject_transform
         && config.subjects == [&*transform.source]
     {
         if config.pedantic {
@@ -106,6 +112,7 @@ pub(super) fn check(config: &mut StreamConfig) -> Result<(), ApiError> {
         source.clone_from(&transform.destination);
         destination.clone_from(&transform.destination);
     }
+
     let reject = |text: &str| Err(STREAM_INVALID_CONFIG.with(text));
     let mut subjects = config.subjects.iter();
     if subjects.any(|subject| overlap(destination, subject)) {

@@ -87,11 +87,16 @@ pub fn check_extension_values(
     new: &StreamConfig,
 ) -> Result<(), ApiError> {
     for &key in STREAM_EXTENSIONS.keys {
-        let value = new.metadata.get(key);
-        let is_new = value.is_some() && value != old.and_then(|it| it.metadata.get(key));
+        let Some(value) = new.metadata.get(key) else {
+            continue;
+        };
+        if old.and_then(|old| old.metadata.get(key)) == Some(value) {
+            continue;
+        }
+
         let (is_valid, expected) = match key {
             DURABILITY_KEY => (
-                value.and_then(|it| Durability::from_name(it)).is_some(),
+                Durability::from_name(value).is_some(),
                 r#""flushed" or "written""#,
             ),
             _ => (
@@ -99,14 +104,12 @@ pub fn check_extension_values(
                 r#""true" or "false""#,
             ),
         };
-        if is_new && !is_valid {
+        if !is_valid {
             let text = format_args!("{key} must be {expected}");
             return Err(STREAM_INVALID_CONFIG.with(text));
-        } else if is_new
-            && key == RENEW_TTL_KEY
-            && is_enabled(&new.metadata, key)
-            && !new.allow_msg_ttl
-        {
+        }
+
+        if key == RENEW_TTL_KEY && is_enabled(&new.metadata, key) && !new.allow_msg_ttl {
             let text = format_args!("{key} needs allow_msg_ttl, which a marker TTL gives a bucket");
             return Err(STREAM_INVALID_CONFIG.with(text));
         }

@@ -30,6 +30,7 @@ pub fn check(config: &ConsumerConfig, context: &ConfigContext<'_>) -> Result<(),
         config.description.len() > DESCRIPTION_BYTES_MAX,
         &errors::CONSUMER_DESCRIPTION_TOO_LONG.with(DESCRIPTION_BYTES_MAX),
     )?;
+
     if config.is_push() {
         check_push(config, context)?;
     } else {
@@ -43,11 +44,13 @@ pub fn check(config: &ConsumerConfig, context: &ConfigContext<'_>) -> Result<(),
             &errors::CONSUMER_DIRECT_REQUIRES_EPHEMERAL,
         )?;
     }
+
     check_filters(config)?;
     check_start(config)?;
     super::dead_letters::check(config, context.stream)?;
     super::redelivery::check(config)?;
-    check_sampling(&config.sample_frequency)?;
+    parse_sampling(&config.sample_frequency)?;
+
     reject_if(
         config.flow_control && config.idle_heartbeat == Nanos::ZERO,
         &errors::CONSUMER_WITH_FLOW_CONTROL_NEEDS_HEARTBEATS,
@@ -56,12 +59,11 @@ pub fn check(config: &ConsumerConfig, context: &ConfigContext<'_>) -> Result<(),
         config.is_durable() && !config.name.is_empty() && config.name != config.durable,
         &errors::CONSUMER_CREATE_DURABLE_AND_NAME_MISMATCH,
     )?;
+
     let metadata = config.metadata.iter();
+    let metadata_bytes: usize = metadata.map(|(key, value)| key.len() + value.len()).sum();
     reject_if(
-        metadata
-            .map(|(key, value)| key.len() + value.len())
-            .sum::<usize>()
-            > METADATA_BYTES_MAX,
+        metadata_bytes > METADATA_BYTES_MAX,
         &errors::CONSUMER_METADATA_LENGTH.with(format_args!("{}KB", METADATA_BYTES_MAX / 1024)),
     )?;
     check_priorities(config)
@@ -81,17 +83,15 @@ pub fn check_work_queue<'a>(
     if !config.serves_clients() {
         return Ok(());
     }
-    reject_if(
-        !matches!(
-            config.ack_policy,
-            AckPolicy::Explicit | AckPolicy::FlowControl
-        ),
-        &errors::CONSUMER_WQ_REQUIRES_EXPLICIT_ACK,
-    )?;
+
+    let (AckPolicy::Explicit | AckPolicy::FlowControl) = config.ack_policy else {
+        return Err(errors::CONSUMER_WQ_REQUIRES_EXPLICIT_ACK);
+    };
     reject_if(
         config.deliver_policy != DeliverPolicy::All,
         &errors::CONSUMER_WQ_CONSUMER_NOT_DELIVER_ALL,
     )?;
+
     let Some(first) = others.next() else {
         return Ok(());
     };
@@ -99,6 +99,7 @@ pub fn check_work_queue<'a>(
         config.filters().next().is_none(),
         &errors::CONSUMER_WQ_MULTIPLE_UNFILTERED,
     )?;
+
     let patterns = Patterns::from_indexed(config.filters());
     let comparison = Comparison::new(meter);
     for other in std::iter::once(first).chain(others) {
@@ -183,6 +184,7 @@ fn check_acks(config: &ConsumerConfig) -> Result<(), ApiError> {
         config.ack_wait < Nanos::ZERO,
         &errors::CONSUMER_ACK_WAIT_NEGATIVE,
     )?;
+
     if config.ack_policy == AckPolicy::FlowControl {
         reject_if(!config.is_push(), &errors::CONSUMER_ACK_FC_REQUIRES_PUSH)?;
         reject_if(!config.flow_control, &errors::CONSUMER_ACK_FC_REQUIRES_FC)?;
@@ -203,6 +205,7 @@ fn check_acks(config: &ConsumerConfig) -> Result<(), ApiError> {
             &errors::CONSUMER_ACK_FC_REQUIRES_NO_MAX_DELIVER,
         )?;
     }
+
     check_backoff(config)
 }
 
@@ -337,49 +340,33 @@ fn is_subject(bytes: &[u8]) -> bool {
 
 /// Checks that the start option of the deliver policy is set, and that no other one is.
 fn check_start(config: &ConsumerConfig) -> Result<(), ApiError> {
-    let (name, required_option) = match config.deliver_policy {
-        DeliverPolicy::All => ("all", None),
-        DeliverPolicy::Last => ("last", None),
-        DeliverPolicy::LastPerSubject => ("last per subject", None),
-        DeliverPolicy::New => ("new", None),
-        DeliverPolicy::ByStartSequence => ("by start sequence", Some("start sequence")),
-        DeliverPolicy::ByStartTime => ("by start time", Some("start time")),
+    let policy = config.deliver_policy;
+    let name = match policy {
+        DeliverPolicy::All => "all",
+        DeliverPolicy::Last => "last",
+        DeliverPolicy::LastPerSubject => "last per subject",
+        DeliverPolicy::New => "new",
+        DeliverPolicy::ByStartSequence => "by start sequence",
+        DeliverPolicy::ByStartTime => "by start time",
     };
-    let policy_error = |rest: std::fmt::Arguments<'_>| {
-        let text = format!("consumer delivery policy is deliver {name}, but optional {rest}");
-        errors::CONSUMER_INVALID_POLICY.with(text)
-    };
-    let is_missing = match required_option {
-        Some("start sequence") => config.opt_start_seq == 0,
-        Some(_) => config.opt_start_time.is_none(),
-        None => false,
-    };
-    if let Some(required_option) = required_option.filter(|_| is_missing) {
-        return Err(policy_error(format_args!("{required_option} is not set")));
-    }
-    if config.opt_start_seq != 0 && required_option != Some("start sequence") {
-        // nats-server's text for this policy repeats a word.
-        let repeated_word = if required_option.is_some() {
-            "start "
-        } else {
-            ""
-        };
-        return Err(policy_error(format_args!(
-            "start {repeated_word}sequence is also set"
-        )));
-    }
-    if config.opt_start_time.is_some() && required_option != Some("start time") {
-        return Err(policy_error(format_args!("start time is also set")));
-    }
+    let has_sequence = config.opt_start_seq != 0;
+    let has_time = config.opt_start_time.is_some();
     let is_unfiltered = config.filters().next().is_none();
-    if config.deliver_policy == DeliverPolicy::LastPerSubject && is_unfiltered {
-        return Err(policy_error(format_args!("filter subject is not set")));
-    }
-    Ok(())
-}
 
-fn check_sampling(frequency: &str) -> Result<(), ApiError> {
-    parse_sampling(frequency).map(drop)
+    let mistake = match (policy, has_sequence, has_time) {
+        (DeliverPolicy::ByStartSequence, false, _) => "start sequence is not set",
+        (DeliverPolicy::ByStartTime, _, false) => "start time is not set",
+        (DeliverPolicy::ByStartSequence, true, false)
+        | (DeliverPolicy::ByStartTime, false, true) => return Ok(()),
+        // nats-server's text for this policy repeats a word.
+        (DeliverPolicy::ByStartTime, true, true) => "start start sequence is also set",
+        (DeliverPolicy::ByStartSequence, true, true) | (_, false, true) => "start time is also set",
+        (_, true, _) => "start sequence is also set",
+        (DeliverPolicy::LastPerSubject, ..) if is_unfiltered => "filter subject is not set",
+        (_, false, false) => return Ok(()),
+    };
+    let text = format!("consumer delivery policy is deliver {name}, but optional {mistake}");
+    Err(errors::CONSUMER_INVALID_POLICY.with(text))
 }
 
 fn check_priorities(config: &ConsumerConfig) -> Result<(), ApiError> {

@@ -108,6 +108,7 @@ fn fill_in_limits(
     reject_if_pedantic: impl Fn(bool, &str) -> Result<(), ApiError>,
 ) -> Result<(), ApiError> {
     let stream_limits = &context.stream.consumer_limits;
+
     // The consumer of a mirror or source may use no acks. It must not inherit `max_ack_pending`,
     // which is rejected without acks.
     let is_source_without_acks = !config.serves_clients() && config.ack_policy == AckPolicy::None;
@@ -116,6 +117,7 @@ fn fill_in_limits(
         reject_if_pedantic(stream_limits.max_ack_pending > 0, text)?;
         config.max_ack_pending = stream_limits.max_ack_pending;
     }
+
     if config.inactive_threshold == Nanos::ZERO {
         let text = "inactive_threshold must be set if it's configured in stream limits";
         reject_if_pedantic(stream_limits.inactive_threshold > Nanos::ZERO, text)?;
@@ -124,11 +126,13 @@ fn fill_in_limits(
     if config.inactive_threshold == Nanos::ZERO && !config.is_durable() {
         config.inactive_threshold = DEFAULT_INACTIVE_THRESHOLD;
     }
+
     if config.max_ack_pending == 0 && config.ack_policy != AckPolicy::None {
         let limits = [context.max_ack_pending, context.account.max_ack_pending];
         let limits = limits.into_iter().filter(|limit| *limit > 0);
         config.max_ack_pending = limits.fold(DEFAULT_MAX_ACK_PENDING, i64::min);
     }
+
     // -1 asks for no limit, and gets the highest value that the limits allow.
     if config.max_ack_pending == -1 && config.ack_policy != AckPolicy::None {
         let limits = [
@@ -141,6 +145,7 @@ fn fill_in_limits(
             config.max_ack_pending = limit;
         }
     }
+
     if !config.is_push() && config.max_batch == 0 && context.max_request_batch > 0 {
         let text = "max_request_batch must be set if it's JetStream limits are set";
         reject_if_pedantic(true, text)?;

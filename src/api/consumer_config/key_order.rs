@@ -35,8 +35,10 @@ pub enum Token {
 impl KeyRule {
     /// Returns `None` if the setting is absent, or if an earlier release stored an invalid value.
     pub fn from_config(config: &ConsumerConfig) -> Option<KeyRule> {
-        let rule = KeyRule::parse(config.metadata.get(ORDER_KEY)?).ok();
-        rule.filter(|_| config.ack_policy == AckPolicy::Explicit && config.serves_clients())
+        if config.ack_policy != AckPolicy::Explicit || !config.serves_clients() {
+            return None;
+        }
+        KeyRule::parse(config.metadata.get(ORDER_KEY)?).ok()
     }
 
     fn parse(text: &str) -> Result<KeyRule, &'static str> {
@@ -45,16 +47,19 @@ impl KeyRule {
         } else if text.len() > PATTERN_BYTES_MAX {
             return Err("is longer than 1024 bytes");
         }
+
         let is_word = !text.contains(|c: char| c.is_whitespace() || c.is_control());
-        let pattern = Pattern::new(text.as_bytes()).filter(|_| is_word);
-        let pattern =
-            pattern.ok_or("must be \"subject\", or a valid pattern such as orders.*.>")?;
-        let to_token = |to_token: &[u8]| match to_token {
+        let pattern = match Pattern::new(text.as_bytes()) {
+            Some(pattern) if is_word => pattern,
+            _ => return Err("must be \"subject\", or a valid pattern such as orders.*.>"),
+        };
+
+        let tokens = pattern.tokens().map(|token| match token {
             b"*" => Token::Key,
             b">" => Token::Rest,
-            _ => Token::Literal(to_token.into()),
-        };
-        let parsed: Box<[Token]> = pattern.tokens().map(to_token).collect();
+            _ => Token::Literal(token.into()),
+        });
+        let parsed: Box<[Token]> = tokens.collect();
         if parsed.contains(&Token::Key) {
             Ok(KeyRule::Tokens(parsed))
         } else {

@@ -21,17 +21,17 @@ pub struct Redelivery {
 
 impl Redelivery {
     pub fn from_config(config: &ConsumerConfig) -> Redelivery {
-        let grace = config
-            .metadata
-            .get(REDELIVER_KEY)
-            .and_then(|text| match &**text {
+        let grace = match config.metadata.get(REDELIVER_KEY) {
+            Some(text) if config.ack_policy == AckPolicy::Explicit => match &**text {
                 "true" => Some(GRACE_MIN),
-                text => Some(parse_duration(text)?.max(GRACE_MIN)),
-            });
+                text => parse_duration(text).map(|grace| grace.max(GRACE_MIN)),
+            },
+            _ => None,
+        };
         Redelivery {
             has_nak_backoff: is_enabled(&config.metadata, NAK_BACKOFF_KEY)
                 && !config.backoff.is_empty(),
-            grace: grace.filter(|_| config.ack_policy == AckPolicy::Explicit),
+            grace,
         }
     }
 }

@@ -31,53 +31,29 @@ pub fn update(
     new: &ConsumerConfig,
     has_subscriber: bool,
 ) -> Result<(), ApiError> {
-    for (differs, text) in [
-        (
-            old.deliver_policy != new.deliver_policy,
-            "deliver policy can not be updated",
-        ),
-        (
-            old.mem_storage != new.mem_storage,
-            "storage type can not be updated",
-        ),
-        (old.direct != new.direct, "direct can not be updated"),
-        (old.sourcing != new.sourcing, "sourcing can not be updated"),
-        (
-            old.opt_start_seq != new.opt_start_seq,
-            "start sequence can not be updated",
-        ),
-        (
-            old.opt_start_time != new.opt_start_time,
-            "start time can not be updated",
-        ),
-        (
-            old.ack_policy != new.ack_policy,
-            "ack policy can not be updated",
-        ),
-        (
-            old.replay_policy != new.replay_policy,
-            "replay policy can not be updated",
-        ),
-        (
-            old.idle_heartbeat != new.idle_heartbeat,
-            "heart beats can not be updated",
-        ),
-        (
-            old.flow_control != new.flow_control,
-            "flow control can not be updated",
-        ),
-        (
-            !old.is_push() && new.is_push(),
-            "can not update pull consumer to push based",
-        ),
-        (
-            old.is_push() && !new.is_push(),
-            "can not update push consumer to pull based",
-        ),
-    ] {
-        if differs {
-            return Err(errors::CONSUMER_CREATE.with(text));
+    let immutable_fields = [
+        ("deliver policy", old.deliver_policy != new.deliver_policy),
+        ("storage type", old.mem_storage != new.mem_storage),
+        ("direct", old.direct != new.direct),
+        ("sourcing", old.sourcing != new.sourcing),
+        ("start sequence", old.opt_start_seq != new.opt_start_seq),
+        ("start time", old.opt_start_time != new.opt_start_time),
+        ("ack policy", old.ack_policy != new.ack_policy),
+        ("replay policy", old.replay_policy != new.replay_policy),
+        ("heart beats", old.idle_heartbeat != new.idle_heartbeat),
+        ("flow control", old.flow_control != new.flow_control),
+    ];
+    for (field, has_changed) in immutable_fields {
+        if has_changed {
+            return Err(errors::CONSUMER_CREATE.with(format_args!("{field} can not be updated")));
         }
+    }
+
+    if !old.is_push() && new.is_push() {
+        return Err(errors::CONSUMER_CREATE.with("can not update pull consumer to push based"));
+    }
+    if old.is_push() && !new.is_push() {
+        return Err(errors::CONSUMER_CREATE.with("can not update push consumer to pull based"));
     }
     if old.deliver_subject != new.deliver_subject && has_subscriber {
         return Err(errors::CONSUMER_NAME_IN_USE);
@@ -85,6 +61,7 @@ pub fn update(
     if old.max_waiting != new.max_waiting {
         return Err(errors::CONSUMER_CREATE.with("max waiting can not be updated"));
     }
+
     super::key_order::check_update(old, new)?;
     check_backoff(new)
 }

@@ -121,7 +121,7 @@ fn shorten(value: &Value, other: &Value) -> Value {
             let others: BTreeSet<String> = others.iter().map(Value::to_string).collect();
             let distinct = elements
                 .iter()
-                .filter(|it| !others.contains(&it.to_string()));
+                .filter(|element| !others.contains(&element.to_string()));
             distinct.cloned().chain(["…".into()]).collect()
         }
         _ => value.clone(),

@@ -122,7 +122,7 @@ impl Serialize for Time {
 
 impl<'de> Deserialize<'de> for Time {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Time, D::Error> {
-        OffsetTime::deserialize(deserializer).map(|it| it.time)
+        OffsetTime::deserialize(deserializer).map(|parsed| parsed.time)
     }
 }
 

@@ -64,15 +64,16 @@ impl BackupProgress {
     }
 
     pub fn from_portable(progress: &PortableProgress, config: &ConsumerConfig) -> BackupProgress {
-        let to_sequences = |it: SequencePair| Sequences {
-            consumer_seq: it.consumer_sequence,
-            stream_seq: it.stream_sequence,
+        let to_sequences = |pair: SequencePair| Sequences {
+            consumer_seq: pair.consumer_sequence,
+            stream_seq: pair.stream_sequence,
         };
         let mut backup = BackupProgress {
             delivered: to_sequences(progress.delivered),
             ack_floor: to_sequences(progress.floor),
             ..BackupProgress::default()
         };
+
         for (sequence, pending) in &progress.pending {
             let nanos = pending.since_seconds.saturating_mul(NANOS_PER_SECOND);
             let delivery = BackupDelivery {
@@ -86,6 +87,7 @@ impl BackupProgress {
                     .insert(*sequence, u64::from(pending.deliveries) - 1);
             }
         }
+
         let max_deliver = config.max_deliver.unsigned_abs();
         backup.redelivered.extend(
             progress
@@ -126,20 +128,22 @@ impl BackupProgress {
         if self.delivered == Sequences::default() {
             return None;
         }
-        let to_pair = |it: Sequences| SequencePair {
-            consumer_sequence: it.consumer_seq.min(u64::MAX >> 1),
-            stream_sequence: it.stream_seq.min(u64::MAX >> 1),
+
+        let to_pair = |sequences: Sequences| SequencePair {
+            consumer_sequence: sequences.consumer_seq.min(u64::MAX >> 1),
+            stream_sequence: sequences.stream_seq.min(u64::MAX >> 1),
         };
-        let pending = self.pending.iter().map(|(sequence, it)| {
+
+        let pending = self.pending.iter().map(|(sequence, delivery)| {
             let redeliveries = self.redelivered.get(sequence).copied().unwrap_or(0);
             let pending = PortablePending {
-                consumer_sequence: it.sequence,
+                consumer_sequence: delivery.sequence,
                 deliveries: u32::from(u16::try_from(redeliveries).unwrap_or(u16::MAX)) + 1,
-                since_seconds: u64::try_from(it.timestamp).unwrap_or(0) / NANOS_PER_SECOND,
+                since_seconds: u64::try_from(delivery.timestamp).unwrap_or(0) / NANOS_PER_SECOND,
             };
             (*sequence, pending)
         });
-        let is_given_up = |it: &Sequence| config.max_deliver > 0 && !self.pending.contains_key(it);
+
         Some(PortableProgress {
             delivered: to_pair(self.delivered),
             floor: to_pair(self.ack_floor),
@@ -148,7 +152,7 @@ impl BackupProgress {
                 .redelivered
                 .keys()
                 .copied()
-                .filter(is_given_up)
+                .filter(|sequence| config.max_deliver > 0 && !self.pending.contains_key(sequence))
                 .collect(),
             ..PortableProgress::default()
         })

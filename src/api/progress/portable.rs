@@ -108,6 +108,7 @@ impl PortableProgress {
             floor: self.floor,
             ..Positions::default()
         };
+
         let mut full_state = Changes {
             keys: KeyRule::from_config(config).map(|_| self.keys.clone()),
             ..Changes::default()
@@ -115,6 +116,7 @@ impl PortableProgress {
         for sequence in &self.given_up {
             full_state.given_up.insert(*sequence);
         }
+
         state::write(&positions, &full_state, self.pending.len(), |emit| {
             for (sequence, pending) in &self.pending {
                 let since = pending.since_seconds * 1000;

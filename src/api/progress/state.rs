@@ -168,7 +168,8 @@ impl ConsumerState {
         let sequences = (log.last + 1).saturating_sub(next);
         let will_deliver_all =
             !has_filter && log.deleted() == 0 && self.positions.lasts_end <= next;
-        let is_settled = self.pending.is_empty() && self.keys.iter().all(|it| it.keys.is_empty());
+        let is_settled =
+            self.pending.is_empty() && self.keys.iter().all(|order| order.keys.is_empty());
         (is_settled && (sequences == 0 || will_deliver_all)).then_some(sequences)
     }
 
@@ -201,9 +202,10 @@ impl ConsumerState {
                 settled,
             ])
         };
+
         let [delivered, floor, settled] = read_counters(record).unwrap_or_default();
         let previous = previous
-            .and_then(|it| read_counters(it).ok())
+            .and_then(|record| read_counters(record).ok())
             .unwrap_or_default();
         [delivered > previous[0], floor > previous[1] || settled > 0]
     }
@@ -218,6 +220,7 @@ impl ConsumerState {
         if !(1..=VERSION_WITH_KEYS).contains(&version) {
             return Err(MalformedRecord);
         }
+
         self.positions = Positions {
             next: record.number()?,
             delivered: record.sequence_pair()?,
@@ -225,6 +228,8 @@ impl ConsumerState {
             lasts_end: record.number()?,
             reset_from: 0,
         };
+
+        // Drop the deliveries up to the ack floor, and those that were settled.
         let floor = self.positions.floor.stream_sequence;
         self.pending = self.pending.split_off(&floor.saturating_add(1));
         for (first, last) in record.ranges()? {
@@ -237,6 +242,8 @@ impl ConsumerState {
         for (first, last) in record.ranges()? {
             self.given_up.insert_range(first, last);
         }
+
+        // Each delivery is encoded as its difference from the previous one.
         let mut sequence = 0;
         let mut consumer_sequence = 0;
         let mut time = 0;
@@ -256,12 +263,14 @@ impl ConsumerState {
             };
             self.pending.insert(sequence, delivered);
         }
+
         if version > 1 && !record.0.is_empty() {
             self.positions.reset_from = record.number()?;
         }
         if version == VERSION_WITH_KEYS {
             record.keys(self.keys.get_or_insert_default())?;
         }
+
         if record.0.is_empty() {
             Ok(())
         } else {
@@ -283,23 +292,30 @@ pub fn write(
         Some(_) => VERSION_WITH_KEYS,
         None => VERSION,
     });
+
     record.number(positions.next);
     record.sequence_pair(positions.delivered);
     record.sequence_pair(positions.floor);
     record.number(positions.lasts_end);
     record.ranges(&changes.settled);
     record.ranges(&changes.given_up);
+
     record.number(deliveries as u64);
-    // The previous delivery's sequence, consumer sequence and encoded wait.
-    let mut previous = (0, 0, 0);
+    let mut previous_sequence = 0;
+    let mut previous_consumer_sequence = 0;
+    let mut previous_time = 0;
     for_each_delivery(&mut |sequence, delivered| {
-        record.difference(previous.0, sequence);
-        record.difference(previous.1, delivered.consumer_sequence);
+        record.difference(previous_sequence, sequence);
+        record.difference(previous_consumer_sequence, delivered.consumer_sequence);
         record.number(delivered.deliveries.into());
         let time = delivered.wait.encode();
-        record.difference(previous.2, time);
-        previous = (sequence, delivered.consumer_sequence, time);
+        record.difference(previous_time, time);
+
+        previous_sequence = sequence;
+        previous_consumer_sequence = delivered.consumer_sequence;
+        previous_time = time;
     });
+
     if positions.reset_from > positions.next || changes.keys.is_some() {
         record.number(positions.reset_from);
     }

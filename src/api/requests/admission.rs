@@ -217,9 +217,11 @@ impl Request {
                 .kind;
             (subject, Request::JetStream(kind))
         });
-        let server_requests = Request::OF_SERVER
-            .iter()
-            .flat_map(|(request, subjects)| subjects.iter().map(|it| ((*it).to_owned(), *request)));
+        let server_requests = Request::OF_SERVER.iter().flat_map(|(request, subjects)| {
+            subjects
+                .iter()
+                .map(|subject| ((*subject).to_owned(), *request))
+        });
         jetstream_requests.chain(server_requests)
     }
 }
@@ -264,7 +266,7 @@ impl Origin {
         let is_foreign = headers::iter(header_block).any(|(name, value)| {
             let client = || serde_json::from_slice::<ClientInfo>(value).ok();
             name == REQUEST_INFO.as_bytes()
-                && client().is_none_or(|it| it.account != system_account)
+                && client().is_none_or(|client| client.account != system_account)
         });
         if is_foreign {
             Origin::OtherAccount

@@ -119,9 +119,9 @@ pub struct MessageDigest(pub Sequence, pub u64, pub u64);
 impl MessageDigest {
     /// `parts` are the subject, the headers and the payload.
     pub fn compute(sequence: Sequence, time: u64, parts: [&[u8]; 3]) -> MessageDigest {
-        let [subject, headers, payload] = parts.map(|it| it.len() as u64);
+        let [subject, headers, payload] = parts.map(|part| part.len() as u64);
         let mut hasher = HighwayHasher::new(Key([sequence, subject, headers, payload]));
-        parts.iter().for_each(|it| hasher.append(it));
+        parts.iter().for_each(|part| hasher.append(part));
         MessageDigest(sequence, time, hasher.finalize64())
     }
 }
@@ -183,7 +183,12 @@ impl<'a> FillRecord<'a> {
         if kind == CONTROL {
             return serde_json::from_slice(body).ok().map(FillRecord::Control);
         }
-        match (kind, Change::read(&mut body).filter(|_| body.is_empty())?) {
+
+        let change = Change::read(&mut body)?;
+        if !body.is_empty() {
+            return None;
+        }
+        match (kind, change) {
             (CHANGE, change) => Some(FillRecord::Change(change)),
             (REPLACEMENT, Change::Append(sequence, message)) => {
                 Some(FillRecord::Replacement(sequence, message))

@@ -245,9 +245,13 @@ impl<'a> Call<'a> {
                 }
                 rest = remainder;
             }
+
             let has_tail_wildcard = pattern.ends_with('>');
             // Tokens must remain if the pattern ends in `>`, and none may remain otherwise.
-            (rest.is_empty() != has_tail_wildcard).then_some(())?;
+            if rest.is_empty() == has_tail_wildcard {
+                return None;
+            }
+
             Some(Call {
                 kind: *kind,
                 response_type,
@@ -329,8 +333,11 @@ pub fn may_add_history(subject: &[u8]) -> bool {
         b"CONSUMER.RESET.",
         b"CONSUMER.LEADER.STEPDOWN.",
     ];
-    strip_api_prefix(subject)
-        .is_some_and(|request| CHANGING_REQUESTS.iter().any(|it| request.starts_with(it)))
+    strip_api_prefix(subject).is_some_and(|request| {
+        CHANGING_REQUESTS
+            .iter()
+            .any(|prefix| request.starts_with(prefix))
+    })
 }
 
 /// Strips `$JS.API.` or `$JS.<domain>.API.` from a subject.

@@ -240,7 +240,7 @@ impl Cluster {
 pub fn consumer_group_name(stream_group: &str, name: &str) -> String {
     let Some((kind, _)) = stream_group
         .strip_prefix('S')
-        .and_then(|it| it.rsplit_once('-'))
+        .and_then(|rest| rest.rsplit_once('-'))
     else {
         return String::new();
     };

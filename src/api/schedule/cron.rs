@@ -120,6 +120,7 @@ impl Field {
                     None => parse_number(text),
                 }
             };
+
             let (first, last) = range.split_once('-').unwrap_or((range, ""));
             let is_wildcard = first == "*" || first == "?";
             let (from, to) = if is_wildcard {
@@ -132,14 +133,17 @@ impl Field {
             } else {
                 (value(first)?, value(first)?)
             };
+
             let step = step.unwrap_or(1);
             if from < min || to > max || from > to || step == 0 {
                 return None;
             }
+
             field.is_wildcard |= is_wildcard && step == 1;
             let values = (from..=to).step_by(step as usize);
             field.values |= values.fold(0, |bits, value| bits | 1 << value);
         }
+
         // Reject an empty field, which would make the search for the next time step through every
         // second.
         (field.values > 0).then_some(field)

@@ -28,15 +28,18 @@ impl Schedule {
     /// Parses a pattern. Only cron patterns may have a time zone.
     pub fn read(pattern: &str, zone: Option<TimeZone>) -> Option<Schedule> {
         if let Some(time) = pattern.strip_prefix("@at ") {
-            let time = read_time(time).filter(|_| zone.is_none())?;
-            return Some(Schedule::At(to_unix_nanos(time)));
+            let time = read_time(time)?;
+            return zone.is_none().then(|| Schedule::At(to_unix_nanos(time)));
         }
+
         if let Some(period) = pattern.strip_prefix("@every ") {
             // Go rejects a duration without a unit.
             let has_unit = period.ends_with(|last: char| last.is_alphabetic());
-            let period = parse_duration(period).filter(|_| has_unit && zone.is_none())?;
-            return (period >= Duration::from_secs(1)).then_some(Schedule::Every(period));
+            let period = parse_duration(period)?;
+            let is_valid = has_unit && zone.is_none() && period >= Duration::from_secs(1);
+            return is_valid.then_some(Schedule::Every(period));
         }
+
         let pattern = match pattern {
             "@yearly" | "@annually" => "0 0 0 1 1 *",
             "@monthly" => "0 0 0 1 * *",
@@ -45,6 +48,7 @@ impl Schedule {
             "@hourly" => "0 0 * * * *",
             pattern => pattern,
         };
+
         let cron = Cron::read(pattern, zone.unwrap_or(TimeZone::UTC))?;
         // Reject a pattern that only matches a nonexistent date.
         cron.next(0)?;

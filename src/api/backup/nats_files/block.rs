@@ -159,9 +159,10 @@ impl<'a> Iterator for Records<'a> {
 /// Returns the bytes of the first record, if its length is plausible.
 fn first_record(bytes: &[u8]) -> Option<&[u8]> {
     let length = (u32::from_le_bytes(*bytes.first_chunk()?) & !HAS_HEADERS) as usize;
-    bytes
-        .get(..length)
-        .filter(|_| length >= HEADER_BYTES + CHECKSUM_BYTES)
+    if length < HEADER_BYTES + CHECKSUM_BYTES {
+        return None;
+    }
+    bytes.get(..length)
 }
 
 fn read<'a>(record: &'a [u8], checksum: &Checksum) -> Option<Record<'a>> {
@@ -176,10 +177,12 @@ fn read<'a>(record: &'a [u8], checksum: &Checksum) -> Option<Record<'a>> {
     } else {
         0
     };
+
     // Bytes 4..20 are the sequence and the time. The length fields are not checksummed.
     if checksum.compute(&[&record[4..20], subject, rest]) != *expected_checksum {
         return None;
     }
+
     let sequence = u64::from_le_bytes(sequence);
     let time = unsigned_time(i64::from_le_bytes(time));
     let content = if sequence & IS_TOMBSTONE != 0 {
@@ -188,16 +191,17 @@ fn read<'a>(record: &'a [u8], checksum: &Checksum) -> Option<Record<'a>> {
         Content::Erased
     } else {
         let (headers, payload) = rest.split_at_checked(headers_len)?;
-        let subject = Subject::new(subject).filter(|_| !has_white_space(subject));
-        subject.map_or(Content::InvalidSubject, |subject| {
-            Content::Message(NewMessage {
-                subject,
+        match Subject::new(subject) {
+            Some(valid) if !has_white_space(subject) => Content::Message(NewMessage {
+                subject: valid,
                 headers,
                 payload,
                 time,
-            })
-        })
+            }),
+            _ => Content::InvalidSubject,
+        }
     };
+
     Some(Record {
         sequence: sequence & !(IS_ERASED | IS_TOMBSTONE),
         time,
@@ -271,13 +275,16 @@ fn write(
     } else {
         (HAS_HEADERS, &headers_bytes[..])
     };
+
     let parts = [subject, headers_bytes, headers, payload];
     let content_bytes: usize = parts.iter().map(|part| part.len()).sum();
-    let length = Some(HEADER_BYTES + content_bytes + CHECKSUM_BYTES);
-    let length = length.filter(|length| *length <= RECORD_BYTES_MAX);
-    let length = length.and_then(|length| u32::try_from(length).ok());
-    let length = length.ok_or(TOO_LARGE)?;
+    let length = HEADER_BYTES + content_bytes + CHECKSUM_BYTES;
+    if length > RECORD_BYTES_MAX {
+        return Err(TOO_LARGE);
+    }
+    let length = u32::try_from(length).map_err(|_| TOO_LARGE)?;
     let subject_len = u16::try_from(subject.len()).map_err(|_| "its subject is too long")?;
+
     let sequence_and_time = [sequence, time].map(u64::to_le_bytes);
     out.extend_from_slice(&(length | flag).to_le_bytes());
     out.extend_from_slice(sequence_and_time.as_flattened());

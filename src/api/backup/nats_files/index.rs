@@ -54,10 +54,12 @@ impl Index {
         let [MAGIC, version @ 1..=4] = take_array(rest)? else {
             return None;
         };
+
         let [mut messages, _bytes, _first] = rest.take_varints()?;
         let first_time = take_signed(rest)?;
         let last_sequence = take_sequence(rest)?;
         let last_time = unsigned_time(take_signed(rest)?);
+
         // Skip the per-subject entries: the subject, its message count, and its first and last
         // block.
         for _ in 0..rest.take_varint()? {
@@ -69,6 +71,8 @@ impl Index {
                 }
             }
         }
+
+        // The message counts of the blocks must add up to the total.
         let mut blocks = BTreeMap::new();
         for _ in 0..rest.take_varint()? {
             let number = u32::try_from(rest.take_varint()?).ok()?;
@@ -80,6 +84,7 @@ impl Index {
                 return None;
             }
         }
+
         let index = Index {
             last_sequence,
             last_time,

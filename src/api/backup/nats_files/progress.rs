@@ -22,9 +22,13 @@ pub fn read(file: &[u8]) -> Option<PortableProgress> {
     if file.is_empty() {
         return Some(progress);
     }
+
     let rest = &mut file.strip_prefix(MAGIC)?;
     let floor = take_sequence_pair(rest)?;
-    (progress.floor, progress.delivered) = (floor, take_sequence_pair(rest)?);
+    progress.floor = floor;
+    progress.delivered = take_sequence_pair(rest)?;
+
+    // Pending deliveries, whose sequences are relative to the ack floor.
     let count = rest.take_varint()?;
     let base_time = if count > 0 { take_signed(rest)? } else { 0 };
     for _ in 0..count {
@@ -37,6 +41,8 @@ pub fn read(file: &[u8]) -> Option<PortableProgress> {
         let sequence = floor.stream_sequence.wrapping_add(sequence);
         progress.pending.insert(sequence, pending);
     }
+
+    // Redelivery counts. A message that has one but is not pending was given up.
     for _ in 0..rest.take_varint()? {
         let [sequence, redeliveries] = rest.take_varints()?;
         let sequence = floor.stream_sequence.wrapping_add(sequence);
@@ -47,6 +53,7 @@ pub fn read(file: &[u8]) -> Option<PortableProgress> {
             None => drop(progress.given_up.insert(sequence)),
         }
     }
+
     rest.is_empty().then_some(progress)
 }
 
@@ -65,6 +72,7 @@ pub fn write(progress: &PortableProgress, max_deliver: i64) -> Vec<u8> {
     for pair in [floor, progress.delivered] {
         out.put_varints(&[pair.consumer_sequence, pair.stream_sequence]);
     }
+
     out.put_varint(progress.pending.len() as u64);
     let times = progress.pending.values().map(|entry| entry.since_seconds);
     if let Some(base_time) = times.max() {
@@ -75,20 +83,20 @@ pub fn write(progress: &PortableProgress, max_deliver: i64) -> Vec<u8> {
             put_signed(&mut out, (base_time - pending.since_seconds).cast_signed());
         }
     }
+
     let redelivered = progress
         .pending
         .iter()
-        .filter(|(_, entry)| entry.deliveries > 1);
-    let redelivered =
-        redelivered.map(|(sequence, entry)| (*sequence, u64::from(entry.deliveries - 1)));
+        .filter(|(_, entry)| entry.deliveries > 1)
+        .map(|(sequence, entry)| (*sequence, u64::from(entry.deliveries - 1)));
     // The count is at least 1, because nats-server ignores a count of 0.
     let max_redeliveries = (max_deliver.max(2) - 1).cast_unsigned();
-    let redelivered = redelivered.chain(
-        progress
-            .given_up
-            .iter()
-            .map(|sequence| (*sequence, max_redeliveries)),
-    );
+    let given_up = progress
+        .given_up
+        .iter()
+        .map(|sequence| (*sequence, max_redeliveries));
+    let redelivered = redelivered.chain(given_up);
+
     out.put_varint(redelivered.clone().count() as u64);
     for (sequence, count) in redelivered {
         out.put_varints(&[sequence.wrapping_sub(floor.stream_sequence), count]);
