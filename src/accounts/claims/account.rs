@@ -157,6 +157,7 @@ fn signing_keys<'de, D: Deserializer<'de>>(
         role: String,
         template: serde_json::Map<String, Value>,
     }
+
     let mut keys = BTreeMap::new();
     for element in Vec::<Value>::deserialize(deserializer)? {
         match element {
@@ -169,6 +170,7 @@ fn signing_keys<'de, D: Deserializer<'de>>(
                 if scoped_key.kind != "user_scope" {
                     return Err(D::Error::custom("unknown signing key scope"));
                 }
+
                 for limit in ["subs", "data", "payload"] {
                     scoped_key
                         .template
@@ -211,17 +213,21 @@ impl Signed<Account> {
         let Signed { base, claims } = self;
         let mut issues = Issues::default();
         base.check_times(now, &mut issues);
+
         check_imports(&claims.imports, &base.subject, &mut issues);
         check_exports(&claims.exports, &mut issues);
         claims.limits.check(&mut issues);
+
         let defaults = &claims.default_permissions;
         // The boolean says whether a rule may name a queue group.
         defaults.subscribe.check(true, &mut issues);
         defaults.publish.check(false, &mut issues);
+
         claims.check_mappings(&mut issues);
         claims.authorization.check(&mut issues);
         claims.check_trace(&mut issues);
         claims.check_counts(&mut issues);
+
         for (key, scope) in &claims.signing_keys {
             if !is_public_key(key, &KeyPairType::Account) {
                 issues.error(match scope {
@@ -230,6 +236,7 @@ impl Signed<Account> {
                 });
             }
         }
+
         super::checks::check_info(&claims.description, &claims.info_url, &mut issues);
         if !matches!(claims.cluster_traffic.as_str(), "" | "system" | "owner") {
             let quoted = go_quote(&claims.cluster_traffic);

@@ -74,6 +74,7 @@ impl Exchange<'_> {
         if self.service_key.is_some() {
             details["server_id"]["xkey"] = json!(self.server.encryption.public_key());
         }
+
         let claims = json!({
             "aud": "nats-authorization-request",
             "iat": validity.0,
@@ -83,6 +84,7 @@ impl Exchange<'_> {
             "sub": issuer,
             "nats": details,
         });
+
         let encode = |text: &str| BASE64URL_NOPAD.encode(text.as_bytes());
         let signed = format!("{}.{}", encode(HEADER), encode(&claims.to_string()));
         let encoding_error = |error| format!("Error encoding auth request claim: {error}");
@@ -92,6 +94,7 @@ impl Exchange<'_> {
             .sign(signed.as_bytes())
             .map_err(encoding_error)?;
         let token = format!("{signed}.{}", BASE64URL_NOPAD.encode(&signature)).into_bytes();
+
         match &self.service_key {
             Some(service) => self
                 .server
@@ -116,6 +119,7 @@ impl Exchange<'_> {
                 "the response has more than {RESPONSE_BYTES_MAX} bytes"
             ));
         }
+
         let decrypted = self.decrypt(body)?;
         let text = String::from_utf8_lossy(decrypted.as_deref().unwrap_or(body));
         let invalid =
@@ -126,6 +130,7 @@ impl Exchange<'_> {
             Body::Other(fields) => fields,
             _ => &no_fields,
         };
+
         let text = |name| field::<String>(fields, name).map_err(|error| invalid(&error));
         let is_account_key = is_public_key(&base.issuer, &KeyPairType::Account);
         if text("type")? != "authorization_response" || !is_account_key {
@@ -136,6 +141,7 @@ impl Exchange<'_> {
         if !account.is_empty() && !is_public_key(&account, &KeyPairType::Account) {
             return Err(invalid(&"issuer_account is not an account public key"));
         }
+
         let mut issues = Issues::default();
         base.check_times(now, &mut issues);
         if issues.has_blocking() {
@@ -150,6 +156,8 @@ impl Exchange<'_> {
         if !error.is_empty() {
             return Err(format!("{DENIED}: {error:.1000}"));
         }
+
+        // The response is valid. Check the user JWT that it contains.
         let user = Token::user(&text("jwt")?).map_err(|error| invalid(&error))?;
         let issues = user.issues(now);
         if issues.has_blocking() {
@@ -162,6 +170,7 @@ impl Exchange<'_> {
                 "Expected authorized user of {expected:?} but got {actual:?}"
             ));
         }
+
         Ok(Grant {
             user,
             signer: base.issuer,
@@ -172,13 +181,14 @@ impl Exchange<'_> {
 
     /// Decrypts a response. `None` if it is not encrypted.
     fn decrypt(&self, body: &[u8]) -> Result<Option<Vec<u8>>, String> {
-        let service = self
-            .service_key
-            .as_ref()
-            .filter(|_| !body.starts_with(TOKEN_PREFIX.as_bytes()));
-        let decrypted = service.map(|service| self.server.encryption.open(body, service));
-        decrypted
-            .transpose()
-            .map_err(|error| format!("Error decrypting auth callout response: {error}"))
+        match &self.service_key {
+            Some(service) if !body.starts_with(TOKEN_PREFIX.as_bytes()) => {
+                let opened = self.server.encryption.open(body, service);
+                opened
+                    .map(Some)
+                    .map_err(|error| format!("Error decrypting auth callout response: {error}"))
+            }
+            _ => Ok(None),
+        }
     }
 }

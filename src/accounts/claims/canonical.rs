@@ -111,6 +111,7 @@ fn read(raw: OrderedJson, shape: Shape, previous: Option<Value>) -> Result<Value
         }
         _ => Map::new(),
     };
+
     let value = match (raw, shape) {
         (OrderedJson::Object(entries), Shape::Map(entry)) => {
             for (key, raw) in entries {
@@ -139,6 +140,8 @@ fn read(raw: OrderedJson, shape: Shape, previous: Option<Value>) -> Result<Value
         (OrderedJson::Scalar(value), Shape::Other) => value,
         _ => return Err(WRONG_TYPE),
     };
+
+    // A repeated field must keep its type.
     if previous_type.is_none_or(|kind| kind == discriminant(&value)) {
         Ok(value)
     } else {

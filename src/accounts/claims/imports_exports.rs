@@ -116,6 +116,7 @@ impl Export {
                 }
             }
         }
+
         let is_service = self.kind == Some(Kind::Service);
         if let Some(latency) = &self.service_latency {
             if !is_service {
@@ -129,12 +130,14 @@ impl Export {
                 issues.error("results subject can not contain wildcards");
             }
         }
+
         if self.response_threshold < 0 {
             issues.error("negative response threshold is invalid");
         }
         if self.response_threshold > 0 && !is_service {
             issues.error("response threshold only valid for services");
         }
+
         check_subject(&self.subject, issues);
         self.check_token_position(issues);
         check_info(&self.description, &self.info_url, issues);
@@ -187,6 +190,7 @@ impl Import {
         if !self.to.is_empty() {
             issues.warning("the field to has been deprecated (use LocalSubject instead)");
         }
+
         check_subject(&self.subject, issues);
         if !self.local_subject.is_empty() {
             check_renaming(&self.local_subject, &self.subject, issues);
@@ -194,6 +198,7 @@ impl Import {
                 issues.error("Local Subject replaces To");
             }
         }
+
         if self.share && !is_service {
             issues.error(format!(
                 "sharing information (for latency tracking) is only valid for services: {subject}"
@@ -212,6 +217,7 @@ impl Import {
                 "import {subject} contains an invalid activation token"
             ));
         };
+
         let is_issued_by_exporter =
             token.base.issuer == self.account || token.claims.issuer_account == self.account;
         if !is_issued_by_exporter {
@@ -232,6 +238,7 @@ impl Import {
             ));
         }
         token.check(issues);
+
         let import_subject = match (self.kind, self.to.as_str()) {
             (Some(Kind::Service), "") => unnumber_wildcards(&self.subject),
             (Some(Kind::Service), to) => unnumber_wildcards(to),
@@ -255,6 +262,7 @@ fn check_renaming(to: &str, from: &str, issues: &mut Issues) {
     if has_tail_wildcard(to) != has_tail_wildcard(from) {
         issues.error("both, renaming subject and subject, need to end or not end in >");
     }
+
     let wildcards = from.split('.').filter(|token| *token == "*").count();
     let mut references = 0;
     for token in to.split('.') {
@@ -267,6 +275,7 @@ fn check_renaming(to: &str, from: &str, issues: &mut Issues) {
         let Some(number) = number else {
             continue;
         };
+
         if number > wildcards {
             issues.error(format!(
                 "Reference ${number} in {} reference * in {} that do not exist",
@@ -278,6 +287,7 @@ fn check_renaming(to: &str, from: &str, issues: &mut Issues) {
         }
         references += 1;
     }
+
     if references != wildcards {
         issues.error("subject does not contain enough * or reference wildcards $[0-9]");
     }

@@ -74,8 +74,8 @@ impl Signed<Operator> {
 
     /// The public nkeys that may sign accounts.
     pub fn keys(&self) -> impl Iterator<Item = &String> {
-        let identity_key = Some(&self.base.subject);
-        let identity_key = identity_key.filter(|_| !self.claims.strict_signing_key_usage);
+        let may_use_identity = !self.claims.strict_signing_key_usage;
+        let identity_key = may_use_identity.then_some(&self.base.subject);
         identity_key.into_iter().chain(&self.claims.signing_keys)
     }
 }

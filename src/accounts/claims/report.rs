@@ -77,6 +77,7 @@ impl TokenReport<'_> {
             }
             Body::Other(_) => ("other", Issues::default(), Vec::new()),
         };
+
         let _ = writeln!(text, "{kind} {}", go_quote(&base.name));
         let mut line = |name: &str, value: &str| {
             let _ = writeln!(text, "  {name:<10} {value}");
@@ -93,6 +94,7 @@ impl TokenReport<'_> {
             line("valid from", &format_date(base.not_before, ""));
         }
         line("expires", &format_date(base.expires, "never"));
+
         for issue in issues.iter() {
             let name = match issue.severity {
                 Severity::Error | Severity::Time => "invalid",
@@ -107,6 +109,7 @@ impl TokenReport<'_> {
         if is_valid {
             line("valid", &self.passed_checks());
         }
+
         let claims = claims.unwrap_or_default();
         claims.lines().for_each(|claim| line("", claim));
         is_valid

@@ -33,9 +33,12 @@ pub(super) fn is_range(text: &str) -> bool {
 fn parse(range: &str) -> Option<(IpAddr, u32)> {
     let (network, prefix_len) = range.split_once('/')?;
     let network: IpAddr = network.parse().ok()?;
-    let is_number = !prefix_len.is_empty() && prefix_len.bytes().all(|byte| byte.is_ascii_digit());
-    let prefix_len: u32 = prefix_len.parse().ok().filter(|_| is_number)?;
+    if !prefix_len.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let prefix_len: u32 = prefix_len.parse().ok()?;
     let prefix_len_max = if network.is_ipv4() { 32 } else { 128 };
+
     // As in Go, a range within `::ffff:0:0/96` is treated as an IPv4 range.
     let range = match (network, prefix_len.checked_sub(96)) {
         (IpAddr::V6(_), Some(rest)) if network.to_canonical().is_ipv4() => {

@@ -99,15 +99,16 @@ impl TemplateValues<'_> {
         subjects: &[String],
         on_invalid: OnInvalid,
     ) -> Result<Vec<String>, String> {
-        subjects
-            .iter()
-            .try_for_each(|subject| self.charge(subject.len()))?;
+        for subject in subjects {
+            self.charge(subject.len())?;
+        }
         if !subjects
             .iter()
             .any(|subject| next_template(subject).is_some())
         {
             return Ok(subjects.to_vec());
         }
+
         let mut results = Vec::new();
         for subject in subjects {
             for result in self.expand_subject(subject, on_invalid)? {
@@ -134,16 +135,14 @@ impl TemplateValues<'_> {
         let mut rest = subject;
         while let Some((literal, operation, after)) = next_template(rest) {
             self.charge(templates.len())?;
-            let existing = templates
-                .iter()
-                .position(|(existing, _)| *existing == operation);
+            let existing = templates.iter().position(|(known, _)| *known == operation);
             let index = match existing {
                 Some(index) => index,
                 None => {
                     let values = self.values(subject, operation.trim(), on_invalid)?;
-                    values
-                        .iter()
-                        .try_for_each(|value| self.charge(value.len()))?;
+                    for value in &values {
+                        self.charge(value.len())?;
+                    }
                     templates.push((operation, values));
                     templates.len() - 1
                 }
@@ -151,11 +150,13 @@ impl TemplateValues<'_> {
             chunks.push((literal, index));
             rest = after;
         }
+
         let counts = templates.iter().map(|(_, values)| values.len());
         let count = counts.fold(1, usize::saturating_mul);
         if count > RESULTS_MAX {
             return Err(TOO_MANY_RESULTS.to_owned());
         }
+
         let mut results = Vec::with_capacity(count);
         let mut selected: Vec<&str> = Vec::new();
         for combination in 0..count {
@@ -168,6 +169,7 @@ impl TemplateValues<'_> {
                 remainder /= values.len();
                 value.as_str()
             }));
+
             let mut result = String::new();
             for (literal, index) in &chunks {
                 self.charge(literal.len() + selected[*index].len())?;
@@ -202,11 +204,12 @@ impl TemplateValues<'_> {
         if is_operation("account-subject()") {
             return Ok(vec![user.claims.issuer_account.clone()]);
         }
+
         let tag = |name: &str| {
-            let has_name = operation.get(..name.len())?.eq_ignore_ascii_case(name);
-            operation[name.len()..]
-                .strip_suffix(')')
-                .filter(|_| has_name)
+            if !operation.get(..name.len())?.eq_ignore_ascii_case(name) {
+                return None;
+            }
+            operation[name.len()..].strip_suffix(')')
         };
         let (tag, tags) = match (tag("account-tag("), tag("tag(")) {
             (Some(tag), _) => (tag, account.tags),
@@ -219,6 +222,7 @@ impl TemplateValues<'_> {
                 ));
             }
         };
+
         self.charge(tags.len())?;
         let prefix = format!("{}:", tag.to_lowercase());
         let values = tags.iter().filter_map(|tag| tag.strip_prefix(&prefix));

@@ -84,12 +84,15 @@ fn parse_time(text: &str) -> Option<Time> {
     let [hour, minute, second] = parts[..] else {
         return None;
     };
+
     let number = |part: &str, digits: std::ops::RangeInclusive<usize>| -> Option<i8> {
         let is_number = part.bytes().all(|byte| byte.is_ascii_digit());
-        part.parse()
-            .ok()
-            .filter(|_| is_number && digits.contains(&part.len()))
+        if !is_number || !digits.contains(&part.len()) {
+            return None;
+        }
+        part.parse().ok()
     };
+
     let hour = number(hour, 1..=2)?;
     let minute = number(minute, 2..=2)?;
     Time::new(hour, minute, number(second, 2..=2)?, 0).ok()

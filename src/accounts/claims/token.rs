@@ -114,11 +114,13 @@ impl Token {
         let [header, claims, signature] = parts[..] else {
             return Err(TokenError::NotThreeParts);
         };
+
         let has_v1_header = check_header_is_v1(&decode_base64(header)?)?;
         let json = json(&decode_base64(claims)?)?;
         let base: Base = read(&json)?;
         let (version, body) = body(json)?;
         let signature = decode_base64(signature)?;
+
         // Claims of an unknown type have no version, so the header determines what is signed.
         let signs_claims_only = match body {
             Body::Other(_) => has_v1_header,
@@ -129,10 +131,12 @@ impl Token {
         } else {
             &text[..header.len() + 1 + claims.len()]
         };
-        let issuer = KeyPair::from_public_key(&base.issuer);
-        let issuer = issuer.map_err(|_| TokenError::WrongSignature)?;
-        let verified = issuer.verify(signed_text.as_bytes(), &signature);
-        verified.map_err(|_| TokenError::WrongSignature)?;
+        let issuer =
+            KeyPair::from_public_key(&base.issuer).map_err(|_| TokenError::WrongSignature)?;
+        issuer
+            .verify(signed_text.as_bytes(), &signature)
+            .map_err(|_| TokenError::WrongSignature)?;
+
         if !body.may_be_signed_by(&issuer.key_pair_type()) {
             return Err(TokenError::WrongIssuer);
         }
@@ -268,6 +272,7 @@ fn body(claims: Value) -> Result<(i64, Body), TokenError> {
         Some(Value::Object(nats)) => nats,
         Some(_) => return Err(TokenError::UnexpectedKind("object")),
     };
+
     let v1_type: String = field(&claims, "type")?;
     let (kind, version) = if v1_type.is_empty() {
         (field(&nats, "type")?, field(&nats, "version")?)
@@ -277,6 +282,7 @@ fn body(claims: Value) -> Result<(i64, Body), TokenError> {
     if version > VERSION_MAX {
         return Err(TokenError::NewerVersion);
     }
+
     let is_known = matches!(
         kind.as_str(),
         "operator" | "account" | "user" | "activation"
@@ -287,6 +293,7 @@ fn body(claims: Value) -> Result<(i64, Body), TokenError> {
     if is_known && version == 1 {
         convert_v1_claims(&kind, &claims, &mut nats);
     }
+
     let nats = Value::Object(nats);
     let body = match kind.as_str() {
         "operator" => Body::Operator(Box::new(read(&nats)?)),
@@ -318,12 +325,14 @@ fn convert_v1_claims(kind: &str, claims: &Map<String, Value>, nats: &mut Map<Str
     {
         nats.insert("kind".to_owned(), kind);
     }
+
     for name in ["tags", "issuer_account"] {
         match claims.get(name) {
             Some(value) => nats.insert(name.to_owned(), value.clone()),
             None => nats.remove(name),
         };
     }
+
     match kind {
         "user" => {
             for limit in ["subs", "data", "payload"] {

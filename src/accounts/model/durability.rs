@@ -12,7 +12,7 @@ pub enum Durability {
 impl Durability {
     pub fn from_name(name: &str) -> Option<Durability> {
         let mut variants = [Durability::Flushed, Durability::Written].into_iter();
-        variants.find(|it| it.name() == name)
+        variants.find(|durability| durability.name() == name)
     }
 
     pub fn name(self) -> &'static str {

@@ -115,6 +115,7 @@ impl AssetGrant {
                 "{name:?} is not a valid {noun} name: a * is allowed only at the end"
             ));
         }
+
         match (self.kind, AssetKind::from_stream_name(name)) {
             (
                 AssetKind::Stream,
@@ -133,8 +134,10 @@ impl AssetGrant {
             }
             _ => {}
         }
-        let is_invalid =
-            |it: &&String| has_white_space(it.as_bytes()) || Pattern::new(it.as_bytes()).is_none();
+
+        let is_invalid = |pattern: &&String| {
+            has_white_space(pattern.as_bytes()) || Pattern::new(pattern.as_bytes()).is_none()
+        };
         match self.patterns.iter().find(is_invalid) {
             Some(pattern) => Err(format!("{pattern:?} is not a valid subject or key")),
             None => Ok(()),

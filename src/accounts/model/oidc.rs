@@ -74,15 +74,13 @@ pub fn is_safe_for_keys(url: &str) -> bool {
         return url.starts_with("https://");
     };
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    ["localhost", "127.0.0.1", "[::1]"].iter().any(|host| {
-        let is_port = |it: &str| {
-            it.strip_prefix(':')
-                .is_some_and(|it| it.parse::<u16>().is_ok())
-        };
-        authority
-            .strip_prefix(host)
-            .is_some_and(|rest| rest.is_empty() || is_port(rest))
-    })
+    ["localhost", "127.0.0.1", "[::1]"]
+        .iter()
+        .filter_map(|host| authority.strip_prefix(host))
+        .any(|after_host| match after_host.strip_prefix(':') {
+            Some(port) => port.parse::<u16>().is_ok(),
+            None => after_host.is_empty(),
+        })
 }
 
 #[cfg(test)]

@@ -41,9 +41,9 @@ fn escape_key(value: &str) -> String {
 /// Escapes a value for a key as release 0.4 did, unless the result could collide with the key of
 /// another value.
 fn escape_legacy_key(value: &str) -> String {
-    let is_escape =
-        |it: &[u8]| it[0] == b'=' && it[1..].iter().all(|it| b"0123456789ABCDEF".contains(it));
-    if value.as_bytes().windows(3).any(is_escape) {
+    let is_hex = |digit: &u8| b"0123456789ABCDEF".contains(digit);
+    let mut windows = value.as_bytes().windows(3);
+    if windows.any(|window| window[0] == b'=' && window[1..].iter().all(is_hex)) {
         escape_key(value)
     } else {
         escape_token(value)
@@ -65,14 +65,15 @@ fn expand_all(
     for text in texts.iter_mut().filter(|text| text.contains("{{")) {
         let prefix = text.split("{{").next().unwrap_or_default();
         // In a subject, a placeholder after `$KV.<bucket>.` is part of a key too.
-        if are_keys
-            || prefix
-                .split_once("$KV.")
-                .is_some_and(|(_, rest)| rest.contains('.'))
-        {
+        let is_in_key = prefix
+            .split_once("$KV.")
+            .is_some_and(|(_, rest)| rest.contains('.'));
+        if are_keys || is_in_key {
             let legacy = expand_with(text, resolve, escape_legacy_key)?;
             *text = expand_with(text, resolve, escape_key)?;
-            legacy_keys.extend((legacy != *text).then_some(legacy));
+            if legacy != *text {
+                legacy_keys.push(legacy);
+            }
         } else {
             *text = expand(text, resolve)?;
         }
@@ -144,12 +145,14 @@ impl Permissions {
                 )),
             }
         };
+
         for rules in [&mut self.publish, &mut self.subscribe] {
             for list in rules.allow.iter_mut().chain([&mut rules.deny]) {
                 // `false`: these are subjects, not bucket keys.
                 expand_all(list, false, &mut resolve)?;
             }
         }
+
         if let Some(grants) = &mut self.grants {
             name.clone_into(&mut grants.user);
             for grant in &mut grants.entries {

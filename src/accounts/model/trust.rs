@@ -235,6 +235,7 @@ impl Permissions {
                 SubjectRules::default()
             }
         };
+
         let mut permissions = Permissions {
             publish: convert(publish),
             subscribe: convert(&normalize_spaces(subscribe)),
@@ -242,6 +243,7 @@ impl Permissions {
             grants: None,
             locations: RuleLocations::default(),
         };
+
         // As in nats-server, an empty allow list allows nothing for publishing, but everything for
         // subscribing.
         if !has_allowed(subscribe) {
@@ -250,6 +252,7 @@ impl Permissions {
         if permissions.responses.is_some() {
             permissions.publish.allow.get_or_insert_default();
         }
+
         let has_any = has_rules(publish) || has_rules(subscribe) || responses.is_some();
         has_any.then_some(permissions)
     }

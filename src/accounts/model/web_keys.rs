@@ -46,18 +46,19 @@ impl WebKeys {
             [b'<', ..] => not_a_key_set("it is HTML or XML"),
             _ => not_a_key_set(&format!("its JSON is not valid ({reason})")),
         })?;
-        let keys = set["keys"].as_array().ok_or_else(|| {
-            not_a_key_set(match &set {
-                Value::Array(_) => {
-                    "it is a bare list, which belongs in an object with the field keys"
-                }
-                _ if set["kty"].is_string() => "it is one key, which belongs in a list named keys",
-                _ if set["jwks_uri"].is_string() => {
-                    "it is a discovery document, and the keys are at its jwks_uri"
-                }
-                _ => "it has no list named keys",
-            })
-        })?;
+
+        let Some(keys) = set["keys"].as_array() else {
+            return Err(not_a_key_set(if set.is_array() {
+                "it is a bare list, which belongs in an object with the field keys"
+            } else if set["kty"].is_string() {
+                "it is one key, which belongs in a list named keys"
+            } else if set["jwks_uri"].is_string() {
+                "it is a discovery document, and the keys are at its jwks_uri"
+            } else {
+                "it has no list named keys"
+            }));
+        };
+
         let mut key_set = WebKeys::default();
         for (number, key) in (1..).zip(keys) {
             match read_key(key, algorithms) {
@@ -84,7 +85,7 @@ impl WebKeys {
 fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
     // Be lenient: some issuers leave fields empty, use another base64 variant, or write RSA
     // parameters with a leading zero.
-    let text = |name: &str| key[name].as_str().filter(|it| !it.is_empty());
+    let text = |name: &str| key[name].as_str().filter(|value| !value.is_empty());
     let number = |name: &str| {
         let text = text(name).ok_or_else(|| format!("lacks the field {name}"))?;
         let text = text.replace('+', "-").replace('/', "_").replace('=', "");
@@ -93,18 +94,15 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
             .map_err(|_| format!("has invalid base64 in its field {name}"))
     };
     let without_leading_zeros = |name| {
-        Ok::<Vec<u8>, String>(
-            number(name)?
-                .into_iter()
-                .skip_while(|it| *it == 0)
-                .collect(),
-        )
+        let digits = number(name)?.into_iter().skip_while(|byte| *byte == 0);
+        Ok::<Vec<u8>, String>(digits.collect())
     };
     let coordinate = |name, bytes| match number(name)? {
         number if number.len() == bytes => Ok(BASE64URL_NOPAD.encode(&number)),
         _ => Err(format!("has the wrong length in its field {name}")),
     };
-    if let Some(key_use) = text("use").filter(|it| *it != "sig") {
+
+    if let Some(key_use) = text("use").filter(|key_use| *key_use != "sig") {
         return Err(format!(
             "is not for signatures: its use is {:.32}",
             key_use.escape_debug().to_string()
@@ -118,6 +116,7 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
     {
         return Err("is not for signatures: its key_ops lack verify".to_owned());
     }
+
     let kind = text("kty").ok_or("lacks the field kty")?;
     let curve = text("crv");
     let ec_jwk = |bytes| {
@@ -135,7 +134,7 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
                     n.len() * 8
                 ));
             }
-            let [n, e] = [n, e].map(|it| BASE64URL_NOPAD.encode(&it));
+            let [n, e] = [n, e].map(|bytes| BASE64URL_NOPAD.encode(&bytes));
             (&["RS", "PS"], json!({"kty": kind, "n": n, "e": e}))
         }
         ("EC", Some("P-256")) => (&["ES256"], ec_jwk(32)?),
@@ -150,15 +149,20 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
         ("oct", _) => return Err("is a shared secret, not a public key".to_owned()),
         _ => return Err("has a kty other than RSA, EC or OKP".to_owned()),
     };
+
+    // Keep the algorithms that suit the key, and of those the allowed ones.
     let mut algorithms = OIDC_ALGORITHMS.to_vec();
     algorithms.retain(|name| {
-        algorithm_prefixes.iter().any(|it| name.starts_with(it))
+        algorithm_prefixes
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
             && text("alg").is_none_or(|alg| alg == *name)
     });
     let first = *algorithms
         .first()
         .ok_or("is not for signatures: its alg is not a signature algorithm for this key type")?;
-    algorithms.retain(|name| allowed.iter().any(|it| it == name));
+
+    algorithms.retain(|name| allowed.iter().any(|other| other == name));
     if algorithms.is_empty() {
         Err(format!("is for {first}, which is not in algorithms"))
     } else {
