@@ -49,7 +49,7 @@ impl Description {
             .after_help(format!("Examples:\n{}", examples.trim_end()))
             .help_template("{usage-heading} {usage}\n\n{before-help}{all-args}{after-help}")
             .args((self.arguments)())
-            .subcommands(self.commands.iter().map(|it| it.to_clap(&path)))
+            .subcommands(self.commands.iter().map(|command| command.to_clap(&path)))
     }
 
     /// Renders the help of this command, or of its subcommand if `args` name one.
@@ -92,7 +92,7 @@ impl Description {
 
     fn find_subcommand(&self, args: &[String]) -> Option<&'static Description> {
         let commands = self.commands;
-        let by_name = |arg: &String| commands.iter().find(|it| it.name == arg);
+        let by_name = |arg: &String| commands.iter().find(|command| command.name == arg);
         args.iter().find_map(by_name)
     }
 
@@ -122,7 +122,7 @@ impl Description {
     }
 
     fn missing_command_message(&self, args: &[String]) -> String {
-        let names: Vec<&str> = self.commands.iter().map(|it| it.name).collect();
+        let names: Vec<&str> = self.commands.iter().map(|command| command.name).collect();
         let similar =
             |arg: &String| Some((go_quote(arg), closest_name(arg, names.iter().copied())?));
         match args.iter().find_map(similar) {
@@ -135,7 +135,7 @@ impl Description {
 /// Returns the flag in `arg` without its value, which may be a secret. Returns `None` if `arg` is
 /// not a flag.
 pub(crate) fn flag_name(arg: &str) -> Option<&str> {
-    arg.split('=').next().filter(|it| it.starts_with('-'))
+    arg.split('=').next().filter(|name| name.starts_with('-'))
 }
 
 /// Formats examples as lines that can be pasted into a shell.
@@ -160,13 +160,13 @@ pub(crate) fn server_flag(name: &'static str, row: &Row) -> Arg {
     // Use the operand's name as the placeholder only if it consists of letters, because other
     // characters are special in the completion scripts.
     let value = row.operand.trim_matches(['<', '>']).to_uppercase();
-    let is_plain = value.bytes().all(|it| it.is_ascii_uppercase());
+    let is_plain = value.bytes().all(|byte| byte.is_ascii_uppercase());
     let flag = option(name, if is_plain { &value } else { "VALUE" }, row.help);
     let choices = match row.kind {
         OptionKind::Request(Request::Signal) => {
             SignalCommand::ALL.map(SignalCommand::name).to_vec()
         }
-        _ => match CHOICES.iter().find(|(it, _)| row.flags.contains(it)) {
+        _ => match CHOICES.iter().find(|(name, _)| row.flags.contains(name)) {
             Some((_, choices)) => choices.to_vec(),
             None => return flag,
         },

@@ -67,30 +67,31 @@ pub fn run(identity: &Identity, args: &[String]) -> u8 {
 fn explanation(arguments: &ArgMatches) -> Result<Explanation, String> {
     let text = |name| arguments.get_one::<String>(name).map_or("", String::as_str);
     let operation = Operation::new(text("publish"), text("subscribe"), text("queue"))?;
+
     let configured = FileRequest::from_path(text("config")).configure(&ProcessConfigEnv);
     let options = configured
         .map_err(|errors| trunkline_server::supervisor::config_file::format_lines(&errors))?
         .options;
-    let settings = Settings::new(
-        &options,
-        ServerInfo::new(&options, ""),
-        process::nonce_key()?,
-    );
-    let mut settings = settings.map_err(|error| error.to_string())?;
+    let info = ServerInfo::new(&options, "");
+    let mut settings =
+        Settings::new(&options, info, process::nonce_key()?).map_err(|error| error.to_string())?;
+
     let mut user = text("user").to_owned();
     if let Some(trust) = options.trust() {
         user = extract_token(&jwt::text(&user)?).to_owned();
         load_user_account(&user, trust, &mut settings)?;
     }
+
     let now = Duration::from_secs(unix_seconds().unsigned_abs());
     let identity = settings
         .directory(ConnectionType::Standard)
-        .identity_of(&user, now);
-    let identity = identity.map_err(|rejection| rejection.to_string())?;
+        .identity_of(&user, now)
+        .map_err(|rejection| rejection.to_string())?;
     let account = settings
         .accounts
         .get(identity.account)
         .ok_or("the user has no account")?;
+
     Ok(explain(
         &identity,
         account,

@@ -149,9 +149,11 @@ fn check_server(options: &Options) -> Result<(), String> {
         // contains no secret.
         return check_url(&(healthz_url(&base) + query), true);
     }
+
     if let Some(path) = &options.unix_socket {
         return check_unix_socket(path).map_err(|error| format!("{}: {error}", path.display()));
     }
+
     if options.port == 0 {
         return Err("the server has no fixed port; name a URL".to_owned());
     }
@@ -188,8 +190,8 @@ fn check_url(url: &str, skip_verification: bool) -> Result<(), String> {
     } else {
         config.new_agent()
     };
-    let response = agent.get(url).call();
-    let response = response.map_err(|error| match &error {
+
+    let response = agent.get(url).call().map_err(|error| match &error {
         ureq::Error::Protocol(_) => format!(
             "{url}: {error}. Use the server's monitoring port, such as 8222, not its client port"
         ),
@@ -199,6 +201,7 @@ fn check_url(url: &str, skip_verification: bool) -> Result<(), String> {
     if status == 200 {
         return Ok(());
     }
+
     let body = response
         .into_body()
         .into_reader()

@@ -112,11 +112,13 @@ fn migrate(
     let (mut conversion, mut args) = Conversion::from_args(args)?;
     conversion.is_export = args.iter().any(|arg| arg == "--back");
     args.retain(|arg| arg != "--back");
+
     let options = configure(identity, &args)
         .map_err(|reason| misspelt_flag(&identity.program, &args).unwrap_or(reason))?;
-    let jetstream = options.jetstream.as_ref();
-    let jetstream =
-        jetstream.ok_or("This server has no JetStream, so there is no store to convert")?;
+    let Some(jetstream) = &options.jetstream else {
+        return Err("This server has no JetStream, so there is no store to convert".to_owned());
+    };
+
     conversion.apply_options(&options);
     if conversion.domain.is_empty() {
         conversion.domain.clone_from(&jetstream.domain);
@@ -125,9 +127,11 @@ fn migrate(
         "This server has no store_dir, and the two programs have different defaults. Set one, and \
          fill it with `trunkline store import` or `store export`",
     )?;
+
     if !conversion.is_export {
         trunkline_server::supervisor::check(&options)?;
     }
+
     // nats-server does not lock its store, so detect a running server by its port.
     let host = &options.host;
     let port = options.port;
@@ -138,10 +142,14 @@ fn migrate(
              running"
         ));
     }
-    let is_done = match old_channels::unconverted(&options).filter(|_| !conversion.is_export) {
-        Some(streaming_store) => conversion.convert_channels(streaming_store, directory, report)?,
-        None => conversion.convert_in_place(directory, report)?,
+
+    let is_done = match old_channels::unconverted(&options) {
+        Some(streaming_store) if !conversion.is_export => {
+            conversion.convert_channels(streaming_store, directory, report)?
+        }
+        _ => conversion.convert_in_place(directory, report)?,
     };
+
     if options.cluster.is_some() && !conversion.is_export {
         report(
             "A cluster adopts the newest copy of each stream, and waits 60 s for the servers in its \

@@ -46,7 +46,8 @@ impl ConfigEnv for ServerConfigEnv {
             return ProcessConfigEnv.variable(name);
         };
         let mut entries = environ.split(|byte| *byte == 0);
-        let value = entries.find_map(|it| it.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
+        let value =
+            entries.find_map(|entry| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
         String::from_utf8(value.to_vec()).ok()
     }
 }
@@ -56,14 +57,19 @@ impl ConfigEnv for ServerConfigEnv {
 /// through different links.
 pub(crate) fn find(names: &[&str]) -> io::Result<Vec<RunningServer>> {
     let named = list_servers(|pid| names.iter().any(|name| is_named(pid, name)))?;
-    let Some(own_executable) = executable_path("self").filter(|_| named.is_empty()) else {
+    if !named.is_empty() {
+        return Ok(named);
+    }
+    let Some(own_executable) = executable_path("self") else {
         return Ok(named);
     };
+
     let has_standard_name = names.iter().any(|name| STANDARD_NAMES.contains(name));
     // The fallback considers only pid 1 and, if a standard name was requested, processes with
     // either standard name.
-    let is_candidate =
-        |pid| pid == 1 || has_standard_name && STANDARD_NAMES.iter().any(|it| is_named(pid, it));
+    let is_candidate = |pid| {
+        pid == 1 || has_standard_name && STANDARD_NAMES.iter().any(|name| is_named(pid, name))
+    };
     list_servers(|pid| {
         is_candidate(pid) && executable_path(&pid.to_string()).as_ref() == Some(&own_executable)
     })
@@ -72,12 +78,8 @@ pub(crate) fn find(names: &[&str]) -> io::Result<Vec<RunningServer>> {
 fn list_servers(is_candidate: impl Fn(i32) -> bool) -> io::Result<Vec<RunningServer>> {
     let mut pids = Vec::new();
     for entry in fs::read_dir("/proc")? {
-        pids.extend(
-            entry?
-                .file_name()
-                .to_str()
-                .and_then(|it| it.parse::<i32>().ok()),
-        );
+        let name = entry?.file_name();
+        pids.extend(name.to_str().and_then(|digits| digits.parse::<i32>().ok()));
     }
     pids.sort_cold();
     Ok(pids
@@ -110,7 +112,8 @@ fn command_line(pid: i32) -> Option<Vec<OsString>> {
 fn is_named(pid: i32, name: &str) -> bool {
     let truncated = &name.as_bytes()[..name.len().min(COMM_BYTES_MAX)];
     command_line(pid).is_some_and(|args| Path::new(&args[0]).ends_with(name))
-        || fs::read(format!("/proc/{pid}/comm")).is_ok_and(|it| it.trim_ascii_end() == truncated)
+        || fs::read(format!("/proc/{pid}/comm"))
+            .is_ok_and(|comm| comm.trim_ascii_end() == truncated)
 }
 
 /// Returns the path of a process's executable, even after an upgrade has replaced the file.

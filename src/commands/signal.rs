@@ -116,6 +116,7 @@ fn resolve_pids(
         Some(digits) => (digits, true),
         None => (&*target.text, false),
     };
+
     let invalid = || SignalError(format!("invalid pid: {digits} ({})", target.origin));
     if !digits.is_empty() {
         let pid: i32 = digits.parse().map_err(|_| invalid())?;
@@ -126,20 +127,21 @@ fn resolve_pids(
             return Ok(vec![pid]);
         }
     }
+
     let mut pids = list_running()
         .map_err(|_| SignalError("unable to resolve pid, try providing one".to_owned()))?;
     pids.retain(|pid| pid.to_string().starts_with(digits));
-    match pids.len() {
-        0 => Err(SignalError(format!("no {program} processes running"))),
-        1 => Ok(pids),
-        _ if is_pattern => Ok(pids),
-        _ => {
-            let list: String = pids.iter().map(|pid| format!("\n{pid}")).collect();
-            Err(SignalError(format!(
-                "multiple {program} processes running:{list}"
-            )))
-        }
+
+    if pids.is_empty() {
+        return Err(SignalError(format!("no {program} processes running")));
     }
+    if pids.len() > 1 && !is_pattern {
+        let list: String = pids.iter().map(|pid| format!("\n{pid}")).collect();
+        return Err(SignalError(format!(
+            "multiple {program} processes running:{list}"
+        )));
+    }
+    Ok(pids)
 }
 
 /// The target of `--signal`: either the argument itself, or the content of the file that it

@@ -43,6 +43,7 @@ impl Arguments {
         let mut bucket_time = None;
         let mut has_latest_acks = false;
         let mut forget_ids = Vec::new();
+
         while let Some(arg) = args.next() {
             if arg == "--latest-acks" {
                 has_latest_acks = true;
@@ -52,6 +53,7 @@ impl Arguments {
                 operands.push(arg);
                 continue;
             }
+
             let (flag, value) = arg
                 .split_once('=')
                 .map_or_else(|| (arg, args.next()), |(flag, value)| (flag, Some(value)));
@@ -70,6 +72,7 @@ impl Arguments {
                 _ => return Err(usage_error()),
             }
         }
+
         let command = match operands[..] {
             ["resolve"] if restore_time.or(bucket_time).is_some() => {
                 return Err("resolve takes neither --at nor --bucket-at".to_owned());
@@ -90,6 +93,7 @@ impl Arguments {
             }
             _ => return Err(usage_error()),
         };
+
         let config =
             config.ok_or("archive needs -c FILE, a configuration with an `archive` block")?;
         Ok(Arguments {

@@ -34,6 +34,7 @@ impl DeletedKeys {
         let is_late_marker =
             |message: &NewMessage<'_>| message.time > since && is_delete_marker(message);
         let mut last_values = HashMap::new();
+
         // First pass, over the messages after `since`: collect the keys whose last message is a
         // late delete marker.
         let mut recent = last_point(reader, manifests, at)?;
@@ -46,6 +47,7 @@ impl DeletedKeys {
             }
             Ok(())
         })?;
+
         // Second pass: find the last message of each such key that is not a late delete marker.
         if !last_values.is_empty() {
             let mut point = last_point(reader, manifests, at)?;
@@ -64,6 +66,7 @@ impl DeletedKeys {
                 },
             )?;
         }
+
         Ok(DeletedKeys { last_values })
     }
 

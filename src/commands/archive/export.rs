@@ -33,14 +33,16 @@ pub(super) fn export(
     if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(format!("{} exists, and is not empty", dir.display()));
     }
+
     let mut reader = Reader::selective(&views.best, create_spool()?);
     let scan = CheckpointScan::read(&views.best, at, &mut reader.problems)?;
     let mut stream_reports = scan.named_streams(&mut reader, &|account, name| {
         matches_name(stream_name, account, name)
     })?;
+
     let mut restorable: Vec<_> = stream_reports
         .iter_mut()
-        .filter(|it| it.status.is_restorable())
+        .filter(|report| report.status.is_restorable())
         .collect();
     let stream_report = match &mut restorable[..] {
         [single] => single,
@@ -60,6 +62,7 @@ pub(super) fn export(
             ));
         }
     };
+
     let point = plan::restore_point(&mut reader, stream_report, at)?;
     let stream = plan::definition(&point)?;
     if !stream.service_states.is_empty() {
@@ -67,6 +70,7 @@ pub(super) fn export(
             "{stream_name:?} has sessions, which a snapshot cannot hold: use `archive restore`"
         ));
     }
+
     if stream.config.storage == config::Storage::Memory {
         write_definitions(&point, &stream, dir)?;
     } else {
@@ -84,9 +88,11 @@ pub(super) fn export(
             dir.display()
         ));
     }
+
     let account = stream_report.account.clone();
-    stream_reports
-        .retain(|it| it.account == account && (it.status.is_restorable() || !it.losses.is_empty()));
+    stream_reports.retain(|report| {
+        report.account == account && (report.status.is_restorable() || !report.losses.is_empty())
+    });
     verdict::report(views, &scan, &stream_reports, &reader.problems)
 }
 
@@ -107,6 +113,8 @@ fn write_backup(
         "messages, in two passes",
         Some(2 * point.inventory.alive.len()),
     );
+
+    // The first pass computes the stream's state, with which the backup starts.
     let mut state = LogState {
         first: point.next_sequence,
         last: point.next_sequence - 1,
@@ -123,11 +131,14 @@ fn write_backup(
         progress.add(message.payload.len());
         Ok(())
     })?;
+
     let (request, mut writer) = stream.start_backup(&state, unix_seconds().unsigned_abs());
     let io_error = path_error(dir);
     let mut file = create_directories(dir)
         .and_then(|()| File::create(dir.join(CONTENT_FILE)))
         .map_err(&io_error)?;
+
+    // The second pass writes the messages.
     let lost_second_pass = reader.messages(number, point, &mut |sequence, message| {
         let name = message.subject.as_bytes();
         let time = message.time.cast_signed();
@@ -147,6 +158,7 @@ fn write_backup(
             "archive objects changed during the export, so the snapshot is incomplete".to_owned(),
         );
     }
+
     writer.finish();
     file.write_all(&writer.compressed)
         .and_then(|()| file.sync_all())
@@ -168,6 +180,7 @@ pub(super) fn write_definitions(
         "{} was in memory. These commands create it again, empty:",
         plan::title_of(point)
     ));
+
     let write = |kind: &str, file: &str, content: Vec<u8>| {
         let path = dir.join(file);
         show_line(format_args!(
@@ -177,16 +190,13 @@ pub(super) fn write_definitions(
         ));
         fs::write(&path, content).map_err(path_error(&path))
     };
+
     write("stream", "stream.json", json::write(&stream.config))?;
-    let durables = stream
-        .consumers
-        .values()
-        .filter(|it| it.config.is_long_lived());
-    durables.zip(1..).try_for_each(|(it, count)| {
-        write(
-            "consumer",
-            &format!("consumer-{count}.json"),
-            json::write(&it.config),
-        )
-    })
+    let consumers = stream.consumers.values();
+    let durables = consumers.filter(|consumer| consumer.config.is_long_lived());
+    for (consumer, number) in durables.zip(1..) {
+        let file = format!("consumer-{number}.json");
+        write("consumer", &file, json::write(&consumer.config))?;
+    }
+    Ok(())
 }

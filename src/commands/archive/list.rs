@@ -15,13 +15,13 @@ pub(super) fn show(views: &Views, at: u64) -> Result<bool, String> {
     let mut reader = Reader::selective(deployment, create_spool()?);
     let scan = CheckpointScan::read(deployment, at, &mut reader.problems)?;
     let stream_reports = scan.all_streams(&mut reader, false)?;
+
     let mut rows = Vec::new();
     for stream_report in &stream_reports {
-        let Some((last_point, first)) = stream_report
-            .last_point
-            .as_ref()
-            .zip(stream_report.manifests.first())
-        else {
+        let Some(last_point) = &stream_report.last_point else {
+            continue;
+        };
+        let Some(first) = stream_report.manifests.first() else {
             continue;
         };
         let end = match stream_report.status {
@@ -42,6 +42,7 @@ pub(super) fn show(views: &Views, at: u64) -> Result<bool, String> {
             end.map(format_time).unwrap_or_default(),
         ]);
     }
+
     rows.sort_cold();
     rows.insert(
         0,
@@ -55,6 +56,7 @@ pub(super) fn show(views: &Views, at: u64) -> Result<bool, String> {
         ]
         .map(str::to_owned),
     );
+
     show_line(format_args!("Deployment {:016x}", deployment.id));
     let width = rows
         .iter()
@@ -68,6 +70,7 @@ pub(super) fn show(views: &Views, at: u64) -> Result<bool, String> {
                 .trim_end(),
         );
     }
+
     verdict::report(views, &scan, &stream_reports, &reader.problems)
 }
 

@@ -49,7 +49,8 @@ pub(crate) use description::DESCRIPTION;
 /// Runs the command, and returns the exit code: 0 if every stream is complete up to the printed
 /// time, 1 if not or if that is unknown, 2 if the command failed.
 pub fn run(identity: &Identity, args: &[String]) -> u8 {
-    let result = Arguments::parse(&identity.program, args).and_then(|it| run_with(identity, &it));
+    let result = Arguments::parse(&identity.program, args)
+        .and_then(|arguments| run_with(identity, &arguments));
     exit_code(result, &mut |reason| {
         show_error(format_args!("{}: {reason}", identity.program))
     })
@@ -59,9 +60,11 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
     let jetstream = configure(identity, &["-c".to_owned(), arguments.config.clone()])?
         .jetstream
         .unwrap_or_default();
-    let options = jetstream.archive.as_ref();
-    let options = options
+    let options = jetstream
+        .archive
+        .as_ref()
         .ok_or_else(|| format!("{} has no `archive` block in `jetstream`", arguments.config))?;
+
     let source = BucketSource::open(options, arguments)?;
     let url = options.url();
     let views = match (&source.ids[..], &arguments.command) {
@@ -70,20 +73,7 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
         }
         ([], _) => return Err(format!("{url} has no archived stream")),
         ([id], _) => source.views(*id)?,
-        (ids, Command::List) => {
-            let show = |id: &u64| {
-                source
-                    .views(*id)
-                    .and_then(|it| list::show(&it, arguments.restore_time))
-                    .unwrap_or_else(|reason| {
-                        show_line(format_args!("Deployment {id:016x}: {reason}"));
-                        false
-                    })
-            };
-            // Unlike `all`, `count` does not stop at the first incomplete deployment, so every one
-            // is shown.
-            return Ok(ids.iter().filter(|id| !show(id)).count() == 0);
-        }
+        (ids, Command::List) => return Ok(list_deployments(&source, ids, arguments.restore_time)),
         (ids, _) => {
             return Err(format!(
                 "{url} has {} deployments. `archive list` shows them, and --deployment ID chooses one",
@@ -91,6 +81,7 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
             ));
         }
     };
+
     match &arguments.command {
         Command::List => list::show(&views, arguments.restore_time),
         Command::Points(stream) => points::show(&views, arguments.restore_time, stream),
@@ -102,6 +93,21 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
         }
         Command::Resolve => forget(&views.current, &arguments.forget_ids),
     }
+}
+
+/// Lists the streams of every deployment. Returns `true` if all deployments are complete.
+fn list_deployments(source: &BucketSource<'_>, ids: &[u64], at: u64) -> bool {
+    let mut are_complete = true;
+    for &id in ids {
+        match source.views(id).and_then(|views| list::show(&views, at)) {
+            Ok(is_complete) => are_complete &= is_complete,
+            Err(reason) => {
+                show_line(format_args!("Deployment {id:016x}: {reason}"));
+                are_complete = false;
+            }
+        }
+    }
+    are_complete
 }
 
 fn verify_all(views: &Views, at: u64) -> Result<bool, String> {
@@ -128,10 +134,11 @@ fn resolve(deployment: &Deployment, discarded_writers: &[u64]) -> Result<bool, S
     let all_claims = claims::list(deployment)?;
     if let Some(unknown) = discarded_writers
         .iter()
-        .find(|writer| all_claims.iter().all(|it| it.writer != **writer))
+        .find(|writer| all_claims.iter().all(|claim| claim.writer != **writer))
     {
         return Err(format!("the archive has no claim by writer {unknown:016x}"));
     }
+
     claims::resolve(deployment)?;
     show_line(
         "Within 30 intervals, each running server compares its streams with the archive, and uploads what is missing",
@@ -146,12 +153,8 @@ fn forget(deployment: &Deployment, ids: &[u64]) -> Result<bool, String> {
     let archived_streams = deployment.streams()?;
     let stream_reports =
         scan.all_streams(&mut Reader::selective(deployment, create_spool()?), false)?;
-    let is_loss = |id: &u64| {
-        stream_reports
-            .iter()
-            .flat_map(|it| &it.losses)
-            .any(|it| it.id == *id)
-    };
+    let losses = || stream_reports.iter().flat_map(|report| &report.losses);
+
     for id in ids {
         if let Some(record) = scan.expected.get(id) {
             let name = &record.name;
@@ -159,12 +162,13 @@ fn forget(deployment: &Deployment, ids: &[u64]) -> Result<bool, String> {
             return Err(format!(
                 "the deployment still has stream {name:?} of account {account:?}"
             ));
-        } else if !archived_streams.contains(id) && !is_loss(id) {
+        } else if !archived_streams.contains(id) && !losses().any(|loss| loss.id == *id) {
             return Err(format!(
                 "the archive has no stream or open loss with the id {id:016x}"
             ));
         }
     }
+
     let now = u64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(0);
     for id in ids {
         if archived_streams.contains(id) {

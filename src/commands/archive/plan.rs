@@ -45,7 +45,10 @@ pub(super) fn plan(
     at: u64,
 ) -> Result<RestorePlan, String> {
     let mut definitions = Definitions::new();
-    for stream_report in stream_reports.iter().filter(|it| it.status.is_restorable()) {
+    for stream_report in stream_reports {
+        if !stream_report.status.is_restorable() {
+            continue;
+        }
         let mut stream = definition(&restore_point(reader, stream_report, at)?)?;
         // The plan does not need the consumers or the service states.
         (stream.consumers, stream.service_states) = Default::default();
@@ -54,19 +57,30 @@ pub(super) fn plan(
             stream,
         );
     }
+
     let common_time = stream_reports
         .iter()
         .filter_map(complete_until)
         .fold(at, u64::min);
     // Never rewind to before the archive began, even if some stream has not reached that time.
-    let first_points = stream_reports.iter().filter_map(|it| it.manifests.first());
-    let archive_start = first_points.map(|it| it.time).min().unwrap_or(0);
+    let first_points = stream_reports
+        .iter()
+        .filter_map(|report| report.manifests.first());
+    let archive_start = first_points
+        .map(|manifest| manifest.time)
+        .min()
+        .unwrap_or(0);
     let mut plan = RestorePlan {
         acks_at: common_time.max(archive_start.min(at)),
         archive_start,
         ..RestorePlan::default()
     };
-    for (key, stream) in definitions.iter().filter(|it| it.1.config.mirror.is_some()) {
+
+    // An origin continues after the last sequence that any of its mirrors has.
+    for (key, stream) in &definitions {
+        if stream.config.mirror.is_none() {
+            continue;
+        }
         let root = mirror_root(&definitions, key);
         if root != key
             && definitions[root].last < stream.last
@@ -83,6 +97,7 @@ pub(super) fn plan(
             definitions[&(account.clone(), name.clone())].last + 1
         ));
     }
+
     for (key, stream) in &definitions {
         for source in stream.config.origins() {
             plan.reconcile_source(&definitions, key, source);
@@ -99,9 +114,12 @@ pub(super) fn restore_deleted_streams(
     stream_reports: &mut [StreamReport],
     acks_at: u64,
 ) -> Result<(), String> {
-    let key = |it: &StreamReport| (it.account.clone(), it.name.clone());
-    let restored = stream_reports.iter().filter(|it| it.status.is_restorable());
+    let key = |report: &StreamReport| (report.account.clone(), report.name.clone());
+    let restored = stream_reports
+        .iter()
+        .filter(|report| report.status.is_restorable());
     let mut restored_names: BTreeSet<_> = restored.map(key).collect();
+
     for stream_report in stream_reports {
         let ArchiveStatus::Deleted(time) = stream_report.status else {
             continue;
@@ -112,6 +130,7 @@ pub(super) fn restore_deleted_streams(
         let Some(point) = reader.point(&stream_report.manifests, time - 1)? else {
             continue;
         };
+
         let stream = definition(&point)?;
         if stream.created > Time::since_epoch(acks_at) {
             continue;
@@ -120,6 +139,7 @@ pub(super) fn restore_deleted_streams(
         if stream.config.storage == Storage::Memory || !is_queue && stream.consumers.is_empty() {
             continue;
         }
+
         let title = title(stream_report);
         let deleted = format_time(time);
         if restored_names.insert(key(stream_report)) {
@@ -144,7 +164,7 @@ pub(super) fn restore_deleted_streams(
 fn complete_until(stream_report: &StreamReport) -> Option<u64> {
     match stream_report.status {
         // A time of 0 means that stored messages are lost, not the stream's latest changes.
-        ArchiveStatus::Broken(0) => stream_report.last_point.as_ref().map(|it| it.time),
+        ArchiveStatus::Broken(0) => stream_report.last_point.as_ref().map(|point| point.time),
         ArchiveStatus::Complete(time)
         | ArchiveStatus::New(time)
         | ArchiveStatus::Missing(time)
@@ -162,14 +182,14 @@ fn mirror_root<'a>(
 ) -> &'a (String, String) {
     // Bound the loop, because mirrors may form a cycle.
     for _ in 0..definitions.len() {
-        let mirror = definitions[key]
-            .config
-            .mirror
-            .as_ref()
-            .filter(|it| it.external.is_none());
-        match mirror.and_then(|it| definitions.get_key_value(&(key.0.clone(), it.name.clone()))) {
-            Some((origin, _)) => key = origin,
-            None => break,
+        if let Some(mirror) = &definitions[key].config.mirror
+            && mirror.external.is_none()
+            && let Some((origin, _)) =
+                definitions.get_key_value(&(key.0.clone(), mirror.name.clone()))
+        {
+            key = origin;
+        } else {
+            break;
         }
     }
     key
@@ -188,24 +208,31 @@ impl RestorePlan {
         let position = stream.sources.0.get(source.key().as_bytes());
         let (source_seq, identity) = position.cloned().unwrap_or((stream.last, Vec::new()));
         let is_mirror = stream.config.mirror.is_some();
+
         let origin = match source.external {
             None => definitions.get_key_value(&(key.0.clone(), source.name.clone())),
             // An external origin may be in another account of this deployment.
-            Some(_) => definitions.iter().find(|(other, it)| {
-                let is_same_stream = is_mirror || is_identity_of(&identity, it.created);
+            Some(_) => definitions.iter().find(|(other, candidate)| {
+                let is_same_stream = is_mirror || is_identity_of(&identity, candidate.created);
                 *other != key && other.1 == source.name && is_same_stream
             }),
         };
+
         // A memory origin is restored without its sequences, as after any restart.
-        let Some((origin, _)) = origin.filter(|it| it.1.config.storage == Storage::File) else {
+        let Some((origin, definition)) = origin else {
             return;
         };
+        if definition.config.storage != Storage::File {
+            return;
+        }
+
         let root = mirror_root(definitions, origin);
         let last = self
             .raised_sequences
             .get(root)
             .copied()
             .unwrap_or_else(|| definitions[root].last);
+
         let account = &key.0;
         let name = &key.1;
         let origin = &source.name;

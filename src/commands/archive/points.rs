@@ -49,25 +49,28 @@ fn sample_rows(
     stream_report: &StreamReport,
     at: u64,
 ) -> Result<Vec<Row>, String> {
-    let is_visible = |it: &&ManifestName| it.time <= at && it.kind != ManifestKind::End;
+    let is_visible = |name: &&ManifestName| name.time <= at && name.kind != ManifestKind::End;
     let manifests: Vec<_> = stream_report.manifests.iter().filter(is_visible).collect();
+
     let mut rows = Vec::new();
     for (index, name) in manifests.iter().enumerate() {
         let distance = manifests.len() - 1 - index;
         if index > 0 && !is_sampled(distance) {
             continue;
         }
+
         let is_detailed = distance < DETAILED_MANIFESTS;
         let mut points = Vec::new();
         let until = if is_detailed { at } else { name.time };
         reader.for_each_point(name, until, &mut |point| {
             points.push(Row::from_point(point))
         })?;
+
         for (index, row) in points.iter().enumerate() {
             let is_after_drop = index == 0 || points[index - 1].shrinks_sharply_to(row);
             let is_before_drop = points
                 .get(index + 1)
-                .is_some_and(|it| row.shrinks_sharply_to(it));
+                .is_some_and(|next| row.shrinks_sharply_to(next));
             if is_after_drop || is_before_drop || is_sampled(points.len() - 1 - index) {
                 rows.push(*row);
             }
@@ -88,8 +91,10 @@ fn show_rows(rows: &[Row]) {
         "RESTORE POINT", "MESSAGES", "LAST SEQ"
     ));
     for (index, row) in rows.iter().enumerate() {
-        let next = rows.get(index + 1).filter(|it| row.shrinks_sharply_to(it));
-        let remark = next.map(|it| format!("  {} fewer after this", row.messages - it.messages));
+        let remark = rows
+            .get(index + 1)
+            .filter(|next| row.shrinks_sharply_to(next))
+            .map(|next| format!("  {} fewer after this", row.messages - next.messages));
         show_line(format_args!(
             "{}  {:>10}  {:>10}{}",
             format_time(row.time),

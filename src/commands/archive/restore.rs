@@ -64,6 +64,7 @@ pub(super) fn restore(
     let staging = Staging::create(target_dir)?;
     let downloads = Arc::new(DownloadCache::open(target_dir)?);
     views.best.cache = Some(Arc::clone(&downloads) as _);
+
     let result = write_store(&views, arguments, &staging, target_dir, keys);
     let is_complete = result.map_err(|reason| match downloads.retained_dir() {
         Some(path) => format!(
@@ -73,6 +74,7 @@ pub(super) fn restore(
         ),
         None => format!("{reason}. No store was written"),
     })?;
+
     let path = staging.publish()?;
     downloads.remove();
     let error_note = if is_complete {
@@ -101,7 +103,10 @@ fn write_store(
     let mut reader = Reader::new(deployment, create_spool()?)?;
     reader.problems = errors;
     let mut stream_reports = scan.all_streams(&mut reader, true)?;
-    if !stream_reports.iter().any(|it| it.status.is_restorable()) {
+    if !stream_reports
+        .iter()
+        .any(|report| report.status.is_restorable())
+    {
         if !stream_reports.is_empty() || !reader.problems.is_empty() {
             verdict::show_omitted(&stream_reports);
             verdict::report(views, &scan, &stream_reports, &reader.problems)?;
@@ -112,26 +117,41 @@ fn write_store(
                 .to_owned(),
         );
     }
+
     let mut plan = plan::plan(&mut reader, &stream_reports, at)?;
     if arguments.has_latest_acks {
         plan.acks_at = at;
     }
-    let deletion_times = stream_reports.iter().filter_map(|it| match it.status {
-        ArchiveStatus::Deleted(time) => Some((it.number, time)),
-        _ => None,
-    });
-    let deletion_times = deletion_times.collect();
+
+    let deletion_times = stream_reports
+        .iter()
+        .filter_map(|report| match report.status {
+            ArchiveStatus::Deleted(time) => Some((report.number, time)),
+            _ => None,
+        })
+        .collect();
     plan::restore_deleted_streams(&mut reader, &mut stream_reports, plan.acks_at)?;
-    let last_points = || {
-        let restored = stream_reports.iter().filter(|it| it.status.is_restorable());
-        restored.filter_map(|it| Some((it.number, it.last_point.as_ref()?)))
+
+    let restored = || {
+        stream_reports
+            .iter()
+            .filter(|report| report.status.is_restorable())
     };
+    let last_points =
+        || restored().filter_map(|report| Some((report.number, report.last_point.as_ref()?)));
     // Prefetch only small streams. A larger stream's segments are downloaded in parallel while it
     // is written.
-    let small_streams = last_points().filter(|it| it.1.segments.len() < deployment.max_downloads);
-    let paths =
-        small_streams.flat_map(|(number, it)| it.segments.iter().map(move |it| it.path(number)));
-    deployment.prefetch(&paths.collect::<Vec<_>>())?;
+    let paths: Vec<_> = last_points()
+        .filter(|(_, point)| point.segments.len() < deployment.max_downloads)
+        .flat_map(|(number, point)| {
+            point
+                .segments
+                .iter()
+                .map(move |segment| segment.path(number))
+        })
+        .collect();
+    deployment.prefetch(&paths)?;
+
     let mut restorer = Restorer {
         reader,
         plan,
@@ -142,18 +162,20 @@ fn write_store(
         target_dir,
         progress: Progress::new(
             "messages",
-            Some(last_points().map(|it| it.1.messages).sum()),
+            Some(last_points().map(|(_, point)| point.messages).sum()),
         ),
         rewound_consumers: 0,
     };
+
     staging.sync_during(|| {
-        let mut restored = stream_reports
+        stream_reports
             .iter_mut()
-            .filter(|it| it.status.is_restorable());
-        restored.try_for_each(|stream_report| restorer.write_stream(stream_report))
+            .filter(|report| report.status.is_restorable())
+            .try_for_each(|report| restorer.write_stream(report))
     })??;
     drop(restorer.store);
     staging.make_durable()?;
+
     if restorer.rewound_consumers > 0 {
         restorer.plan.show_acks(restorer.rewound_consumers);
     }
@@ -174,6 +196,7 @@ impl Restorer<'_> {
         let at = deleted_at.map_or(self.at, |time| self.at.min(time - 1));
         let mut point = plan::restore_point(reader, stream_report, at)?;
         let stream = plan::definition(&point)?;
+
         if stream.config.storage == Storage::Memory {
             let dir = self.target_dir.join(MEMORY_STREAMS_DIR);
             return write_definitions(
@@ -182,6 +205,7 @@ impl Restorer<'_> {
                 &dir.join(format!("{:016x}", stream_report.number)),
             );
         }
+
         let key = (stream_report.account.clone(), stream_report.name.clone());
         let directory = StreamDirectory {
             account: key.0.clone(),
@@ -190,15 +214,21 @@ impl Restorer<'_> {
         };
         let mut writer =
             StreamWriter::new(&self.store, directory, &stream.config).map_err(error_text)?;
+
+        // Find the stream's state at the time to which the acks are rewound.
         let is_rewound = plan.acks_at < point.time;
         let earlier_point = if is_rewound {
             reader.point_or_first(&stream_report.manifests, plan.acks_at)?
         } else {
             None
         };
-        let point_at_acks = earlier_point.as_ref().filter(|it| it.time <= plan.acks_at);
+        let point_at_acks = earlier_point
+            .as_ref()
+            .filter(|point| point.time <= plan.acks_at);
         // A stream without a point at that time may have been empty then.
-        let last_seq_at_acks = point_at_acks.map_or(0, |it| it.next_sequence - 1);
+        let last_seq_at_acks = point_at_acks.map_or(0, |point| point.next_sequence - 1);
+
+        // Work that was finished after that time is restored: removed jobs, and deleted keys.
         let is_queue = is_emptied_by_clients(&stream.config);
         let mut deleted_keys = DeletedKeys::default();
         if is_rewound && !is_queue && stream.config.max_msgs_per_subject > 0 {
@@ -213,6 +243,7 @@ impl Restorer<'_> {
         let restores_jobs = is_rewound && (is_queue || !deleted_keys.is_empty());
         let in_last_point = (!deleted_keys.is_empty()).then(|| point.inventory.alive.clone());
         let counts_subjects = restores_jobs && stream.config.max_msgs_per_subject > 0;
+
         let mut messages = 0;
         let mut newer_count = 0;
         let mut by_subject: HashMap<Box<[u8]>, u64> = HashMap::new();
@@ -237,6 +268,7 @@ impl Restorer<'_> {
             let result = writer.append(sequence, message);
             result.map_err(|reason| Error::Unavailable(error_text(reason)))
         };
+
         let lost = if restores_jobs {
             reader.messages_since(
                 &stream_report.manifests,
@@ -248,6 +280,7 @@ impl Restorer<'_> {
         } else {
             reader.messages(stream_report.number, &point, &mut append)?
         };
+
         if deleted_keys.restored_count() > 0 {
             show_line(format_args!(
                 "{} gets {} keys back that were deleted after {}, because other streams may lack \
@@ -257,6 +290,8 @@ impl Restorer<'_> {
                 format_time(plan.acks_at)
             ));
         }
+
+        // Rewind the consumers.
         if let Some(earlier_point) = &earlier_point {
             // If the stream was created after `acks_at`, `earlier_point` is its first point. Ignore
             // that point's consumer states, because their acks are too new.
@@ -277,10 +312,12 @@ impl Restorer<'_> {
         if stream.config.retention == Retention::Interest {
             mark_restored(&mut point.states);
         }
+
         // A job that was added and removed between two restore points is in neither, and its result
         // may be lost. If sequences are missing, lower the time up to which the stream counts as
         // complete.
-        if let (ArchiveStatus::Complete(until), true) = (stream_report.status, restores_jobs)
+        if restores_jobs
+            && let ArchiveStatus::Complete(until) = stream_report.status
             && last_seq_at_acks + newer_count + 1 < point.next_sequence
         {
             let scan = match &mut self.acks_scan {
@@ -294,18 +331,18 @@ impl Restorer<'_> {
             let created = u64::try_from(stream.created.nanos()).unwrap_or(0);
             let confirmed_until = point_at_acks.map_or_else(
                 || created.max(plan.archive_start),
-                |it| scan.confirmed_until(it),
+                |point| scan.confirmed_until(point),
             );
             stream_report.status = ArchiveStatus::Complete(until.min(confirmed_until));
         }
+
         if let Some(positions) = plan.rewound_sources.get(&key) {
             rewind_sources(&mut point.states, positions);
         }
-        point.next_sequence = plan
-            .raised_sequences
-            .get(&key)
-            .map_or(point.next_sequence, |last| last + 1)
-            .max(point.next_sequence);
+        if let Some(last) = plan.raised_sequences.get(&key) {
+            point.next_sequence = point.next_sequence.max(last + 1);
+        }
+
         writer
             .finish_with(|log| {
                 if restores_jobs {
@@ -325,6 +362,7 @@ impl Restorer<'_> {
                 save_for_adoption(log);
             })
             .map_err(error_text)?;
+
         plan::report_restored(
             stream_report,
             &point,
@@ -345,6 +383,7 @@ fn is_emptied_by_clients(config: &StreamConfig) -> bool {
         config.max_msgs_per_subject,
         config.max_age.0,
     ];
-    let has_limits = limits.iter().any(|it| *it > 0) || config.allow_msg_ttl || config.allow_rollup;
+    let has_limits =
+        limits.iter().any(|limit| *limit > 0) || config.allow_msg_ttl || config.allow_rollup;
     config.retention != Retention::Limits || !has_limits
 }

@@ -14,13 +14,17 @@ use trunkline_archive::losses::ArchivedLoss;
 
 /// Prints the streams that a restore intentionally omits.
 pub(super) fn show_omitted(stream_reports: &[StreamReport]) {
-    for stream_report in stream_reports.iter().filter(|it| !it.name.is_empty()) {
+    for stream_report in stream_reports {
+        if stream_report.name.is_empty() {
+            continue;
+        }
+
         let is_recreated = || {
-            stream_reports.iter().any(|it| {
-                it.name == stream_report.name
-                    && it.account == stream_report.account
+            stream_reports.iter().any(|other| {
+                other.name == stream_report.name
+                    && other.account == stream_report.account
                     && !matches!(
-                        it.status,
+                        other.status,
                         ArchiveStatus::Deleted(_) | ArchiveStatus::Superseded
                     )
             })
@@ -55,37 +59,40 @@ pub(super) fn report(
     stream_reports: &[StreamReport],
     errors: &BTreeSet<String>,
 ) -> Result<bool, String> {
-    errors
-        .iter()
-        .for_each(|error| show_line(format_args!("FAULT: {error}")));
+    for error in errors {
+        show_line(format_args!("FAULT: {error}"));
+    }
     let gaps: Vec<_> = stream_reports.iter().filter_map(describe_gap).collect();
     gaps.iter().for_each(show_line);
     let mut losses = 0;
     for stream_report in stream_reports {
         losses += stream_report.losses.len();
-        stream_report
-            .losses
-            .iter()
-            .for_each(|it| show_loss(views, stream_report, it));
+        for loss in &stream_report.losses {
+            show_loss(views, stream_report, loss);
+        }
     }
+
     let current = &views.current;
     let all_claims = claims::list(current)?;
     let forked = claims::forked_stores(&all_claims);
     let has_unresolved_fork = !forked.is_empty()
         && all_claims
             .iter()
-            .all(|it| !current.discarded.contains(&it.writer));
+            .all(|claim| !current.discarded.contains(&claim.writer));
     if has_unresolved_fork {
-        list::show_fork(all_claims.iter().filter(|it| forked.contains(&it.store)));
+        list::show_fork(
+            all_claims
+                .iter()
+                .filter(|claim| forked.contains(&claim.store)),
+        );
     }
-    let until =
-        complete_until(stream_reports).filter(|_| errors.is_empty() && !has_unresolved_fork);
-    let is_unknown = |it: &StreamReport| matches!(it.status, ArchiveStatus::Unknown(_));
-    let newest = scan
-        .newest()
-        .filter(|_| !stream_reports.iter().any(is_unknown));
-    match (newest, until) {
-        (Some(newest), Some(until)) => {
+
+    let has_unknown = stream_reports
+        .iter()
+        .any(|report| matches!(report.status, ArchiveStatus::Unknown(_)));
+    let newest = if has_unknown { None } else { scan.newest() };
+    match (newest, complete_until(stream_reports)) {
+        (Some(newest), Some(until)) if errors.is_empty() && !has_unresolved_fork => {
             let until = if until == u64::MAX { newest } else { until };
             show_line(format_args!(
                 "Every stream is complete up to {}",
@@ -98,7 +105,7 @@ pub(super) fn report(
              time. A stream or its last changes may be missing. The checkpoints are lost or older \
              than the history, or a server before 0.6 wrote the archive",
         ),
-        (Some(newest), None) => show_line(format_args!(
+        (Some(newest), _) => show_line(format_args!(
             "INCOMPLETE. Streams with a gap: {}, errors: {}, losses: {losses}. The last checkpoint is from {}",
             gaps.len(),
             errors.len() + usize::from(has_unresolved_fork),
@@ -121,6 +128,7 @@ fn show_loss(views: &Views, stream_report: &StreamReport, loss: &ArchivedLoss) {
         title(stream_report),
         loss.messages,
     ));
+
     // A name can contain control characters, which must not reach the terminal.
     let name =
         format!("{}/{}", stream_report.account, stream_report.name).replace(char::is_control, "?");

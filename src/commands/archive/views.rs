@@ -52,6 +52,7 @@ impl<'a> BucketSource<'a> {
     ) -> Result<BucketSource<'a>, String> {
         let mut probe_bucket = S3Bucket::new(options)?;
         let mut ids = Deployment::list_ids(&probe_bucket)?;
+
         let reads_old_versions = !matches!(arguments.command, Command::Verify | Command::Resolve);
         probe_bucket.attempts = MAX_ATTEMPTS;
         let versioning = if reads_old_versions || arguments.bucket_time.is_some() {
@@ -73,12 +74,14 @@ impl<'a> BucketSource<'a> {
                     .to_owned(),
             );
         }
+
         let bucket = |view| -> Result<Arc<dyn Bucket>, String> {
             let mut s3 = S3Bucket::new(options)?;
             s3.attempts = MAX_ATTEMPTS;
             s3.view = view;
             Ok(Arc::new(s3))
         };
+
         let is_selected = |id: &u64| arguments.deployment.is_none_or(|selected| selected == *id);
         ids.retain(is_selected);
         // Look for deleted deployments only if no current one exists, or with `--bucket-at`. So a
@@ -90,6 +93,7 @@ impl<'a> BucketSource<'a> {
             ids = Deployment::list_ids(&probe_bucket)?;
             ids.retain(is_selected);
         }
+
         let needs_undeleted_view = has_versions && arguments.bucket_time.is_none();
         Ok(BucketSource {
             options,
@@ -122,6 +126,7 @@ impl<'a> BucketSource<'a> {
                 best = undeleted;
             }
         }
+
         let mut cli_options = format!("-c {}", shell_quote(&self.arguments.config));
         if self.ids.len() > 1 || self.arguments.deployment.is_some() {
             cli_options += &format!(" --deployment {id:016x}");
@@ -132,8 +137,9 @@ impl<'a> BucketSource<'a> {
         if let Some(time) = self.arguments.bucket_time {
             cli_options += &format!(" --bucket-at {}", format_time(time));
         }
+
         let horizon = jiff::Timestamp::now().saturating_sub(self.options.history);
-        let horizon = horizon.map_or(0, |it| u64::try_from(it.as_nanosecond()).unwrap_or(0));
+        let horizon = horizon.map_or(0, |time| u64::try_from(time.as_nanosecond()).unwrap_or(0));
         Ok(Views {
             horizon,
             current,
@@ -166,12 +172,13 @@ impl<'a> BucketSource<'a> {
                 })?,
             _ => scan.all_streams(&mut reader, false)?,
         };
+
         // Losses are ignored here, so that a view does not rank higher by hiding one.
-        let has_gap = stream_reports.iter().any(|it| it.status.is_gap());
+        let has_gap = stream_reports.iter().any(|report| report.status.is_gap());
         let is_complete = !has_gap && scan.newest().is_some();
         let intact = stream_reports
             .iter()
-            .filter(|it| it.status.is_restorable() && !it.status.is_gap());
+            .filter(|report| report.status.is_restorable() && !report.status.is_gap());
         Ok((is_complete, scan.newest(), intact.count()))
     }
 }

@@ -125,7 +125,7 @@ fn root_command() -> Command {
     let help = Command::new("help").about(help::SUMMARY);
     Command::new(PROGRAM)
         .args(server_flags())
-        .subcommands(descriptions().map(|it| it.to_clap(PROGRAM)))
+        .subcommands(descriptions().map(|command| command.to_clap(PROGRAM)))
         // clap's built-in `help` lists itself as a topic, which makes fish offer no topics at all.
         .disable_help_subcommand(true)
         .subcommand(help.subcommands(descriptions().map(topic)))
@@ -140,7 +140,8 @@ fn topic(description: &Description) -> Command {
 /// Returns the server flags as the general help spells them. clap adds `--help` itself.
 fn server_flags() -> Vec<Arg> {
     let mut flags = Vec::new();
-    for row in described_rows().filter(|it| !matches!(it.kind, OptionKind::Request(Request::Help)))
+    for row in
+        described_rows().filter(|row| !matches!(row.kind, OptionKind::Request(Request::Help)))
     {
         for name in row.flags.iter().copied() {
             let flag = server_flag(name, row);

@@ -35,7 +35,7 @@ pub fn show_help(identity: &Identity, topic: &[String]) {
         return show(description.help(program, args));
     }
     show(general_help(program));
-    if let Some(command) = suggestion::similar_command(name).filter(|it| it != "help") {
+    if let Some(command) = suggestion::similar_command(name).filter(|command| command != "help") {
         show_error(format_args!(
             "\n{program}: did you mean `{program} help {command}`?"
         ));
@@ -50,7 +50,7 @@ fn general_help(program: &str) -> String {
          Commands:\n",
         examples(program, FIRST_STEPS)
     );
-    let commands = descriptions().map(|it| (it.name, it.summary));
+    let commands = descriptions().map(|command| (command.name, command.summary));
     for (name, summary) in commands.chain([("help", SUMMARY)]) {
         let _ = writeln!(text, "  {name:13}{summary}");
     }

@@ -78,7 +78,7 @@ pub fn run(identity: &Identity, name: &str, args: &[String]) -> u8 {
 /// Looks up a command. As in nats-server, names are case-insensitive.
 fn find(name: &str) -> Option<(&'static Description, Option<CommandFn>)> {
     let mut commands = COMMANDS.iter().copied();
-    commands.find(|(it, _)| it.name.eq_ignore_ascii_case(name))
+    commands.find(|(command, _)| command.name.eq_ignore_ascii_case(name))
 }
 
 fn descriptions() -> impl Iterator<Item = &'static Description> {
@@ -90,7 +90,7 @@ fn descriptions() -> impl Iterator<Item = &'static Description> {
 fn requests_help(description: &Description, args: &[String]) -> bool {
     let is_flag = |arg: &String| matches!(arg.as_str(), "-h" | "--h" | "-help" | "--help");
     let has_commands = !description.commands.is_empty();
-    args.iter().any(is_flag) || (has_commands && args.first().is_some_and(|it| it == "help"))
+    args.iter().any(is_flag) || (has_commands && args.first().is_some_and(|arg| arg == "help"))
 }
 
 fn run_store(identity: &Identity, args: &[String]) -> u8 {

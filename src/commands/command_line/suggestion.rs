@@ -24,40 +24,38 @@ pub(super) fn unknown_command_error(identity: &Identity, word: &str) -> String {
 /// Returns the command that `word` resembles, or the command that has a subcommand of that name.
 pub(super) fn similar_command(word: &str) -> Option<String> {
     let word = word.to_lowercase();
-    let parent = descriptions().find(|it| it.commands.iter().any(|it| it.name == word));
-    match parent {
-        Some(parent) => Some(format!("{} {word}", parent.name)),
-        None => {
-            closest_name(&word, descriptions().map(|it| it.name).chain(["help"])).map(String::from)
+    for parent in descriptions() {
+        if parent.commands.iter().any(|command| command.name == word) {
+            return Some(format!("{} {word}", parent.name));
         }
     }
+    let names = descriptions().map(|command| command.name).chain(["help"]);
+    closest_name(&word, names).map(String::from)
 }
 
 /// Guesses the arguments that the user meant by `word`.
 fn guess_arguments(word: &str) -> Option<String> {
     let path = Path::new(word);
-    let with_file = |args: &str| Some(format!("{args} {}", shell_quote(word)));
-    match path.extension().and_then(|it| it.to_str()) {
-        Some("conf" | "cfg" | "config") => with_file("-c"),
-        Some("creds" | "jwt") => with_file("jwt"),
+    let with_file = |args: &str| format!("{args} {}", shell_quote(word));
+    match path.extension().and_then(|extension| extension.to_str()) {
+        Some("conf" | "cfg" | "config") => Some(with_file("-c")),
+        Some("creds" | "jwt") => Some(with_file("jwt")),
         _ => signal_arguments(word)
             .or_else(|| find_flag(word).map(|_| with_dashes(word)))
             .or_else(|| similar_command(word))
-            .or_else(|| with_file("-c").filter(|_| path.is_file())),
+            .or_else(|| path.is_file().then(|| with_file("-c"))),
     }
 }
 
 fn signal_arguments(word: &str) -> Option<String> {
-    let signal_arguments = match SignalCommand::ALL
-        .into_iter()
-        .find(|it| it.name() == word)?
-    {
+    let mut signals = SignalCommand::ALL.into_iter();
+    let signal = match signals.find(|signal| signal.name() == word)? {
         // Suggest a graceful shutdown instead, because `--signal stop` kills the server, which is
         // more drastic than the word suggests.
         SignalCommand::Stop => SignalCommand::Term,
-        signal_arguments => signal_arguments,
+        signal => signal,
     };
-    Some(format!("--signal {}", signal_arguments.name()))
+    Some(format!("--signal {}", signal.name()))
 }
 
 fn shell_quote(word: &str) -> String {

@@ -45,6 +45,7 @@ pub(super) fn check(directory: &str, diagnosis: &mut Diagnosis) {
             });
         }
     };
+
     let mount = Mount::find(&mounts, &path).unwrap_or_default();
     let Mount {
         fs_type, source, ..
@@ -54,12 +55,14 @@ pub(super) fn check(directory: &str, diagnosis: &mut Diagnosis) {
         detail: format!("{} is on {fs_type} ({source})", directory.display()),
         remedy: None,
     };
+
     let findings = &mut diagnosis.findings;
     let warnings = &mut diagnosis.warnings;
     findings.extend([location, mount.durability(&path)]);
-    match ScratchFile::new(directory)
-        .and_then(|scratch| Ok((scratch.measure_fsyncs()?, scratch.measure_bandwidth()?)))
-    {
+
+    let measured = ScratchFile::new(directory)
+        .and_then(|scratch| Ok((scratch.measure_fsyncs()?, scratch.measure_bandwidth()?)));
+    match measured {
         Ok((mut fsync_times, bandwidth)) => {
             fsync_times.sort_cold();
             let percentile_ms = |percent: usize| {
@@ -78,6 +81,7 @@ pub(super) fn check(directory: &str, diagnosis: &mut Diagnosis) {
                 Some(_) => warnings.push(flush),
                 None => findings.push(flush),
             }
+
             findings.push(Finding {
                 name: "bandwidth",
                 detail: format!("{bandwidth:.0} MB/s written and flushed"),
@@ -95,10 +99,10 @@ pub(super) fn check(directory: &str, diagnosis: &mut Diagnosis) {
 
 /// Returns advice for the user if any of the fsyncs stalled.
 fn stall_advice(fsync_times: &[Duration]) -> Option<String> {
-    let longest = fsync_times
-        .iter()
-        .max()
-        .filter(|it| **it >= STALL_THRESHOLD)?;
+    let longest = fsync_times.iter().max()?;
+    if *longest < STALL_THRESHOLD {
+        return None;
+    }
     Some(format!(
         "the disk stalled for {:.1} s, and publishers would wait just as long: check for other \
          writers and for an IOPS limit, or use another disk",
@@ -235,10 +239,10 @@ impl Mount {
 
     /// Describes what an fsync guarantees on this file system.
     fn durability(&self, path: &Path) -> Finding {
-        let has_barriers = !self
-            .options
-            .split(',')
-            .any(|option| matches!(option, "nobarrier" | "barrier=0"));
+        let has_option = |name: &str| self.options.split(',').any(|option| option == name);
+        let has_barriers = !has_option("nobarrier") && !has_option("barrier=0");
+        let is_volatile = has_option("volatile") || has_option("fsync=volatile");
+
         let (detail, remedy) = match self.fs_type.as_str() {
             "tmpfs" | "ramfs" => (
                 "the file system is in memory",
@@ -248,19 +252,10 @@ impl Mount {
                 "the file system is mounted without barriers",
                 Some("a power failure can lose acknowledged messages: mount it with barriers"),
             ),
-            "overlay"
-                if self
-                    .options
-                    .split(',')
-                    .any(|it| matches!(it, "volatile" | "fsync=volatile")) =>
-            {
-                (
-                    "the overlay is volatile, and ignores flushes",
-                    Some(
-                        "a power failure can lose acknowledged messages: put the store on a volume",
-                    ),
-                )
-            }
+            "overlay" if is_volatile => (
+                "the overlay is volatile, and ignores flushes",
+                Some("a power failure can lose acknowledged messages: put the store on a volume"),
+            ),
             "fakeowner" => (
                 "the directory is shared with the host of Docker Desktop",
                 Some("a flush may not reach the host's disk: put the store on a named volume"),
@@ -284,6 +279,7 @@ impl Mount {
                 _ => ("a flush waits for the disk", None),
             },
         };
+
         Finding {
             name: "power cut",
             detail: detail.to_owned(),

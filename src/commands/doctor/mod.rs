@@ -75,8 +75,10 @@ pub fn run(
     if let Some(store) = store {
         disk::check(store, &mut diagnosis);
     }
-    let findings = &mut diagnosis.findings;
-    findings.extend(config.and_then(|file| bucket::check(identity, file)));
+    if let Some(file) = config {
+        diagnosis.findings.extend(bucket::check(identity, file));
+    }
+
     show(&diagnosis);
     let findings = diagnosis.findings;
     if findings.iter().any(|finding| finding.remedy.is_some()) {

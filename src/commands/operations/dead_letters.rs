@@ -80,6 +80,7 @@ fn arguments() -> Vec<Arg> {
             "Delete these letters, as in 7,9, or all",
         ),
     ];
+
     let mut arguments = vec![
         operand("subject", "SUBJECT", "A dead-letter subject"),
         option("from", "SEQUENCE", "The first letter to list")
@@ -98,6 +99,7 @@ fn arguments() -> Vec<Arg> {
         .requires("subject"),
         account_flag().conflicts_with("subject"),
     ];
+
     for flag in actions {
         arguments.push(
             flag.value_parser(selection)

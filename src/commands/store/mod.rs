@@ -51,6 +51,7 @@ fn dispatch(
     let usage_error = || DESCRIPTION.usage_error(program, args);
     let (mut conversion, mut rest) = Conversion::from_args(args)?;
     let has_conversion_flags = rest.len() < args.len();
+
     let is_config = |pair: &[String]| pair[0] == "-c" || pair[0] == "--config";
     let mut server_flags = Vec::new();
     if let Some(index) = rest.windows(2).position(is_config) {
@@ -58,6 +59,7 @@ fn dispatch(
         conversion.keys = keys.map_err(|error| error.to_string())?;
         server_flags.extend(rest.drain(index..index + 2));
     }
+
     // The files of nats-streaming-server do not record its limits, so take them from its flags.
     if let [command, from, _, ..] = &rest[..]
         && command == "import"
@@ -68,6 +70,7 @@ fn dispatch(
             conversion.apply_options(&configure(&server_flags)?);
         }
     }
+
     let args: Vec<&str> = rest.iter().map(String::as_str).collect();
     let keys = &conversion.keys;
     let downgrade = |directory: &str, release: &str, report: &mut dyn FnMut(&str)| {
@@ -79,18 +82,17 @@ fn dispatch(
         };
         downgrade::run(Path::new(directory), keys, target, report)
     };
+
+    let has_invalid_operand = args
+        .iter()
+        .any(|arg| arg.is_empty() || arg.starts_with('-'));
     match args[..] {
         ["downgrade", directory, "--to", release] | ["downgrade", "--to", release, directory]
             if !has_conversion_flags && !directory.is_empty() && !directory.starts_with('-') =>
         {
             downgrade(directory, release, report)
         }
-        _ if args
-            .iter()
-            .any(|arg| arg.is_empty() || arg.starts_with('-')) =>
-        {
-            Err(usage_error())
-        }
+        _ if has_invalid_operand => Err(usage_error()),
         [command @ ("import" | "export"), from, to] => {
             conversion.is_export = command == "export";
             conversion.copy(Path::new(from), Path::new(to), report)

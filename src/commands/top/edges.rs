@@ -90,13 +90,12 @@ impl Edges {
     /// Builds the rows: links that are down first, then gateways, then leaf nodes by descending
     /// message count.
     pub(super) fn new(mut leafz: Leafz, gatewayz: Gatewayz) -> Edges {
-        let gateway_count = gatewayz
-            .gateways_down
-            .into_iter()
-            .map(|entry| ("gateway out", entry));
+        let gateways_down = gatewayz.gateways_down.into_iter();
+        let gateways = gateways_down.map(|entry| ("gateway out", entry));
         let remotes = leafz.remotes_down.into_iter().map(|entry| ("hub", entry));
-        let mut rows: Vec<EdgeRow> = gateway_count.chain(remotes).map(EdgeRow::down).collect();
+        let mut rows: Vec<EdgeRow> = gateways.chain(remotes).map(EdgeRow::down).collect();
         let down_count = rows.len();
+
         for (name, entry) in gatewayz.outbound_gateways {
             rows.push(EdgeRow::up("gateway out", sanitize(name), entry.connection));
         }
@@ -105,8 +104,10 @@ impl Edges {
             let row = |entry: Gateway| EdgeRow::up("gateway in", name.clone(), entry.connection);
             rows.extend(inbound.into_iter().map(row));
         }
-        let leaf_count = leafz.leafs.len();
         let gateway_count = rows.len() - down_count;
+
+        // The busiest leaf nodes come first.
+        let leaf_count = leafz.leafs.len();
         leafz.leafs.sort_cold_by_key(|leaf| {
             let traffic = leaf.connection.traffic;
             (
@@ -121,6 +122,7 @@ impl Edges {
             let kind = if leaf.is_spoke { "hub" } else { "leaf node" };
             rows.push(EdgeRow::up(kind, link.name.clone(), link));
         }
+
         Edges {
             rows,
             leaf_count,

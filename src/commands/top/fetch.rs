@@ -133,6 +133,7 @@ impl Reader {
         } = options;
         let sort = sort.server_sort();
         let subscriptions = u8::from(*with_subscriptions);
+
         let mut connections = Connections::default();
         let mut streams = Streams::default();
         let mut edges = Edges::default();
@@ -146,12 +147,14 @@ impl Reader {
                 "/connz?limit={limit}&sort={sort}&subs={subscriptions}&auth=1"
             ))?;
         }
+
         let server: Server = self.fetch_page("/varz")?;
         if *with_streams && !*with_edges && !streams.disabled && !server.trunkline.is_empty() {
             streams.troubles = self.console_list("troubles");
             streams.troubles.retain(Alert::is_shown);
             streams.disks = self.console_list("servers");
         }
+
         Ok(Sample {
             at: self.started.elapsed(),
             server,
@@ -174,6 +177,7 @@ impl Reader {
         // fields only on request.
         let separator = if page.contains('?') { '&' } else { '?' };
         let url = format!("{}{page}{separator}trunkline=1", self.base_url);
+
         let describe = |error: ureq::Error| describe_error(&error, &self.base_url);
         let response = self.agent.get(&url).call().map_err(describe)?;
         let status = response.status().as_u16();
@@ -185,6 +189,7 @@ impl Reader {
         body.reader()
             .read_to_end(&mut text)
             .map_err(|error| describe(error.into()))?;
+
         match status {
             200 => serde_json::from_slice(&text).map_err(|error| {
                 let name = page.split_once('?').map_or(page, |(name, _)| name);

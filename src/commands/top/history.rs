@@ -93,16 +93,19 @@ impl History {
         value: fn(&Point) -> f64,
     ) -> Vec<Option<f64>> {
         let mut columns = vec![None; count];
+
         // Columns start at fixed times, so that a peak stays in its column when a new sample
         // arrives.
         let column = |at: Duration| {
             let step = step.as_millis().max(1);
             usize::try_from((at.as_millis() + step / 2) / step).unwrap_or(usize::MAX)
         };
+
         let Some(last) = self.points.back() else {
             return columns;
         };
         let end = column(last.until).max(column(last.since) + 1);
+
         for point in self.points.iter().rev() {
             let start = column(point.since);
             // `newest` and `oldest` count columns back from the right edge.

@@ -54,6 +54,7 @@ impl Input {
                 _ => KeyAction::None,
             };
         }
+
         match &mut self.mode {
             Mode::Normal => self.handle_command(key.code, options, page_rows, total_rows),
             Mode::Help => {
@@ -107,7 +108,8 @@ impl Input {
                 return KeyAction::Refresh;
             }
             KeyCode::Char('e') => {
-                (options.with_streams, options.with_edges) = (false, !options.with_edges);
+                options.with_streams = false;
+                options.with_edges = !options.with_edges;
                 self.scroll = 0;
                 return KeyAction::Refresh;
             }
@@ -126,6 +128,7 @@ impl Input {
             KeyCode::End => self.scroll = total_rows,
             _ => {}
         }
+
         self.clamp_scroll(page_rows, total_rows);
         KeyAction::None
     }

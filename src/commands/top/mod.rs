@@ -97,15 +97,18 @@ fn write_snapshots(
         let result = fetcher.recv();
         result.map_err(|reason| format!("no response from {address}: {reason}"))
     };
+
     let first = next_sample()?;
     let mut names = HostNameResolver::new();
     let mut file = open_output(output)?;
     state.update(first);
+
     for round in 0..snapshot_count {
         state.update(next_sample()?);
         if state.options.with_names {
             names.resolve_all(&mut state);
         }
+
         let text = snapshot::text(&state, output.delimiter.as_deref(), round);
         let written = file.write_all(text.as_bytes()).and_then(|()| file.flush());
         match written {

@@ -33,8 +33,10 @@ impl Group {
     /// Returns the lag of the slowest replica, in entries. Returns `None` unless `server`, the
     /// monitored server, is the leader, because only the leader knows the lags.
     pub(super) fn max_lag(&self, server: &str) -> Option<u64> {
-        let lags = self.replicas.iter().map(|replica| replica.lag);
-        lags.max().filter(|_| self.leader == server)
+        if self.leader != server {
+            return None;
+        }
+        self.replicas.iter().map(|replica| replica.lag).max()
     }
 
     /// Returns the comma-separated names of the offline servers.

@@ -57,15 +57,12 @@ pub(super) fn parse(args: &[String]) -> Result<Request, ParseError> {
         .try_get_matches_from(args)
         .map_err(|error| {
             let text = error.to_string();
-            if matches!(
-                error.kind(),
-                ErrorKind::DisplayHelp | ErrorKind::DisplayVersion
-            ) {
-                ParseError::Help(text)
-            } else {
-                ParseError::Invalid(text.trim_end().to_owned())
+            match error.kind() {
+                ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => ParseError::Help(text),
+                _ => ParseError::Invalid(text.trim_end().to_owned()),
             }
         })?;
+
     let source = Source {
         base_url: base_url(&matches)?,
         ca_file: matches.get_one("cacert").cloned(),
@@ -73,6 +70,7 @@ pub(super) fn parse(args: &[String]) -> Result<Request, ParseError> {
         key: matches.get_one("key").cloned(),
         skip_verify: matches.get_flag("k"),
     };
+
     let sort = matches.get_one::<String>("sort");
     let is_machine_readable = matches.contains_id("l");
     let options = Options {
@@ -90,14 +88,17 @@ pub(super) fn parse(args: &[String]) -> Result<Request, ParseError> {
         as_rates: false,
         recent_only: false,
     };
+
     let output = matches.get_one::<String>("o").map(|path| Output {
         path: (path != "-").then(|| PathBuf::from(path)),
         delimiter: matches.get_one("l").cloned(),
     });
+
     // As in nats-top, 0 and negative numbers mean no limit.
-    let max_refreshes: Option<i32> = matches.get_one("r").copied();
-    let max_refreshes = max_refreshes.and_then(|max_refreshes| u32::try_from(max_refreshes).ok());
-    let max_refreshes = max_refreshes.filter(|max_refreshes| *max_refreshes > 0);
+    let max_refreshes = matches
+        .get_one::<i32>("r")
+        .and_then(|count| u32::try_from(*count).ok())
+        .filter(|count| *count > 0);
     let seconds = matches.get_one("d").copied().unwrap_or(1.0);
     Ok(Request {
         source,
@@ -148,6 +149,7 @@ fn arguments() -> Vec<Arg> {
         "Sort order of the connections [default: cid]:\n{}",
         key_lines.join(",\n")
     );
+
     vec![
         operand("url", "URL", url),
         option("s", "HOST", "Host of the monitoring port").conflicts_with("url"),
@@ -212,13 +214,12 @@ fn normalize_dashes(arg: &str) -> String {
         return arg.to_owned();
     };
     let name = flag.split_once('=').map_or(flag, |(name, _)| name);
-    match name.len() {
-        0 => arg.to_owned(),
-        // A negative number.
-        _ if flag.starts_with(|first: char| first.is_ascii_digit()) => arg.to_owned(),
-        1 => format!("-{flag}"),
-        _ => format!("--{flag}"),
+    let is_negative_number = flag.starts_with(|first: char| first.is_ascii_digit());
+    if name.is_empty() || is_negative_number {
+        return arg.to_owned();
     }
+    let dashes = if name.len() == 1 { "-" } else { "--" };
+    format!("{dashes}{flag}")
 }
 
 fn parse_interval(text: &str) -> Result<f64, String> {
@@ -266,6 +267,7 @@ fn normalize_url(url: &str) -> Result<String, ParseError> {
         format!("http://{url}")
     };
     let full_url = full_url.trim_end_matches('/');
+
     let uri: ureq::http::Uri = full_url.parse().map_err(|_| invalid("it is not a URL"))?;
     if !matches!(uri.scheme_str(), Some("http" | "https")) {
         return Err(invalid("it must be http or https"));
@@ -287,6 +289,7 @@ fn normalize_url(url: &str) -> Result<String, ParseError> {
     if uri.query().is_some() {
         return Err(invalid("it must not have a query"));
     }
+
     // Add the default port only to a bare host name, without a scheme, port or path.
     let has_port = uri.port().is_some() || uri.scheme_str() == Some("https");
     if has_port || uri.path().len() > 1 || url.contains("://") {

@@ -32,6 +32,7 @@ pub(super) fn show(
     for signal in [SIGINT, SIGTERM, SIGHUP] {
         signal_hook::flag::register(signal, Arc::clone(&is_stopped)).map_err(terminal_error)?;
     }
+
     // Check this up front, because `is_terminal` returns false once the terminal has hung up.
     let reads_stdin = io::stdin().is_terminal();
     let mut terminal = ratatui::try_init().map_err(terminal_error)?;
@@ -43,6 +44,7 @@ pub(super) fn show(
         reads_stdin,
     };
     let result = view.run(&mut terminal, fetcher, &is_stopped);
+
     if reads_stdin && !io::stdin().is_terminal() {
         // The terminal has hung up, so nothing can be restored. Dropping a `DefaultTerminal` would
         // panic when it fails to print its error.
@@ -75,6 +77,7 @@ impl View {
         // returned several keys.
         let mut timeout = POLL_TIMEOUT;
         let mut interest = PollFlags::IN;
+
         while !is_stopped.load(Ordering::Relaxed) {
             while let Some(result) = fetcher.try_recv() {
                 match result {
@@ -86,12 +89,14 @@ impl View {
                     *rounds -= 1;
                 }
             }
+
             if self.state.options.with_names {
                 if needs_redraw {
                     self.names.start_lookups(&self.state);
                 }
                 needs_redraw |= self.names.update(&mut self.state);
             }
+
             if needs_redraw {
                 let page_rows = draw::page_rows(terminal.size()?.height);
                 self.input.clamp_scroll(page_rows, self.state.row_count());
@@ -101,6 +106,7 @@ impl View {
             if self.rounds_left == Some(0) {
                 break;
             }
+
             let mut ready = PollFlags::empty();
             if self.reads_stdin {
                 ready = poll_terminal(interest, timeout)?;
@@ -126,6 +132,7 @@ impl View {
             if !has_event {
                 continue;
             }
+
             needs_redraw = true;
             // A resize only needs a redraw.
             if let Event::Key(key) = event::read()?

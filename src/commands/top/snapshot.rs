@@ -19,6 +19,7 @@ pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String
         text.push_str(line);
         text.push('\n');
     };
+
     match delimiter {
         None => {
             let (titles, lines) = table.aligned(None);
@@ -37,6 +38,7 @@ pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String
                 let titles: Vec<&str> = std::iter::once("ROUND").chain(titles).collect();
                 push(&join_cells(&titles, delimiter));
             }
+
             let number = (u64::from(round) + 1).to_string();
             for cells in &table.lines {
                 let cells = cells.iter().zip(&table.columns);

@@ -211,6 +211,7 @@ impl State {
             mut streams,
             mut edges,
         } = sample;
+
         // A key press triggers an immediate sample, which may come right after the last one. In
         // that case, keep the older baseline for the rates.
         if at.saturating_sub(self.sampled_at) >= RATE_INTERVAL_MIN {
@@ -219,6 +220,7 @@ impl State {
         // A different server at the same address counts from zero and reuses connection ids.
         self.baseline
             .take_if(|before| before.server_id != server.server_id);
+
         let before = self.baseline.as_ref();
         let elapsed = before.map_or(Duration::ZERO, |before| at.saturating_sub(before.at));
         self.rates =
@@ -226,6 +228,7 @@ impl State {
         if let Some(rates) = self.rates {
             self.history.add(self.sampled_at, at, rates);
         }
+
         let names = &self.host_names;
         let row = |connection: Connection| Row {
             host_name: host_name(names, &connection),
@@ -235,13 +238,15 @@ impl State {
             connection,
         };
         self.rows = connections.list.into_iter().map(row).collect();
+
         self.stream_rows = streams.take_rows(&server.server_name);
-        for row in &mut self.stream_rows {
-            if let Some(before) = before {
+        if let Some(before) = before {
+            for row in &mut self.stream_rows {
                 row.set_rate(&before.streams, elapsed.as_secs_f64());
             }
         }
         self.stream_totals = streams;
+
         if self.options.is_reversed {
             edges.rows.reverse();
         }
@@ -254,6 +259,7 @@ impl State {
                 });
         }
         self.edges = edges;
+
         if self.options.sort == SortKey::Rate {
             // Rows without a rate sort last.
             let rate = |row: &Row| row.rates.map_or(-1.0, Rates::msgs);
@@ -265,6 +271,7 @@ impl State {
             self.stream_rows.reverse();
         }
         self.stream_rows.truncate(self.options.limit as usize);
+
         self.connections_total = connections.total;
         self.server = Some(server);
         self.sampled_at = at;

@@ -181,19 +181,24 @@ impl Streams {
                 }));
             }
         }
+
         // nats-server lists streams in random order.
         rows.sort_cold_by(|left, right| left.key.cmp(&right.key));
+
         // Move each alert that concerns a row into that row, and keep the others. Iterate in
         // reverse, so that a row's worst alert is applied last and wins.
         self.troubles.reverse();
         self.troubles.retain(|alert| {
             let key = alert.key();
-            let index = rows.binary_search_by(|row| row.key.cmp(&key));
-            index
-                .map(|index| rows[index].alert = Some(alert.clone()))
-                .is_err()
+            let Ok(index) = rows.binary_search_by(|row| row.key.cmp(&key)) else {
+                return true;
+            };
+            rows[index].alert = Some(alert.clone());
+            false
         });
         self.troubles.reverse();
+
+        // Order the streams by the worst alert of the stream or its consumers.
         let mut stream_groups: Vec<&[StreamRow]> = rows
             .chunk_by(|left, right| left.key[..2] == right.key[..2])
             .collect();
@@ -228,9 +233,10 @@ impl StreamRow {
     pub(super) fn set_rate(&mut self, before: &MessageCounts, seconds: f64) {
         let before = before.get(&self.key);
         let delta = before.and_then(|before| self.total_messages.checked_sub(*before));
-        self.rate = delta
-            .filter(|_| seconds > 0.0)
-            .map(|delta| number_format::as_float(delta) / seconds);
+        self.rate = match delta {
+            Some(delta) if seconds > 0.0 => Some(number_format::as_float(delta) / seconds),
+            _ => None,
+        };
     }
 }
 

@@ -9,6 +9,7 @@ pub(super) fn server(state: &State) -> Vec<String> {
     let Some(server) = state.server() else {
         return Vec::new();
     };
+
     let mut first_line = format!("NATS server version {}", server.version);
     if !server.trunkline.is_empty() {
         first_line = format!("Trunkline {} ({first_line})", server.trunkline);
@@ -17,6 +18,7 @@ pub(super) fn server(state: &State) -> Vec<String> {
         "  {}  (uptime: {})",
         server.server_name, server.uptime
     ));
+
     let Options {
         raw_bytes,
         raw_counts,
@@ -37,6 +39,7 @@ pub(super) fn server(state: &State) -> Vec<String> {
             number_format::bytes(bytes, raw_bytes),
         )
     };
+
     let traffic = server.traffic;
     vec![
         first_line,

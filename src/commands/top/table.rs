@@ -155,11 +155,13 @@ fn host(row: &Row, options: &Options) -> String {
 }
 
 pub(super) fn address(ip: &str, port: u32) -> String {
-    match port {
+    if port == 0 {
         // A client on a Unix socket has no port.
-        0 => ip.to_owned(),
-        _ if ip.contains(':') => format!("[{ip}]:{port}"),
-        _ => format!("{ip}:{port}"),
+        ip.to_owned()
+    } else if ip.contains(':') {
+        format!("[{ip}]:{port}")
+    } else {
+        format!("{ip}:{port}")
     }
 }
 
@@ -183,12 +185,12 @@ impl Table {
     /// Builds the table that the options select.
     pub(super) fn from_state(state: &State) -> Table {
         let options = &state.options;
-        match options.with_streams {
-            _ if options.with_edges => {
-                Table::from_rows(edges::COLUMNS, &state.edges().rows, options)
-            }
-            true => Table::from_rows(&state.stream_totals().columns(), state.streams(), options),
-            false => Table::of_connections(state.rows(), options),
+        if options.with_edges {
+            Table::from_rows(edges::COLUMNS, &state.edges().rows, options)
+        } else if options.with_streams {
+            Table::from_rows(&state.stream_totals().columns(), state.streams(), options)
+        } else {
+            Table::of_connections(state.rows(), options)
         }
     }
 
