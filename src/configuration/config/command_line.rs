@@ -155,6 +155,7 @@ fn parse_action(
     } else {
         None
     };
+
     let is_streaming_flag = |flag: &Flag| STREAMING.iter().any(|row| std::ptr::eq(row, flag.row));
     let has_streaming = identity.is_streaming_server() || flags.iter().any(is_streaming_flag);
     // For nats-streaming-server, `max_subs` limits a channel rather than a NATS client.
@@ -163,15 +164,17 @@ fn parse_action(
             flag.row = channel_row;
         }
     }
+
     let mut builder = OptionsBuilder::default();
     let mut action_flags = ActionFlags::default();
     for flag in &flags {
-        let stored = flag.store(&mut builder);
-        stored.map_err(|error| bad_value(flag, &error))?;
+        flag.store(&mut builder)
+            .map_err(|error| bad_value(flag, &error))?;
         if let OptionKind::Request(request) = flag.row.kind {
             action_flags.record(request, flag)?;
         }
     }
+
     if action_flags.version {
         return Ok(Action::Version);
     }
@@ -181,6 +184,7 @@ fn parse_action(
     if action_flags.tls_help {
         return Ok(Action::TlsHelp);
     }
+
     match words.first().map(|word| word.to_lowercase()).as_deref() {
         None => {}
         Some("help") => return Ok(Action::Help(words.split_off(1))),
@@ -199,12 +203,14 @@ fn parse_action(
             return Ok(Action::Command { name, words });
         }
     }
+
     if let Some(text) = action_flags.signal {
         return parse_signal(&text).map(Action::Signal);
     }
     if action_flags.reload_path.is_some() && !action_flags.check {
         return Err("--test_reload can only be used together with -t".to_owned());
     }
+
     // As in nats-streaming-server, a single file configures both the server and streaming.
     if let Some(path) = action_flags
         .config
@@ -222,10 +228,12 @@ fn parse_action(
             flags: Flags(flags),
         })));
     }
+
     if action_flags.check {
         let text = "must specify [-c, --config] option to check configuration file syntax";
         return Err(text.to_owned());
     }
+
     builder.streaming.is_enabled = has_streaming;
     builder.streaming.read_key_variable(environment);
     builder
@@ -311,6 +319,7 @@ fn normalise(arguments: &[OsString]) -> Result<Vec<String>, String> {
         };
         words.push(word);
     }
+
     let mut normalised = Vec::with_capacity(words.len() + 1);
     let mut words = words.into_iter().peekable();
     while let Some(word) =
@@ -323,6 +332,7 @@ fn normalise(arguments: &[OsString]) -> Result<Vec<String>, String> {
         if flag.is_empty() || flag.starts_with(['-', '=']) {
             return Err(format!("bad flag syntax: {word}"));
         }
+
         let (name, value) = match flag.split_once('=') {
             Some((name, value)) => (name, Some(value)),
             None => (flag, None),
@@ -330,6 +340,7 @@ fn normalise(arguments: &[OsString]) -> Result<Vec<String>, String> {
         let Some(row) = find_flag(name) else {
             return Err(unknown_flag(name));
         };
+
         let value = match value {
             Some(value) => value,
             None if row.is_switch() => "true",
@@ -339,6 +350,7 @@ fn normalise(arguments: &[OsString]) -> Result<Vec<String>, String> {
         };
         normalised.push(format!("--{name}={value}"));
     }
+
     words.next_if(|word| *word == "--");
     normalised.push("--".to_owned());
     normalised.extend(words.map(str::to_owned));

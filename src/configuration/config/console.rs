@@ -52,13 +52,10 @@ impl Console {
     /// The reason for the rejection, and how the operator can allow the request.
     pub fn check_request(&self, host: &str, origin: Option<&str>) -> Result<(), String> {
         let host_origin = Origin::from_host(host, self.tls.is_some());
-        let is_listed = |host_origin: &Origin| {
-            self.allowed_origins
-                .iter()
-                .any(|it| it.host == host_origin.host)
-        };
         let Some(host_origin) = host_origin.filter(|host_origin| {
-            is_safe_host(&host_origin.host, &self.host) || is_listed(host_origin)
+            let mut listed = self.allowed_origins.iter();
+            is_safe_host(&host_origin.host, &self.host)
+                || listed.any(|allowed| allowed.host == host_origin.host)
         }) else {
             return Err(format!(
                 "the host {} is not allowed: open the console by an IP address or as localhost, \
@@ -66,6 +63,7 @@ impl Console {
                 quote_value(host)
             ));
         };
+
         let is_allowed = |origin: Origin| {
             self.allowed_origins.contains(&origin)
                 || origin == host_origin && is_safe_host(&host_origin.host, &self.host)

@@ -32,7 +32,11 @@ pub(super) fn choose(environment: &dyn ConfigEnv) -> PathBuf {
 
 /// The place for a program's data, by the conventions of systemd and of the XDG specification.
 fn lasting_directory(environment: &dyn ConfigEnv) -> PathBuf {
-    let absolute_path = |name: &str| environment.variable(name).filter(|it| it.starts_with('/'));
+    let absolute_path = |name: &str| {
+        environment
+            .variable(name)
+            .filter(|path| path.starts_with('/'))
+    };
 
     // systemd separates several directories with colons.
     if let Some(list) = absolute_path("STATE_DIRECTORY") {

@@ -38,6 +38,14 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     }
 }
 
+/// Like [`parse_duration`], but follows Go in rejecting a bare number other than `0`.
+pub(super) fn parse_duration_with_unit(text: &str) -> Option<Duration> {
+    if text != "0" && !text.ends_with(char::is_alphabetic) {
+        return None;
+    }
+    parse_duration(text)
+}
+
 /// Converts a decimal number of units to nanoseconds, truncating as Go does.
 fn number_to_nanos(number: &str, unit_nanos: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));

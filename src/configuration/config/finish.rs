@@ -46,6 +46,7 @@ impl OptionsBuilder {
             mut cluster,
             cluster_port,
         } = self;
+
         listen_on_unix_socket(&mut options)?;
         options.tls = tls_flags.apply(options.tls)?;
         match (auth_timeout, &options.tls) {
@@ -54,6 +55,7 @@ impl OptionsBuilder {
             (None, Some(tls)) => options.auth_timeout = tls.timeout + Duration::from_secs(1),
             (None, None) => {}
         }
+
         let conflict = |text: &str| {
             Err(OptionConflict {
                 keys: CREDENTIAL_KEYS,
@@ -71,13 +73,14 @@ impl OptionsBuilder {
             (true, false, true) => return conflict("a password needs a user"),
             _ => return conflict("Cannot have a user/pass and token"),
         };
+
+        if trust.is_some() && !options.oidc.is_empty() {
+            return Err(OptionConflict {
+                keys: &["authorization.oidc"],
+                text: "operators do not allow oidc: accounts sign their own users".to_owned(),
+            });
+        }
         options.auth = match single_login {
-            _ if trust.is_some() && !options.oidc.is_empty() => {
-                return Err(OptionConflict {
-                    keys: &["authorization.oidc"],
-                    text: "operators do not allow oidc: accounts sign their own users".to_owned(),
-                });
-            }
             Auth::None if users.is_empty() && options.oidc.is_empty() => match trust {
                 Some(trust) => Auth::Operators(Arc::new(trust)),
                 None => Auth::None,
@@ -96,12 +99,14 @@ impl OptionsBuilder {
             Auth::Token(_) => return conflict("Can not have a token and a users array"),
             _ => return conflict("Can not have a single user/pass and a users array"),
         };
+
         if store_dir.is_some() {
             jetstream.store_dir = store_dir;
         }
         if jetstream.store_dir.is_none() && (jetstream_enabled || streaming.is_enabled) {
             jetstream.default_dir = default_store::choose(environment);
         }
+
         let streaming_conflict = |text| OptionConflict {
             keys: &["streaming"],
             text,
@@ -111,21 +116,28 @@ impl OptionsBuilder {
                 .prepare(&mut jetstream, options.port)
                 .map_err(streaming_conflict)?;
         }
+
         let is_jetstream_off = !jetstream_enabled && !streaming.is_enabled;
         options.asks_hub = is_jetstream_off && jetstream.will_extend && jetstream.domain.is_empty();
         let joins_hub_domain = is_jetstream_off && shares_system_account(&options);
-        options.joined_domain =
-            Some(jetstream.domain.clone()).filter(|it| joins_hub_domain && !it.is_empty());
+        let has_domain = joins_hub_domain && !jetstream.domain.is_empty();
+        options.joined_domain = has_domain.then(|| jetstream.domain.clone());
         options.jetstream = (jetstream_enabled || streaming.is_enabled).then_some(jetstream);
+
         resolve_cluster_name(&options, &mut cluster, cluster_port)?;
-        options.cluster_name_without_port = cluster.name.clone().filter(|_| cluster_port.is_none());
+        options.cluster_name_without_port = match cluster_port {
+            Some(_) => None,
+            None => cluster.name.clone(),
+        };
         options.cluster = finish_cluster(cluster, cluster_port)?;
         override_sync_interval(&mut options);
         enable_global_account_jetstream(&mut options);
+
         if streaming.is_enabled {
             let finished = streaming.finish(&mut options).map_err(streaming_conflict)?;
             options.streaming = Some(Arc::new(finished));
         }
+
         map_domain(&mut options);
         map_default_domains(&mut options);
         options.trace_verbose &= options.trace;
@@ -145,12 +157,13 @@ fn resolve_cluster_name(
     let gateway_name = options.gateway.as_ref().map(|gateway| gateway.name.clone());
     let has_remotes = |leaf: &Leafnodes| !leaf.remotes.is_empty() && port.is_none();
     let is_lone_leaf = options.leafnodes.as_ref().is_some_and(has_remotes);
-    let server_name = options.server_name.clone().filter(|_| is_lone_leaf);
-    cluster.name = cluster
-        .name
-        .take()
-        .or_else(|| gateway_name.clone())
-        .or(server_name);
+    if cluster.name.is_none() {
+        cluster.name.clone_from(&gateway_name);
+    }
+    if cluster.name.is_none() && is_lone_leaf {
+        cluster.name.clone_from(&options.server_name);
+    }
+
     let text = if gateway_name.is_some() && gateway_name != cluster.name {
         "cluster name conflicts between cluster and gateway definitions"
     } else if options.has_leafs_or_gateways() && cluster.name.as_deref() == Some("_") {
@@ -274,7 +287,7 @@ impl Options {
     /// disabled.
     pub fn may_join_domain(&self) -> bool {
         let jetstream = self.jetstream.as_ref();
-        jetstream.is_some_and(|it| !it.domain.is_empty() && !it.never_extends)
+        jetstream.is_some_and(|settings| !settings.domain.is_empty() && !settings.never_extends)
             && self.streaming.is_none()
             && shares_system_account(self)
     }
@@ -298,8 +311,9 @@ fn shares_system_account(options: &Options) -> bool {
 /// Maps the JetStream requests of accounts without JetStream to their default domains.
 fn map_default_domains(options: &mut Options) {
     for (index, account) in options.accounts.iter_mut().enumerate() {
+        let is_system = index == options.system_account.index();
         let joined = options.joined_domain.as_ref();
-        let joined = joined.filter(|_| index != options.system_account.index());
+        let joined = if is_system { None } else { joined };
         map_default_domain(account, &options.default_js_domains, joined);
     }
 }
@@ -362,6 +376,7 @@ const CREDENTIAL_KEYS: &[&str] = &[
 fn check(options: &Options) -> Result<(), OptionConflict> {
     check_names(options, &options.rate_limits.shared, &["rate_limits"])?;
     check_names(options, &options.slow_consumers, &["slow_consumers"])?;
+
     let conflict = |keys, text| Err(OptionConflict { keys, text });
     if options.lame_duck_grace_period >= options.lame_duck_duration {
         let grace = options.lame_duck_grace_period;
@@ -375,6 +390,7 @@ fn check(options: &Options) -> Result<(), OptionConflict> {
             ),
         );
     }
+
     if usize::try_from(options.max_payload).is_ok_and(|payload| payload > options.max_pending) {
         let payload = options.max_payload;
         let pending = options.max_pending;
@@ -383,6 +399,7 @@ fn check(options: &Options) -> Result<(), OptionConflict> {
             format!("max_payload ({payload}) cannot be higher than max_pending ({pending})"),
         );
     }
+
     let system = options.accounts.get(options.system_account.index());
     if options.jetstream.is_some() && system.is_some_and(|account| account.jetstream.is_some()) {
         let text = "Not allowed to enable JetStream on the system account".to_owned();
@@ -398,6 +415,7 @@ fn check(options: &Options) -> Result<(), OptionConflict> {
     {
         return conflict(&["unix_socket"], format!("unix_socket: {reason}"));
     }
+
     let websocket = options.websocket.as_ref();
     let websocket_no_auth_user = websocket.and_then(|websocket| websocket.no_auth_user.as_ref());
     let cookie = websocket.map_or("", |websocket| websocket.cookies.jwt.as_str());
@@ -405,6 +423,7 @@ fn check(options: &Options) -> Result<(), OptionConflict> {
         let text = "trusted operators or trusted keys configuration is required for JWT authentication via cookie";
         return conflict(&["websocket"], format!("{text} {}", go_quote(cookie)));
     }
+
     check_replication(options)?;
     check_mqtt(options)?;
     check_callout(options)?;
@@ -451,6 +470,7 @@ fn check_replication(options: &Options) -> Result<(), OptionConflict> {
     let (Some(cluster), Some(_)) = (cluster, &options.jetstream) else {
         return Ok(());
     };
+
     let is_unset = |name: &Option<String>| name.as_deref().is_none_or(str::is_empty);
     let is_reserved =
         |account: &Account| account.name == RAFT_ACCOUNT && account.jetstream.is_some();
@@ -476,6 +496,7 @@ fn check_replication(options: &Options) -> Result<(), OptionConflict> {
     } else {
         return Ok(());
     };
+
     let text = match options.streaming {
         Some(_) => format!("streaming keeps its channels in JetStream, and {text}"),
         None => text.to_owned(),
@@ -534,8 +555,8 @@ fn check_names<T>(
     settings: &ByName<T>,
     keys: &'static [&'static str],
 ) -> Result<(), OptionConflict> {
+    let has_external_users = options.auth_callout.is_some() || !options.oidc.is_empty();
     let is_user = |name: &String| match &options.auth {
-        _ if options.auth_callout.is_some() || !options.oidc.is_empty() => true,
         Auth::Operators(_) => true,
         Auth::Users(users) => users.iter().any(|user| user.has_name(name)),
         Auth::UserPassword { user, .. } => user == name,
@@ -545,18 +566,19 @@ fn check_names<T>(
         Some(_) => nkeys::KeyPair::from_public_key(name).is_ok(),
         None => options.accounts.iter().any(|account| account.name == *name),
     };
-    let user = settings.users.keys().find(|name| !is_user(name));
-    let account = settings.accounts.keys().find(|name| !is_account(name));
-    let text = match (
-        user.map(|name| quote_value(name)),
-        account.map(|name| quote_value(name)),
-    ) {
-        (Some(name), _) => format!("there is no user {name}"),
-        (_, Some(name)) if options.trust().is_some() => {
-            format!("{name} is not the public key of an account")
+
+    let text = if !has_external_users
+        && let Some(name) = settings.users.keys().find(|name| !is_user(name))
+    {
+        format!("there is no user {}", quote_value(name))
+    } else if let Some(name) = settings.accounts.keys().find(|name| !is_account(name)) {
+        let name = quote_value(name);
+        match options.trust() {
+            Some(_) => format!("{name} is not the public key of an account"),
+            None => format!("there is no account {name}"),
         }
-        (_, Some(name)) => format!("there is no account {name}"),
-        (None, None) => return Ok(()),
+    } else {
+        return Ok(());
     };
     let text = format!("{}: {text}", keys[0]);
     Err(OptionConflict { keys, text })

@@ -205,26 +205,26 @@ impl Jetstream {
             ),
             format!("  Store Directory: {:?}", self.display_directory()),
         ];
+
         if self.keys.key.is_some() {
             lines.push(format!("  Encryption:      {}", self.keys.cipher.name()));
         }
-        lines.extend(
-            self.archive
-                .iter()
-                .map(|it| format!("  Archive:         {}", it.url())),
-        );
+        if let Some(archive) = &self.archive {
+            lines.push(format!("  Archive:         {}", archive.url()));
+        }
         if !self.domain.is_empty() {
             lines.push(format!("  Domain:          {}", self.domain));
         }
-        lines.push(match self.sync_interval {
-            _ if self.durability == Some(Durability::Written) => {
-                "  Synced:          just after each acknowledgement".to_owned()
+
+        let synced = if self.durability == Some(Durability::Written) {
+            "just after each acknowledgement".to_owned()
+        } else {
+            match self.sync_interval {
+                SyncInterval::Always => "before each acknowledgement".to_owned(),
+                SyncInterval::Every(interval) => format!("every {}", GoDuration(interval)),
             }
-            SyncInterval::Always => "  Synced:          before each acknowledgement".to_owned(),
-            SyncInterval::Every(interval) => {
-                format!("  Synced:          every {}", GoDuration(interval))
-            }
-        });
+        };
+        lines.push(format!("  Synced:          {synced}"));
         lines
     }
 
@@ -300,12 +300,14 @@ pub fn map_default_domain(
     joined: Option<&String>,
 ) {
     let configured = domains.get(&account.name);
-    let domain = configured
-        .filter(|_| account.jetstream.is_none())
-        .or(joined);
+    let domain = match account.jetstream {
+        Some(_) => joined,
+        None => configured.or(joined),
+    };
     let Some(domain) = domain.filter(|name| !name.is_empty() && !account.is_removed) else {
         return;
     };
+
     let mappings = API_SUBJECTS.iter().map(|(prefix, subject)| Mapping {
         source: format!("{prefix}{subject}"),
         destinations: vec![Destination {

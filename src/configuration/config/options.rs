@@ -72,9 +72,10 @@ impl Options {
 
     /// The access rules for leaf nodes that connect to the leaf node port or over WebSocket.
     fn leaf_access<'a>(&'a self, leaf: &'a Leafnodes, kind: ConnectionType) -> Access<'a> {
-        let websocket = self.websocket.as_ref();
-        let websocket = websocket.filter(|_| kind == ConnectionType::LeafnodeWebsocket);
-        let listener_user = websocket.and_then(|block| block.no_auth_user.as_deref());
+        let listener_user = match (&self.websocket, kind) {
+            (Some(block), ConnectionType::LeafnodeWebsocket) => block.no_auth_user.as_deref(),
+            _ => None,
+        };
         let client_access = Access {
             no_auth_user: listener_user.or(self.no_auth_user.as_deref()),
             maps_certificates: leaf.tls.as_ref().is_some_and(|tls| tls.map),
@@ -169,11 +170,13 @@ impl Options {
             [ConnectionType::Mqtt, ConnectionType::MqttWebsocket]
                 .map(|kind| (kind, auth, block.no_auth_user.as_deref()))
         });
+
         let client_access = self.access();
         let leaf_accesses = self.leaf_port().into_iter().flat_map(|leaf| {
             [ConnectionType::Leafnode, ConnectionType::LeafnodeWebsocket]
                 .map(|kind| (kind, self.leaf_access(leaf, kind)))
         });
+
         websocket
             .into_iter()
             .chain(gateway)
@@ -256,6 +259,7 @@ impl Options {
                     .to_owned(),
             );
         }
+
         let stores = usize::from(self.mqtt.as_ref().map_or(0, |mqtt| mqtt.session_stores));
         // Each store may exceed its share of a client's backlog by one redelivered and one new
         // message.
@@ -267,6 +271,7 @@ impl Options {
                  max_payload"
             ));
         }
+
         match &self.auth {
             Auth::UserPassword { password, .. } if password.is_empty() => warnings.push(
                 "The configured user has no password: a client can log in with the name \
@@ -284,6 +289,7 @@ impl Options {
                 go_quote(name)
             ));
         }
+
         let websocket = self.websocket.as_ref();
         if (self.tls.as_ref()).is_some_and(|tls| tls.handshake_first == HandshakeFirst::Always) {
             let text =
@@ -299,16 +305,16 @@ impl Options {
                 "The user or token of the websocket block has no effect with operators".to_owned(),
             );
         }
+
         if self.unix_socket.is_none() && self.has_peer_credential_users() {
             warnings.push(
                 "Users with peer_user or peer_group cannot connect: there is no unix_socket"
                     .to_owned(),
             );
         }
-        if self
-            .http_gateway
-            .as_ref()
-            .is_some_and(|gateway| gateway.tls.is_none())
+
+        if let Some(gateway) = &self.http_gateway
+            && gateway.tls.is_none()
         {
             warnings.push("The HTTP gateway has no TLS: passwords travel unencrypted".to_owned());
         }
@@ -317,13 +323,15 @@ impl Options {
                 None => Some("passwords travel unencrypted, and its lists need no login"),
                 Some(tls) => (!tls.verify).then_some("its lists need no login"),
             };
-            warnings.extend(risk.map(|description| {
-                format!("The console listens on {}: {description}", console.host)
-            }));
+            if let Some(risk) = risk {
+                warnings.push(format!("The console listens on {}: {risk}", console.host));
+            }
         }
+
         warnings.extend(self.unverified_dials().map(|description| {
             format!("TLS certificate chain and hostname of solicited {description} will not be verified. DO NOT USE IN PRODUCTION!")
         }));
+
         let jetstream = self.jetstream.as_ref();
         if jetstream.is_some_and(|jetstream| jetstream.directory().starts_with(TEMPORARY_DIRECTORY))
         {
@@ -331,8 +339,10 @@ impl Options {
                 "Temporary storage directory used, data could be lost on system reboot".to_owned(),
             );
         }
-        if jetstream.is_some_and(|jetstream| jetstream.ignores_sync_interval) {
-            let text = match jetstream.and_then(|it| it.durability) {
+        if let Some(jetstream) = jetstream
+            && jetstream.ignores_sync_interval
+        {
+            let text = match jetstream.durability {
                 Some(_) => "sync_interval has no effect when durability is set",
                 None => {
                     "sync_interval has no effect in a cluster: each write is synced before its \
@@ -341,6 +351,7 @@ impl Options {
             };
             warnings.push(text.to_owned());
         }
+
         if self.trust().is_some() && self.system_account == AccountId::SYSTEM {
             warnings.push("Trusted Operators should utilize a System Account".to_owned());
         }
@@ -351,6 +362,7 @@ impl Options {
                 GoDuration(LAME_DUCK_DURATION_MIN)
             ));
         }
+
         warnings.extend(self.flag_notes.iter().cloned());
         warnings.extend(self.config_file.iter().flat_map(|file| file.notes.clone()));
         warnings

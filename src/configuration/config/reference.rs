@@ -28,6 +28,7 @@ pub fn reference() -> String {
         if rows.peek().is_none() {
             continue;
         }
+
         let _ = write!(
             text,
             "### {title}\n\n| key | flag | value | default | on reload | what it does |\n|---|---|---|---|---|---|\n"
@@ -37,6 +38,7 @@ pub fn reference() -> String {
         }
         text.push('\n');
     }
+
     text.push_str("### Commands\n\n| flag | what it does |\n|---|---|\n");
     for row in rows() {
         if matches!(row.kind, OptionKind::Request(_)) {
@@ -44,6 +46,7 @@ pub fn reference() -> String {
         }
     }
     text.push('\n');
+
     for heading in BLOCK_HEADINGS {
         let _ = write!(
             text,
@@ -56,15 +59,18 @@ pub fn reference() -> String {
         }
         text.push('\n');
     }
+
     text.push_str("### Without effect\n\n| key or flag | why it may be ignored |\n|---|---|\n");
     for row in rows().filter(|row| row.group == Group::Ignored) {
         let _ = writeln!(text, "| {} | {} |", names(row), one_line(row.help));
     }
+
     text.push_str("\n### Of NATS Streaming, refused\n\n");
     text.push_str("| key or flag, unless `false` or empty | instead |\n|---|---|\n");
     for row in rows().filter(|row| row.group == Group::Replaced) {
         let _ = writeln!(text, "| {} | {} |", names(row), one_line(row.help));
     }
+
     text.push_str("\n### Not supported yet\n\n");
     text.push_str("A block that asks for nothing, such as `mqtt {}`, gets only a warning.\n\n");
     let rejected = || rows().filter(|row| row.group == Group::Unsupported && !row.keys.is_empty());
@@ -72,6 +78,7 @@ pub fn reference() -> String {
     for row in rejected().filter(|row| !is_windows_only(row)) {
         push_unsupported(&mut text, row);
     }
+
     text.push_str("\n### Only on Windows\n\n");
     text.push_str("nats-server has a TPM and a certificate store only on Windows. ");
     text.push_str("Trunkline runs only on Linux, so it\nrefuses their keys.\n\n");

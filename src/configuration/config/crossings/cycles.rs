@@ -115,6 +115,7 @@ impl Search<'_> {
         if self.visited.contains(&state) {
             return Ok(());
         }
+
         self.path.push(account);
         let edges = self.edges;
         if let Some(edges) = edges.get(&account) {
@@ -134,6 +135,7 @@ impl Search<'_> {
             }
         }
         self.path.pop();
+
         self.visited.insert(state);
         Ok(())
     }

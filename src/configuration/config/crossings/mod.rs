@@ -107,11 +107,13 @@ impl ExportIndex {
                 "Error adding {kind_name} export {subject}: {reason}"
             ));
         }
+
         let exports = &mut accounts[account.index()].exports;
-        let (tries, budget) = if is_stream {
-            (&mut self.streams, &mut self.budget)
+        let budget = &mut self.budget;
+        let tries = if is_stream {
+            &mut self.streams
         } else {
-            (&mut self.services, &mut self.budget)
+            &mut self.services
         };
         let exported = tries.entry(account).or_default();
         let index = match exported.get(&export.subject) {
@@ -125,6 +127,7 @@ impl ExportIndex {
                 exports.len() - 1
             }
         };
+
         let checked = check_latency(&exports[index], exported, self.has_system_account, budget);
         checked.map_err(|reason| {
             if let ExportKind::Service { latency, .. } = &mut exports[index].kind {
@@ -171,19 +174,16 @@ impl ExportIndex {
         request: &ImportRequest<'_>,
     ) -> Result<ResolvedImport, String> {
         let importer = &accounts[request.importer.index()].name;
-        let is_allowed = |index: usize| {
+        let is_allowed = self.find_export(request)?.is_some_and(|index| {
             let export = &accounts[request.exporter.index()].exports[index];
-            allows(
-                export,
-                &request.remote_pattern(),
-                request.importer,
-                importer,
-            )
-        };
-        if !self.find_export(request)?.is_some_and(is_allowed) {
+            let pattern = request.remote_pattern();
+            allows(export, &pattern, request.importer, importer)
+        });
+        if !is_allowed {
             let kind = kind_name(request.kind);
             return Err(format!("{kind} import not authorized"));
         }
+
         let (to, local) = local_subject(request)?;
         Ok(ResolvedImport {
             import: Import {
@@ -269,6 +269,7 @@ impl Imports {
                 rejected.push((tag, reason));
                 continue;
             }
+
             let graph = if is_stream {
                 &mut self.streams
             } else {
@@ -311,14 +312,12 @@ fn merge(export: &mut Export, duplicate: Export) {
     if duplicate.accounts.is_some() || duplicate.account_token_position > 0 {
         export.account_token_position = duplicate.account_token_position;
     }
-    if let Some(extra_accounts) = duplicate.accounts {
+    if let Some(mut extra_accounts) = duplicate.accounts {
         let accounts = export.accounts.get_or_insert_default();
-        let new = extra_accounts
-            .into_iter()
-            .filter(|id| !accounts.contains(id));
-        let new: Vec<AccountId> = new.collect();
-        accounts.extend(new);
+        extra_accounts.retain(|id| !accounts.contains(id));
+        accounts.extend(extra_accounts);
     }
+
     export.allow_trace |= duplicate.allow_trace;
     if let (
         ExportKind::Service {
@@ -359,6 +358,7 @@ fn check_latency(
     else {
         return Ok(());
     };
+
     if !has_system_account {
         return Err("system account not setup");
     }
@@ -411,6 +411,7 @@ fn local_subject(request: &ImportRequest<'_>) -> Result<(Option<String>, String)
     if !subjects::is_pattern(&local) {
         return Err("invalid subject".to_owned());
     }
+
     if subjects::is_literal(remote) {
         // With a literal remote subject, a service import may keep a wildcard local subject: all
         // its requests go to that one subject.
@@ -422,6 +423,7 @@ fn local_subject(request: &ImportRequest<'_>) -> Result<(Option<String>, String)
             _ => Ok((Some(local.clone()), local)),
         };
     }
+
     let transform_error = |reason: &dyn std::fmt::Display| {
         let kind = kind_name(request.kind);
         let remote = quote_value(remote);
@@ -430,8 +432,8 @@ fn local_subject(request: &ImportRequest<'_>) -> Result<(Option<String>, String)
             "failed to create mapping transform for {kind} import subject from {remote} to {local}: {reason}"
         )
     };
-    let transform = Transform::compile_strict(remote, &number_wildcards(&local));
-    let transform = transform.map_err(|error| transform_error(&error))?;
+    let transform = Transform::compile_strict(remote, &number_wildcards(&local))
+        .map_err(|error| transform_error(&error))?;
     if transform.reverse().is_none() {
         return Err(transform_error(&"it cannot be reversed"));
     }
@@ -446,7 +448,7 @@ fn substitute_wildcards(pattern: &str, subject: &str) -> Option<String> {
         .split('.')
         .enumerate()
         .map(|(at, token)| match token {
-            "*" => subject_tokens.get(at).map(|it| (*it).to_owned()),
+            "*" => subject_tokens.get(at).map(|literal| (*literal).to_owned()),
             ">" => subject_tokens
                 .get(at)
                 .map(|_| subject_tokens[at..].join(".")),

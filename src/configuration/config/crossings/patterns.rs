@@ -102,6 +102,7 @@ impl<T> PatternTrie<T> {
         budget: &mut SearchBudget,
     ) -> Result<&[T], Exhausted> {
         let query: Vec<&[u8]> = tokens(pattern.as_bytes()).collect();
+
         // A stack of `(node, tokens consumed)`. A `>` consumes all remaining tokens.
         let mut stack = vec![(0, 0)];
         while let Some((node_index, consumed)) = stack.pop() {
@@ -113,6 +114,7 @@ impl<T> PatternTrie<T> {
                 }
                 return Ok(&node.values);
             };
+
             let mut push_child = |token: &[u8], consumed| {
                 stack.extend(node.children.get(token).map(|next| (*next, consumed)));
             };
@@ -144,10 +146,12 @@ impl<T> PatternTrie<T> {
             budget.spend()?;
             let node = &self.nodes[node_index];
             let query_token = query.get(consumed).copied();
+
             // Either `pattern` ends here, or its final `>` has matched at least one token.
             if consumed >= query.len() {
                 found.extend(&node.values);
             }
+
             match query_token {
                 None if query.last() == Some(&&b">"[..]) => {
                     stack.extend(node.children.values().map(|next| (*next, consumed)));

@@ -109,12 +109,10 @@ fn read_fields<'a>(
             "msg_trace" => account.message_trace = message_trace(reader, &child),
             "jetstream" => {
                 account.jetstream = jetstream::read_account_block(reader, &child);
-                let disabled_account = account.jetstream.is_none().then(|| account.name.clone());
-                reader
-                    .builder
-                    .streaming
-                    .without_jetstream
-                    .extend(disabled_account);
+                if account.jetstream.is_none() {
+                    let streaming = &mut reader.builder.streaming;
+                    streaming.without_jetstream.push(account.name.clone());
+                }
             }
             // `reader.fields` yields only the keys in the option table.
             _ => child.unreachable_type(),

@@ -22,6 +22,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Archive {
             );
         }
     }
+
     let has_field = |name: &str| children.iter().any(|child| child.name() == name);
     if !has_field("url") {
         reader.error(
@@ -32,6 +33,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Archive {
         let reason = "the archive needs the region of its bucket, or the endpoint of a store other than Amazon S3";
         reader.error(field.position(), reason);
     }
+
     let encryption = archive
         .server_side_encryption
         .as_deref()
@@ -40,13 +42,13 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Archive {
         let reason = r#"the kms_key_id of the archive needs server_side_encryption: "aws:kms""#;
         reader.error(field.position(), reason);
     }
+
     // In `scheme://host`, the host follows three separators.
-    let host = archive
-        .endpoint
-        .as_deref()
-        .and_then(|it| it.split(['/', ':']).nth(3));
-    let is_ip_address = |it: &str| it.starts_with('[') || it.parse::<Ipv4Addr>().is_ok();
-    if archive.addressing == Some(Addressing::Virtual) && host.is_some_and(is_ip_address) {
+    let endpoint = archive.endpoint.as_deref();
+    if archive.addressing == Some(Addressing::Virtual)
+        && let Some(host) = endpoint.and_then(|url| url.split(['/', ':']).nth(3))
+        && (host.starts_with('[') || host.parse::<Ipv4Addr>().is_ok())
+    {
         let reason =
             "the addressing_style virtual needs an endpoint with a name, not an IP address";
         reader.error(field.position(), reason);
@@ -61,9 +63,8 @@ fn set_field(archive: &mut Archive, child: &Field<'_>) -> Result<(), &'static st
             let requirement = "must be like s3://bucket/prefix, with letters, digits and . _ - between the slashes";
             let path = text
                 .strip_prefix("s3://")
-                .map(|it| it.trim_end_matches('/'));
-            let path = path
-                .filter(|it| it.split('/').all(is_safe_segment))
+                .map(|path| path.trim_end_matches('/'))
+                .filter(|path| path.split('/').all(is_safe_segment))
                 .ok_or(requirement)?;
             let mut names = path.split('/');
             archive.bucket = names.next().unwrap_or_default().to_owned();
@@ -78,9 +79,10 @@ fn set_field(archive: &mut Archive, child: &Field<'_>) -> Result<(), &'static st
             let rest = url
                 .strip_prefix("https://")
                 .or_else(|| url.strip_prefix("http://"));
-            let is_allowed = |it: char| it.is_ascii_alphanumeric() || "._-:[]/".contains(it);
-            rest.filter(|it| it.chars().all(is_allowed))
-                .ok_or(requirement)?;
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-:[]/".contains(c);
+            if !rest.is_some_and(|rest| rest.chars().all(is_allowed)) {
+                return Err(requirement);
+            }
             archive.endpoint = Some(url.to_owned());
         }
         "addressing_style" => {
@@ -92,11 +94,11 @@ fn set_field(archive: &mut Archive, child: &Field<'_>) -> Result<(), &'static st
         }
         "server_side_encryption" => {
             let mut methods = ["AES256", "aws:kms", "aws:kms:dsse"].into_iter();
-            let method = methods.find(|it| it.eq_ignore_ascii_case(text));
+            let method = methods.find(|method| method.eq_ignore_ascii_case(text));
             let method = method.ok_or(r#"must be "AES256", "aws:kms" or "aws:kms:dsse""#)?;
             archive.server_side_encryption = Some(method.to_owned());
         }
-        "kms_key_id" if text.is_empty() || !text.bytes().all(|it| it.is_ascii_graphic()) => {
+        "kms_key_id" if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_graphic()) => {
             return Err("must be the id, the alias or the ARN of a key");
         }
         "kms_key_id" => archive.kms_key_id = Some(text.to_owned()),

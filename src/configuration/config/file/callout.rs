@@ -52,6 +52,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             _ => child.unreachable_type(),
         }
     }
+
     for (is_missing, label) in [
         (callout.issuer.is_empty(), "an issuer"),
         (callout.auth_users.is_empty(), "authorized users"),
@@ -61,6 +62,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             reader.error(field.position(), reason);
         }
     }
+
     reader.builder.options.auth_callout = Some(callout);
 }
 

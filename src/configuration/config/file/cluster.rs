@@ -52,6 +52,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             _ => child.unreachable_type(),
         }
     }
+
     reader.builder.cluster = cluster;
     reader.builder.cluster_port = listen_port;
 }

@@ -5,7 +5,7 @@
 
 use super::accounts::percent;
 use super::{Field, Positioned, Reader, subjects};
-use crate::config::duration::parse_duration;
+use crate::config::duration::parse_duration_with_unit;
 use crate::config::language::{Map, Position, Value};
 use crate::config::quote_value;
 use crate::model::{ExportKind, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency};
@@ -66,6 +66,7 @@ fn read_export<'a>(
             "allow_trace" => fields.allow_trace = child.boolean(),
             _ => child.unreachable_type(),
         }
+
         match child.name() {
             "response_type" | "response_threshold" => {
                 fields.service_only_field = Some(("response", child.position()));
@@ -75,6 +76,7 @@ fn read_export<'a>(
             _ => {}
         }
     }
+
     let (subject, kind) = match kind(&fields) {
         Ok(found) => found,
         Err((error_position, reason)) => {
@@ -87,6 +89,7 @@ fn read_export<'a>(
         reader.error(position, reason);
         return None;
     }
+
     Some(UnresolvedExport {
         position,
         subject: subject.to_owned(),
@@ -175,8 +178,7 @@ fn responses<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<ResponseK
 /// Reads the response threshold. Zero selects the default and yields `None`.
 fn threshold<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
     let text = field.text();
-    let has_unit = text == "0" || text.ends_with(char::is_alphabetic);
-    let duration = parse_duration(text).filter(|_| has_unit);
+    let duration = parse_duration_with_unit(text);
     if duration.is_none() {
         let reason = format!(
             "Expected response threshold to be a parseable time duration, got {}",

@@ -14,6 +14,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     if let Some(note) = no_effect_reason("gateway", field.value()) {
         return reader.warn_no_effect(field.position(), field.key, note);
     }
+
     let mut gateway = Gateway::default();
     let mut listen_port = None;
     for child in reader.fields("gateway", field.map()) {
@@ -34,28 +35,23 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             _ => child.unreachable_type(),
         }
     }
-    let reason = match listen_port {
-        None if gateway.name.is_empty() => {
-            return reader.warn_no_effect(
-                field.position(),
-                field.key,
-                "it has no name and no port",
-            );
-        }
-        _ if gateway.name.is_empty() => "gateway has no name".to_owned(),
-        _ if gateway.name.contains(char::is_whitespace) => {
-            "gateway name cannot contain spaces".to_owned()
-        }
-        None => {
-            let name = quote_value(&gateway.name);
-            format!("gateway {name} has no port specified (select -1 for random port)")
-        }
-        Some(port) => {
-            reader.builder.options.gateway = Some(Gateway { port, ..gateway });
-            return;
-        }
+
+    if gateway.name.is_empty() && listen_port.is_none() {
+        return reader.warn_no_effect(field.position(), field.key, "it has no name and no port");
+    }
+    if gateway.name.is_empty() {
+        return reader.error(field.position(), "gateway has no name");
+    }
+    if gateway.name.contains(char::is_whitespace) {
+        return reader.error(field.position(), "gateway name cannot contain spaces");
+    }
+    let Some(port) = listen_port else {
+        let name = quote_value(&gateway.name);
+        let reason = format!("gateway {name} has no port specified (select -1 for random port)");
+        return reader.error(field.position(), reason);
     };
-    reader.error(field.position(), reason);
+
+    reader.builder.options.gateway = Some(Gateway { port, ..gateway });
 }
 
 fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, gateway: &mut Gateway) {

@@ -152,10 +152,8 @@ impl Reader<'_> {
         let defaults = self.pending.default_permissions.take();
         if let Some(users) = &mut self.pending.users {
             let defaults = defaults.as_ref().map(|defaults| &defaults.value);
-            all_users.append(&mut with_defaults(
-                std::mem::take(&mut users.value),
-                defaults,
-            ));
+            let users = std::mem::take(&mut users.value);
+            all_users.append(&mut with_defaults(users, defaults));
         }
         if let Some(defaults) = defaults
             && all_users.is_empty()
@@ -167,19 +165,20 @@ impl Reader<'_> {
                  in the list of this block, and there are none",
             );
         }
+
         for defined in &mut self.pending.defined {
-            let defaults = self.pending.accounts[defined.id.index()]
-                .default_permissions
-                .as_ref();
-            all_users.append(&mut with_defaults(
-                std::mem::take(&mut defined.users),
-                defaults,
-            ));
+            let account = &self.pending.accounts[defined.id.index()];
+            let defaults = account.default_permissions.as_ref();
+            let users = std::mem::take(&mut defined.users);
+            all_users.append(&mut with_defaults(users, defaults));
         }
+
         for Positioned { position, value } in &mut all_users {
-            let expanded = value.permissions.take().map(|it| it.for_user(value.name()));
-            match expanded.transpose() {
-                Ok(permissions) => value.permissions = permissions,
+            let Some(template) = value.permissions.take() else {
+                continue;
+            };
+            match template.for_user(value.name()) {
+                Ok(permissions) => value.permissions = Some(permissions),
                 Err(reason) => self.error(*position, reason),
             }
         }

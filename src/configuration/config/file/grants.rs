@@ -18,6 +18,7 @@ pub(super) fn read<'a>(
         "buckets" => AssetKind::Bucket,
         _ => AssetKind::ObjectStore,
     };
+
     let mut grants = Vec::new();
     for (name, entry) in field.map().in_order() {
         let rule = format!("{}.{name}", field.name());
@@ -34,6 +35,7 @@ pub(super) fn read<'a>(
                 ),
             );
         }
+
         for (right, patterns) in rights(reader, name, entry) {
             let grant = Right::from_name(right).and_then(|right| {
                 let grant = AssetGrant {
@@ -80,6 +82,7 @@ fn rights<'a>(
         }
         other => invalid_value = Some(other),
     }
+
     if let Some(value) = invalid_value {
         let expected = "rights such as [read, write], or a map of rights to subjects";
         reader.error(entry.position, wrong_type(name, expected, value));

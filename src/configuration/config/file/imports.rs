@@ -50,28 +50,27 @@ fn read_import<'a>(
             "stream" => stream = Some(origin(reader, &child)),
             "service" => service = Some(origin(reader, &child)),
             // As in nats-server, an empty string means unset.
-            "prefix" => {
-                prefix = Some(&child)
-                    .filter(|child| !child.text().is_empty())
-                    .map(positioned_text)
-            }
-            "to" => {
-                to = Some(&child)
-                    .filter(|child| !child.text().is_empty())
-                    .map(positioned_text)
-            }
+            "prefix" if child.text().is_empty() => prefix = None,
+            "prefix" => prefix = Some(positioned_text(&child)),
+            "to" if child.text().is_empty() => to = None,
+            "to" => to = Some(positioned_text(&child)),
             "share" => share = child.boolean(),
             "allow_trace" => trace = Some((child.position(), child.boolean())),
             _ => child.unreachable_type(),
         }
     }
-    if let Some(prefix) = prefix.take_if(|_| stream.is_none() && service.is_some()) {
+
+    if stream.is_none()
+        && service.is_some()
+        && let Some(prefix) = prefix.take()
+    {
         reader.warn_no_effect(
             prefix.position,
             "prefix",
             "a service import has 'to' instead",
         );
     }
+
     let error = match (&stream, &service, &prefix, &to, trace) {
         (None, None, ..) => Some((position, "an import needs a stream or a service")),
         (Some(_), Some(_), ..) => Some((position, "Detected service but already saw a stream")),
@@ -88,6 +87,7 @@ fn read_import<'a>(
         reader.error(position, reason);
         return None;
     }
+
     let to = to.map(|to| to.value.to_owned());
     let is_stream = stream.is_some();
     // The inner `None` is an invalid origin, which has already been reported.

@@ -299,9 +299,10 @@ const DEFAULT_SYNC_INTERVAL: Duration = Duration::from_secs(120);
 impl Reader<'_> {
     /// Rejects a `store_dir` that is set both at the top level and in the `jetstream` block.
     pub(super) fn validate_store_dir(&mut self) {
-        let is_in_both =
-            self.builder.store_dir.is_some() && self.builder.jetstream.store_dir.is_some();
-        if let Some(position) = self.position_of_option("store_dir").filter(|_| is_in_both) {
+        if self.builder.store_dir.is_some()
+            && self.builder.jetstream.store_dir.is_some()
+            && let Some(position) = self.position_of_option("store_dir")
+        {
             self.error(position, "Duplicate \"store_dir\" configuration");
         }
     }

@@ -27,6 +27,7 @@ pub(super) fn read<'a>(
             reader.warn_no_effect(position, "a remote", "it has no URL");
             continue;
         };
+
         let has_same_transport = |url: &LeafUrl| url.is_websocket == first_url.is_websocket;
         if !remote.urls.iter().all(has_same_transport) {
             let reason = "remote leaf node configuration cannot have a mix of websocket and \
@@ -40,6 +41,7 @@ pub(super) fn read<'a>(
                 format!("duplicate remote {first_url} for {account}"),
             );
         }
+
         let value = remote.account.clone();
         let accounts = &mut reader.pending.leafnodes.remote_accounts;
         accounts.push(Positioned { position, value });
@@ -87,6 +89,7 @@ fn remote<'a>(reader: &mut Reader<'a>, map: &'a Map, dial_timeout: Option<Durati
             _ => child.unreachable_type(),
         }
     }
+
     // As in nats-server, `ws_compression` disables S2, which would hide the frames from proxies
     // that inspect them.
     if ws_compression && remote.urls.iter().any(|url| url.is_websocket) {
@@ -183,29 +186,32 @@ fn proxy<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<HttpProxy> {
             _ => child.unreachable_type(),
         }
     }
+
+    if url.is_empty() && login == Login::default() && timeout.is_none() && tls.is_none() {
+        return None;
+    }
+
     let is_secure = url.starts_with("https://");
-    let reason = match RouteUrl::parse_with_port(url, if is_secure { 443 } else { 80 }) {
-        _ if url.is_empty() && login == Login::default() && timeout.is_none() && tls.is_none() => {
-            return None;
-        }
-        _ if url.is_empty() => "proxy URL must be specified when other proxy options are set",
-        _ if !is_secure && !url.starts_with("http://") => "proxy URL scheme must be http or https",
-        _ if !is_secure && tls.is_some() => "proxy TLS configuration requires an https proxy URL",
-        _ if login.user.is_empty() != login.password.is_empty() => {
-            "proxy username and password must both be specified or both be empty"
-        }
-        Err(_) => "proxy URL must specify a host",
-        Ok(url) => {
-            return Some(HttpProxy {
-                host: url.host,
-                port: url.port,
-                tls: is_secure.then(|| tls.unwrap_or_default()),
-                login: Some(login)
-                    .filter(|login| !login.user.is_empty())
-                    .or(url.login),
-                timeout,
-            });
-        }
+    let default_port = if is_secure { 443 } else { 80 };
+    let reason = if url.is_empty() {
+        "proxy URL must be specified when other proxy options are set"
+    } else if !is_secure && !url.starts_with("http://") {
+        "proxy URL scheme must be http or https"
+    } else if !is_secure && tls.is_some() {
+        "proxy TLS configuration requires an https proxy URL"
+    } else if login.user.is_empty() != login.password.is_empty() {
+        "proxy username and password must both be specified or both be empty"
+    } else if let Ok(url) = RouteUrl::parse_with_port(url, default_port) {
+        let has_login = !login.user.is_empty();
+        return Some(HttpProxy {
+            host: url.host,
+            port: url.port,
+            tls: is_secure.then(|| tls.unwrap_or_default()),
+            login: if has_login { Some(login) } else { url.login },
+            timeout,
+        });
+    } else {
+        "proxy URL must specify a host"
     };
     reader.error(field.position(), reason);
     None

@@ -73,19 +73,21 @@ fn read_block<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Leafnode
             _ => child.unreachable_type(),
         }
     }
+
     if let Some(remotes) = &remotes {
         leaf.remotes = leaf_remotes::read(reader, remotes, dial_timeout);
     }
+
     // As in nats-server, the block's pinned certificates also apply to remotes.
     let pinned = leaf.tls.as_ref().and_then(|tls| tls.pinned_certs.as_ref());
-    for tls in leaf
-        .remotes
-        .iter_mut()
-        .filter_map(|remote| remote.tls.as_mut())
-    {
+    let remote_tls = leaf.remotes.iter_mut().flat_map(|remote| &mut remote.tls);
+    for tls in remote_tls {
         tls.pinned_certs = tls.pinned_certs.take().or_else(|| pinned.cloned());
     }
-    leaf.tls = leaf.tls.filter(|_| leaf.port.is_some());
+
+    if leaf.port.is_none() {
+        leaf.tls = None;
+    }
     if let Some(tls) = &leaf.tls {
         leaf.auth_timeout = tls.timeout + Duration::from_secs(1);
         if tls.certificates.is_empty() {
@@ -96,6 +98,7 @@ fn read_block<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Leafnode
             reader.error(field.position(), reason);
         }
     }
+
     leaf.auth_timeout = auth_timeout.unwrap_or(leaf.auth_timeout);
     (leaf.port.is_some() || remotes.is_some()).then_some(leaf)
 }
@@ -141,6 +144,7 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Durat
             _ => child.unreachable_type(),
         }
     }
+
     let single_login = match (name, nkey) {
         ("", "") => None,
         ("", nkey) => Some(("nkey", Credentials::Nkey(nkey.to_owned()))),
@@ -157,6 +161,7 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Durat
         }
         None => {}
     }
+
     if proxy_required && users.is_empty() {
         let reason = "proxy_required is for the users of this block, and there are none";
         reader.error(position, reason);
@@ -170,6 +175,7 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Durat
             reader.error(account.position, reason);
         }
     }
+
     let unresolved = &mut reader.pending.leafnodes;
     unresolved.account =
         (users.is_empty() && !account.is_empty()).then(|| positioned(position, account));
@@ -232,16 +238,21 @@ impl Reader<'_> {
         if self.builder.trust.is_some() {
             return self.check_operator_leafnodes(unresolved);
         }
+
         for name in &unresolved.remote_accounts {
             self.local_account(name, "remote");
         }
         let mut find = |name| self.local_account(&name, "authorization");
         let account = unresolved.account.map(&mut find);
-        let in_account = |(user, name)| User {
-            account: find(name),
-            ..user
-        };
-        let users: Vec<User> = unresolved.users.into_iter().map(in_account).collect();
+        let users: Vec<User> = unresolved
+            .users
+            .into_iter()
+            .map(|(user, name)| User {
+                account: find(name),
+                ..user
+            })
+            .collect();
+
         let options = &mut self.builder.options;
         let Some(leaf) = &mut options.leafnodes else {
             return;

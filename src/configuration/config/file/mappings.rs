@@ -61,8 +61,10 @@ fn destinations<'a>(
                 .map(|map| destination(reader, map.position, map.value));
             // Collect first, so that the errors of all destinations are reported.
             let parsed: Vec<Option<Destination>> = parsed.collect();
-            let destinations: Option<Vec<Destination>> = parsed.into_iter().collect();
-            destinations.filter(|_| is_complete)
+            if !is_complete {
+                return None;
+            }
+            parsed.into_iter().collect()
         }
         other => {
             let expected = "a subject, a map or a list of maps";
@@ -88,6 +90,7 @@ fn destination<'a>(
             _ => child.unreachable_type(),
         }
     }
+
     // The outer `None` is a missing weight. The inner one is an invalid weight, which was already
     // reported.
     let Some(weight) = parsed_weight else {
@@ -98,6 +101,7 @@ fn destination<'a>(
         reader.error(position, reason);
         return None;
     };
+
     Some(Destination {
         subject: subject.to_owned(),
         weight: weight?,

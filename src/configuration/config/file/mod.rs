@@ -132,6 +132,7 @@ impl FileRequest {
         let parse_file = |path| parse(path, environment).map_err(|error| vec![error]);
         let document = parse_file(&self.path)?;
         let streaming_document = self.streaming_path.as_deref().map(parse_file).transpose()?;
+
         let mut reader = Reader::new(&document, existing, environment);
         if document.root.is_empty() {
             let text = format!("{}: config has no values or is empty", self.path);
@@ -143,11 +144,14 @@ impl FileRequest {
             None => reader.read_shared_file(),
         }
         reader.resolve_blocks();
+
+        // Flags override the file.
         self.flags.apply(&mut reader.builder);
         reader.builder.streaming.read_key_variable(environment);
         reader.warn_missing_jetstream();
         reader.report_unused_directory();
         reader.report_quoted_variables(&document.root);
+
         reader.builder.jetstream_enabled &= !self.uses_hub_jetstream;
         let finished = std::mem::take(&mut reader.builder).finish(environment);
         if reader.errors.is_empty()
@@ -155,6 +159,7 @@ impl FileRequest {
         {
             reader.report_conflict(conflict);
         }
+
         let Reader {
             mut errors,
             mut warnings,
@@ -377,8 +382,11 @@ impl<'a> Reader<'a> {
         let name = row.name();
         let is_secret = SECRETS.contains(&name.rsplit_once('.').map_or(name, |(_, name)| name));
         let is_empty = matches!(&entry.value, Value::Text(text) if text.is_empty());
-        let empty_reason = self.document.empty_reason(entry.position);
-        let reason = match empty_reason.filter(|_| is_secret && is_empty) {
+        if !is_secret || !is_empty {
+            return false;
+        }
+
+        let reason = match self.document.empty_reason(entry.position) {
             None => return false,
             Some(EmptyReason::Variable(name)) => {
                 format!("{key}: the variable {} is empty", quote_value(name))

@@ -15,6 +15,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     if let Some(reason) = no_effect_reason("mqtt", field.value()) {
         return reader.warn_no_effect(field.position(), field.key, reason);
     }
+
     let mut mqtt = Mqtt::default();
     let mut listen_port = None;
     for child in reader.fields("mqtt", field.map()) {
@@ -52,6 +53,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             _ => child.unreachable_type(),
         }
     }
+
     if listen_port.is_none() {
         reader.warn_no_effect(field.position(), field.key, "it has no port");
     }
@@ -72,23 +74,15 @@ fn domain<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> String {
 impl Reader<'_> {
     /// Rejects a single user or token in the `mqtt` block if the server also has a user list.
     pub(super) fn validate_mqtt_auth(&mut self, has_users: bool) {
-        let auth = self
-            .builder
-            .options
-            .mqtt
-            .as_ref()
-            .and_then(|mqtt| mqtt.auth.as_ref());
-        let credential = auth.map(|auth| {
-            if matches!(auth, Auth::Token(_)) {
-                "token"
-            } else {
-                "username"
-            }
-        });
-        if let Some((credential, position)) = credential
-            .filter(|_| has_users)
-            .zip(self.position_of_option("mqtt"))
+        if has_users
+            && let Some(mqtt) = &self.builder.options.mqtt
+            && let Some(auth) = &mqtt.auth
+            && let Some(position) = self.position_of_option("mqtt")
         {
+            let credential = match auth {
+                Auth::Token(_) => "token",
+                _ => "username",
+            };
             let reason = format!(
                 "mqtt authentication {credential} not compatible with presence of users/nkeys"
             );

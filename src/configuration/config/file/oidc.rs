@@ -48,6 +48,7 @@ fn issuer<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Oidc
         ..OidcIssuer::default()
     };
     let mut keys_file = None;
+
     reject_repeated_keys(reader, map);
     for child in reader.fields("oidc", map) {
         match child.name() {
@@ -75,9 +76,11 @@ fn issuer<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Oidc
             _ => child.unreachable_type(),
         }
     }
+
     if let Some(field) = keys_file {
         check_keys_file(reader, &field, &provider.algorithms);
     }
+
     let url = match &provider.keys {
         OidcKeys::Discovered => Some(&provider.issuer),
         OidcKeys::Url(url) => Some(url),
@@ -102,6 +105,7 @@ fn issuer<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Oidc
     if !problem.is_empty() {
         reader.error(position, problem);
     }
+
     issuer.provider = Arc::new(provider);
     issuer
 }
@@ -133,8 +137,8 @@ fn readable_path<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> &'a str {
 
 fn check_keys_file(reader: &mut Reader<'_>, field: &Field<'_>, algorithms: &[String]) {
     if let Ok(text) = reader.machine.read_text(field.text())
-        && let Some(problem) =
-            WebKeys::read(text.as_bytes(), algorithms).map_or_else(Some, |it| it.unusable_reason())
+        && let Some(problem) = WebKeys::read(text.as_bytes(), algorithms)
+            .map_or_else(Some, |keys| keys.unusable_reason())
     {
         reader.error(field.position(), format!("{} {problem}", field.text()));
     }
@@ -142,7 +146,8 @@ fn check_keys_file(reader: &mut Reader<'_>, field: &Field<'_>, algorithms: &[Str
 
 /// Rejects repeated keys. Only the last value would count, which would silently drop a condition.
 fn reject_repeated_keys(reader: &mut Reader<'_>, map: &Map) {
-    for (name, entry) in map.in_order().into_iter().filter(|it| it.1.is_repeated) {
+    let entries = map.in_order().into_iter();
+    for (name, entry) in entries.filter(|(_, entry)| entry.is_repeated) {
         let reason = format!(
             "{} is given twice: write it once, with all its values",
             quote_value(name)
@@ -187,6 +192,7 @@ fn claims(reader: &mut Reader<'_>, map: &Map) -> Vec<(String, Vec<String>)> {
                 format!("a value of {} {problem}", quote_value(name)),
             );
         }
+
         let values: Vec<&Value> = match &entry.value {
             Value::List(list) => list.elements.iter().map(|(_, value)| value).collect(),
             value => vec![value],
@@ -215,35 +221,26 @@ impl Reader<'_> {
         let mut issuers = std::mem::take(&mut self.builder.options.oidc);
         let rules = issuers.iter_mut().flat_map(|issuer| &mut issuer.rules);
         for (rule, name) in rules.zip(std::mem::take(&mut self.pending.oidc)) {
-            let (account, defaults) = match self.pending.find(&name.value) {
-                _ if name.value == GLOBAL => {
-                    let defaults = self.pending.default_permissions.as_ref();
-                    (AccountId::GLOBAL, defaults.map(|it| &it.value))
-                }
-                Some(id) => (
-                    id,
-                    self.pending.accounts[id.index()]
-                        .default_permissions
-                        .as_ref(),
-                ),
-                None => {
-                    let reason = format!(
-                        "oidc: the account {} is not defined",
-                        quote_value(&name.value)
-                    );
-                    self.error(name.position, reason);
-                    continue;
-                }
+            let (account, defaults) = if name.value == GLOBAL {
+                let defaults = self.pending.default_permissions.as_ref();
+                (AccountId::GLOBAL, defaults.map(|defaults| &defaults.value))
+            } else if let Some(id) = self.pending.find(&name.value) {
+                let account = &self.pending.accounts[id.index()];
+                (id, account.default_permissions.as_ref())
+            } else {
+                let account = quote_value(&name.value);
+                let reason = format!("oidc: the account {account} is not defined");
+                self.error(name.position, reason);
+                continue;
             };
+
             rule.account = account;
             rule.permissions = rule.permissions.take().or_else(|| defaults.cloned());
+
             // Expand the placeholders with dummy values, to report unknown ones now rather than at
             // login.
-            let dummy_claim = |_: &str| Ok("x".to_owned());
-            if let Some(Err(reason)) = rule
-                .permissions
-                .clone()
-                .map(|it| it.expand_placeholders("x", &dummy_claim))
+            if let Some(permissions) = rule.permissions.clone()
+                && let Err(reason) = permissions.expand_placeholders("x", &|_| Ok("x".to_owned()))
             {
                 self.error(name.position, reason);
             }

@@ -138,6 +138,7 @@ fn directory_resolver<'a>(
             _ => child.unreachable_type(),
         }
     }
+
     let directory = |deletion, files_max| TokenDirectory {
         path: path.into(),
         deletion,
@@ -276,6 +277,7 @@ impl Reader<'_> {
         let Some(position) = unresolved.position else {
             return self.check_without_operator(&unresolved);
         };
+
         let resolver = self.choose_resolver(&unresolved, position);
         if let Some(position) = self.position_of_option("accounts") {
             if self.pending.defined.is_empty() {
@@ -286,6 +288,7 @@ impl Reader<'_> {
             }
         }
         self.drop_single_login();
+
         if !unresolved.operators.is_empty() && !unresolved.trusted_keys.is_empty() {
             let reason = "conflicting options for 'TrustedKeys' and 'TrustedOperators'";
             self.error(position, reason);
@@ -295,6 +298,7 @@ impl Reader<'_> {
                 self.error(position, reason);
             }
         }
+
         let system_account_key = self.operator_system_account(&unresolved.operators, position);
         let mut trust = Trust {
             operators: unresolved.operators,
@@ -407,13 +411,13 @@ impl Reader<'_> {
         operators: &[Signed<Operator>],
         position: Position,
     ) -> Option<String> {
-        let declared = operators
+        let mut declared = operators
             .iter()
-            .map(|operator| &operator.claims.system_account);
-        let mut declared = declared.filter(|account| !account.is_empty()).peekable();
+            .map(|operator| &operator.claims.system_account)
+            .filter(|account| !account.is_empty())
+            .peekable();
         let configured = self.pending.system_account.as_ref();
-        let configured = configured.filter(|account| !account.value.is_empty());
-        let Some(configured) = configured else {
+        let Some(configured) = configured.filter(|account| !account.value.is_empty()) else {
             let [operator] = operators else {
                 return None;
             };
@@ -427,6 +431,7 @@ impl Reader<'_> {
             });
             return Some(operator_account);
         };
+
         let position = configured.position;
         let key = configured.value.clone();
         if declared.peek().is_some() && !declared.any(|account| *account == key) {

@@ -5,7 +5,7 @@
 //! the permissions makes the intent clear.
 
 use super::{Field, Positioned, Reader, grants, subjects};
-use crate::config::duration::parse_duration;
+use crate::config::duration::parse_duration_with_unit;
 use crate::config::language::{Map, Position, Value};
 use crate::config::quote_value;
 use crate::model::{AllowResponses, Grants, Permissions, RuleLocations, SubjectRules};
@@ -45,15 +45,18 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permission
             _ => child.unreachable_type(),
         }
     }
+
     permissions.locations = RuleLocations(Some(Arc::new(locations)));
     if let Some(grants) = all_grants {
         return permissions.with_grants(grants);
     }
+
     // With `allow_responses`, an empty list allows nothing in nats-server too.
     if permissions.responses.is_none() {
         handle_empty_allow(reader, empty_publish, &mut permissions.publish);
     }
     handle_empty_allow(reader, empty_subscribe, &mut permissions.subscribe);
+
     // A user that may respond may publish nothing else, unless `publish` allows it.
     if permissions.responses.is_some() {
         permissions.publish.allow.get_or_insert_default();
@@ -144,6 +147,7 @@ fn subject_list<'a>(
         format!("{verb}.{effect}"),
         reader.document.location(field.position()),
     );
+
     let mut list = Vec::new();
     for Positioned { position, value } in reader.texts(field) {
         match subject_rule(value, queues) {
@@ -214,8 +218,7 @@ fn expires(reader: &mut Reader<'_>, position: Position, text: &str) -> Option<Du
         Some(magnitude) => (true, magnitude),
         None => (false, text),
     };
-    let has_unit = magnitude == "0" || magnitude.ends_with(char::is_alphabetic);
-    match parse_duration(magnitude).filter(|_| has_unit) {
+    match parse_duration_with_unit(magnitude) {
         Some(Duration::ZERO) => DEFAULT_RESPONSES.expires,
         Some(_) if is_negative => None,
         Some(duration) => Some(duration),

@@ -45,7 +45,7 @@ impl Reader<'_> {
                 self.note(position, format!("{key} {hint}"));
             }
             Value::Text(text)
-                if url_credentials(text).is_some_and(|it| it.split(':').any(is_variable)) =>
+                if url_credentials(text).is_some_and(|login| login.split(':').any(is_variable)) =>
             {
                 let hint = "has a login that looks like a variable, but no variable is replaced \
                            inside a URL. Put the whole URL into the variable";
@@ -65,10 +65,10 @@ fn is_variable(text: &str) -> bool {
     let Some(rest) = text.trim().strip_prefix('$') else {
         return false;
     };
-    let braced = rest.strip_prefix('{').and_then(|it| it.strip_suffix('}'));
+    let braced = rest
+        .strip_prefix('{')
+        .and_then(|inner| inner.strip_suffix('}'));
     let name = braced.unwrap_or(rest);
-    name.starts_with(|it: char| it.is_ascii_alphabetic() || it == '_')
-        && name
-            .chars()
-            .all(|it| it.is_ascii_alphanumeric() || it == '_')
+    name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }

@@ -45,6 +45,7 @@ impl StoreKeys {
     /// If the file cannot be parsed.
     pub fn read(path: &str, environment: &dyn ConfigEnv) -> Result<StoreKeys, ConfigError> {
         let document = parse(path, environment)?;
+
         let mut keys = StoreKeys::default();
         for (name, value) in block_entries(&document.root, "jetstream") {
             let Value::Text(text) = value else {
@@ -58,6 +59,7 @@ impl StoreKeys {
                 _ => {}
             }
         }
+
         let mut streaming = StreamingBuilder::default();
         for (name, value) in block_entries(&document.root, "streaming") {
             match (name.as_str(), value) {
@@ -69,6 +71,7 @@ impl StoreKeys {
                 _ => {}
             }
         }
+
         streaming.read_key_variable(environment);
         streaming.share_key_with(&mut keys);
         Ok(keys)

@@ -32,22 +32,20 @@ fn read_keys<'a>(reader: &mut Reader<'a>, entries: Vec<(&'a str, &'a MapEntry)>)
 }
 
 fn read_channel<'a>(reader: &mut Reader<'a>, pattern: &str, entry: &'a MapEntry) {
+    if entry.is_referenced() && !matches!(entry.value, Value::Map(_)) {
+        return;
+    }
     let is_valid_token =
         |token: &str| matches!(token, "*" | ">") || !token.contains(['*', '>', '/']);
-    let map = match &entry.value {
-        _ if entry.is_referenced() && !matches!(entry.value, Value::Map(_)) => return,
-        _ if !is_pattern(pattern) || !pattern.split('.').all(is_valid_token) => {
-            let reason = format!("invalid channel name {}", quote_value(pattern));
-            return reader.error(entry.position, reason);
-        }
-        Value::Map(map) => map,
-        other => {
-            return reader.error(
-                entry.position,
-                wrong_type(&quote_value(pattern), "a map", other),
-            );
-        }
+    if !is_pattern(pattern) || !pattern.split('.').all(is_valid_token) {
+        let reason = format!("invalid channel name {}", quote_value(pattern));
+        return reader.error(entry.position, reason);
+    }
+    let Value::Map(map) = &entry.value else {
+        let reason = wrong_type(&quote_value(pattern), "a map", &entry.value);
+        return reader.error(entry.position, reason);
     };
+
     let limits = read_channel_limits(reader, map);
     let channels = &mut reader.builder.streaming.channels;
     channels.push((pattern.to_owned(), limits));
@@ -99,18 +97,17 @@ impl<'a> Reader<'a> {
         let has_block = entries.iter().any(is_streaming_block);
         for (key, entry) in entries {
             let is_streaming_key = !has_block && find_key(&path(BLOCK, key)).is_some();
-            match &entry.value {
-                Value::Map(map) if is_streaming_block(&(key, entry)) => {
-                    read_keys(self, map.in_order())
+            if is_streaming_block(&(key, entry)) {
+                match &entry.value {
+                    Value::Map(map) => read_keys(self, map.in_order()),
+                    other => self.error(entry.position, wrong_type(key, "a map", other)),
                 }
-                other if is_streaming_block(&(key, entry)) => {
-                    self.error(entry.position, wrong_type(key, "a map", other));
-                }
-                _ if !is_streaming_key && is_server_key(key) => {
-                    self.warn_no_effect(entry.position, key, "the server reads the file of -c");
-                }
-                _ if has_block => self.report_unknown("", &path("", key), key, entry),
-                _ => read_keys(self, vec![(key, entry)]),
+            } else if !is_streaming_key && is_server_key(key) {
+                self.warn_no_effect(entry.position, key, "the server reads the file of -c");
+            } else if has_block {
+                self.report_unknown("", &path("", key), key, entry);
+            } else {
+                read_keys(self, vec![(key, entry)]);
             }
         }
         self.document = server_document;

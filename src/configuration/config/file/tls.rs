@@ -3,7 +3,7 @@
 //! *Control path.* No I/O. A block only names files, which the main thread reads later.
 
 use super::{Field, Positioned, Reader};
-use crate::config::duration::parse_duration;
+use crate::config::duration::parse_duration_with_unit;
 use crate::config::language::{Map, Value};
 use crate::config::quote_value;
 use crate::config::tls::{
@@ -82,6 +82,7 @@ fn read_fields<'a>(
     let mut insecure_allowed = false;
     let mut certs = None;
     let mut has_empty_certs = false;
+
     for child in reader.fields("tls", field.map()) {
         match child.name() {
             "cert_file" => pair.certificate = positioned_text(&child),
@@ -123,8 +124,10 @@ fn read_fields<'a>(
             _ => child.unreachable_type(),
         }
     }
+
     tls.verify |= tls.map;
     tls.cipher_suites = cipher_suites(reader, suites, insecure_allowed);
+
     // An empty `certs` list is ignored if `cert_file` is set.
     if has_empty_certs {
         match &certs {
@@ -134,6 +137,7 @@ fn read_fields<'a>(
             _ => certs = None,
         }
     }
+
     match (certs, pair) {
         (Some((position, _)), CertKeyPaths { certificate, .. }) if certificate.is_some() => reader
             .error(
@@ -243,8 +247,7 @@ fn handshake_first<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> HandshakeF
         "auto" | "auto_fallback" => return HandshakeFirst::Within(HANDSHAKE_FIRST_AUTO),
         _ => {}
     }
-    let has_unit = text == "0" || text.ends_with(char::is_alphabetic);
-    match parse_duration(text).filter(|_| has_unit) {
+    match parse_duration_with_unit(text) {
         Some(Duration::ZERO) => HandshakeFirst::Always,
         Some(duration) if duration <= TIMEOUT_MAX => HandshakeFirst::Within(duration),
         _ => {
@@ -323,6 +326,7 @@ fn cipher_suites(
             }
             Some(_) => format!("cipher suite {value} is not supported"),
         };
+
         let names: Vec<&str> = available(CIPHER_SUITES).collect();
         reader.error(
             position,

@@ -52,6 +52,7 @@ fn user<'a>(
     let mut peer_rule = PeerRule::default();
     let mut is_valid = true;
     let mut nkey_position = position;
+
     for child in reader.fields("user", map) {
         match child.name() {
             "user" => name = child.text(),
@@ -79,6 +80,7 @@ fn user<'a>(
     if !is_valid {
         return None;
     }
+
     match credentials(name, password, nkey, peer_rule) {
         Ok(credentials) => Some(User {
             credentials,
@@ -87,13 +89,12 @@ fn user<'a>(
             connection_types,
             proxy_required,
         }),
-        Err(error) => {
-            match error {
-                BadCredentials::Nkey => {
-                    reader.error(nkey_position, "Not a valid public nkey for a user")
-                }
-                BadCredentials::Combination(reason) => reader.error(position, reason),
-            }
+        Err(BadCredentials::Nkey) => {
+            reader.error(nkey_position, "Not a valid public nkey for a user");
+            None
+        }
+        Err(BadCredentials::Combination(reason)) => {
+            reader.error(position, reason);
             None
         }
     }
@@ -142,6 +143,7 @@ fn credentials(
             )),
         };
     }
+
     match (name, nkey) {
         ("", "") => Err(BadCredentials::Combination("User entry requires a user")),
         (name, "") => Ok(Credentials::Password {
@@ -187,6 +189,7 @@ pub(super) fn read_connection_types<'a>(
         );
         reader.error(field.position(), reason);
     }
+
     let mut types = Vec::new();
     for Positioned { position, value } in texts {
         match ConnectionType::from_name(value) {

@@ -4,7 +4,7 @@
 
 use super::unused::no_effect_reason;
 use super::{Field, Reader};
-use crate::config::duration::{GoDuration, parse_duration};
+use crate::config::duration::{GoDuration, parse_duration_with_unit};
 use crate::config::finish::UNIX_PREFIX;
 use crate::config::language::{MapEntry, Value};
 use crate::config::quote_value;
@@ -113,6 +113,7 @@ impl Reader<'_> {
                 unreachable!("{key}: it has a reader")
             }
         };
+
         result.map_err(|error| match error {
             ValueError::Unsupported if row.name().contains("ocsp") => format!(
                 "{key} is not supported yet: to reject revoked certificates, set crl_file in the tls block"
@@ -147,15 +148,12 @@ impl Reader<'_> {
         value: &Value,
     ) -> Result<Option<Duration>, String> {
         let duration = match (value, row.seconds) {
-            (Value::Text(text), _) => {
-                let has_unit = &**text == "0" || text.ends_with(char::is_alphabetic);
-                parse_duration(text).filter(|_| has_unit).ok_or_else(|| {
-                    let text = quote_value(text);
-                    format!(
-                        "invalid value {text} for {key}: expected a duration such as 2m, 1h30m or 500ms"
-                    )
-                })?
-            }
+            (Value::Text(text), _) => parse_duration_with_unit(text).ok_or_else(|| {
+                let text = quote_value(text);
+                format!(
+                    "invalid value {text} for {key}: expected a duration such as 2m, 1h30m or 500ms"
+                )
+            })?,
             (Value::Integer(number), BareNumber::Warned | BareNumber::Plain { .. }) => {
                 if row.seconds == BareNumber::Warned {
                     let reason = format!(
@@ -180,6 +178,7 @@ impl Reader<'_> {
             }
             _ => return Ok(None),
         };
+
         match row.seconds {
             BareNumber::Rejected { min } if duration < min => Err(format!(
                 "invalid {key} of {}, minimum is {} seconds",
@@ -203,13 +202,15 @@ impl Reader<'_> {
 
 /// Formats `seconds` as a suggested duration string, to append to a warning.
 fn duration_hint(seconds: i64) -> String {
-    let (number, unit) = match seconds {
-        ..=0 => return String::new(),
-        _ if seconds % 3600 == 0 => (seconds / 3600, 'h'),
-        _ if seconds % 60 == 0 => (seconds / 60, 'm'),
-        _ => (seconds, 's'),
-    };
-    format!(": \"{number}{unit}\"")
+    if seconds <= 0 {
+        String::new()
+    } else if seconds % 3600 == 0 {
+        format!(": \"{}h\"", seconds / 3600)
+    } else if seconds % 60 == 0 {
+        format!(": \"{}m\"", seconds / 60)
+    } else {
+        format!(": \"{seconds}s\"")
+    }
 }
 
 /// Parses `host:port`, as Go's `net.SplitHostPort` does, or a bare port.

@@ -44,11 +44,13 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             _ => child.unreachable_type(),
         }
     }
+
     // As in nats-server, the TLS timeout defaults to the whole handshake timeout.
     let handshake_timeout = websocket.effective_handshake_timeout();
     if let Some(tls) = websocket.tls.as_mut().filter(|tls| tls.timeout.is_zero()) {
         tls.timeout = handshake_timeout;
     }
+
     if websocket.port.is_none() {
         reader.warn_no_effect(field.position(), field.key, "it has no port");
     }
@@ -61,6 +63,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "websocket: http2 requires TLS configuration",
         );
     }
+
     reader.builder.options.websocket = Some(websocket).filter(|block| block.port.is_some());
 }
 
@@ -161,6 +164,7 @@ pub(super) fn read_single_login<'a>(
             _ => child.unreachable_type(),
         }
     }
+
     // In this tuple, `true` means that the value is absent.
     let auth = match (user.is_empty(), password.is_empty(), token.is_empty()) {
         (true, true, true) => None,
@@ -186,28 +190,18 @@ fn headers<'a>(reader: &mut Reader<'a>, map: &'a Map) -> Vec<(String, String)> {
             RESERVED_HEADERS.contains(&&*lower) || lower.starts_with("sec-websocket-");
         let is_name_byte =
             |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
-        let value = match &entry.value {
-            Value::Text(text) => Some(&**text),
-            _ => None,
-        };
-        let is_line = |text: &&str| text.chars().all(|c| !c.is_control());
-        match value.filter(is_line) {
-            // An invalid name is reported whatever the value is.
-            _ if is_reserved || name.is_empty() || !name.bytes().all(is_name_byte) => {
-                let reason = format!(
-                    "websocket: invalid header {} not allowed",
-                    quote_value(name)
-                );
-                reader.error(entry.position, reason);
-            }
-            Some(value) => headers.push((name.to_string(), value.to_owned())),
-            None => {
-                let reason = format!(
-                    "websocket: the header {} must be a line of text",
-                    quote_value(name)
-                );
-                reader.error(entry.position, reason);
-            }
+        if is_reserved || name.is_empty() || !name.bytes().all(is_name_byte) {
+            let name = quote_value(name);
+            let reason = format!("websocket: invalid header {name} not allowed");
+            reader.error(entry.position, reason);
+        } else if let Value::Text(text) = &entry.value
+            && !text.contains(char::is_control)
+        {
+            headers.push((name.to_string(), (**text).to_owned()));
+        } else {
+            let name = quote_value(name);
+            let reason = format!("websocket: the header {name} must be a line of text");
+            reader.error(entry.position, reason);
         }
     }
     headers

@@ -61,6 +61,7 @@ impl ConfigError {
             has_redaction,
             quotable,
         } = redact_line(bytes, line);
+
         // Take only the part that is displayed, because a line may be megabytes long.
         let column = usize::try_from(position.column).unwrap_or(1).max(1) - 1;
         let chars_before = column.min(CONTEXT_BEFORE_MAX);
@@ -76,6 +77,7 @@ impl ConfigError {
             excerpt.truncate(trimmed_len);
             excerpt.push_str(if trimmed_len == 0 { "…" } else { " …" });
         }
+
         let reason = reason.into();
         let reason = if has_redaction {
             let hidden = hidden_text(bytes, line, visible.len());
@@ -83,12 +85,14 @@ impl ConfigError {
         } else {
             reason
         };
+
         let indent = excerpt
             .chars()
             .chain(std::iter::repeat(' '))
             .take(chars_before.min(excerpt.chars().count()))
             .map(|c| if c == '\t' { '\t' } else { ' ' })
             .collect();
+
         ConfigError {
             location: Some(ErrorLocation {
                 file: path.to_owned(),

@@ -142,12 +142,14 @@ impl Scanner<'_> {
         };
         let name = String::from_utf8_lossy(&self.bytes[start..end]);
         let name = name.trim_matches(['"', '\'']).to_lowercase();
+
         let blanks = self.bytes[end..].iter();
         let blanks = blanks
             .take_while(|byte| matches!(byte, b' ' | b'\t'))
             .count();
         let next = self.bytes.get(end + blanks);
         let has_value = matches!(next, Some(b':' | b'=' | b'{' | b'['));
+
         // `None` if the name is not an option, and otherwise whether the option's value may be
         // quoted.
         let key_is_quotable = may_be_quoted(&name);
@@ -162,6 +164,7 @@ impl Scanner<'_> {
                 _ => self.hide(start),
             };
         }
+
         self.record_quotable(start, end);
         let is_mapping = SUBJECT_MAP_KEYS.contains(&&*name);
         let inherited = matches!(self.stack.last(), Some(OpenBracket::Map(true)));

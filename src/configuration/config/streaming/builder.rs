@@ -82,6 +82,7 @@ impl StreamingBuilder {
         if self.explicit_jetstream == Some(false) {
             return Err("streaming keeps its channels in JetStream, which is turned off".into());
         }
+
         if jetstream.store_dir.is_none() {
             jetstream.store_dir.clone_from(&self.directory);
         }
@@ -95,6 +96,7 @@ impl StreamingBuilder {
             let directory_name = format!("streaming-{}-{port}", self.settings.cluster_id);
             jetstream.store_dir = Some(Path::new(TEMPORARY_DIRECTORY).join(directory_name));
         }
+
         self.share_key_with(&mut jetstream.keys);
         match (self.streaming_key(), &jetstream.keys.key) {
             (_, None) if self.encrypts || self.key.is_some() => Err(format!(

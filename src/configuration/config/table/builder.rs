@@ -106,9 +106,11 @@ impl Default for OptionsBuilder {
             cluster: Cluster::default(),
             cluster_port: None,
         };
+
         for row in TABLE {
             row.apply_default(&mut builder);
         }
+
         // Move the table's default into the options, so that `auth_timeout` counts as not
         // configured.
         builder.options.auth_timeout = builder.auth_timeout.take().unwrap_or_default();

@@ -97,11 +97,13 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> ReloadLines {
     if old.asks_hub != new.asks_hub || hints.is_some_and(|(old, new)| old != new) {
         return Err("config reload not supported for JetStreamExtHint".to_owned());
     }
+
     let (old, new) = match (&old.jetstream, &new.jetstream) {
         (Some(old), Some(new)) => (old, new),
         (None, None) => return Ok(Vec::new()),
         _ => return Ok(vec!["Reloaded: JetStream".to_owned()]),
     };
+
     let reject = |field, old: &dyn Display, new: &dyn Display| {
         Err(not_supported(field, &old.to_string(), &new.to_string()))
     };
@@ -111,6 +113,7 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> ReloadLines {
     if old.strict != new.strict {
         return reject("NoJetStreamStrict", &!old.strict, &!new.strict);
     }
+
     let mut lines = Vec::new();
     for (name, old, new) in [
         ("max_mem_store", old.max_memory_store, new.max_memory_store),
@@ -129,6 +132,7 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> ReloadLines {
         };
         return Err(format!("config reload not supported for {detail}"));
     }
+
     for (name, has_changed, size) in [
         (
             "max_cache",
@@ -151,6 +155,7 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> ReloadLines {
             lines.push(format!("Reloaded: JetStream {name} = {size}"));
         }
     }
+
     if old.rebalances != new.rebalances {
         lines.push(format!(
             "Reloaded: JetStream rebalance = {}",
@@ -191,6 +196,7 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> ReloadLines {
             "Reloaded: JetStream consistent_reads = {is_enabled}"
         ));
     }
+
     if old.keys.key != new.keys.key || old.keys.cipher != new.keys.cipher {
         return Err("config reload not supported for JetStreamKey and JetStreamCipher".to_owned());
     }
@@ -200,6 +206,7 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> ReloadLines {
     if old.unique_tag != new.unique_tag {
         return reject("JetStreamUniqueTag", &old.unique_tag, &new.unique_tag);
     }
+
     let limits = |settings: &Jetstream| {
         let consumer_limits = (settings.max_ack_pending, settings.max_request_batch);
         (
@@ -213,6 +220,7 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> ReloadLines {
     if limits(old) != limits(new) {
         lines.push("Reloaded: JetStream limits".to_owned());
     }
+
     match (old.sync_interval, new.sync_interval) {
         (old, new) if old == new => Ok(lines),
         (SyncInterval::Every(old), SyncInterval::Every(new)) => {
@@ -273,6 +281,7 @@ pub(super) fn streaming(old: &Options, new: &Options) -> ReloadLines {
             return Err(not_supported("Streaming", &old, &new));
         }
     };
+
     let immutable = |settings: &Streaming| {
         let store = if settings.is_in_memory {
             "memory"
@@ -288,6 +297,7 @@ pub(super) fn streaming(old: &Options, new: &Options) -> ReloadLines {
             ("replicas", settings.replicas.shown()),
         ]
     };
+
     let mut pairs = immutable(old).into_iter().zip(immutable(new));
     match pairs.find(|(old, new)| old != new) {
         Some(((key, old), (_, new))) => Err(not_supported(&format!("Streaming {key}"), &old, &new)),
@@ -378,9 +388,10 @@ pub(super) fn no_auth_user(old: &Options, new: &Options) -> ReloadLines {
 /// The name of the system account. As in nats-server, it is empty for the built-in one.
 pub(super) fn system_account(options: &Options) -> String {
     let id = options.system_account;
-    let account = options.accounts.get(id.index());
-    let account = account.filter(|_| id != AccountId::SYSTEM);
-    account.map_or_else(String::new, |account| account.name.clone())
+    match options.accounts.get(id.index()) {
+        Some(account) if id != AccountId::SYSTEM => account.name.clone(),
+        _ => String::new(),
+    }
 }
 
 /// Like [`websocket`], allows only the certificates to change.
@@ -498,6 +509,7 @@ pub(super) fn tls(old: &Options, new: &Options) -> ReloadLines {
     if old.tls.is_none() && !is_enabled {
         return Ok(Vec::new());
     }
+
     let state = if is_enabled { "enabled" } else { "disabled" };
     // Without TLS, the other values are the defaults.
     let [old, new] = [old, new].map(|options| options.tls.clone().unwrap_or_default());
@@ -510,12 +522,14 @@ pub(super) fn tls(old: &Options, new: &Options) -> ReloadLines {
             return Err(not_supported(field, &old, &new));
         }
     }
+
     let is_first = |tls: &Tls| tls.handshake_first != HandshakeFirst::No;
     let fallback = |tls: &Tls| match tls.handshake_first {
         HandshakeFirst::Within(delay) => delay,
         HandshakeFirst::No | HandshakeFirst::Always => Duration::ZERO,
     };
     let pinned = new.pinned_certs.as_ref().map_or(0, |pins| pins.len());
+
     let lines = [
         line_if_changed(&old.timeout, &new.timeout, || {
             format!("Reloaded: tls timeout = {}", new.timeout.as_secs_f64())

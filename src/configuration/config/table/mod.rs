@@ -782,9 +782,10 @@ fn without_brackets(host: &str) -> &str {
 /// Converts a configured port. As in nats-server, 0 means no port (`None`), and -1 means any free
 /// port (`Some(0)`).
 fn monitor_port(configured_port: i64) -> Option<u16> {
-    u16::try_from(configured_port.max(0))
-        .ok()
-        .filter(|_| configured_port != 0)
+    match configured_port {
+        0 => None,
+        port => u16::try_from(port.max(0)).ok(),
+    }
 }
 
 /// The inverse of `monitor_port`, as a string.

@@ -359,8 +359,10 @@ impl Row {
         };
         let old = format_value(old);
         let new = format_value(new);
+        if old == new {
+            return Ok(Vec::new());
+        }
         match self.reload {
-            _ if old == new => Ok(Vec::new()),
             Reload::Rejected(field) => Err(not_supported(field, &old, &new)),
             _ => Ok(vec![format!("Reloaded: {} = {new}", self.name())]),
         }

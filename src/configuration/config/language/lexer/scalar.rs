@@ -101,6 +101,7 @@ impl Lexer<'_> {
                 self.describe_next()
             )));
         }
+
         match self.peek() {
             Some(b'.') => return self.float_or_address(start, start_offset),
             Some(b'-') if !is_negative && digits == 4 => return self.date(start, start_offset),
@@ -122,6 +123,7 @@ impl Lexer<'_> {
             }
             _ => {}
         }
+
         let text = self.text(start, &self.bytes[start_offset..self.offset])?;
         match parse_size(&text) {
             Some(number) => Ok(Scalar::Value(Value::Integer(number))),
@@ -140,6 +142,7 @@ impl Lexer<'_> {
             let found = self.describe_next();
             return Err(self.error(format!("expected a digit after '.', but found {found}")));
         }
+
         let is_address = self.peek() == Some(b'.');
         if is_address {
             while matches!(self.peek(), Some(b'0'..=b'9' | b'.' | b':' | b'-')) {
@@ -150,16 +153,24 @@ impl Lexer<'_> {
         if is_address {
             return Ok(text_value(text));
         }
-        let unit = self.bytes[self.offset..].iter().take(4);
-        let unit = unit.take_while(|byte| byte.is_ascii_alphabetic());
-        let unit: String = unit.map(|byte| char::from(*byte)).collect();
+
+        // A unit after a fraction, as in `1.5GB`, gets a hint.
+        let unit: String = self.bytes[self.offset..]
+            .iter()
+            .take(4)
+            .take_while(|byte| byte.is_ascii_alphabetic())
+            .map(|byte| char::from(*byte))
+            .collect();
         let size = format!("{text}{unit}");
-        if let Some(advice) = advice_for_fraction(&size).filter(|_| !unit.is_empty()) {
+        if !unit.is_empty()
+            && let Some(advice) = advice_for_fraction(&size)
+        {
             return Err(syntax_error_at(
                 start,
                 format!("{size} is not a valid size: {advice}"),
             ));
         }
+
         match text.parse() {
             Ok(number) if f64::is_finite(number) => Ok(Scalar::Value(Value::Float(number))),
             _ => Err(syntax_error_at(start, "this number is too big")),
@@ -204,6 +215,7 @@ impl Lexer<'_> {
                 }
             }
         }
+
         let text = self.text(start, &bytes)?;
         self.check_word(start, &text)?;
         if !may_be_keyword {
@@ -216,6 +228,7 @@ impl Lexer<'_> {
                 format!("expected a value, but found {found}"),
             ));
         }
+
         if let Some(name) = text.strip_prefix('$') {
             return Ok(Scalar::Variable(name.to_owned()));
         }
@@ -259,6 +272,7 @@ impl Lexer<'_> {
                 return Err(syntax_error_at(start, reason));
             }
         };
+
         self.bump();
         bytes.push(byte);
         Ok(())

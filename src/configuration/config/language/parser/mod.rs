@@ -201,12 +201,14 @@ impl<'a, 'b> Parser<'a, 'b> {
             }
             Some(_) => {}
         }
+
         let (key, is_include) = self.lexer.key()?;
         if is_include {
             return self.include(position);
         }
         self.charge(position, key.len())?;
         self.innermost().key = Some((key.clone(), position));
+
         self.lexer.skip_spaces();
         let has_separator = self.lexer.eat(b'=') || self.lexer.eat(b':');
         if has_separator {
@@ -216,6 +218,7 @@ impl<'a, 'b> Parser<'a, 'b> {
                 self.lexer.skip_spaces();
             }
         }
+
         if self.lexer.is_at_empty_value() {
             return Ok(self.empty_value(position, &key, has_separator)?);
         }
@@ -304,6 +307,7 @@ impl<'a, 'b> Parser<'a, 'b> {
         if self.lexer.skip_comment() {
             return Ok(Expecting::Item);
         }
+
         let is_root = self.stack.len() == 1;
         let is_list = matches!(self.innermost().container, Container::List(_));
         let position = self.lexer.position();
@@ -333,6 +337,7 @@ impl<'a, 'b> Parser<'a, 'b> {
                 )));
             }
         }
+
         for separator in *b",;" {
             if self.lexer.eat(separator) {
                 break;

@@ -44,6 +44,7 @@ impl Parser<'_, '_> {
             );
             syntax_error_at(position, text)
         };
+
         if name.starts_with("2b$") || name.starts_with("2x$") || name.starts_with("2y$") {
             return Err(syntax_error_at(
                 position,
@@ -60,6 +61,7 @@ impl Parser<'_, '_> {
                 "too many variables refer to each other in a chain",
             ));
         }
+
         let Some(text) = self.state.environment.variable(name) else {
             return Err(syntax_error_at(
                 position,
@@ -67,11 +69,13 @@ impl Parser<'_, '_> {
             ));
         };
         self.charge(position, text.len())?;
+
         self.state.open_variables.push(name.to_owned());
         let text = format!("{VALUE_KEY}={text}");
         let lexer = Lexer::for_variable(text.as_bytes(), position);
         let parsed = Parser::new(lexer, self.state).run();
         self.state.open_variables.pop();
+
         match parsed {
             Ok(mut map) => match map.entries.remove(VALUE_KEY) {
                 Some(entry) => {
@@ -96,6 +100,7 @@ impl Parser<'_, '_> {
             let reason = format!("error parsing include file '{name}', {cause}");
             ParseFailure::Syntax(syntax_error_at(position, reason))
         };
+
         if !self.state.open_variables.is_empty() {
             return Err(include_error(
                 "an environment variable must not include files",
@@ -115,6 +120,7 @@ impl Parser<'_, '_> {
                 "there are more than {INCLUDES_MAX} includes"
             )));
         }
+
         let bytes = self
             .state
             .read(&path)
@@ -123,6 +129,7 @@ impl Parser<'_, '_> {
             .state
             .parse_file(path, bytes)
             .map_err(ParseFailure::Included)?;
+
         let mut entries: Vec<_> = map.entries.into_iter().collect();
         entries.sort_cold_by_key(|(_, entry)| entry.order);
         for (key, entry) in entries {
@@ -154,10 +161,8 @@ impl Parser<'_, '_> {
                 .is_err_and(|reason| reason.ends_with(NOT_FOUND))
         };
         let sibling = join(including_file, name);
-        match environment
-            .link_target(including_file)
-            .map(|it| join(&it, name))
-        {
+        let target = environment.link_target(including_file);
+        match target.map(|target| join(&target, name)) {
             Some(via_target) if is_absent(&sibling) && !is_absent(&via_target) => via_target,
             _ => sibling,
         }
