@@ -48,11 +48,13 @@ pub fn count_dots(text: &[u8]) -> usize {
         let differences = u64::from_le_bytes(*word) ^ (ONE_PER_BYTE * u64::from(b'.'));
         !(((differences & LOW_7_BITS) + LOW_7_BITS) | differences | LOW_7_BITS) >> 7
     };
+
     // Count byte by byte if the text is shorter than a word, or so long that the sum might not fit
     // in a byte.
     let Some(last_word) = text.last_chunk().filter(|_| text.len() < 256) else {
         return text.iter().map(|byte| usize::from(*byte == b'.')).sum();
     };
+
     let (words, rest) = text.as_chunks();
     // The last word overlaps the whole words, so keep only its final `rest.len()` bytes.
     let tail_flags = dot_flags(last_word) & !(u64::MAX >> (8 * rest.len()));

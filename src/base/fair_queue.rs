@@ -117,11 +117,13 @@ impl<T: Queued> FairQueue<T> {
     fn count_item(&mut self, item: &T) -> &mut VecDeque<T> {
         self.len += 1;
         self.bytes += item.bytes();
-        let queue = self.accounts.entry(item.account().into());
-        let queue = queue.or_insert_with(|| AccountQueue {
-            items: VecDeque::new(),
-            bytes: 0,
-        });
+        let queue = self
+            .accounts
+            .entry(item.account().into())
+            .or_insert_with(|| AccountQueue {
+                items: VecDeque::new(),
+                bytes: 0,
+            });
         queue.bytes += item.bytes();
         &mut queue.items
     }

@@ -29,6 +29,7 @@ pub fn escape_html(json: Vec<u8>) -> Vec<u8> {
     if memchr::memchr3(b'<', b'>', b'&', &json).is_none() && !json.contains(&0xe2) {
         return json;
     }
+
     let mut escaped = Vec::with_capacity(json.len() + json.len() / 8);
     let mut rest = &json[..];
     while let [first, after @ ..] = rest {

@@ -52,6 +52,7 @@ fn go_message(error: &Error, body: &str) -> String {
     if error.is_eof() {
         return "unexpected end of JSON input".to_owned();
     }
+
     let text = error.to_string();
     let (message, _) = text.split_once(" at line ").unwrap_or((&text, ""));
     let (before, bad_char) = split_at_error(error, body);
@@ -71,10 +72,11 @@ fn go_message(error: &Error, body: &str) -> String {
         (control, _) if control.starts_with("control character") => "in string",
         (other, _) => return other.to_owned(),
     };
+
     let escaped = match bad_char {
         '"' => bad_char.to_string(),
         '\t' | '\n' | '\r' => bad_char.escape_default().to_string(),
-        _ if bad_char.is_ascii_control() => format!("\\x{:02x}", u32::from(bad_char)),
+        control if control.is_ascii_control() => format!("\\x{:02x}", u32::from(control)),
         _ => bad_char.escape_debug().to_string(),
     };
     format!("invalid character '{escaped}' {context}")

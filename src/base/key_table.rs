@@ -96,6 +96,7 @@ impl KeyTable {
         if self.old.is_some() {
             self.migrate_some();
         }
+
         let tag = tag_of(hash);
         let spread_hash = spread(tag);
         let is_match = |slot: &TaggedKey| slot.key == key && slot.tag == tag;
@@ -108,6 +109,8 @@ impl KeyTable {
         } else {
             return false;
         }
+
+        // Shrink a table that is less than an eighth full.
         let len = self.slots.len();
         let buckets = self.slots.num_buckets();
         if buckets > SMALL_TABLE_BUCKETS && len * 8 < buckets && self.old.is_none() {

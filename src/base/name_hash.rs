@@ -6,6 +6,9 @@ use sha2::{Digest, Sha256};
 /// `getHash`).
 pub fn server_hash(name: &str) -> String {
     const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-    let digit = |byte: &u8| char::from(DIGITS[usize::from(*byte) % DIGITS.len()]);
-    Sha256::digest(name).iter().take(8).map(digit).collect()
+    Sha256::digest(name)
+        .iter()
+        .take(8)
+        .map(|byte| char::from(DIGITS[usize::from(*byte) % DIGITS.len()]))
+        .collect()
 }

@@ -106,6 +106,7 @@ impl<T> Slab<T> {
         let chunk = &mut self.chunks[index];
         let offset = chunk.next_slot();
         let key = key_of(index, offset);
+
         if chunk.free_head == NO_SLOT {
             // The first value in a chunk allocates it.
             self.freed_chunks -= usize::from(offset == 0);
@@ -118,6 +119,7 @@ impl<T> Slab<T> {
             chunk.free_head = next;
             chunk.slots[offset] = SlabSlot::Occupied(value);
         }
+
         chunk.occupied += 1;
         if chunk.is_full() {
             self.open_chunks.pop();
@@ -134,18 +136,21 @@ impl<T> Slab<T> {
         if matches!(slot, SlabSlot::Vacant { .. }) {
             return None;
         }
+
         let vacant = SlabSlot::Vacant {
             next: chunk.free_head,
         };
         let SlabSlot::Occupied(value) = std::mem::replace(slot, vacant) else {
             unreachable!("checked above");
         };
+
         if chunk.is_full() {
             self.open_chunks.push(index);
         }
         chunk.free_head = key % CHUNK_KEYS;
         chunk.occupied -= 1;
         self.len -= 1;
+
         if self.chunks[index].occupied == 0 {
             self.release_chunk(index);
         }
@@ -227,6 +232,7 @@ impl<T> Slab<T> {
             *self = Slab::default();
             return;
         }
+
         let spare = self.chunks.get(self.spare_chunk);
         let has_spare = spare.is_some_and(|spare| spare.occupied == 0 && !spare.slots.is_empty());
         if has_spare && self.spare_chunk != index {
@@ -255,9 +261,10 @@ impl<T> Chunk<T> {
 }
 
 fn key_of(chunk: usize, offset: usize) -> u32 {
-    let key = u32::try_from(chunk * CHUNK_LEN + offset).ok();
-    let key = key.filter(|key| *key != NO_SLOT);
-    key.expect("fewer than 2^32 entries")
+    u32::try_from(chunk * CHUNK_LEN + offset)
+        .ok()
+        .filter(|key| *key != NO_SLOT)
+        .expect("fewer than 2^32 entries")
 }
 
 impl<T> std::ops::Index<u32> for Slab<T> {

@@ -149,9 +149,11 @@ impl FailureTable {
     #[cold]
     pub fn add(&mut self, mut failure: Failure, now: MonoTime) {
         *self.totals.entry(failure.reason).or_default() += failure.count;
-        if std::mem::replace(&mut self.swept_bucket, bucket_of(now)) != bucket_of(now) {
+        if self.swept_bucket != bucket_of(now) {
+            self.swept_bucket = bucket_of(now);
             self.remove_old_rows(now);
         }
+
         let key = self.admit_key(RowKey {
             reason: failure.reason,
             topic: truncate_text(failure.example.topic()),
@@ -224,6 +226,7 @@ impl FailureTable {
         if (account_rows + 1) * self.detailed_row_counts.len() >= self.rows.len().min(ROWS_MAX) {
             return false;
         }
+
         let largest = self
             .detailed_row_counts
             .iter_mut()
@@ -231,8 +234,11 @@ impl FailureTable {
         let Some((account, count)) = largest.filter(|(_, count)| **count > account_rows + 1) else {
             return false;
         };
-        let rows = self.rows.iter();
-        let rows = rows.filter(|(key, _)| key.scope.account == *account && key.is_detailed());
+
+        let rows = self
+            .rows
+            .iter()
+            .filter(|(key, _)| key.scope.account == *account && key.is_detailed());
         // `false` sorts first, so expected failures are evicted first, and then the least recent.
         let victim = rows.min_by_key(|(key, row)| (!key.reason.is_expected, row.last_at));
         let key = victim.expect("the account has detailed rows").0.clone();

@@ -86,6 +86,7 @@ impl RateLimiter {
         let Some(connection) = &line.connection else {
             return self.try_admit(now, level, line.text());
         };
+
         self.period_end.get_or_insert_with(|| now.after(PERIOD));
         let is_full = self.client_lines.len() >= LINES_MAX;
         let client = self.clients.get_mut(&connection.number);
@@ -106,12 +107,17 @@ impl RateLimiter {
                 .lines += 1;
             return true;
         }
+
         self.has_suppressed = true;
         false
     }
 
     pub(super) fn deadline(&self) -> Option<MonoTime> {
-        self.period_end.filter(|_| self.has_suppressed)
+        if self.has_suppressed {
+            self.period_end
+        } else {
+            None
+        }
     }
 
     /// If the second has ended, logs how many lines were suppressed.
@@ -119,6 +125,7 @@ impl RateLimiter {
         if self.period_end.is_none_or(|period_end| now < period_end) {
             return;
         }
+
         let ended = std::mem::take(self);
         for (key, seen) in ended.server_lines.into_iter().chain(ended.client_lines) {
             let SeenLine {
@@ -135,6 +142,8 @@ impl RateLimiter {
                 });
             }
         }
+
+        // Report the lines that exceeded a limit: first each client's, then the overall one.
         for client in ended
             .clients
             .into_values()

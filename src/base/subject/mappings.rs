@@ -84,10 +84,12 @@ impl Mappings {
             .iter()
             .map(|choice| choice.transform.cost(COST_UNIT_BYTES));
         self.cost_max = costs.fold(self.cost_max, usize::max);
+
         if mapping.is_literal {
             self.literals.insert(source.as_bytes().into(), mapping);
             return Ok(());
         }
+
         let existing = self.patterns.iter_mut().find(|old| old.source == source);
         match existing {
             Some(old) => *old = mapping,
@@ -130,34 +132,40 @@ impl Mapping {
         cluster: Option<&str>,
     ) -> Result<Mapping, MappingError> {
         let invalid = || MappingError::Transform(TransformError::invalid_subject());
-        let pattern = Pattern::new(source.as_bytes()).filter(|_| !source.contains(SPACE));
-        let is_literal = pattern.ok_or_else(invalid)?.is_literal();
+        if source.contains(SPACE) {
+            return Err(invalid());
+        }
+        let is_literal = Pattern::new(source.as_bytes())
+            .ok_or_else(invalid)?
+            .is_literal();
+
         let mut weighted = Vec::with_capacity(destinations.len());
         for (index, destination) in destinations.iter().enumerate() {
             check_weights(&destinations[..=index])?;
-            let transform = Transform::compile_mapping(source, destination.subject);
-            let transform = transform.map_err(MappingError::Transform)?;
+            let transform = Transform::compile_mapping(source, destination.subject)
+                .map_err(MappingError::Transform)?;
             weighted.push((
                 destination.restricted_cluster(),
                 destination.weight,
                 transform,
             ));
         }
+
         // Use the destinations for this server's cluster if there are any, and otherwise those
         // without a cluster.
-        let active_cluster = cluster.filter(|_| {
-            weighted
-                .iter()
-                .any(|(active_cluster, ..)| *active_cluster == cluster)
-        });
+        let has_own = weighted.iter().any(|(other, ..)| *other == cluster);
+        let active_cluster = if has_own { cluster } else { None };
         weighted.retain(|(destination_cluster, ..)| *destination_cluster == active_cluster);
+
+        // The remaining weight keeps its subject, unless the source is itself a destination.
         let total_weight: u8 = weighted.iter().map(|(_, weight, _)| weight).sum();
         let drops_rest = destinations.iter().any(|other| other.subject == source);
         if total_weight < 100 && !drops_rest {
-            let identity = Transform::compile(source, &number_wildcards(source));
-            let identity = identity.map_err(MappingError::Transform)?;
+            let identity = Transform::compile(source, &number_wildcards(source))
+                .map_err(MappingError::Transform)?;
             weighted.push((active_cluster, 100 - total_weight, identity));
         }
+
         Ok(Mapping {
             source: source.to_owned(),
             pattern: Source::compile(source).ok_or_else(invalid)?,
@@ -191,6 +199,7 @@ impl Mapping {
                     .find(|candidate| number < u32::from(candidate.threshold))
             }
         };
+
         // For a literal source, nats-server usually hashes an empty string in `{{partition(n)}}`,
         // because it has not tokenized the subject. The result is a constant either way, so use the
         // same constant.
@@ -223,10 +232,10 @@ fn check_weights(destinations: &[Destination<'_>]) -> Result<(), MappingError> {
     if last.weight > 100 {
         return Err(MappingError::Weight);
     }
-    let same_cluster = destinations
+
+    let total: u32 = destinations
         .iter()
-        .filter(|candidate| candidate.restricted_cluster() == last.restricted_cluster());
-    let total: u32 = same_cluster
+        .filter(|candidate| candidate.restricted_cluster() == last.restricted_cluster())
         .map(|candidate| u32::from(candidate.weight))
         .sum();
     if total > 100 {

@@ -104,6 +104,7 @@ impl<'a> Pattern<'a> {
         if !is_short_enough(bytes) {
             return None;
         }
+
         let mut is_literal = true;
         let mut saw_full_wildcard = false;
         let mut token_count = 0;
@@ -115,6 +116,7 @@ impl<'a> Pattern<'a> {
             is_literal &= !saw_full_wildcard && token != b"*";
             token_count += 1;
         }
+
         Some(Pattern {
             bytes,
             token_count,
@@ -189,6 +191,7 @@ fn has_no_empty_token(bytes: &[u8]) -> bool {
             let is_pair = |i: usize| u8::from(window[i] == b'.') & u8::from(window[i + 1] == b'.');
             (0..16).fold(0, |any, i| any | is_pair(i)) != 0
         };
+
         let mut remaining = bytes;
         while let Some(window) = remaining.first_chunk() {
             if has_two_dots(window) {
@@ -198,6 +201,7 @@ fn has_no_empty_token(bytes: &[u8]) -> bool {
         }
         return !has_two_dots(last_window) && bytes[0] != b'.' && last_window[16] != b'.';
     }
+
     let mut after_dot = true;
     for byte in bytes {
         if *byte == b'.' {

@@ -141,6 +141,8 @@ impl PatternSet {
         let mut node_id = 0;
         let mut is_open_ended = false;
         self.depth = self.depth.max(pattern.token_count());
+
+        // Walk down to the pattern's node, and add the nodes that are missing.
         for token in pattern.tokens() {
             let parent = node_id as usize;
             let was_fork = self.nodes[node_id as usize].is_fork();
@@ -157,6 +159,7 @@ impl PatternSet {
             }
             self.forks += usize::from(!was_fork && self.nodes[parent].is_fork());
         }
+
         let node = &mut self.nodes[node_id as usize];
         let members = if is_open_ended {
             &mut node.open_ended
@@ -236,6 +239,7 @@ impl PatternSet {
         if !super::has_no_empty_token(bytes) {
             return hits;
         }
+
         // Nodes to visit, each with the rest of the subject; `None` is the end.
         let mut stack: Vec<(u32, Option<&[u8]>)> = vec![(0, Some(bytes))];
         while let Some((node_id, rest)) = stack.pop() {
@@ -245,6 +249,7 @@ impl PatternSet {
                 continue;
             };
             hits.add(node.open_ended, &self.queue_lists, queue);
+
             let (token, rest) = match memchr::memchr(b'.', rest) {
                 Some(dot) => (&rest[..dot], Some(&rest[dot + 1..])),
                 None => (rest, None),
@@ -282,10 +287,13 @@ impl Hits {
     fn add(&mut self, members: Members, lists: &[Vec<Box<[u8]>>], queue: &[u8]) {
         self.has_plain |= members.has_plain;
         self.has_queues |= members.queue_list.is_some();
-        if let Some(list) = members.queue_list.filter(|_| !queue.is_empty()) {
+        if !queue.is_empty()
+            && let Some(list) = members.queue_list
+        {
             // A group name in a rule may be a pattern. Try an exact match first.
-            let is_same_queue = |name: &[u8]| name == queue || covers_queue(name, queue);
-            self.matches_queue |= lists[list as usize].iter().any(|name| is_same_queue(name));
+            self.matches_queue |= lists[list as usize]
+                .iter()
+                .any(|name| **name == *queue || covers_queue(name, queue));
         }
     }
 }

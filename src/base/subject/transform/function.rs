@@ -215,6 +215,7 @@ fn arguments<'a>(token: &'a str, words: &[&str]) -> Option<Vec<&'a str>> {
     calls.find_map(|call| {
         let after_name = strip_name(call.trim_start_matches(SPACE), words)?;
         let after_paren = after_name.trim_start_matches(SPACE).strip_prefix('(')?;
+
         // The arguments must be on one line, but the whitespace before the closing braces may
         // contain newlines.
         let line = after_paren.split('\n').next().unwrap_or_default();
@@ -223,6 +224,7 @@ fn arguments<'a>(token: &'a str, words: &[&str]) -> Option<Vec<&'a str>> {
                 .trim_start_matches(SPACE)
                 .starts_with("}}")
         })?;
+
         let list = after_paren[..end].split(',').enumerate();
         Some(
             list.map(|(index, argument)| match index {

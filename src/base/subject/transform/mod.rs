@@ -85,6 +85,7 @@ impl Transform {
         {
             return Err(TransformError::invalid_subject());
         }
+
         let compiler = Compiler {
             wildcards: &parsed_source.wildcards,
             is_literal_source: parsed_source.wildcards.is_empty() && !parsed_source.is_open_ended,
@@ -95,6 +96,7 @@ impl Transform {
         for token in &parsed_destination.tokens {
             steps.push(compiler.compile_token(token, &mut wildcard_uses)?);
         }
+
         let transform = Transform::new(Source::from(&parsed_source), steps.into());
         if transform.reads > READS_MAX {
             return Err(TransformError::new(Reason::TooManyArguments, ""));
@@ -158,6 +160,7 @@ impl Transform {
         if source.wildcard_count() != self.source.wildcard_count() {
             return None;
         }
+
         let position_of = |wildcard| {
             let mut steps = self.destination.iter();
             steps.position(|step| *step == Step::Wildcard(wildcard))
@@ -188,6 +191,8 @@ impl Transform {
             }
             step.write(subject, subject_tokens, random, &mut result);
         }
+
+        // Append the tokens that the source's `>` matched.
         if self.source.is_open_ended {
             for (index, token) in subject_tokens
                 .iter()
@@ -275,6 +280,7 @@ impl Compiler<'_> {
         if self.strict && !self.is_literal_source && !matches!(function, Function::Wildcard(_)) {
             return Err(TransformError::new(Reason::NotForImports, token));
         }
+
         let mut position = |wildcard: i64| {
             *wildcard_uses += 1;
             self.position(token, wildcard)

@@ -79,6 +79,7 @@ impl<'a> ParsedPattern<'a> {
         if tokens.iter().any(|token| token.is_empty() || *token == ">") {
             return None;
         }
+
         let wildcards = (0..tokens.len()).filter(|i| tokens[*i] == "*").collect();
         Some(ParsedPattern {
             tokens,

@@ -165,6 +165,7 @@ fn split<'a>(token: &'a [u8], delimiter: &[u8]) -> Vec<&'a [u8]> {
         }
         return parts;
     }
+
     while let Some(at) = memchr::memmem::find(rest, delimiter) {
         parts.push(&rest[..at]);
         rest = &rest[at + delimiter.len()..];
