@@ -28,6 +28,7 @@ fn ownership_advice(path: &Path) -> Option<String> {
     let (blocking_path, metadata) = path
         .ancestors()
         .find_map(|path| Some((path, fs::metadata(path).ok()?)))?;
+
     let user = geteuid().as_raw();
     let group = getegid().as_raw();
     let display_path = blocking_path.display();
@@ -39,6 +40,7 @@ fn ownership_advice(path: &Path) -> Option<String> {
              mode, and the rules of SELinux or AppArmor"
         ));
     }
+
     // The blocking path may be `/` or `/var/lib`, so the advice does not name a path to `chown`.
     Some(format!(
         ". The server runs as user {user}, but {display_path} belongs to user {owner} and has mode \

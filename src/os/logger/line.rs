@@ -103,6 +103,7 @@ impl LineFormatter {
             program: client.and_then(|client| non_empty(client.program())),
             message: trim_newline(&record.text[context.map_or(0, |context| context.prefix_len)..]),
         };
+
         // Serializing strings and numbers cannot fail.
         escape_hidden_json(serde_json::to_string(&object).unwrap_or_default())
     }
@@ -143,6 +144,7 @@ fn escape_hidden(text: &str) -> Cow<'_, str> {
     if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
+
     let mut escaped = String::with_capacity(text.len() + 16);
     for ch in text.chars() {
         if needs_escape(ch) {

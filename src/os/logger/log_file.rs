@@ -127,6 +127,8 @@ impl LogFile {
                 }
             }
         }
+
+        // After a failure, remove the incomplete last line.
         let complete_len = if written == lines.len() {
             written
         } else {
@@ -199,6 +201,7 @@ impl LogFile {
             now.second(),
             now.subsec_nanosecond()
         );
+
         std::fs::rename(&self.path, &backup)?;
         // The rename has just freed the path, so a symlink there was planted by another program. Do
         // not follow it.
@@ -225,6 +228,7 @@ impl LogFile {
         let Some(backups_max) = self.files_max.checked_sub(1) else {
             return Vec::new();
         };
+
         let dir = match self.path.parent() {
             Some(dir) if !dir.as_os_str().is_empty() => dir,
             _ => Path::new("."),
@@ -240,6 +244,7 @@ impl LogFile {
                 return vec![(Level::Error, text)];
             }
         };
+
         let surplus = backups.len().saturating_sub(backups_max as usize);
         let mut lines = Vec::new();
         for name in &backups[..surplus] {
@@ -261,6 +266,7 @@ impl LogFile {
     fn backups(&self, dir: &Path) -> io::Result<Vec<String>> {
         let prefix = self.path.file_name().unwrap_or_default();
         let prefix = format!("{}.", prefix.to_string_lossy());
+
         let mut names = Vec::new();
         for entry in std::fs::read_dir(dir)? {
             let entry = entry?;
@@ -274,6 +280,7 @@ impl LogFile {
                 names.push(name);
             }
         }
+
         names.sort_cold();
         Ok(names)
     }
@@ -287,6 +294,7 @@ fn is_rotation_timestamp(text: &str) -> bool {
     if !(6..=7).contains(&parts.len()) || !parts.iter().all(is_number) {
         return false;
     }
+
     let number = |index: usize, digits: usize| {
         let part = parts[index];
         (part.len() == digits).then(|| part.parse::<i16>().ok())?

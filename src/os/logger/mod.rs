@@ -68,6 +68,7 @@ impl Logger {
             shard: None,
         };
         logger.set_levels(options.debug, options.trace);
+
         let formatter = LineFormatter::new(&output, options);
         let writer = Writer::new(commands, shared, output, formatter);
         let spawned = thread::Builder::new()
@@ -106,12 +107,14 @@ impl Logger {
         if !self.enabled(record.level) {
             return;
         }
+
         let length = record.text.len();
         let queued = self
             .shared
             .queued_bytes
             .fetch_add(length, Ordering::Relaxed);
         let fits = queued.saturating_add(length) <= QUEUE_BYTES_MAX;
+
         let entry = Entry {
             time: SystemTime::now(),
             shard: self.shard,
@@ -196,6 +199,7 @@ impl Logger {
             }
             thread::sleep(RETRY_INTERVAL);
         }
+
         let _ = done_rx.recv_timeout(deadline.saturating_duration_since(Instant::now()));
     }
 }

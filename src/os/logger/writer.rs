@@ -60,6 +60,7 @@ impl Writer {
     pub(super) fn run(mut self) {
         self.announce_pending_rotation();
         while let Ok(command) = self.commands.recv() {
+            // Drain the queue before writing, so that lines are written in blocks.
             let mut next = Ok(command);
             let stop = loop {
                 match next {
@@ -78,6 +79,7 @@ impl Writer {
                     Ok(LogCommand::Stop(done_tx)) => break Some(done_tx),
                     Err(TryRecvError::Empty | TryRecvError::Disconnected) => break None,
                 }
+
                 let should_reopen = self
                     .shared
                     .is_reopen_requested
@@ -90,6 +92,7 @@ impl Writer {
                 }
                 next = self.commands.try_recv();
             };
+
             self.write_block();
             self.report_dropped();
             if let Some(done_tx) = stop {
@@ -118,6 +121,7 @@ impl Writer {
         if self.block.is_empty() {
             return;
         }
+
         let written = self.output.write(self.block.as_bytes());
         let lost = &self.block.as_bytes()[written..];
         if lost.is_empty() {
@@ -128,10 +132,12 @@ impl Writer {
             self.shared.count_dropped_lines(lines);
             self.record_failure();
         }
+
         self.block.clear();
         if self.block.capacity() > 4 * BLOCK_BYTES_MAX {
             self.block = String::new();
         }
+
         let Output::File(file) = &mut self.output else {
             return;
         };
@@ -163,6 +169,7 @@ impl Writer {
         let Some(failure) = file.failure() else {
             return;
         };
+
         let reason = go_error(failure);
         if !std::mem::replace(&mut self.is_failure_reported, true) {
             let path = file.path().display();
@@ -180,6 +187,7 @@ impl Writer {
         if dropped == 0 {
             return;
         }
+
         let text = match &self.failure_reason {
             None => format!("Log could not keep up: {dropped} lines dropped"),
             Some(reason) => format!("Log could not be written: {dropped} lines dropped ({reason})"),

@@ -51,6 +51,7 @@ impl Cgroups {
             // Above this, the kernel throttles the process almost to a standstill.
             limits.extend(parse_limit(&read(&group, "memory.high")));
         }
+
         for group in self.ancestors(Hierarchy::V1("memory")) {
             limits.extend(parse_limit(&read(&group, "memory.limit_in_bytes")));
             // `hierarchical_memory_limit` covers the ancestors that a container cannot see.
@@ -59,6 +60,7 @@ impl Cgroups {
             let inherited = lines.find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
             limits.extend(inherited.and_then(parse_limit));
         }
+
         limits.into_iter().min()
     }
 
@@ -93,6 +95,7 @@ impl Cgroups {
         let Some(own_group) = memberships.find_map(|line| hierarchy.parse_membership(line)) else {
             return Vec::new();
         };
+
         let mut directories = Vec::new();
         for (mount_root, mount_point) in self
             .mounts
@@ -136,9 +139,13 @@ impl Hierarchy {
             }
             Hierarchy::V2 => kind == "cgroup2",
         };
+        if !is_match {
+            return None;
+        }
+
         // The fourth and fifth fields are the root and the mount point.
         let mut fields = fields.split(' ').skip(3).map(unescape);
-        fields.next().zip(fields.next()).filter(|_| is_match)
+        fields.next().zip(fields.next())
     }
 }
 

@@ -18,6 +18,7 @@ pub fn crc32c() -> Option<fn(u32, &[u8]) -> u32> {
 #[allow(clippy::cast_possible_truncation, reason = "the upper half is zero")]
 fn crc32c_sse42(crc: u32, bytes: &[u8]) -> u32 {
     use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u16, _mm_crc32_u32, _mm_crc32_u64};
+
     let mut crc64 = u64::from(!crc);
     let (blocks, rest) = bytes.as_chunks::<32>();
     for block in blocks {
@@ -25,10 +26,12 @@ fn crc32c_sse42(crc: u32, bytes: &[u8]) -> u32 {
             crc64 = _mm_crc32_u64(crc64, u64::from_le_bytes(*word));
         }
     }
+
     let (words, mut rest) = rest.as_chunks::<8>();
     for word in words {
         crc64 = _mm_crc32_u64(crc64, u64::from_le_bytes(*word));
     }
+
     let mut crc = crc64 as u32;
     if let Some((part, tail)) = rest.split_first_chunk() {
         crc = _mm_crc32_u32(crc, u32::from_le_bytes(*part));

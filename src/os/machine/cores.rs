@@ -82,6 +82,7 @@ pub fn for_shards(shard_count: u8, pin: Pin) -> Result<Vec<Core>, Unpinned> {
         );
         return unpinned(Level::Warn, reason);
     }
+
     let core_count = allowed().len();
     let Some(assigned_cores) = assign_cores(&vec![None; shard_count.into()]) else {
         return unpinned(
@@ -89,6 +90,7 @@ pub fn for_shards(shard_count: u8, pin: Pin) -> Result<Vec<Core>, Unpinned> {
             format!("{shard_count} shards on {core_count} cores"),
         );
     };
+
     // A quota limits CPU time, not the set of cores. Another container with a quota would pick the
     // same cores.
     let quota = usable_count();
@@ -256,6 +258,7 @@ fn assign_from(
             candidates.push(*core);
         }
     }
+
     // Rank the first logical CPU of each physical core before all second ones.
     let mut ranked: Vec<(usize, Core)> = Vec::new();
     for core in candidates {
@@ -264,11 +267,14 @@ fn assign_from(
         ranked.push((ranked_siblings.count(), core));
     }
     ranked.sort_cold_by_key(|(rank, _)| *rank);
+
     let mut free: Vec<Core> = ranked.into_iter().map(|(_, core)| core).collect();
     if free.len() < current.len() {
         return None;
     }
     free.truncate(current.len());
+
+    // A shard keeps its current core if that was chosen. The others get the remaining cores.
     let mut take = |preferred: Core| {
         let index = free.iter().position(|core| *core == preferred)?;
         Some(free.remove(index))
@@ -308,10 +314,12 @@ pub fn shard_count(requested: Option<u8>, memory_limit: Option<u64>) -> (u8, Opt
     if let Some(count) = requested {
         return (count, None);
     }
+
     let cores = u8::try_from(usable_count().clamp(1, SHARDS_MAX)).unwrap_or(1);
     let budget = memory::budget(memory_limit);
     let affordable = u8::try_from(budget.bytes / (MIB_PER_SHARD << 20)).unwrap_or(u8::MAX);
     let count = affordable.clamp(1, cores);
+
     let log_line = (count < cores).then(|| {
         format!(
             "Using {count} of {cores} cores: one shard for each {MIB_PER_SHARD} MB of the memory \

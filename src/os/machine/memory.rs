@@ -18,8 +18,10 @@ const ADDRESS_SPACE_DIVISOR: u64 = 2;
 /// The effective limit: the option `memory_limit` if it is set, and otherwise what is
 /// [`available`].
 pub fn budget(memory_limit: Option<u64>) -> MemoryBudget {
-    let configured = |bytes| MemoryBudget::new(bytes, MemorySource::Configuration);
-    memory_limit.map_or_else(available, configured)
+    match memory_limit {
+        Some(bytes) => MemoryBudget::new(bytes, MemorySource::Configuration),
+        None => available(),
+    }
 }
 
 /// The lowest of the machine's memory, the cgroup limits, and the address space limit.
@@ -30,9 +32,9 @@ pub fn available() -> MemoryBudget {
         (Cgroups::current().memory_bytes(), MemorySource::Cgroup),
         (address_limit, MemorySource::AddressSpace),
     ];
-    let budgets = limits.into_iter();
-    let budgets = budgets.filter_map(|(bytes, source)| Some(MemoryBudget::new(bytes?, source)));
-    budgets
+    limits
+        .into_iter()
+        .filter_map(|(bytes, source)| Some(MemoryBudget::new(bytes?, source)))
         .min_by_key(|budget| budget.bytes)
         .unwrap_or_default()
 }

@@ -72,12 +72,11 @@ impl Rejection {
 }
 
 fn probe() -> Capabilities {
-    let try_all = || {
+    let pin_result = run_in_child(|| {
         try_short_slices();
         try_niceness();
         try_pinning()
-    };
-    let pin_result = run_in_child(try_all);
+    });
     if pin_result != Err(Rejection::Fatal) {
         return Capabilities {
             pinning: pin_result,
@@ -85,6 +84,7 @@ fn probe() -> Capabilities {
             niceness: true,
         };
     }
+
     // The filter killed the child. Probe each call separately, to find out which ones it forbids.
     let survives = |attempt: fn() -> i32| run_in_child(attempt) != Err(Rejection::Fatal);
     Capabilities {
@@ -110,6 +110,7 @@ fn run_in_child(attempt: impl FnOnce() -> i32) -> Result<(), Rejection> {
     if child < 0 {
         return Ok(());
     }
+
     let mut status = 0;
     loop {
         // SAFETY: `status` is a valid local, and nothing else waits for this child.
@@ -121,6 +122,7 @@ fn run_in_child(attempt: impl FnOnce() -> i32) -> Result<(), Rejection> {
             return Ok(());
         }
     }
+
     match (libc::WIFEXITED(status), libc::WEXITSTATUS(status)) {
         (true, 0) => Ok(()),
         (true, errno) => Err(Rejection::Error(errno)),

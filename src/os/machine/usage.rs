@@ -85,6 +85,7 @@ pub fn describe_threads() -> String {
         .flatten()
         .collect();
     tasks.sort_cold_by_key(fs::DirEntry::file_name);
+
     for task in tasks {
         let read_task_file =
             |file: &str| fs::read_to_string(task.path().join(file)).unwrap_or_default();
@@ -95,6 +96,7 @@ pub fn describe_threads() -> String {
             tid.to_string_lossy(),
             read_task_file("comm").trim_end()
         );
+
         for line in read_task_file("status").lines() {
             let is_selected = [
                 "State:",
@@ -108,6 +110,7 @@ pub fn describe_threads() -> String {
                 let _ = writeln!(text, "\t{}", line.replace('\t', " "));
             }
         }
+
         let times = read_task_file("schedstat");
         if let [run, waited, _] = times.split_whitespace().collect::<Vec<_>>()[..] {
             let _ = writeln!(text, "\trun_ns: {run}\n\twaited_for_core_ns: {waited}");

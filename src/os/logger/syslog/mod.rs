@@ -149,6 +149,8 @@ impl Syslog {
                 format!("<{}>{time} {host} {tag}[{pid}]: ", KERNEL | severity)
             }
         };
+
+        // Truncate the message to what fits in a datagram.
         let mut end = message.len();
         if !self.target.is_stream() {
             end = end.min(DATAGRAM_BYTES_MAX.saturating_sub(head.len()));
@@ -157,6 +159,7 @@ impl Syslog {
             }
         }
         let message = &message[..end];
+
         if message.contains('\n') {
             return format!("{head}{}\n", message.replace('\n', " "));
         }
