@@ -259,6 +259,7 @@ impl ServerInfo {
             }),
             api_lvl: JETSTREAM_API_LEVEL,
         };
+
         out.extend_from_slice(b"INFO ");
         serde_json::to_writer(&mut *out, &fields).expect("the fields can be written as JSON");
         out.extend_from_slice(b" \r\n");

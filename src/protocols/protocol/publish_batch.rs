@@ -172,6 +172,7 @@ impl<'a, V: Verbs> Iterator for PublishBatchReader<'a, V> {
         let limits = &self.limits;
         let (subject_offset, has_headers) = self.verbs.subject_offset(&bytes[self.position..])?;
         let line = Line::find(bytes, self.position + subject_offset, has_headers)?;
+
         let tail = line.subject_end + 1;
         let end = line.body_offset + line.size;
         let is_batchable = line.is_allowed(limits)
@@ -181,6 +182,7 @@ impl<'a, V: Verbs> Iterator for PublishBatchReader<'a, V> {
         if !is_batchable {
             return None;
         }
+
         self.position = end + 2;
         let message = Message {
             subject: &bytes[line.subject_offset..line.subject_end],
@@ -189,6 +191,7 @@ impl<'a, V: Verbs> Iterator for PublishBatchReader<'a, V> {
             reply_len: to_u32(line.reply_len),
             header_len: has_headers.then_some(to_u32(line.header_len)),
         };
+
         let reply_end = tail + line.reply_len;
         let payload = line.body_offset + line.header_len;
         let values = [

@@ -129,6 +129,7 @@ impl ErrorReply<'_> {
 pub fn quoted(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() + 2);
     text.push('"');
+
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
             match character {
@@ -150,10 +151,12 @@ pub fn quoted(bytes: &[u8]) -> String {
                 },
             }
         }
+
         for byte in chunk.invalid() {
             text.push_str(&format!("\\x{byte:02x}"));
         }
     }
+
     text.push('"');
     text
 }

@@ -47,26 +47,33 @@ pub fn max_growth(user: &str) -> usize {
 /// Appends the headers of `block`, minus any sender headers, plus a sender header for `user`. Bytes
 /// of `user` that a header cannot contain are percent-encoded.
 pub fn stamp(block: &[u8], user: &str, out: &mut Vec<u8>) {
-    let lines = block.split(|byte| matches!(byte, b'\r' | b'\n'));
-    let mut lines = lines.filter(|line| !line.is_empty());
+    let mut lines = block
+        .split(|byte| matches!(byte, b'\r' | b'\n'))
+        .filter(|line| !line.is_empty());
+
     // Some receivers skip the version by its length, and read the rest of its line as a header. So
     // keep the first line only if it has a status, and only up to any colon.
     let first = lines.next().filter(|line| has_status(line));
     out.extend_from_slice(first.map_or(VERSION, before_colon));
     out.extend_from_slice(CRLF);
+
     // The sender header goes last, so that no folded line can continue it. However, it must precede
     // the first line that is not a header, because Python's parser stops there.
     let mut pending_user = Some(user);
     for line in lines.filter(|line| !is_sender(before_colon(line))) {
         let name = before_colon(line);
         let is_header = name.len() < line.len() && name.iter().all(u8::is_ascii_graphic);
-        if let Some(user) = pending_user.take_if(|_| !is_header && !matches!(line[0], b' ' | b'\t'))
+        let is_folded = matches!(line[0], b' ' | b'\t');
+        if !is_header
+            && !is_folded
+            && let Some(user) = pending_user.take()
         {
             write_sender_line(user, out);
         }
         out.extend_from_slice(line);
         out.extend_from_slice(CRLF);
     }
+
     if let Some(user) = pending_user {
         write_sender_line(user, out);
     }

@@ -76,6 +76,7 @@ pub fn parse(bytes: &[u8]) -> Result<Header, ProxyError> {
     };
     let is_text = starts_like(V1_PREFIX);
     let is_binary = starts_like(V2_SIGNATURE);
+
     if !is_text && !is_binary {
         return Ok(Header::Absent);
     }
@@ -84,6 +85,7 @@ pub fn parse(bytes: &[u8]) -> Result<Header, ProxyError> {
             is_recognized: false,
         });
     }
+
     if is_text {
         parse_text(bytes)
     } else {
@@ -143,6 +145,7 @@ fn parse_fields(line: &[u8]) -> Result<Option<SocketAddr>, ProxyError> {
     if fields.first() == Some(&"UNKNOWN") {
         return Ok(None);
     }
+
     let &[protocol, source, destination, source_port, destination_port] = fields.as_slice() else {
         return invalid("invalid v1 format");
     };
@@ -151,6 +154,7 @@ fn parse_fields(line: &[u8]) -> Result<Option<SocketAddr>, ProxyError> {
     };
     let port = parse_port(source_port, "source")?;
     parse_port(destination_port, "dest")?;
+
     let is_v6 = [source, destination].map(|address| address.contains(':'));
     match protocol {
         "TCP4" if is_v6 != [false; 2] => invalid("TCP4 with IPv6 address"),
@@ -162,16 +166,14 @@ fn parse_fields(line: &[u8]) -> Result<Option<SocketAddr>, ProxyError> {
 
 fn parse_port(text: &str, label: &str) -> Result<u16, ProxyError> {
     let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    text.parse().ok().filter(|_| is_number).ok_or_else(|| {
-        let reason = if is_number {
-            "value out of range"
-        } else {
-            "invalid syntax"
-        };
-        ProxyError::Other(format!(
-            "invalid {label} port: strconv.ParseUint: parsing {text:?}: {reason}"
-        ))
-    })
+    let reason = match text.parse() {
+        Ok(port) if is_number => return Ok(port),
+        Err(_) if is_number => "value out of range",
+        _ => "invalid syntax",
+    };
+    Err(ProxyError::Other(format!(
+        "invalid {label} port: strconv.ParseUint: parsing {text:?}: {reason}"
+    )))
 }
 
 fn parse_binary(bytes: &[u8]) -> Result<Header, ProxyError> {
@@ -180,6 +182,7 @@ fn parse_binary(bytes: &[u8]) -> Result<Header, ProxyError> {
         // nats-server reads the whole signature before it compares. The result is the same.
         return invalid("invalid signature");
     }
+
     let Some(&[version_and_command, family_and_protocol, high, low]) = bytes
         .get(V2_SIGNATURE.len()..V2_FIXED_LEN)
         .and_then(|fixed| fixed.first_chunk())
@@ -193,6 +196,7 @@ fn parse_binary(bytes: &[u8]) -> Result<Header, ProxyError> {
             version_and_command & 0xf0
         ));
     }
+
     let family = match (
         version_and_command & 0x0f,
         family_and_protocol & 0xf0,
@@ -212,6 +216,7 @@ fn parse_binary(bytes: &[u8]) -> Result<Header, ProxyError> {
             )));
         }
     };
+
     if address_bytes < family.bytes_min() {
         return Err(ProxyError::Other(format!(
             "{family} address data too short: {address_bytes} bytes"

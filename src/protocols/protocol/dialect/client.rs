@@ -55,8 +55,10 @@ pub fn head_len(subject: &[u8], sid: &[u8]) -> usize {
 #[inline]
 pub fn split_head(head: &[u8]) -> (&[u8], &[u8]) {
     let words = &head[VERB.len()..head.len() - 1];
-    let space = words.iter().rposition(|byte| *byte == b' ');
-    let space = space.expect("a head contains a subject and a sid");
+    let space = words
+        .iter()
+        .rposition(|byte| *byte == b' ')
+        .expect("a head contains a subject and a sid");
     (&words[..space], &words[space + 1..])
 }
 
@@ -122,6 +124,7 @@ pub fn read_line(line: &[u8]) -> Option<Line<'_>> {
         [subject, sid, reply] => (subject, sid, *reply),
         _ => return None,
     };
+
     (header_len <= size).then_some(Line {
         subject,
         sid,

@@ -140,9 +140,12 @@ impl Delivery<'_> {
     ) -> Option<usize> {
         let Scratch { topic, properties } = scratch;
         topic.clear();
-        topic::to_topic(self.subject, topic).then_some(())?;
+        if !topic::to_topic(self.subject, topic) {
+            return None;
+        }
         let stamped = sparkplug::with_death_time(self.subject, self.headers, self.payload);
         let payload = stamped.as_deref().unwrap_or(self.payload);
+
         // The topic has a two-byte length prefix. QoS 1 and 2 add a two-byte packet identifier.
         let mut length = 2 + topic.len() + 2 * usize::from(self.qos > 0) + payload.len();
         if version == Version::V5 {
@@ -154,6 +157,7 @@ impl Delivery<'_> {
         if length > REMAINING_LENGTH_MAX || head_bytes + length > bytes_max as usize {
             return None;
         }
+
         // The packet type `PUBLISH`, with the DUP, QoS and RETAIN flags.
         out.push(
             0x30 | u8::from(self.is_duplicate) << 3 | self.qos << 1 | u8::from(self.is_retained),
@@ -188,12 +192,14 @@ impl Delivery<'_> {
             let remaining = Value::Number(seconds.saturating_sub(self.age_seconds));
             properties::put(properties::MESSAGE_EXPIRY, remaining, out);
         }
+
         // A response topic from another account is meaningless in this one.
         let is_imported = is_imported_reply(self.reply);
         if !self.headers.is_empty() && self.headers != super::envelope::QOS_0_HEADERS {
             self.envelope
                 .put_properties(self.headers, !is_imported, out);
         }
+
         let mut response = Vec::new();
         if (self.envelope.properties.is_none() || is_imported)
             && !self.reply.is_empty()

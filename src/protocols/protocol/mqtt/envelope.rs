@@ -106,6 +106,7 @@ impl<'a> Envelope<'a> {
                 _ => {}
             }
         }
+
         if NATS_SERVER_HEADERS.contains(&block) {
             // A placeholder ID for nats-server's stream.
             envelope.store_id = u64::MAX;
@@ -135,6 +136,7 @@ impl<'a> Envelope<'a> {
     pub fn write(&self, properties: Properties<'_>, out: &mut Vec<u8>) {
         out.extend_from_slice(b"NATS/1.0\r\nNmqtt-Pub:");
         out.push(b'0' + self.qos);
+
         let mut put = |name: &[u8], value: u64| {
             out.extend_from_slice(name);
             write_decimal(value, out);
@@ -158,6 +160,7 @@ impl<'a> Envelope<'a> {
         if let Some(seconds) = self.expiry {
             put(b"\r\nNmqtt-Expiry:", seconds.into());
         }
+
         if !properties.is_empty() {
             write_properties(properties, out);
         }
@@ -167,22 +170,22 @@ impl<'a> Envelope<'a> {
     /// Appends a message's forwarded properties. The headers of a NATS message become user
     /// properties. The response topic is omitted unless `has_response_topic` is set.
     pub(super) fn put_properties(&self, block: &[u8], has_response_topic: bool, out: &mut Vec<u8>) {
+        let is_text =
+            |(name, value): &(&[u8], &[u8])| as_text(name).is_some() && as_text(value).is_some();
+
         let original = self.properties.and_then(|raw| BASE64.decode(raw).ok());
         if let Some(Ok(original)) = original.as_ref().map(|raw| Properties::new(raw, FORWARDED)) {
             // The server may have replaced the sender in the headers, but not in the encoded
             // properties.
             let sender = headers::iter(block)
                 .filter(|(name, _)| is_sender(name))
-                .last();
-            let sender =
-                sender.filter(|(name, value)| as_text(name).and_then(|_| as_text(value)).is_some());
-            let is_replaced = |value: &Value<'_>| {
-                sender.is_some() && matches!(value, Value::Pair(name, _) if is_sender(name))
-            };
+                .last()
+                .filter(is_text);
+
             for (kind, value, bytes) in original.iter() {
-                if (has_response_topic || kind != properties::RESPONSE_TOPIC)
-                    && !is_replaced(&value)
-                {
+                let is_replaced =
+                    sender.is_some() && matches!(value, Value::Pair(name, _) if is_sender(name));
+                if (has_response_topic || kind != properties::RESPONSE_TOPIC) && !is_replaced {
                     out.extend_from_slice(bytes);
                 }
             }
@@ -191,9 +194,9 @@ impl<'a> Envelope<'a> {
             }
             return;
         }
+
+        // Without the original properties, convert the headers.
         let mut has_content_type = false;
-        let is_text =
-            |(name, value): &(&[u8], &[u8])| as_text(name).and_then(|_| as_text(value)).is_some();
         for (name, value) in headers::iter(block).filter(is_text) {
             if !name.starts_with(PREFIX) {
                 properties::put(properties::USER_PROPERTY, Value::Pair(name, value), out);
@@ -254,14 +257,13 @@ pub fn site_of(store_id: u64) -> u64 {
 }
 
 fn parse_number(digits: &[u8]) -> Option<u64> {
-    let add = |sum: u64, digit: &u8| {
+    if digits.is_empty() {
+        return None;
+    }
+    digits.iter().try_fold(0_u64, |sum, digit| {
         let digit = char::from(*digit).to_digit(10)?;
         sum.checked_mul(10)?.checked_add(digit.into())
-    };
-    digits
-        .iter()
-        .try_fold(0, add)
-        .filter(|_| !digits.is_empty())
+    })
 }
 
 fn write_properties(properties_in: Properties<'_>, out: &mut Vec<u8>) {

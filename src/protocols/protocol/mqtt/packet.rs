@@ -114,6 +114,7 @@ pub fn head(bytes: &[u8]) -> Result<Option<FixedHeader>, MqttError> {
         0x36 | 0x37 | 0x3e | 0x3f => return malformed("QoS 3 is invalid"),
         _ => return malformed("a packet has an invalid type or invalid flags"),
     }
+
     let mut fields = FieldReader(rest);
     let length = match fields.varint() {
         Err(TRUNCATED) => return Ok(None),
@@ -155,6 +156,7 @@ pub fn connect(body: &[u8], version: Version) -> Result<Connect<'_>, MqttError> 
     let level = fields.byte()?;
     let flags = fields.byte()?;
     let keep_alive = fields.read_u16()?;
+
     // Flag bits: 0 reserved, 1 clean start, 2 will, 3 and 4 will QoS, 5 will retain, 6 password, 7
     // user name.
     let has_flag = |bit: u8| flags >> bit & 1 == 1;
@@ -166,11 +168,13 @@ pub fn connect(body: &[u8], version: Version) -> Result<Connect<'_>, MqttError> 
     } else if version == Version::V311 && has_flag(6) && !has_flag(7) {
         return malformed("there is a password without a user name");
     }
+
     let properties = properties(&mut fields, version, CONNECT_PROPERTIES)?;
     let client_id = kind::as_text(fields.binary()?).ok_or(MqttError(
         Reason::INVALID_CLIENT_ID,
         "the client id is not UTF-8, or has a null character",
     ))?;
+
     let mut will = None;
     if has_flag(2) {
         will = Some(Publish {
@@ -182,9 +186,11 @@ pub fn connect(body: &[u8], version: Version) -> Result<Connect<'_>, MqttError> 
             id: 0,
         });
     }
+
     let user = if has_flag(7) { fields.text()? } else { "" };
     let password = if has_flag(6) { fields.binary()? } else { b"" };
     expect_end(fields)?;
+
     Ok(Connect {
         is_bridge: level >= 0x80,
         is_clean_start: has_flag(1),
@@ -208,6 +214,7 @@ pub fn parse(first_byte: u8, body: &[u8], version: Version) -> Result<Packet<'_>
     if first_byte >> 4 != 3 {
         return parse_other(first_byte, fields, version);
     }
+
     let topic = fields.binary()?;
     let qos = first_byte >> 1 & 3;
     Ok(Packet::Publish(Publish {
@@ -233,6 +240,7 @@ fn parse_other(
             end(fields, version, ACK_PROPERTIES)?.0,
         ))
     };
+
     let packet = match first_byte {
         0x40 => ack(Ack::Puback)?,
         0x50 => ack(Ack::Pubrec)?,
@@ -260,6 +268,7 @@ fn parse_other(
         CONNECT => return Err(MqttError(Reason::PROTOCOL_ERROR, "second connect packet")),
         _ => return malformed("a packet has an invalid type or invalid flags"),
     };
+
     expect_end(*fields).map(|()| packet)
 }
 
@@ -323,10 +332,12 @@ fn filters<'a>(
             "a packet has no topic filter",
         ));
     }
+
     while !fields.0.is_empty() {
         if fields.text()?.is_empty() {
             return malformed("a topic filter is empty");
         }
+
         let Some(version) = options_version else {
             continue;
         };

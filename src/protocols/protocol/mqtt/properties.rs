@@ -161,8 +161,10 @@ impl<'a> FieldReader<'a> {
 
 /// Returns the bytes as a string, if they are a valid MQTT string.
 pub(super) fn as_text(bytes: &[u8]) -> Option<&str> {
-    let is_allowed = bytes.len() <= usize::from(u16::MAX) && !bytes.contains(&0);
-    std::str::from_utf8(bytes).ok().filter(|_| is_allowed)
+    if bytes.len() > usize::from(u16::MAX) || bytes.contains(&0) {
+        return None;
+    }
+    std::str::from_utf8(bytes).ok()
 }
 
 impl<'a> Properties<'a> {
@@ -177,6 +179,7 @@ impl<'a> Properties<'a> {
                 "properties have more than 256 KiB",
             ));
         }
+
         let mut fields = FieldReader(bytes);
         let mut seen = PropertySet(0);
         while !fields.0.is_empty() {

@@ -63,6 +63,7 @@ pub fn to_subject(topic: &[u8], out: &mut Vec<u8>) -> Result<(), MqttError> {
     if swap_separators(topic, b'/', b'.', out) {
         return Ok(());
     }
+
     let invalid = |text| Err(MqttError(Reason::INVALID_TOPIC, text));
     if as_text(topic).is_none() {
         return Err(MqttError(
@@ -76,6 +77,7 @@ pub fn to_subject(topic: &[u8], out: &mut Vec<u8>) -> Result<(), MqttError> {
     } else if has_control(topic) {
         return invalid("the topic has a tab, a line break or a delete character");
     }
+
     let within_limits = put_levels(topic, out, |level, out| match level {
         b"*" | b">" => out.extend_from_slice(&[b'/', level[0]]),
         _ => put_level(level, out),
@@ -114,14 +116,18 @@ fn put_levels(topic: &[u8], out: &mut Vec<u8>, mut put: impl FnMut(&[u8], &mut V
         if number == LEVELS_MAX {
             return false;
         }
-        out.extend((number > 0).then_some(b'.'));
+        if number > 0 {
+            out.push(b'.');
+        }
         put(level, out);
     }
     out.len() - start <= SUBJECT_BYTES_MAX
 }
 
 fn put_level(level: &[u8], out: &mut Vec<u8>) {
-    out.extend(level.is_empty().then_some(b'/'));
+    if level.is_empty() {
+        out.push(b'/');
+    }
     for byte in level {
         match ESCAPES.iter().find(|(raw, _)| raw == byte) {
             Some((_, letter)) => out.extend_from_slice(&[b'/', *letter]),
@@ -137,6 +143,7 @@ pub fn to_topic(subject: &[u8], out: &mut Vec<u8>) -> bool {
     if swap_separators(subject, b'.', b'/', out) {
         return true;
     }
+
     let start = out.len();
     let mut bytes = subject.iter().copied().peekable();
     while let Some(byte) = bytes.next() {
@@ -147,11 +154,15 @@ pub fn to_topic(subject: &[u8], out: &mut Vec<u8>) -> bool {
                 let escape = ESCAPES
                     .iter()
                     .find(|(_, escape_letter)| Some(escape_letter) == bytes.peek());
-                out.extend(escape.and_then(|(raw, _)| bytes.next().and(Some(*raw))));
+                if let Some((raw, _)) = escape {
+                    bytes.next();
+                    out.push(*raw);
+                }
             }
             _ => out.push(byte),
         }
     }
+
     let topic = &out[start..];
     !topic.is_empty() && as_text(topic).is_some() && memchr::memchr2(b'+', b'#', topic).is_none()
 }
@@ -169,6 +180,7 @@ pub fn to_filter(filter: &[u8]) -> Option<Filter<'_>> {
         }
         None => (&b""[..], filter),
     };
+
     let mut pattern = Vec::new();
     let mut is_valid = !filter.is_empty() && !has_control(filter);
     let mut has_multi_level_wildcard = false;
@@ -186,6 +198,7 @@ pub fn to_filter(filter: &[u8]) -> Option<Filter<'_>> {
             }
         }
     });
+
     (within_limits && is_valid).then_some(Filter { group, pattern })
 }
 

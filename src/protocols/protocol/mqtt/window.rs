@@ -170,6 +170,7 @@ impl Window {
         if sid == RESPONSES_SID {
             return self.push_response(delivery, scratch, out);
         }
+
         let sid = Sid::read(sid, self.settings.version);
         let envelope = delivery.envelope;
         let options = sid.options;
@@ -183,12 +184,14 @@ impl Window {
         {
             return PushOutcome::Skipped;
         }
+
         if is_persistent {
             // With QoS 2, the client would remember an identifier that the next connection reuses.
             delivery.qos = delivery.qos.min(1);
         }
         delivery.is_retained = envelope.is_retained && options.keeps_retain()
             || subject.starts_with(super::sparkplug::CERTIFICATES);
+
         let mut extra_properties = Vec::new();
         if sid.identifier > 0 {
             properties::put(
@@ -217,6 +220,7 @@ impl Window {
             CopyState::Missing => false,
             CopyState::Unset | CopyState::Unknown => site_of(origin_store) != site_of(local_store),
         };
+
         queued != QueueMode::None
             && message.envelope.has_copy(message.subject)
             && !is_ack(message.reply)
@@ -234,6 +238,7 @@ impl Window {
         let Some((correlation, subject)) = delivery::split_reply(response.subject) else {
             return PushOutcome::Undeliverable;
         };
+
         let mut extra_properties = Vec::new();
         properties::put(
             properties::CORRELATION_DATA,
@@ -294,6 +299,7 @@ impl Window {
         if delivery.qos > 0 && !is_stored && !must_wait {
             delivery.packet_id = self.new_id();
         }
+
         let start = out.len();
         let settings = self.settings;
         let Some(id_offset) =
@@ -301,13 +307,19 @@ impl Window {
         else {
             return PushOutcome::Undeliverable;
         };
+
+        // Move a packet that must wait from the output to its queue.
         if must_wait {
             let packet: Box<[u8]> = out[start..].into();
             out.truncate(start);
             self.queued_bytes += packet.len() + QUEUED_OVERHEAD_BYTES;
             // A redelivery never expires, because the client may be midway through its handshake.
-            let expiry = delivery.envelope.expiry.filter(|_| !delivery.is_duplicate);
-            let remaining = expiry.map(|seconds| seconds.saturating_sub(delivery.age_seconds));
+            let remaining = match delivery.envelope.expiry {
+                Some(seconds) if !delivery.is_duplicate => {
+                    Some(seconds.saturating_sub(delivery.age_seconds))
+                }
+                _ => None,
+            };
             let after = |seconds: u32| self.now.after(Duration::from_secs(seconds.into()));
             let waiting = QueuedPacket {
                 expires_at: remaining.map_or(MonoTime::NEVER, after),
@@ -446,12 +458,14 @@ impl Window {
             if must_wait && first.id().is_some() {
                 return;
             }
+
             let mut next = queue.pop_front().expect("the queue has a front packet");
             self.queued_bytes -= next.packet.len() + QUEUED_OVERHEAD_BYTES;
             if has_expired {
                 self.expired_count = self.expired_count.saturating_add(1);
                 continue;
             }
+
             next.update_expiry(self.now);
             if let Some(stored_id) = next.id() {
                 let id = if is_stored { stored_id } else { self.new_id() };

@@ -51,6 +51,7 @@ pub fn connack(
         Reason::UNSUPPORTED_QOS => 0x10,
         _ => return,
     };
+
     let properties = (version == Version::V5).then_some(properties);
     write_packet(0x20, &[has_session.into(), code], properties, b"", out);
 }

@@ -95,11 +95,13 @@ pub fn next_publish<'a>(
             line,
         };
     }
+
     let line = cache.line;
     let end = line.body_offset + line.size;
     if bytes.get(end..end + 2)? != b"\r\n" {
         return None;
     }
+
     let message = Message {
         subject: &bytes[line.subject_offset..line.subject_end],
         tail: &bytes[line.subject_end + 1..end + 2],
@@ -127,6 +129,7 @@ pub fn next_uniform<'a>(
     if batching && first.reply_len == 0 && first.tail.len() < SHARED_TAIL_BYTES {
         count += count_repeats(&bytes[len..], len, cache.text);
     }
+
     let end = count * len;
     let tails = &bytes[cache.line.subject_end + 1..end];
     Some((UniformBatch::new(first, count, tails, len), end))
@@ -231,6 +234,7 @@ impl Line {
             number = parse_number_at(bytes, reply_end + 1);
         }
         let (mut size, mut end) = number?;
+
         if with_headers {
             // `HPUB` with 0 bytes of headers is a non-canonical `PUB`.
             header_len = Some(size).filter(|len| *len > 0)?;
@@ -239,6 +243,7 @@ impl Line {
             }
             (size, end) = parse_number_at(bytes, end + 1)?;
         }
+
         let is_canonical = subject_end > subject_offset
             && bytes[subject_end] == b' '
             && (reply_end == subject_end
@@ -431,6 +436,7 @@ pub fn control_line(bytes: &[u8]) -> Option<(Verb, &[u8])> {
         .iter()
         .take_while(|byte| is_blank(**byte))
         .count();
+
     let args = &after_verb[blanks..];
     let newline = memchr::memchr(b'\n', args.get(1..)?)?;
     let args = &args[..=newline];
@@ -469,6 +475,7 @@ pub fn parse_other<'a>(bytes: &'a [u8], limits: &Limits) -> Parsed<'a> {
         .take_while(|byte| is_blank(**byte))
         .count();
     let start = verb_len + blanks;
+
     // As in nats-server, the first byte of the arguments may be a line feed.
     let has_args = !matches!(verb, Verb::Ping | Verb::Pong | Verb::Ok);
     let search_start = (start + usize::from(has_args)).min(bytes.len());
@@ -482,6 +489,7 @@ pub fn parse_other<'a>(bytes: &'a [u8], limits: &Limits) -> Parsed<'a> {
     let Some(newline) = newline else {
         return Ok(Step::Incomplete(bytes.len() + 1));
     };
+
     let end = newline + 1;
     let op = match verb {
         Verb::Pub => return parse_non_canonical(bytes, args, end, false, limits),
@@ -544,6 +552,7 @@ fn parse_non_canonical<'a>(
             ));
         }
     };
+
     let mut header_len = None;
     let mut digits = [&b""[..], lengths[0]];
     if with_headers {
@@ -557,6 +566,7 @@ fn parse_non_canonical<'a>(
             digits[0] = lengths[0];
         }
     }
+
     let size = parse_number(digits[1]).ok_or_else(|| {
         bad(
             "processPub Bad or Missing Size",
@@ -567,6 +577,7 @@ fn parse_non_canonical<'a>(
     let Some(op_len) = complete_len(bytes, body_offset, size)? else {
         return Ok(Step::Incomplete(body_offset + size + 2));
     };
+
     let body = &bytes[body_offset..op_len];
     let message = NonCanonicalMessage {
         subject,

@@ -292,9 +292,12 @@ impl std::fmt::Display for PortKind {
 impl RouteInfo {
     /// Infers the kind of port that sent this `INFO`.
     pub fn port_kind(&self) -> PortKind {
+        if !self.gateway.is_empty() {
+            return PortKind::Gateway;
+        }
+
         let is_for_leafs = self.info_on_connect || !self.leafnode_urls.is_empty();
         match self.client_id {
-            _ if !self.gateway.is_empty() => PortKind::Gateway,
             0 if self.proto >= ROUTE_PROTOCOL_MIN => PortKind::Route,
             1.. if is_for_leafs => PortKind::Leaf,
             _ => PortKind::Client,

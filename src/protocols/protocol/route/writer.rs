@@ -128,6 +128,7 @@ pub fn write_line_end<'g>(
     }
     write_word(reply, out);
     groups.for_each(|name| write_word(name, out));
+
     if keeps_headers {
         let lengths_offset = reply.len() + usize::from(!reply.is_empty());
         out.extend_from_slice(&message.line()[lengths_offset..]);

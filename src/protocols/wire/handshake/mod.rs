@@ -150,6 +150,7 @@ impl Rejection {
         };
         let tls_failure =
             |is_probe| rejected("tls_handshake", "the TLS handshake failed", is_probe);
+
         match self {
             Rejection::ProxyHeader(reason) => {
                 let text = "the PROXY header is missing or not valid";
@@ -419,13 +420,16 @@ impl Handshake {
     }
 
     fn start_tls(&mut self, now: MonoTime) -> PollResult {
-        let tls = self.listener_policy.tls.clone().filter(|_| self.wants_tls);
-        let Some(tls) = tls else {
+        if !self.wants_tls {
+            return self.after_tls(None);
+        }
+        let Some(tls) = self.listener_policy.tls.clone() else {
             return self.after_tls(None);
         };
         if !tls.admit_handshake(now) {
             return self.reject(Rejection::Throttled);
         }
+
         match TlsHandshake::new(&tls) {
             Ok(handshake) => {
                 self.set_deadline(now, tls.timeout());
@@ -443,6 +447,7 @@ impl Handshake {
         let Phase::Tls(handshake) = &mut self.phase else {
             return PollResult::Wait;
         };
+
         let is_plain_http = self.listener_policy.websocket.is_some()
             && PLAIN_REQUESTS
                 .iter()

@@ -63,10 +63,12 @@ impl Handshake {
         let Some(policy) = &self.listener_policy.websocket else {
             return PollResult::Wait;
         };
+
         let len_before = upgrade.request.len();
         if let Err(reason) = upgrade.receive(&mut self.buffer, outgoing) {
             return self.reject(Rejection::Upgrade(reason));
         }
+
         let is_secure = upgrade.tls.is_some();
         let result = if upgrade::may_be_complete(&upgrade.request, len_before) {
             upgrade::respond(&upgrade.request, is_secure, policy)
@@ -93,11 +95,13 @@ impl Handshake {
                 return self.reject(Rejection::Upgrade(rejected.reason));
             }
         };
+
         if upgrade.respond(&accepted.response, outgoing).is_err() {
             return self.reject(Rejection::Upgrade(
                 "TLS keys have reached their usage limit".to_owned(),
             ));
         }
+
         let framing = Framing::new(Arc::clone(policy), accepted.negotiated);
         let greeting = Greeting {
             is_leaf: accepted.info.is_leaf,

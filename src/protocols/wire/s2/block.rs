@@ -30,6 +30,7 @@ fn decode_elements(mut input: Input<'_>, len: usize, plain: &mut Vec<u8>) -> Opt
     while let Some(tag) = input.read_le(1) {
         let remaining = len - plain.len();
         let tag_upper_bits = tag >> 2;
+
         // The low two bits are the element type: 0 is a literal, and 1, 2 and 3 are copies with
         // offsets of 11, 16 and 32 bits.
         let count = match tag & 3 {
@@ -40,7 +41,10 @@ fn decode_elements(mut input: Input<'_>, len: usize, plain: &mut Vec<u8>) -> Opt
                     ..60 => tag_upper_bits,
                     _ => input.read_le(tag_upper_bits - 59)?,
                 } + 1;
-                plain.extend_from_slice(input.take(count).filter(|_| count <= remaining)?);
+                if count > remaining {
+                    return None;
+                }
+                plain.extend_from_slice(input.take(count)?);
                 continue;
             }
             1 => match (tag_upper_bits >> 3) << 8 | input.read_le(1)? {
@@ -58,6 +62,7 @@ fn decode_elements(mut input: Input<'_>, len: usize, plain: &mut Vec<u8>) -> Opt
         if copy_offset == 0 || count > remaining {
             return None;
         }
+
         // The copy may overlap its own output. Each step doubles what can be copied at once.
         let source = plain.len().checked_sub(copy_offset)?;
         let end = plain.len() + count;

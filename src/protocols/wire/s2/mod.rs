@@ -89,6 +89,8 @@ impl S2 {
         let head_offset = out.len();
         out.extend_from_slice(&[STORED, 0, 0, 0]);
         out.extend_from_slice(&checksum(plain));
+
+        // Store the block uncompressed unless compression makes it smaller.
         let data_offset = out.len();
         let compressed = self.encoder.as_mut().and_then(|encoder| {
             out.resize(data_offset + snap::raw::max_compress_len(plain.len()), 0);
@@ -101,6 +103,7 @@ impl S2 {
             out.truncate(data_offset);
             out.extend_from_slice(plain);
         }
+
         let len = (out.len() - head_offset - HEAD_BYTES).to_le_bytes();
         out[head_offset + 1..head_offset + HEAD_BYTES].copy_from_slice(&len[..3]);
     }
@@ -136,6 +139,7 @@ impl S2 {
         if self.partial_chunk.len() < chunk_len(&self.partial_chunk)? {
             return Ok(true);
         }
+
         self.plain.clear();
         decode(&self.partial_chunk, &mut self.plain)?;
         // An S2 block is charged like a TLS record.
@@ -146,6 +150,7 @@ impl S2 {
             let consumed = session.read(&mut self.plain);
             result.unread.extend_from_slice(&self.plain[consumed..]);
         }
+
         for buffer in [&mut self.partial_chunk, &mut self.plain] {
             buffer.clear();
             buffer.shrink_to(RETAINED_CAPACITY);
@@ -204,12 +209,14 @@ fn decode(chunk: &[u8], plain: &mut Vec<u8>) -> Result<(), &'static str> {
     if kind >= SKIPPABLE && kind != ANNEX {
         return Ok(());
     }
+
     let (expected, data) = content.split_first_chunk().ok_or(block::CORRUPT)?;
     match kind {
         COMPRESSED => block::decode(data, BLOCK_BYTES_MAX, plain)?,
         STORED | ANNEX => plain.extend_from_slice(data),
         _ => return Err("unsupported input"),
     }
+
     if checksum(plain) == *expected {
         Ok(())
     } else {

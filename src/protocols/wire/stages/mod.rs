@@ -165,6 +165,7 @@ impl Stages {
         let Some(tls) = &mut self.tls else {
             return self.open_decrypted(bytes, codec, session);
         };
+
         let mut result = DecodeResult::default();
         let websocket = &mut self.websocket;
         let s2 = &mut self.s2;
@@ -179,6 +180,7 @@ impl Stages {
             let is_all_consumed = result.unread.is_empty() && result.decrypted.is_empty();
             session.charge(cost) && is_all_consumed && result.end.is_none()
         });
+
         match opened {
             Ok(consumed) => result.consumed = consumed,
             Err(end) => {
@@ -235,9 +237,11 @@ impl Stages {
         if self.handshake.is_none() {
             out.append(&mut self.outgoing);
         }
+
         let Some(websocket) = &mut self.websocket else {
             return self.compress_and_encrypt(slices, len, codec, out);
         };
+
         let mut framed = codec.take_buffer();
         let sealed = if websocket.start_batch(len, codec, &mut framed) {
             let total_len = framed.len() + len;
@@ -321,6 +325,7 @@ impl Stages {
         if frame.is_empty() {
             return;
         }
+
         let mut compressed = Vec::new();
         let frame = self.s2.as_mut().map_or(frame, |s2| {
             s2.encode(std::iter::once(frame), &mut compressed);

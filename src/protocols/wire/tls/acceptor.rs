@@ -112,6 +112,7 @@ impl Acceptor {
         let clock = env.clock();
         let mut warnings = Vec::new();
         let certs = load_certificates(tls, env, &provider, &clock, &mut warnings)?;
+
         let verifies_clients = tls.verify || tls.map;
         let verifier = if verifies_clients {
             Some(client_verifier(tls, env, &provider, &mut warnings)?)
@@ -122,11 +123,13 @@ impl Acceptor {
             }
             None
         };
+
         let revocations = Revocations::read(tls, env, &provider, &mut warnings)?;
         if revocations.is_some() && !verifies_clients {
             let text = "crl_file has no effect without verify: clients present no certificates";
             warnings.push(text.to_owned());
         }
+
         let parts = ConfigParts {
             provider,
             versions: versions(tls),
@@ -139,6 +142,7 @@ impl Acceptor {
             },
         };
         let config = parts.config(None).map_err(|error| error.to_string())?;
+
         Ok(Acceptor {
             expiries: expiries(tls, env),
             not_after: parts.certificates.not_after(),
@@ -209,6 +213,7 @@ impl Acceptor {
         if let Some(config) = &self.shared_config {
             return Ok((Arc::clone(config), None));
         }
+
         let parts = &self.parts;
         let recorder = parts.verifier.as_ref().map(|inner| {
             let resumption = Resumption::new(parts.session_store.clone(), Arc::clone(&parts.clock));
@@ -271,12 +276,13 @@ impl ConfigParts {
         recorder: Option<Arc<RecordingVerifier>>,
     ) -> Result<ServerConfig, Error> {
         let builder =
-            ServerConfig::builder_with_details(Arc::clone(&self.provider), Arc::clone(&self.clock));
-        let builder = builder.with_protocol_versions(self.versions)?;
+            ServerConfig::builder_with_details(Arc::clone(&self.provider), Arc::clone(&self.clock))
+                .with_protocol_versions(self.versions)?;
         let builder = match recorder {
             Some(recorder) => builder.with_client_cert_verifier(recorder),
             None => builder.with_no_client_auth(),
         };
+
         let resolver: Arc<CertResolver> = Arc::clone(&self.certificates);
         let mut config = builder.with_cert_resolver(resolver);
         config.ignore_client_order = true;
@@ -303,6 +309,7 @@ pub(super) fn load_certificates(
             "a tls block needs a certificate: cert_file and key_file are missing".to_owned(),
         );
     }
+
     let mut key_pairs = Vec::new();
     for files in &tls.certificates {
         let certificate = &files.certificate;
@@ -396,6 +403,7 @@ impl ClientCertVerifier for RecordingVerifier {
             .chain(intermediates)
             .cloned()
             .collect();
+
         // A handshake verifies one chain, so `rejection` is set once at most.
         let parsed = match PeerCertificate::read_all(&chain) {
             Ok(parsed) => parsed,
@@ -405,13 +413,17 @@ impl ClientCertVerifier for RecordingVerifier {
             }
         };
         self.resumption.record_expiry(&parsed);
+
         let mut verdict = self.inner.verify_client_cert(leaf, intermediates, now);
-        let revocations_and_leaf = self.revocations.as_ref().zip(parsed.first());
         if verdict.is_ok()
-            && revocations_and_leaf.is_some_and(|(revocations, cert)| revocations.is_revoked(cert))
+            && let Some(revocations) = &self.revocations
+            && parsed
+                .first()
+                .is_some_and(|cert| revocations.is_revoked(cert))
         {
             verdict = Err(CertificateError::Revoked.into());
         }
+
         if let Err(error) = &verdict {
             let _ = self.rejection.set(Failure::from_error(error, &parsed));
         }

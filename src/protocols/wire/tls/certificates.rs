@@ -53,8 +53,9 @@ impl ResolvesServerCert for CertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let schemes = hello.signature_schemes();
         let is_usable = |cert: &&Arc<CertifiedKey>| cert.key.choose_scheme(schemes).is_some();
-        let name = hello.server_name();
-        let name = name.and_then(|name| ServerName::try_from(name).ok());
+        let name = hello
+            .server_name()
+            .and_then(|name| ServerName::try_from(name).ok());
         let usable = || self.certificates.iter().filter(is_usable);
         let by_sni = name.and_then(|name| usable().find(|cert| matches_name(cert, &name)));
         let cert = by_sni.or_else(|| usable().next());
@@ -82,11 +83,13 @@ pub(super) fn read(files: Files<'_>, provider: &CryptoProvider) -> Result<Certif
             "the RSA key of the certificate in {certificate_path} has {bits} bits: {RSA_BITS_MIN} is the secure minimum"
         ));
     }
+
     let der = private_key(files.key)?;
     let signer = provider
         .key_provider
         .load_private_key(der)
         .map_err(|error| format!("the key in {key_path} cannot be used: {error}"))?;
+
     let key_pair = CertifiedKey::new(chain, signer);
     match key_pair.keys_match() {
         Ok(()) | Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::Unknown)) => {
@@ -118,13 +121,13 @@ pub(super) fn certificates(file: (&Path, &[u8])) -> Result<Vec<CertificateDer<'s
     let (path, text) = file;
     let path = path.display();
     let text = pem_file::separate_sections(text);
-    let chain: Result<Vec<_>, pem::Error> =
-        CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    let chain = chain
+    let chain = CertificateDer::pem_slice_iter(text.as_bytes())
+        .collect::<Result<Vec<_>, pem::Error>>()
         .map_err(|error| format!("{path} is not in PEM format: {}", pem_file::reason(&error)))?;
     if chain.is_empty() {
         return Err(format!("{path} has no certificate in it (PEM)"));
     }
+
     for der in &chain {
         // Only checks that the certificate can be parsed.
         peer::not_after(der)

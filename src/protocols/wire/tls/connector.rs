@@ -46,6 +46,7 @@ impl Connector {
     ) -> Result<Connector, String> {
         let provider = Arc::new(algorithms::provider(&tls.cipher_suites, &tls.curves)?);
         let clock = env.clock();
+
         // These warnings are discarded. Only those about revocation lists are reported.
         let warnings = &mut Vec::new();
         let (roots, source) = if tls.insecure && tls.ca_file.is_none() {
@@ -61,9 +62,11 @@ impl Connector {
         };
         let names = hosts.filter_map(|host| ServerName::try_from(host.to_owned()).ok());
         verifier.other_names = names.filter(|name| !is_address(name)).collect();
+
         let mut crl_warnings = Vec::new();
         let revocations = Revocations::read(tls, env, &provider, &mut crl_warnings)?;
         verifier.revocations.clone_from(&revocations);
+
         let client_cert = if tls.certificates.is_empty() {
             None
         } else {
@@ -80,9 +83,11 @@ impl Connector {
             }
             None => builder.with_no_client_auth(),
         };
+
         // After the handshake, our own record layer takes over the keys.
         config.enable_secret_extraction = true;
         config.resumption = Resumption::disabled();
+
         Ok(Connector {
             config: Arc::new(config),
             timeout: tls.timeout,

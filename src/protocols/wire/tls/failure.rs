@@ -45,10 +45,10 @@ impl Failure {
     pub(super) fn from_error(error: &Error, chain: &[PeerCertificate]) -> Failure {
         let mut text = text(error);
         if matches!(error, Error::InvalidCertificate(_)) && !chain.is_empty() {
-            let describe = |peer: &PeerCertificate| {
-                format!("{} SHA-256: {}", peer.subject_text(), hex(&peer.sha256))
-            };
-            let descriptions: Vec<String> = chain.iter().map(describe).collect();
+            let descriptions: Vec<String> = chain
+                .iter()
+                .map(|peer| format!("{} SHA-256: {}", peer.subject_text(), hex(&peer.sha256)))
+                .collect();
             text = format!("{text} ({})", descriptions.join("; "));
         }
         Failure::new(text)
@@ -130,6 +130,7 @@ fn bare_name(presented: &str) -> &str {
 
 fn certificate_text(error: &CertificateError) -> String {
     const INVALID_NOW: &str = "certificate has expired or is not yet valid";
+
     match error {
         // A bad signature counts as an unknown authority: one with the same name but a different
         // key.
@@ -184,6 +185,7 @@ fn format_time(time: UnixTime) -> String {
 /// Go's names of alerts.
 pub(super) fn alert_text(alert: AlertDescription) -> String {
     use AlertDescription as A;
+
     let text = match alert {
         A::CloseNotify => "close notify",
         A::UnexpectedMessage => "unexpected message",

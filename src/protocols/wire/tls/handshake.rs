@@ -85,10 +85,11 @@ impl TlsHandshake {
         host: &str,
         outgoing: &mut Vec<u8>,
     ) -> Result<TlsHandshake, Failure> {
-        let name = ServerName::try_from(host.to_owned());
-        let name = name.map_err(|error| Failure::new(format!("tls: {error}")))?;
+        let name = ServerName::try_from(host.to_owned())
+            .map_err(|error| Failure::new(format!("tls: {error}")))?;
         let connection = UnbufferedClientConnection::new(Arc::clone(&connector.config), name)
             .map_err(|error| Failure::from_error(&error, &[]))?;
+
         let connection = Side::Client(Box::new(connection));
         let mut handshake = TlsHandshake::with_connection(
             TlsConfig::Client(Arc::clone(connector)),
@@ -148,6 +149,7 @@ impl TlsHandshake {
         if std::mem::replace(&mut self.has_checked_first_record, true) {
             return Ok(());
         }
+
         if *kind == SSL2 {
             outgoing.extend(alert(AlertDescription::ProtocolVersion));
             return Err(Failure::new("tls: unsupported SSLv2 handshake received"));
@@ -177,6 +179,7 @@ impl TlsHandshake {
             let text = format!("tls: oversized record received with length {len}");
             return Err(Failure::new(text));
         }
+
         let is_complete = rest.len() >= len;
         if is_complete {
             self.exposed_len += len;
@@ -233,6 +236,7 @@ impl TlsHandshake {
             .map_err(|error| Failure::from_error(&error, &[]))?;
         let mut stream = Stream::new(secrets, keys)
             .ok_or_else(|| Failure::new("tls: keys of an unknown cipher suite"))?;
+
         let verdict = match &self.config {
             TlsConfig::Server(acceptor) => check_client(acceptor, &info.peer),
             TlsConfig::Client(connector) => {

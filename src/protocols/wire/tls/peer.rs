@@ -99,8 +99,10 @@ impl PeerCertificate {
     /// # Errors
     /// When one of its certificates cannot be read.
     pub(super) fn read_all(chain: &[CertificateDer<'_>]) -> Result<Vec<PeerCertificate>, String> {
-        let certs = chain.iter().map(|der| PeerCertificate::read(der));
-        let mut certs = certs.collect::<Result<Vec<_>, _>>()?;
+        let mut certs = chain
+            .iter()
+            .map(|der| PeerCertificate::read(der))
+            .collect::<Result<Vec<_>, _>>()?;
         if let Some((leaf, others)) = certs.split_first_mut() {
             for other in others {
                 leaf.chain.extend_from_slice(&other.chain);
@@ -111,12 +113,15 @@ impl PeerCertificate {
 
     /// Memory usage in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        let names = [&self.emails, &self.dns_names, &self.uris];
-        let names = names.into_iter().flatten();
-        let names = names.map(|name| size_of::<String>() + name.len());
-        let attributes = self.subject.iter().flatten();
-        let attributes =
-            attributes.map(|item| size_of::<Attribute>() + item.oid.len() + item.value.len());
+        let names = [&self.emails, &self.dns_names, &self.uris]
+            .into_iter()
+            .flatten()
+            .map(|name| size_of::<String>() + name.len());
+        let attributes = self
+            .subject
+            .iter()
+            .flatten()
+            .map(|item| size_of::<Attribute>() + item.oid.len() + item.value.len());
         let chain = self
             .chain
             .iter()
@@ -131,12 +136,14 @@ impl PeerCertificate {
         let Some(extension) = extension else {
             return Ok(());
         };
+
         let malformed = || "invalid subject alternative names".to_owned();
         let (rest, names) =
             SubjectAlternativeName::from_der(extension.value).map_err(|_| malformed())?;
         if !rest.is_empty() {
             return Err(malformed());
         }
+
         for name in &names.general_names {
             let (list, text) = match name {
                 GeneralName::RFC822Name(email) => (&mut self.emails, *email),
@@ -157,9 +164,12 @@ impl PeerCertificate {
 
     /// The subject as Go prints it (`pkix.Name.String`): for logs and `connz`.
     pub fn subject_text(&self) -> String {
-        let unknown_attributes = self.subject.iter().flatten();
-        let unknown_attributes = unknown_attributes.filter(|attribute| attribute.name().is_none());
-        let unknown_attributes = unknown_attributes.map(|attribute| vec![attribute]);
+        let unknown_attributes = self
+            .subject
+            .iter()
+            .flatten()
+            .filter(|attribute| attribute.name().is_none())
+            .map(|attribute| vec![attribute]);
         format_sets(unknown_attributes.chain(self.known_attributes()).collect())
     }
 

@@ -43,12 +43,14 @@ impl RateLimiter {
                 Some(window_end_ms << COUNT_BITS | (count + 1).min(COUNT_MAX))
             }
         };
+
         let previous = self
             .state
             .try_update(Ordering::Relaxed, Ordering::Relaxed, next_state)
             .unwrap_or_else(|state| state);
         // `try_update` returns the previous state, so recompute the state that it stored.
         let count = next_state(previous).unwrap_or_default() & COUNT_MAX;
+
         let is_allowed = count <= self.limit;
         if !is_allowed {
             self.rejected_count.fetch_add(1, Ordering::Relaxed);

@@ -120,6 +120,7 @@ impl RecordKey {
             (ProtocolVersion::TLSv1_2, false) => RecordFormat::ChaCha12,
             _ => return None,
         };
+
         Some(RecordKey {
             cipher: LessSafeKey::new(UnboundKey::new(algorithm, key.as_ref()).ok()?),
             iv: iv.as_ref().try_into().ok()?,
@@ -203,6 +204,7 @@ impl Sealer {
         out: &mut Vec<u8>,
     ) {
         out.reserve(len + Sealer::record_count(len) * OVERHEAD_MAX);
+
         let mut open_record = None;
         for mut slice in slices {
             while !slice.is_empty() {
@@ -218,6 +220,7 @@ impl Sealer {
                 slice = rest;
             }
         }
+
         if let Some(start) = open_record {
             self.finish_record(ContentType::Data, start, out);
         }
@@ -266,11 +269,13 @@ impl Sealer {
         };
         let plain_len = out.len() - plain_offset;
         assert!(plain_len <= PLAIN_BYTES_MAX, "a record has its limit");
+
         if key.format == RecordFormat::Tls13 {
             out.push(content_type.code());
         }
         let sealed_len = encode_length(out.len() + TAG_LEN - start - HEADER_BYTES);
         out[start + 3..start + HEADER_BYTES].copy_from_slice(&sealed_len);
+
         let nonce = Nonce::assume_unique_for_key(key.nonce());
         let (prefix, plain) = out.split_at_mut(plain_offset);
         let sealed = match key.format {
@@ -285,6 +290,7 @@ impl Sealer {
                     .seal_in_place_separate_tag(nonce, Aad::from(aad), plain)
             }
         };
+
         let tag = sealed.expect("a record within its limit can be sealed");
         out.extend_from_slice(tag.as_ref());
         key.seq += 1;
@@ -331,6 +337,7 @@ impl Opener {
         if header[1..3] != LEGACY_VERSION {
             return Err(RecordError::Unexpected);
         }
+
         let (content_type, plain) = match self.key.format {
             RecordFormat::Tls13 => {
                 if outer_type != ContentType::Data {
@@ -342,6 +349,7 @@ impl Opener {
                 (outer_type, self.open_tls12(outer_type, body)?)
             }
         };
+
         if plain.len() > PLAIN_BYTES_MAX {
             return Err(RecordError::TooLong(plain.len()));
         }
@@ -360,10 +368,12 @@ impl Opener {
             .cipher
             .open_in_place(nonce, Aad::from(header), body)
             .map_err(|_| RecordError::BadMac)?;
+
         // Padding counts as plaintext, too (RFC 8446 §5.4). The extra byte is the content type.
         if plain.len() > PLAIN_BYTES_MAX + 1 {
             return Err(RecordError::TooLong(plain.len() - 1));
         }
+
         // The type is the last byte that is not padding.
         let type_offset = plain.iter().rposition(|byte| *byte != 0);
         let type_offset = type_offset.ok_or(RecordError::Unexpected)?;
@@ -386,6 +396,7 @@ impl Opener {
             .split_at_mut_checked(explicit_len)
             .ok_or(RecordError::BadMac)?;
         nonce[NONCE_LEN - explicit_len..].copy_from_slice(explicit);
+
         let plain_len = sealed
             .len()
             .checked_sub(TAG_LEN)

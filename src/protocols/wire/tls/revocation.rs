@@ -81,6 +81,7 @@ impl Revocations {
         let Some(ca_path) = &tls.ca_file else {
             return Err("crl_file needs a ca_file with the CAs that issued its lists".to_owned());
         };
+
         let file = path.display();
         let ca_file = ca_path.display();
         let certificates = certificates::certificates((ca_path, &env.read(ca_path)?))?;
@@ -88,8 +89,11 @@ impl Revocations {
         for der in &certificates {
             authorities.push(peer::parse_der(der)?);
         }
-        let now = env.clock().current_time();
-        let now = now.and_then(|now| i64::try_from(now.as_secs()).ok());
+
+        let now = env
+            .clock()
+            .current_time()
+            .and_then(|now| i64::try_from(now.as_secs()).ok());
         let algorithms = provider.signature_verification_algorithms.all;
         let mut signers = BTreeSet::new();
         let mut revocations = Revocations {
@@ -103,10 +107,11 @@ impl Revocations {
             })?;
             let issuer = list.issuer();
             let description = format!("revocation list of \"{issuer}\" in {file}");
-            let signer_keys = authorities
+
+            // Accept only a list that one of the CAs has signed, and that is fully understood.
+            let signer_keys: Vec<_> = authorities
                 .iter()
-                .filter(|authority| has_signed(authority, &list, algorithms));
-            let signer_keys: Vec<_> = signer_keys
+                .filter(|authority| has_signed(authority, &list, algorithms))
                 .map(|authority| authority.public_key().raw)
                 .collect();
             if signer_keys.is_empty() {
@@ -119,17 +124,15 @@ impl Revocations {
                     "the {description} has the critical extension {oid}: delta lists and indirect lists are not supported"
                 ));
             }
-            let next_update = list
-                .next_update()
-                .map(|next_update| next_update.timestamp());
-            if next_update
-                .zip(now)
-                .is_some_and(|(next_update, now)| next_update < now)
+
+            if let Some(next_update) = list.next_update()
+                && now.is_some_and(|now| next_update.timestamp() < now)
             {
                 warnings.push(format!(
                     "The {description} has expired: it stays in force, but may lack newer revocations"
                 ));
             }
+
             let issuer_hash = name_sha256(issuer);
             signers.extend(signer_keys);
             for entry in list.iter_revoked_certificates() {
@@ -137,14 +140,18 @@ impl Revocations {
                 revocations.serials.insert(serial);
             }
         }
-        let lacks_list =
-            |authority: &X509Certificate<'_>| !signers.contains(authority.public_key().raw);
-        if let Some(authority) = authorities.iter().find(|authority| lacks_list(authority)) {
+
+        if let Some(authority) = authorities
+            .iter()
+            .find(|authority| !signers.contains(authority.public_key().raw))
+        {
             warnings.push(format!(
                 "Not every CA in {ca_file} has a list in {file}: \"{}\" has none, so its certificates are accepted",
                 authority.subject()
             ));
         }
+
+        // The lists may revoke CAs too. Repeat until no further CA is revoked.
         while let Some(authority) = revocations.next_revoked(&authorities) {
             revocations
                 .revoked_authorities
@@ -193,11 +200,12 @@ impl Revocations {
     ) -> Option<&'a X509Certificate<'b>> {
         authorities.iter().find(|authority| {
             let identity = name_and_key(authority);
-            let mut same_key = authorities.iter().filter(|it| {
-                it.public_key().raw == identity.1 && it.subject() == authority.subject()
+            let mut same_key = authorities.iter().filter(|other| {
+                other.public_key().raw == identity.1 && other.subject() == authority.subject()
             });
             !self.revoked_authorities.contains(&identity)
-                && same_key.all(|it| self.is_listed(&Serial::from_certificate(it), it.as_raw()))
+                && same_key
+                    .all(|other| self.is_listed(&Serial::from_certificate(other), other.as_raw()))
         })
     }
 }
@@ -217,22 +225,25 @@ fn read_crls(
     if bytes.first() == Some(&SEQUENCE) {
         return Ok(vec![CertificateRevocationListDer::from(bytes)]);
     }
+
     let path = path.display();
     let text = to_utf8(bytes).map_err(|reason| format!("{path}: {reason}"))?;
     let pem_error = |reason: &str| format!("{path} is not in PEM format: {reason}");
     let text = pem_file::normalize_strict(&text).map_err(pem_error)?;
+
     // The parser skips sections with other labels, which would silently drop a CRL.
     let mut labels = text
         .split("-----BEGIN ")
         .skip(1)
-        .filter_map(|it| it.split('-').next());
-    if let Some(label) =
-        labels.find(|it| !matches!(*it, "X509 CRL" | "CERTIFICATE") && !it.ends_with("KEY"))
+        .filter_map(|section| section.split('-').next());
+    if let Some(label) = labels
+        .find(|label| !matches!(*label, "X509 CRL" | "CERTIFICATE") && !label.ends_with("KEY"))
     {
         return Err(format!(
             "{path} has a section {label:?}: convert it to a list that begins with BEGIN X509 CRL"
         ));
     }
+
     let crls: Result<Vec<_>, pem::Error> =
         CertificateRevocationListDer::pem_slice_iter(text.as_bytes()).collect();
     let crls = crls.map_err(|error| pem_error(pem_file::reason(&error)))?;

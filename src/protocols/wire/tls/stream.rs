@@ -104,6 +104,7 @@ impl Stream {
         if !self.partial_record.is_empty() {
             (remaining, wants_more) = self.complete_partial(remaining, outgoing, &mut on_record)?;
         }
+
         while wants_more && !self.has_ended {
             let Some(record_len_bytes) = self.complete_record_len(remaining, outgoing)? else {
                 self.buffer_partial(remaining);
@@ -113,6 +114,7 @@ impl Stream {
             remaining = rest;
             wants_more = self.open_one(record, outgoing, &mut on_record)?;
         }
+
         Ok(if self.has_ended {
             len
         } else {
@@ -176,12 +178,14 @@ impl Stream {
         let Some(len) = len else {
             return Ok((bytes, true));
         };
+
         self.partial_record
             .reserve_exact(len - self.partial_record.len());
         bytes = self.buffer_up_to(bytes, len - self.partial_record.len());
         if self.partial_record.len() < len {
             return Ok((bytes, true));
         }
+
         let mut record = std::mem::take(&mut self.partial_record);
         let wants_more = self.open_one(&mut record, outgoing, on_record)?;
         Ok((bytes, wants_more))
@@ -259,6 +263,7 @@ impl Stream {
                 "tls: too many ignored records".to_owned(),
             ));
         }
+
         match (content, plain) {
             (ContentType::Data, _) => Ok(Opened::Nothing),
             (ContentType::Alert, &[level, description]) => {
@@ -308,6 +313,7 @@ impl Stream {
             return Err(CloseReason::Error("tls: internal error".to_owned()));
         };
         self.opener = opener;
+
         // One pending response satisfies all requests (RFC 8446 §4.6.3).
         if must_respond && outgoing.is_empty() && self.update_sealer(outgoing).is_err() {
             return Err(CloseReason::Error("tls: internal error".to_owned()));

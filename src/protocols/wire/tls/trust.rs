@@ -120,8 +120,8 @@ impl ServerCertVerifier for ServerVerifier {
                 .chain(intermediates)
                 .cloned()
                 .collect();
-            let certs = PeerCertificate::read_all(&chain);
-            let certs = certs.map_err(|_| CertificateError::BadEncoding)?;
+            let certs =
+                PeerCertificate::read_all(&chain).map_err(|_| CertificateError::BadEncoding)?;
             if certs
                 .first()
                 .is_some_and(|cert| revocations.is_revoked(cert))
@@ -129,6 +129,7 @@ impl ServerCertVerifier for ServerVerifier {
                 return Err(CertificateError::Revoked.into());
             }
         }
+
         let Some(chain_verifier) = &self.chain_verifier else {
             return Ok(ServerCertVerified::assertion());
         };
@@ -139,11 +140,16 @@ impl ServerCertVerifier for ServerVerifier {
             let parsed = check_trusted(leaf, now, |usage| usage.server_auth)?;
             verify_server_name(&parsed, name).map(|()| ServerCertVerified::assertion())
         };
-        verify(dialled).or_else(|error| {
-            let is_address = matches!(dialled, ServerName::IpAddress(_));
-            let mut others = self.other_names.iter().filter(|_| is_address);
-            others.find_map(|name| verify(name).ok()).ok_or(error)
-        })
+
+        match verify(dialled) {
+            // A server that was dialled by its address may present any of the other names.
+            Err(error) if matches!(dialled, ServerName::IpAddress(_)) => self
+                .other_names
+                .iter()
+                .find_map(|name| verify(name).ok())
+                .ok_or(error),
+            verdict => verdict,
+        }
     }
 
     fn verify_tls12_signature(
@@ -248,6 +254,7 @@ fn check_trusted<'a>(
     // This rejects unknown critical extensions.
     let parsed = ParsedCertificate::try_from(leaf)?;
     let (_, x509) = X509Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
+
     let validity = x509.validity();
     let [not_before, not_after] = [validity.not_before, validity.not_after].map(|bound| {
         let seconds = u64::try_from(bound.timestamp()).unwrap_or(0);
@@ -267,8 +274,10 @@ fn check_trusted<'a>(
         }
         .into());
     }
-    let usage = x509.extended_key_usage();
-    let usage = usage.map_err(|_| CertificateError::BadEncoding)?;
+
+    let usage = x509
+        .extended_key_usage()
+        .map_err(|_| CertificateError::BadEncoding)?;
     if usage.is_some_and(|usage| !usage.value.any && !has_role(usage.value)) {
         return Err(CertificateError::InvalidPurpose.into());
     }

@@ -82,11 +82,13 @@ impl Codec {
             .deflater
             .get_or_insert_with(|| Compress::new(Compression::fast(), false));
         deflater.reset();
+
         self.budget.charge(cost::DEFLATION);
         for slice in slices {
             self.budget.charge(slice.len() * cost::DEFLATED_BYTE);
             deflate_some(deflater, slice, FlushCompress::None, out);
         }
+
         deflate_some(deflater, &[], FlushCompress::Sync, out);
         if out.ends_with(DEFLATE_TRAILER) {
             out.truncate(out.len() - DEFLATE_TRAILER.len());
@@ -119,6 +121,7 @@ impl Codec {
         let inflater = &mut message.inflater;
         let delta = |before: u64, after: u64| usize::try_from(after - before).unwrap_or(0);
         self.chunk.resize(CHUNK_BYTES, 0);
+
         while !message.has_ended {
             let read = inflater.total_in();
             let written = inflater.total_out();
@@ -127,10 +130,12 @@ impl Codec {
             if inflater.total_out() > inflated_max as u64 {
                 return Err(InflateError::TooLong);
             }
+
             let read = delta(read, inflater.total_in());
             let written = delta(written, inflater.total_out());
             on_output(&mut self.chunk[..written]);
             part = &part[read..];
+
             if part.is_empty() && written < CHUNK_BYTES {
                 break;
             }

@@ -43,13 +43,15 @@ impl UpgradeRequest {
     /// # Errors
     /// If the upgrade failed.
     pub fn check(&self, head: &[u8]) -> Result<bool, String> {
-        let headers = expect_status(101, head);
-        let headers =
-            headers.map_err(|reason| format!("invalid websocket connection: {reason}"))?;
+        let headers = expect_status(101, head)
+            .map_err(|reason| format!("invalid websocket connection: {reason}"))?;
         let value = |name: &str| {
-            let found = headers.iter().find(|it| it.name.eq_ignore_ascii_case(name));
+            let found = headers
+                .iter()
+                .find(|header| header.name.eq_ignore_ascii_case(name));
             found.map(|header| header.value)
         };
+
         if value("Sec-WebSocket-Accept") != Some(accept_key(&self.key).as_bytes()) {
             return Err("invalid websocket connection: the key is not confirmed".to_owned());
         }
@@ -91,11 +93,13 @@ pub fn head_len(bytes: &[u8]) -> Option<usize> {
 fn expect_status(status: u16, head: &[u8]) -> Result<Vec<Header<'_>>, String> {
     let mut headers = vec![EMPTY_HEADER; HEADERS_MAX];
     let mut response = Response::new(&mut headers);
-    let is_complete = response.parse(head).is_ok_and(|it| it.is_complete());
-    match response.code.filter(|_| is_complete) {
-        Some(code) if code == status => Ok(response.headers.to_vec()),
-        Some(code) => Err(format!("{code} {}", response.reason.unwrap_or_default())),
-        None => Err("the port does not speak HTTP".to_owned()),
+    let is_complete = response
+        .parse(head)
+        .is_ok_and(|parsed| parsed.is_complete());
+    match response.code {
+        Some(code) if is_complete && code == status => Ok(response.headers.to_vec()),
+        Some(code) if is_complete => Err(format!("{code} {}", response.reason.unwrap_or_default())),
+        _ => Err("the port does not speak HTTP".to_owned()),
     }
 }
 

@@ -121,6 +121,7 @@ impl PartialHeader {
         if first & RESERVED != 0 {
             return Err("RSV2 and RSV3 must be clear".to_owned());
         }
+
         let (len, mask_offset) = match second & !MASKED {
             126 => (u16::from_be_bytes([rest[0], rest[1]]).into(), 2),
             127 => {
@@ -133,22 +134,23 @@ impl PartialHeader {
             }
             short => (short.into(), 0),
         };
+
         let is_final = first & FINAL != 0;
         let is_compressed = first & COMPRESSED != 0;
         if first & CONTROL != 0 {
-            let error_text = if len > CONTROL_BYTES_MAX as u64 {
-                Some("control frame length bigger than maximum allowed of 125 bytes")
-            } else if !is_final {
-                Some("control frame does not have final bit set")
-            } else if is_compressed {
-                Some("control frame must not be compressed")
-            } else {
-                None
-            };
-            if let Some(error_text) = error_text {
-                return Err(error_text.to_owned());
+            if len > CONTROL_BYTES_MAX as u64 {
+                return Err(
+                    "control frame length bigger than maximum allowed of 125 bytes".to_owned(),
+                );
+            }
+            if !is_final {
+                return Err("control frame does not have final bit set".to_owned());
+            }
+            if is_compressed {
+                return Err("control frame must not be compressed".to_owned());
             }
         }
+
         let mask = [
             rest[mask_offset],
             rest[mask_offset + 1],
@@ -204,8 +206,8 @@ impl FrameHeader {
 /// Masks or unmasks `bytes`, which start at `offset` in their payload.
 pub fn unmask(bytes: &mut [u8], mask: [u8; 4], offset: u64) {
     let rotation = usize::try_from(offset % 4).unwrap_or(0);
-    let mask_byte = |index: usize| mask[(index + rotation) % 4];
-    let repeated_mask: [u8; 16] = std::array::from_fn(mask_byte);
+    let repeated_mask: [u8; 16] = std::array::from_fn(|index| mask[(index + rotation) % 4]);
+
     let mut blocks = bytes.chunks_exact_mut(repeated_mask.len());
     for block in &mut blocks {
         for (byte, key) in block.iter_mut().zip(repeated_mask) {

@@ -75,9 +75,10 @@ impl<'a> Headers<'a> {
     }
 
     fn bytes(&self, name: &str) -> impl Iterator<Item = &'a [u8]> {
-        let found = self.0.iter();
-        let found = found.filter(move |header| header.name.eq_ignore_ascii_case(name));
-        found.map(|header| header.value)
+        self.0
+            .iter()
+            .filter(move |header| header.name.eq_ignore_ascii_case(name))
+            .map(|header| header.value)
     }
 
     /// Whether a header's comma-separated list contains `word`.
@@ -116,6 +117,7 @@ pub fn respond(
         }
         Err(error) => return Err(rejected(400, &format!("malformed request: {error}"))),
     };
+
     let is_get = request.method == Some("GET");
     let path = request.path.unwrap_or_default();
     let path = path.split('?').next().unwrap_or_default().to_owned();
@@ -124,6 +126,7 @@ pub fn respond(
     // Many MQTT clients use a different path, but all of them name the subprotocol.
     let has_mqtt_protocol = headers.has_token("Sec-WebSocket-Protocol", "mqtt");
     let is_mqtt = policy.accepts_mqtt && !is_leaf && (has_mqtt_protocol || path.ends_with("/mqtt"));
+
     // The path check rejects the leaf node and MQTT paths, so skip it where they are enabled.
     check_request(
         is_get,
@@ -137,14 +140,16 @@ pub fn respond(
             "client sent data before handshake is complete",
         ));
     }
+
+    // Negotiate the options of the connection.
     let mut extensions = headers
         .all("Sec-WebSocket-Extensions")
         .flat_map(|value| value.split(','));
-    let is_compression = |item: &str| {
-        let name = item.split(';').next().unwrap_or_default();
-        name.trim().eq_ignore_ascii_case(COMPRESSION)
-    };
-    let offers_deflate = policy.options.compression && extensions.any(is_compression);
+    let offers_deflate = policy.options.compression
+        && extensions.any(|extension| {
+            let name = extension.split(';').next().unwrap_or_default();
+            name.trim().eq_ignore_ascii_case(COMPRESSION)
+        });
     let negotiated = NegotiatedOptions {
         // Never compress for a leaf node: one shard may serve all links, and deflate is too slow
         // for that.
@@ -155,6 +160,7 @@ pub fn respond(
         has_mqtt_protocol: is_mqtt && has_mqtt_protocol,
         browser: headers.bytes("User-Agent").next().and_then(browser),
     };
+
     Ok(Some(Accepted {
         response: accept_response(headers.first("Sec-WebSocket-Key"), negotiated, policy),
         negotiated,
@@ -173,6 +179,7 @@ fn check_request(is_get: bool, path: &str, headers: &Headers<'_>) -> Result<(), 
     let is_valid_key = BASE64
         .decode(key.as_bytes())
         .is_ok_and(|key| key.len() == 16);
+
     let (status, reason) = if !is_get {
         (405, "request method must be GET")
     } else if path.ends_with("/mqtt") {
@@ -208,11 +215,12 @@ fn check_origin(headers: &Headers<'_>, is_secure: bool, policy: &Policy) -> Resu
     if origin_header.is_empty() || !is_limited {
         return Ok(());
     }
-    let origin = Origin::parse(origin_header);
-    let origin =
-        origin.map_err(|reason| rejected(403, &format!("origin not allowed: {reason}")))?;
-    let host_origin = || Origin::from_host(headers.first("Host"), is_secure);
-    if options.same_origin && host_origin().as_ref() != Some(&origin) {
+
+    let origin = Origin::parse(origin_header)
+        .map_err(|reason| rejected(403, &format!("origin not allowed: {reason}")))?;
+    if options.same_origin
+        && Origin::from_host(headers.first("Host"), is_secure).as_ref() != Some(&origin)
+    {
         return Err(rejected(403, "origin not allowed: not same origin"));
     }
     let allowed = &options.allowed_origins;

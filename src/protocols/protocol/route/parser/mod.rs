@@ -79,9 +79,11 @@ pub fn parse_as<'a>(bytes: &'a [u8], limits: &RouteLimits, is_leaf: bool) -> Par
             Err(RouteError::LineTooLong)
         };
     };
+
     let line = &bytes[..=newline];
     let text = &line[..newline];
     let mut words = Words(trim_end(text.strip_suffix(b"\r").unwrap_or(text)));
+
     // The boolean is `has_header_len` for messages, and `is_subscribe` for interest.
     let op = match &words.take_verb() {
         b"RMSG\0\0\0\0" if !is_leaf => {
@@ -133,6 +135,7 @@ fn parse_interest<'a>(
     if !words.0.is_empty() {
         return Err(RouteError::BadArguments);
     }
+
     Ok(RouteOp::Interest(InterestOp {
         origin,
         account,
@@ -154,6 +157,8 @@ fn parse_message<'a>(
 ) -> Parsed<'a> {
     let account = words.take_account(limits)?;
     let subject = words.pop_front()?;
+
+    // The sizes are the last arguments, so read them from the end of the line.
     let args_len = words.0.len();
     let size_text = words.pop_back()?;
     let size = parse_number(size_text).ok_or(RouteError::BadArguments)?;
@@ -165,6 +170,7 @@ fn parse_message<'a>(
         header_len = len.ok_or(RouteError::BadArguments)?;
     }
     let (reply, groups) = reply_and_groups(words)?;
+
     if size > limits.payload_max {
         return Err(RouteError::PayloadTooLarge);
     }
@@ -174,6 +180,7 @@ fn parse_message<'a>(
         Some(b"\r\n") => {}
         Some(_) => return Err(RouteError::MissingLineEnd),
     }
+
     let header_len = (header_len > 0).then_some(to_u32(header_len));
     // The offset of the tail, assuming that CRLF directly follows the size.
     let tail_offset = line.len().saturating_sub(args_len + 2);
@@ -186,6 +193,7 @@ fn parse_message<'a>(
         && skip_word(&mut canonical, reply)
         && skip_word(&mut canonical, header_text)
         && canonical.strip_suffix(b"\r\n") == Some(size_text);
+
     if !is_canonical {
         let message = NonCanonicalMessage {
             subject,
@@ -202,6 +210,7 @@ fn parse_message<'a>(
         };
         return Ok(RouteStep::Op(op, len));
     }
+
     let first = Message {
         subject,
         tail: &bytes[tail_offset..len],
@@ -209,6 +218,8 @@ fn parse_message<'a>(
         reply_len: to_u32(reply.len()),
         header_len,
     };
+
+    // Batch the following messages that repeat this control line.
     let mut count = 1;
     if limits.uniform_batches && reply.is_empty() && first.tail.len() < SHARED_TAIL_BYTES {
         count += count_repeats(&bytes[len..], len, line);

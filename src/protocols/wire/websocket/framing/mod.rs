@@ -185,6 +185,8 @@ impl Framing {
             }
             return Ok(consumed);
         };
+
+        // Unmask the part of the frame's payload that has arrived.
         let remaining = usize::try_from(frame.head.len - frame.received).unwrap_or(usize::MAX);
         let mut part = remaining.min(bytes.len());
         if matches!(self.message, Some(Message::Compressed(_))) {
@@ -195,6 +197,7 @@ impl Framing {
             unmask(part, mask, frame.received);
         }
         frame.received += part.len() as u64;
+
         if frame.head.opcode.is_control() {
             self.control_payload.extend_from_slice(part);
         } else if let Some(Message::Compressed(message)) = &mut self.message {
@@ -207,6 +210,7 @@ impl Framing {
             let consumed = session.read(part);
             unread.extend_from_slice(&part[consumed..]);
         }
+
         let consumed = part.len();
         self.advance_frame(frame, codec, session, unread)?;
         Ok(consumed)
@@ -253,6 +257,7 @@ impl Framing {
             self.frame = Some(frame);
             return Ok(());
         }
+
         match frame.head.opcode {
             Opcode::Ping => self.unanswered_ping = Some(std::mem::take(&mut self.control_payload)),
             Opcode::Pong => {}
@@ -281,11 +286,13 @@ impl Framing {
             self.set_close_payload(payload);
             return ReadEnd::Closed;
         };
+
         let code = u16::from_be_bytes(*code);
         // The status codes that a peer may send (RFC 6455 §7.4).
         if !matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999) {
             return ReadEnd::Broken(format!("invalid close status code {code}"));
         }
+
         let response = match str::from_utf8(text) {
             Ok(_) => payload,
             Err(_) => close_payload(1007, "invalid utf8 body in close frame"),
@@ -378,11 +385,13 @@ impl Framing {
             }
             return;
         }
+
         codec.deflate(slices, &mut payload);
         let frame_max = match self.negotiated.browser {
             Some(Browser::Other) => BROWSER_FRAME_MAX,
             Some(Browser::Safari) | None => payload.len(),
         };
+
         let count = payload.len().div_ceil(frame_max);
         for (index, part) in payload.chunks(frame_max).enumerate() {
             let is_first = index == 0;
